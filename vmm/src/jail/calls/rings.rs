@@ -18,6 +18,9 @@ use super::CONFINED;
 use super::process::no_code;
 use super::rule::Calls;
 
+/// `IORING_REGISTER_PROBE`, which only asks what the kernel can do.
+const REGISTER_PROBE: u8 = 8;
+
 /// The number of entries, and the channel for the new ring.
 type Request = (u32, SyncSender<io::Result<IoUring>>);
 
@@ -69,7 +72,10 @@ fn make(entries: u32) -> io::Result<IoUring> {
         opcode::Fsync::CODE,
     ];
     let submitter = ring.submitter();
-    submitter.register_restrictions(&mut able.map(Restriction::sqe_op))?;
+    let mut allowed = Vec::from(able.map(Restriction::sqe_op));
+    // Newer kernels restrict registrations only if the list names one.
+    allowed.push(Restriction::register_op(REGISTER_PROBE));
+    submitter.register_restrictions(&mut allowed)?;
     submitter.register_enable_rings()?;
     Ok(ring)
 }
