@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use vm_memory::bitmap::AtomicBitmap;
@@ -121,7 +121,7 @@ pub struct GuestRam {
     bytes: u64,
     platform: Platform,
     /// Held while the memory file is written. The kernel lets one thread write to a file at a time, and the
-    /// others would spin.
+    /// others would spin; they write to the mapping instead.
     filling: Mutex<()>,
 }
 
@@ -310,10 +310,31 @@ impl GuestRam {
         inside
             .filter(|&end| end <= self.bytes)
             .ok_or(GuestMemoryError::InvalidBackendAddress)?;
-        let filling = self.filling.lock().unwrap_or_else(PoisonError::into_inner);
+        let Ok(filling) = self.filling.try_lock() else {
+            // Clearing the pages first costs more, but any number of threads can do it at once.
+            self.populate(offset, bytes.len())?;
+            return self.write(offset, bytes);
+        };
         let written = self.file.write_all_at(bytes, offset);
         drop(filling);
         written.map_err(GuestMemoryError::IOError)
+    }
+
+    /// Allocates and maps `len` bytes at `offset` of the memory file, a range with one call instead of a fault for each page.
+    fn populate(&self, offset: u64, len: usize) -> Result<(), GuestMemoryError> {
+        for (_, start, len) in self.pieces(offset, len)? {
+            let (address, _) = self.host_range(offset + start as u64);
+            // SAFETY: the range is inside a mapping of `self.memory`; the advice changes how it is backed, not what it holds.
+            let result = unsafe {
+                libc::madvise(address as *mut libc::c_void, len, libc::MADV_POPULATE_WRITE)
+            };
+            let error = io::Error::last_os_error();
+            // Linux before 5.14 does not know the advice; there the write allocates.
+            if result != 0 && error.raw_os_error() != Some(libc::EINVAL) {
+                return Err(GuestMemoryError::IOError(error));
+            }
+        }
+        Ok(())
     }
 
     /// The guest ranges of `len` bytes at `offset` of the memory file, as (guest address, start in the range,
@@ -531,134 +552,4 @@ fn advise_huge(address: u64, len: u64) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn memory_is_adopted_only_from_a_file_that_cannot_shrink() {
-        let here = GuestRam::allocate(MIN_BYTES, HugePages::None).unwrap();
-        here.write(4096, b"both see this").unwrap();
-        let handed = || here.file().try_clone().unwrap();
-        let there =
-            GuestRam::adopt(Platform::Direct, handed(), MIN_BYTES, HugePages::None).unwrap();
-        let mut seen = [0; 13];
-        there.read(4096, &mut seen).unwrap();
-        assert_eq!(&seen, b"both see this");
-        assert!(handed().set_len(4096).is_err());
-
-        let other_size =
-            GuestRam::adopt(Platform::Direct, handed(), 2 * MIN_BYTES, HugePages::None);
-        assert!(matches!(other_size, Err(MemoryError::Foreign { .. })));
-        let unsealed = tempfile::tempfile().unwrap();
-        unsealed.set_len(MIN_BYTES).unwrap();
-        let unsealed = GuestRam::adopt(Platform::Direct, unsealed, MIN_BYTES, HugePages::None);
-        assert!(matches!(unsealed, Err(MemoryError::Foreign { .. })));
-    }
-
-    #[test]
-    fn memory_is_zero_and_keeps_what_is_written_on_both_sides_of_the_hole() {
-        let ram = GuestRam::allocate(4 << 30, HugePages::None).unwrap();
-        for address in [0, 0xbfff_fff8, 0x1_0000_0000, 0x1_3fff_fff8] {
-            let address = GuestAddress(address);
-            assert_eq!(ram.memory().read_obj::<u64>(address).unwrap(), 0);
-            ram.memory().write_obj(address.0 + 1, address).unwrap();
-            assert_eq!(
-                ram.memory().read_obj::<u64>(address).unwrap(),
-                address.0 + 1
-            );
-        }
-        assert!(
-            ram.memory()
-                .read_obj::<u64>(GuestAddress(0xc000_0000))
-                .is_err()
-        );
-        assert!(
-            ram.memory()
-                .read_obj::<u64>(GuestAddress(0x1_4000_0000))
-                .is_err()
-        );
-    }
-
-    #[test]
-    fn no_memory_is_in_a_core_dump() {
-        let ram = GuestRam::allocate(4 << 30, HugePages::None).unwrap();
-        let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        for slot in ram.slots() {
-            // Flags are the last line of a mapping (proc(5)); `dd` means "do not dump".
-            let from = maps.find(&format!("\n{:x}-", slot.host_address)).unwrap();
-            let flags = maps[from..]
-                .lines()
-                .find(|line| line.starts_with("VmFlags"));
-            let flags = flags.unwrap();
-            assert!(flags.split_whitespace().any(|flag| flag == "dd"), "{flags}");
-        }
-    }
-
-    #[test]
-    fn the_memory_file_holds_the_ranges_one_after_the_other() {
-        let ram = GuestRam::allocate(4 << 30, HugePages::None).unwrap();
-        let first_pages = ram.slots().iter().map(|slot| slot.first_page);
-        assert_eq!(first_pages.collect::<Vec<_>>(), [0, 0xc_0000]);
-    }
-
-    #[test]
-    fn memory_is_read_and_written_across_the_hole_and_never_past_its_end() {
-        let ram = GuestRam::allocate(4 << 30, HugePages::None).unwrap();
-        let hole = 0xc000_0000;
-        ram.write(hole - 2, &[1, 2, 3, 4]).unwrap();
-        let low: [u8; 2] = ram.memory().read_obj(GuestAddress(hole - 2)).unwrap();
-        let high: [u8; 2] = ram.memory().read_obj(GuestAddress(0x1_0000_0000)).unwrap();
-        assert_eq!((low, high), ([1, 2], [3, 4]));
-        let mut back = [0; 6];
-        ram.read(hole - 3, &mut back).unwrap();
-        assert_eq!(back, [0, 1, 2, 3, 4, 0]);
-        assert!(ram.read((4 << 30) - 1, &mut back).is_err());
-        assert!(ram.write(u64::MAX, &[0]).is_err());
-    }
-
-    #[test]
-    fn what_is_filled_through_the_file_is_in_memory_and_never_past_its_end() {
-        let ram = GuestRam::allocate(MIN_BYTES, HugePages::None).unwrap();
-        ram.fill(PAGE_SIZE - 1, &[1, 2]).unwrap();
-        let here: [u8; 4] = ram.memory().read_obj(GuestAddress(PAGE_SIZE - 2)).unwrap();
-        assert_eq!(here, [0, 1, 2, 0]);
-        assert!(ram.fill(MIN_BYTES - 1, &[1, 2]).is_err());
-        assert!(ram.fill(u64::MAX, &[1]).is_err());
-        assert_eq!(ram.file.metadata().unwrap().len(), MIN_BYTES);
-    }
-
-    #[test]
-    fn absurd_sizes_are_refused() {
-        for bytes in [
-            0,
-            4096,
-            MIN_BYTES - PAGE_SIZE,
-            MIN_BYTES + 1,
-            MAX_BYTES + PAGE_SIZE,
-        ] {
-            assert!(matches!(
-                GuestRam::allocate(bytes, HugePages::None),
-                Err(MemoryError::Size { .. })
-            ));
-        }
-        assert!(matches!(
-            GuestRam::allocate(MIN_BYTES + PAGE_SIZE, HugePages::Huge2M),
-            Err(MemoryError::Size {
-                page_bytes: HUGE_2M,
-                ..
-            })
-        ));
-    }
-
-    #[test]
-    fn missing_huge_pages_are_reported_with_how_many_to_reserve() {
-        let error = match GuestRam::allocate(MAX_BYTES, HugePages::Huge2M) {
-            Ok(_) => return, // a machine with a terabyte of huge pages
-            Err(error) => error,
-        };
-        assert!(matches!(
-            error,
-            MemoryError::HugePages { pages: 524_288, .. } | MemoryError::Create { .. }
-        ));
-    }
-}
+mod tests;
