@@ -38,6 +38,9 @@ pub(crate) struct MsiMessage {
 
 /// One interrupt that a device raises as a message.
 pub(crate) trait MsiVector: Send + Sync {
+    /// Says that this disabled vector will be enabled with `message`. The kernel takes as long for one route as for all,
+    /// and can then be told of several at once.
+    fn expect(&self, _message: MsiMessage) {}
     /// Delivers `message` on each trigger from now on. Called again whenever the driver reprograms
     /// or unmasks the vector.
     ///

@@ -362,10 +362,11 @@ impl Guest {
         if let Some(firmware) = &self.machine.firmware {
             firmware.resume()?;
         }
-        self.machine.pci.resume_all();
         for vcpu in &self.machine.vcpus {
             vcpu.run()?;
         }
+        // The guest need not wait for the threads of its devices: a doorbell that it rings meanwhile stays rung.
+        self.machine.pci.resume_all();
         *self.phase() = Phase::Running;
         let now = Instant::now();
         *self.resumed.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);

@@ -32,13 +32,14 @@ pub(super) fn records(guest: &Guest) -> Result<RecordWriter, GuestError> {
     // The moment at which all clocks are saved.
     let clock = time::date(machine.vm.save_clock()?);
     let moment = Arc::new(Moment::new(clock.clock_ns));
-    // The vCPU threads save their vCPUs at the same time.
+    // The vCPU threads save their vCPUs at the same time, and this one the devices meanwhile.
     let answers: Vec<_> = machine
         .vcpus
         .iter()
         .map(|vcpu| vcpu.save(moment.clone()))
         .collect::<Result<_, _>>()?;
     let irqchip = machine.vm.save_irqchip()?;
+    let (root, devices) = machine.pci.save()?;
     for answer in answers {
         records.push(&answer.wait_done()?)?;
     }
@@ -55,7 +56,6 @@ pub(super) fn records(guest: &Guest) -> Result<RecordWriter, GuestError> {
     if let Some(flash) = &machine.flash {
         records.push(&flash.save())?;
     }
-    let (root, devices) = machine.pci.save()?;
     records.push(&root)?;
     for device in &devices {
         records.push(device)?;

@@ -23,6 +23,8 @@ pub(crate) const MAX_GSIS: usize = 2048;
 struct Routes {
     /// Index is the GSI minus [`IOAPIC_PINS`]. `None` is a free slot.
     messages: Vec<Option<MsiMessage>>,
+    /// Whether the kernel has other messages than these.
+    is_changed: bool,
 }
 
 /// The machine's interrupt routes and doorbells.
@@ -41,6 +43,7 @@ impl IrqRouter {
             vm,
             routes: Mutex::new(Routes {
                 messages: Vec::new(),
+                is_changed: false,
             }),
         };
         router.apply(&router.lock())?;
@@ -201,12 +204,17 @@ impl Message {
 }
 
 impl MsiVector for Message {
+    fn expect(&self, message: MsiMessage) {
+        let mut routes = self.router.lock();
+        routes.is_changed |= routes.messages[self.slot].replace(message) != Some(message);
+    }
+
     fn enable(&self, message: MsiMessage) -> Result<(), InterruptError> {
         let mut attached = self.attached();
+        self.expect(message);
         {
             let mut routes = self.router.lock();
-            if routes.messages[self.slot] != Some(message) {
-                routes.messages[self.slot] = Some(message);
+            if std::mem::take(&mut routes.is_changed) {
                 self.router.apply(&routes)?;
             }
         }

@@ -70,6 +70,8 @@ pub(crate) trait PciFunction: Send + Sync {
     fn save(&self) -> Result<Option<PciDeviceState>, StateError> {
         Ok(None)
     }
+    /// Says that this state, which is untrusted, is about to be restored.
+    fn expect(&self, _state: &PciDeviceState) {}
     /// Restores a saved state, which is untrusted. The function stays quiesced.
     ///
     /// # Errors

@@ -247,6 +247,16 @@ impl Msix {
         words
     }
 
+    /// Says that the table will be restored with `entries`, and enabled.
+    pub(crate) fn expect(&self, entries: impl Iterator<Item = Entry>) {
+        for (vector, entry) in self.vectors.iter().zip(entries) {
+            if entry.control & ENTRY_MASKED == 0 {
+                let (address, data) = (entry.address, entry.data);
+                vector.line.expect(MsiMessage { address, data });
+            }
+        }
+    }
+
     /// Restores a saved table. The caller has checked its length and the reserved bits.
     pub(crate) fn restore(&mut self, control: u16, entries: &[Entry], pending: &[u64]) {
         self.set_control(0);

@@ -204,6 +204,9 @@ impl PciRoot {
         if found & !ADDRESS_WRITABLE != 0 {
             return Err(PciError::ConfigAddress { found });
         }
+        for (state, (_, function)) in devices.iter().zip(self.with_state()) {
+            function.expect(state);
+        }
         for (state, (slot, function)) in devices.iter().zip(self.with_state()) {
             function
                 .restore(state)

@@ -199,6 +199,12 @@ impl VirtioDevice for Block {
         Ok(())
     }
 
+    fn request_quiesce(&self) {
+        if let Some(worker) = &self.worker {
+            worker.request_stop();
+        }
+    }
+
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
         let worker = self.worker.take();
         worker

@@ -18,7 +18,7 @@ use super::rx::RxWorker;
 use super::shared::{Driver, NetHandle, Shared};
 use super::tap::{NetError, TapQueue};
 use super::tx::TxWorker;
-use crate::devices::virtio::worker::{Handler, Worker};
+use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
 };
@@ -287,15 +287,16 @@ impl VirtioDevice for Net {
         Ok(())
     }
 
+    fn request_quiesce(&self) {
+        self.workers.rx.iter().for_each(Worker::request_stop);
+        self.workers.tx.iter().for_each(Worker::request_stop);
+        self.workers.control.iter().for_each(Worker::request_stop);
+    }
+
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
         self.shared.set_driver(None);
+        self.request_quiesce();
         let workers = std::mem::take(&mut self.workers);
-        fn request<H: Handler>(workers: &[Worker<H>]) {
-            workers.iter().for_each(Worker::request_stop);
-        }
-        request(&workers.rx);
-        request(&workers.tx);
-        request(workers.control.as_slice());
         let rx = workers.rx.into_iter().map(|w| w.stop().finish());
         let tx = workers.tx.into_iter().map(|w| w.stop().finish());
         let control = workers.control.into_iter().map(|w| w.stop().queue);

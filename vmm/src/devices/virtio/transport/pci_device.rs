@@ -235,6 +235,10 @@ impl PciFunction for VirtioPciDevice {
         persist::save(&self.lock()).map(Some)
     }
 
+    fn expect(&self, saved: &PciDeviceState) {
+        persist::expect(&self.lock(), saved);
+    }
+
     fn restore(&self, saved: &PciDeviceState) -> Result<(), StateError> {
         let mut state = self.lock();
         persist::restore(&mut state, saved)?;

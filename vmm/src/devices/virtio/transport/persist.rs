@@ -122,6 +122,13 @@ fn saved_entry(entry: &MsixEntry) -> SavedEntry {
     }
 }
 
+/// Tells the interrupt controller of the vectors that [`restore`] will open.
+pub(super) fn expect(state: &State, saved: &PciDeviceState) {
+    if state.registers.status() == 0 && saved.msix.enabled && !saved.msix.function_masked {
+        state.msix.expect(saved.msix.entries.iter().map(entry));
+    }
+}
+
 fn entry(saved: &SavedEntry) -> MsixEntry {
     MsixEntry {
         address: saved.address,
