@@ -10,7 +10,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use twox_hash::XxHash3_64;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ports::PAGE_BYTES;
 
@@ -38,7 +39,8 @@ impl DigestSeed {
     /// The digest of a page's content; never 0, which stands for "unknown".
     #[must_use]
     pub fn digest(self, page: &[u8]) -> u64 {
-        xxh3_64_with_seed(page, self.0).max(1)
+        // This crate's xxh3 uses AVX2 where the processor has it.
+        XxHash3_64::oneshot_with_seed(self.0, page).max(1)
     }
 }
 
