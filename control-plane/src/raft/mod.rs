@@ -31,6 +31,7 @@ mod fetching;
 mod incoming;
 mod link;
 mod log;
+mod notices;
 mod outgoing;
 mod replica;
 mod role;

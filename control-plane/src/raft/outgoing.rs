@@ -5,20 +5,23 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::Stream;
 use futures_util::future::{Either, select};
 use godwit_proto::id::{ClusterId, NodeId};
 use godwit_proto::raft::{
     self as record, AppendReply, AppendRequest, MAX_PIECE_BYTES, Member, RaftCall, RaftReply,
     RaftRequest, SnapshotPiece, SnapshotReply, TransferReply, TransferRequest, VoteRequest,
 };
+use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
 
 use super::link::{self, LinkError, MessageError, PeerLink};
+use super::notices;
 use super::state_machine::Image;
 use super::types::{
     self, Address, Peer, Snapshot, TypeConfig, Vote, log_id, log_id_record,
@@ -230,6 +233,8 @@ pub(super) fn pieces<'a>(
     })
 }
 
+type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
 impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     type SnapshotData = Image;
 
@@ -275,6 +280,18 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
             Ok(_) => Err(CallError::Mismatch.into_rpc()),
             Err(error) => Err(error.into_rpc()),
         }
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let input = notices::merged(input, |request| request.entries.is_empty());
+        stream_append_sequential(self, Box::pin(input), option)
     }
 
     async fn vote(
