@@ -35,18 +35,17 @@ pub enum Codec {
 }
 
 /// The zstd levels to choose from, fastest first, each with typical figures that hold until
-/// measured: bytes compressed per second, and bytes out for each byte in.
-const LEVELS: [(i8, f64, f64); 5] = [
-    (-5, 700e6, 0.55),
-    (-3, 600e6, 0.50),
-    (-1, 500e6, 0.45),
-    (1, 330e6, 0.34),
-    (3, 250e6, 0.32),
-];
+/// measured: bytes compressed per second, and bytes out for each byte in. Lower levels save less time
+/// than sending their additional bytes takes.
+const LEVELS: [(i8, f64, f64); 3] = [(-1, 560e6, 0.39), (1, 500e6, 0.36), (3, 330e6, 0.335)];
 
-/// The level until the link was measured. Buffers take the first writes whatever the speed of the link, so these would go raw
-/// even if it is slow. This level hardly delays a fast one.
-const FIRST_LEVEL: i8 = -3;
+/// The levels that a user can ask for.
+const LOWEST_LEVEL: i8 = -5;
+const HIGHEST_LEVEL: i8 = 3;
+
+/// The level until the link was measured, and the lowest for a narrow one. Buffers take the first writes whatever the speed of
+/// the link, so these would go raw even if it is slow.
+const USUAL_LEVEL: i8 = 1;
 
 /// After this many writes of which none had to wait, a link counts as fast.
 const UNKNOWN_WRITES: u32 = 16;
@@ -85,10 +84,13 @@ const LINK_GROWTH: f64 = 1.5;
 /// link.
 const FIRST_GROWTH_PATIENCE: u32 = 4;
 
-/// The same number once the link was measured: at first, and at most. It doubles each time that the
-/// assumption proves wrong.
-const MIN_GROWTH_PATIENCE: u32 = 8;
-const MAX_GROWTH_PATIENCE: u32 = 64;
+/// The same number once the link was measured.
+const GROWTH_PATIENCE: u32 = 8;
+
+/// And before the first growth after an assumption has proved wrong, at first and at most: finding that out has cost some
+/// megabytes that went raw. It doubles each time.
+const FIRST_DISTRUST: u32 = 128;
+const MAX_DISTRUST: u32 = 1024;
 
 /// The part of an assumed link rate that must be reached to confirm the assumption.
 const ASSUMED_REACHED: f64 = 0.8;
@@ -147,6 +149,7 @@ pub struct CodecChooser {
     /// Whether `link` is an assumption: the first guess, or a measurement that has grown since.
     link_assumed: bool,
     growth_patience: u32,
+    distrust: u32,
     until_growth: u32,
     speed: Scale,
     ratio: Scale,
@@ -168,6 +171,7 @@ impl CodecChooser {
             until_known: UNKNOWN_WRITES,
             link_assumed: true,
             growth_patience: FIRST_GROWTH_PATIENCE,
+            distrust: FIRST_DISTRUST,
             until_growth: FIRST_GROWTH_PATIENCE,
             speed: Scale::NEUTRAL,
             ratio: Scale::NEUTRAL,
@@ -264,10 +268,11 @@ impl CodecChooser {
             false => self.until_known.saturating_sub(1),
         };
         if waited && self.link_assumed {
-            let right = speed >= self.link * ASSUMED_REACHED;
-            let patience = if right { 1 } else { self.growth_patience * 2 };
-            self.growth_patience = patience.clamp(MIN_GROWTH_PATIENCE, MAX_GROWTH_PATIENCE);
-            self.until_growth = self.growth_patience;
+            self.growth_patience = GROWTH_PATIENCE;
+            (self.until_growth, self.distrust) = match speed >= self.link * ASSUMED_REACHED {
+                true => (GROWTH_PATIENCE, FIRST_DISTRUST),
+                false => (self.distrust, (self.distrust * 2).min(MAX_DISTRUST)),
+            };
             self.link = speed;
             self.link_assumed = false;
         } else if waited {
@@ -317,12 +322,14 @@ impl CodecChooser {
     fn decide(&mut self) {
         self.current = match self.compression {
             Compression::Off => Codec::Raw,
-            Compression::Level(level) => Codec::Zstd(level.clamp(LEVELS[0].0, LEVELS[4].0)),
-            Compression::Auto if self.until_known > 0 => Codec::Zstd(FIRST_LEVEL),
+            Compression::Level(level) => Codec::Zstd(level.clamp(LOWEST_LEVEL, HIGHEST_LEVEL)),
+            Compression::Auto if self.until_known > 0 => Codec::Zstd(USUAL_LEVEL),
             Compression::Auto => {
                 let (mut best, mut gain) = (self.current, MIN_GAIN);
                 let now = self.predicted_bytes_per_second(self.current);
-                let others = LEVELS.iter().map(|&(level, ..)| Codec::Zstd(level));
+                let others = LEVELS.iter().map(|&(level, ..)| level);
+                let others = others.filter(|&level| level >= USUAL_LEVEL || !self.link_is_narrow());
+                let others = others.map(Codec::Zstd);
                 for codec in others.chain([Codec::Raw]) {
                     let codec_gain = self.predicted_bytes_per_second(codec) / now;
                     if codec_gain > gain {
