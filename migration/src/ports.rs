@@ -163,7 +163,11 @@ pub trait ArrivingMemory: Send + Sync {
 }
 
 /// The threads that a migration runs on.
-pub trait Threads: Send + Sync {
+pub trait Threads: Send + Sync + std::fmt::Debug {
+    /// The calling thread works for the migration from now on.
+    fn enter(&self);
+    /// The calling thread ends.
+    fn leave(&self);
     /// Whether guests come first where processors are scarce. Has no effect where that could not be taken back.
     fn let_guests_go_first(&self, first: bool);
 }

@@ -1,8 +1,8 @@
 //! Messages and links that reach the target's driver. Each link has a number.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::FromSource;
@@ -17,6 +17,11 @@ use crate::transport::{CloseCode, FrameReceiver, Peer, Receiver, TargetLink, Tra
 
 /// Pause after an attempt of the source to connect again has failed.
 const DOOR_PAUSE: Duration = Duration::from_millis(100);
+
+/// In the middle of a round the driver hears of batches when this many have been applied, or with the first after this time.
+/// Waking its thread for each would take a tenth of the processor time of a move.
+const HELD_BATCHES: usize = MAX_HEARD / 2;
+const HELD_FOR: Duration = Duration::from_millis(20);
 
 /// Something that the driver has to handle.
 pub(super) enum Happening {
@@ -50,6 +55,15 @@ pub(super) struct Told {
 struct Backlog {
     waiting: AtomicUsize,
     room: Notify,
+    held: Mutex<Held>,
+}
+
+/// Batches of which the driver has not heard yet.
+#[derive(Default)]
+struct Held {
+    batches: Vec<Event>,
+    /// Until when they may wait; `None` unless a round has begun and the source has said nothing since.
+    until: Option<Instant>,
 }
 
 /// Creates the queue for what happens on the links to a source.
@@ -92,6 +106,36 @@ impl Events {
         self.told.backlog.waiting.fetch_add(1, Ordering::AcqRel);
         // Without a receiver the migration has ended.
         let _ = self.told.sender.send(happening);
+    }
+
+    /// Reports a batch that was applied, perhaps later: nothing waits for it before the source says that its round ends.
+    pub(super) fn tell_of_batch(&self, applied: Event) {
+        let (mut held, now) = (self.held(), Instant::now());
+        held.batches.push(applied);
+        if held.batches.len() >= HELD_BATCHES || held.until.is_none_or(|until| now >= until) {
+            held.until = held.until.map(|_| now + HELD_FOR);
+            self.release(&mut held);
+        }
+    }
+
+    /// Reports an event of the control stream, after the batches that were applied before it.
+    fn tell_of_control(&self, event: Event) {
+        let mut held = self.held();
+        self.release(&mut held);
+        let begins = matches!(event, Event::Control(FromSource::RoundBegin { .. }));
+        held.until = begins.then(Instant::now);
+        self.tell(Happening::FromLink(self.number, event));
+    }
+
+    fn held(&self) -> MutexGuard<'_, Held> {
+        let held = self.told.backlog.held.lock();
+        held.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn release(&self, held: &mut Held) {
+        for applied in held.batches.drain(..) {
+            self.tell(Happening::Event(applied));
+        }
     }
 
     /// Waits until fewer than [`MAX_HEARD`] happenings wait for the machine.
@@ -187,7 +231,7 @@ pub(super) async fn listen(mut control: FrameReceiver, events: Events) {
             }
         };
         let over = matches!(event, Event::LinkLost);
-        events.tell(Happening::FromLink(events.number, event));
+        events.tell_of_control(event);
         if over {
             return;
         }

@@ -8,7 +8,7 @@ use godwit_proto::frame::FrameKind;
 use godwit_proto::migrate::{PageRun, VERSIONS};
 
 use super::coded;
-use super::rounds::bytes_by_kind;
+use super::sender::bytes_by_kind;
 use crate::page::{CodecChooser, Compression, PageEncoder, SentPages};
 use crate::ports::GuestMemory;
 use crate::report::BytesByKind;

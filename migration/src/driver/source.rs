@@ -491,8 +491,9 @@ impl Driver {
                     Ok(Event::Paused)
                 }),
                 Command::SaveState => {
-                    let guest = self.guest.guest.clone();
-                    self.work(Step::SaveState, move || Ok(Event::Saved(guest.save()?)));
+                    self.at_once(Step::SaveState, || {
+                        Ok(Event::Saved(self.guest.guest.save()?))
+                    });
                 }
                 Command::ResumeGuest => {
                     let guest = self.guest.guest.clone();

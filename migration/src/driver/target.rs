@@ -414,7 +414,9 @@ impl Driver {
         };
         self.readers.spawn(reader(u16::MAX).serve_faults(faults));
         for (stream, bulk) in (0..).zip(bulk) {
-            self.readers.spawn(reader(stream).serve_bulk(bulk));
+            let runtime = bulk.runtime().clone();
+            let read = reader(stream).serve_bulk(bulk);
+            self.readers.spawn_on(read, &runtime);
         }
         // Removes the readers of old links, which have ended.
         while self.readers.try_join_next().is_some() {}

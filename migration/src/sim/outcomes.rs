@@ -239,10 +239,10 @@ fn an_undisturbed_move_takes_these_steps() {
         after[paused..],
         [
             "pause guest",
-            "save state",
             "collect dirty",
             "send",
             "send round",
+            "save state",
             "send",
             "restore state",
             "answer",

@@ -69,8 +69,6 @@ impl Switching {
             Event::Paused if core.runs == Runs::Perhaps => {
                 core.runs = Runs::No;
                 core.times.paused = Some(core.now);
-                // The state is saved while the last pages are found and sent.
-                core.out.push(Command::SaveState);
                 if core.dirty_log {
                     core.out.push(Command::CollectDirty);
                 } else {
@@ -187,7 +185,8 @@ impl Switching {
             }
             core.out.push(Command::DigestMemory(at_target));
         }
-        self.send_state(core);
+        // The state is saved while the last pages are sent.
+        core.out.push(Command::SaveState);
     }
 
     /// Sends the state once the missing pages and the digests have been sent, as the target

@@ -9,11 +9,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::addresses::Addresses;
+use super::bulk_loop::BulkLoop;
 use super::config::{Carries, Tuning, provider};
 use super::error::TransportError;
 use super::identity::{Fingerprint, Identity};
 use super::shallow::QueueBound;
 use super::socket;
+use super::tag::TagKey;
 use super::verify::PinnedTarget;
 
 /// Connects to the target with the source's certificate.
@@ -22,6 +24,7 @@ pub(super) struct Caller {
     pub(super) target: Fingerprint,
     pub(super) identity: Arc<Identity>,
     pub(super) tuning: Tuning,
+    pub(super) key: TagKey,
 }
 
 /// A connection to the pinned target, on which nothing has been sent yet.
@@ -30,6 +33,7 @@ pub(super) struct Called {
     pub(super) address: SocketAddr,
     pub(super) endpoint: Endpoint,
     pub(super) connection: Connection,
+    pub(super) bulk_loop: Option<BulkLoop>,
 }
 
 /// An address of the target that could not be reached.
@@ -61,13 +65,24 @@ impl Caller {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
             SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
         };
-        let endpoint = socket::endpoint(any, &self.tuning, None)?;
         let pin = Arc::new(PinnedTarget::new(provider(), self.target));
         let pinned = Arc::clone(&pin);
-        let config = self.tuning.client(&self.identity, pinned, carries, bound)?;
-        let connecting = endpoint
-            .connect_with(config, address, Identity::NAME)
-            .map_err(|source| TransportError::Dial { address, source })?;
+        let mut config = self.tuning.client(&self.identity, pinned, carries, bound)?;
+        let bind = || socket::endpoint(any, &self.tuning);
+        let (endpoint, bulk_loop) = if carries == Carries::Bulk {
+            let first_id = self.key.first_id();
+            config.initial_dst_cid_provider(Arc::new(move || first_id));
+            let started = BulkLoop::start(&self.tuning, bind)?;
+            (started.endpoint.clone(), Some(started))
+        } else {
+            (bind()?, None)
+        };
+        let connecting = {
+            // quinn serves a connection on the runtime that it is made in.
+            let _entered = bulk_loop.as_ref().map(|of| of.runtime.enter());
+            endpoint.connect_with(config, address, Identity::NAME)
+        };
+        let connecting = connecting.map_err(|source| TransportError::Dial { address, source })?;
         let connection = connecting.await.map_err(|error| match pin.refused() {
             Some(found) => TransportError::PinMismatch {
                 expected: self.target,
@@ -79,6 +94,7 @@ impl Caller {
             address,
             endpoint,
             connection,
+            bulk_loop,
         })
     }
 

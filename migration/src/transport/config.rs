@@ -19,6 +19,7 @@ use super::error::TransportError;
 use super::identity::Identity;
 use super::shallow::{QueueBound, ShallowConfig};
 use super::verify::{AnySource, PinnedTarget};
+use crate::ports::Threads;
 
 /// The protocol's name in TLS. A change that an older build cannot follow gets a new number.
 pub(super) const ALPN: &[u8] = b"godwit-migrate/1";
@@ -30,8 +31,6 @@ const MAX_MTU: u16 = 65_507;
 pub(super) const MAX_BULK_STREAMS: u8 = 16;
 /// The most connections of a link besides the first: one for each address.
 pub(super) const MAX_BULK_CONNECTIONS: u8 = Addresses::MAX as u8;
-/// The most connections for bulk that one address of a target can use: all their packets come through one socket.
-const MOST_USEFUL: u8 = 4;
 /// The valid range of a stream's window: a target must not make the source buffer without limit.
 const STREAM_WINDOW: std::ops::RangeInclusive<u32> = 64 << 10..=32 << 20;
 /// The control and fault streams, which have windows of their own besides those of bulk.
@@ -103,6 +102,8 @@ pub struct Tuning {
     pub bandwidth_cap: Option<u64>,
     /// The cable that the link runs over if a fault may cut it, see [`crate::fault`].
     pub cable: Option<Cable>,
+    /// Learns of the threads that the link starts for its connections for bulk.
+    pub threads: Option<Arc<dyn Threads>>,
 }
 
 impl Default for Tuning {
@@ -123,19 +124,17 @@ impl Default for Tuning {
             max_frame_bytes: MAX_MESSAGE_BYTES,
             bandwidth_cap: None,
             cable: None,
+            threads: None,
         }
     }
 }
 
 impl Tuning {
-    /// The number of connections for bulk that a host with this many processors can serve.
-    ///
-    /// The packets of a connection are made and encrypted one after the other, by one processor at a time, which is
-    /// less than the fastest links carry. Another processor prepares the pages. Where the link is the limit, further connections
-    /// neither help nor harm.
+    /// The number of connections for bulk that a host with this many processors can serve: each has one thread. How many of
+    /// them carry pages is found out on the way.
     #[must_use]
     pub fn connections_for(processors: usize) -> u8 {
-        u8::try_from(processors / 2).map_or(MOST_USEFUL, |half| half.clamp(1, MOST_USEFUL))
+        processors.clamp(1, MAX_BULK_CONNECTIONS.into()) as u8
     }
 
     /// # Errors

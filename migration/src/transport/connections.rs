@@ -3,7 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use quinn::{Connection, ConnectionError, Endpoint};
+use tokio::runtime::Handle;
 
+use super::bulk_loop::BulkLoop;
 use super::call::Unreached;
 use super::cap::Cap;
 use super::error::{CloseCode, TransportError};
@@ -13,7 +15,12 @@ use super::shallow::QueueBound;
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) connections: Vec<Connection>,
+    /// The loop of each connection that has one.
+    pub(super) loops: Vec<Option<BulkLoop>>,
+    /// The endpoints of the others.
     pub(super) endpoints: Vec<Endpoint>,
+    /// The runtime of the others.
+    runtime: Handle,
     pub(super) cap: Cap,
     /// The bound on the queue of this side's bulk data.
     pub(super) bound: Arc<QueueBound>,
@@ -26,11 +33,12 @@ pub(super) struct Shared {
 impl Shared {
     /// Takes the connections of a link; the first one carries control and faults.
     pub(super) fn new(
-        connections: Vec<Connection>,
+        connections: Vec<(Connection, Option<BulkLoop>)>,
         endpoints: Vec<Endpoint>,
         cap: Cap,
         bound: Arc<QueueBound>,
     ) -> Self {
+        let (connections, loops): (Vec<_>, Vec<_>) = connections.into_iter().unzip();
         let first_end = Arc::new(OnceLock::new());
         if connections.len() > 1 {
             for watched in &connections {
@@ -43,7 +51,9 @@ impl Shared {
         }
         Self {
             connections,
+            loops,
             endpoints,
+            runtime: Handle::current(),
             cap,
             bound,
             unreached: Vec::new(),
@@ -55,6 +65,18 @@ impl Shared {
     pub(super) fn without(mut self, unreached: Vec<Unreached>) -> Self {
         self.unreached = unreached;
         self
+    }
+
+    /// The index of the connection that carries the bulk stream of this index: they are dealt out in turn.
+    pub(super) fn carrying(&self, stream: usize) -> usize {
+        let others = self.connections.len() - 1;
+        stream.checked_rem(others).map_or(0, |other| 1 + other)
+    }
+
+    /// The runtime that serves the connection of this index.
+    pub(super) fn runtime_of(&self, connection: usize) -> &Handle {
+        let of_loop = self.loops[connection].as_ref();
+        of_loop.map_or(&self.runtime, |of| &of.runtime)
     }
 
     pub(super) fn close(&self, code: CloseCode, text: &str) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use godwit_proto::frame::Limits;
 use godwit_proto::version::VersionRange;
 use quinn::{Connection, RecvStream, SendStream};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::addresses::Addresses;
@@ -20,6 +21,7 @@ use super::framed::Framed;
 use super::identity::Identity;
 use super::link::{Link, Peer, SourceLink};
 use super::stream::StreamKind;
+use super::tag::TagKey;
 use super::token::Token;
 
 /// How long the other addresses may take to answer after the first one, when a cut link is made again:
@@ -72,10 +74,19 @@ impl Dialer {
                 target: token.target,
                 identity,
                 tuning,
+                key: TagKey::new(token.secret()),
             },
             token,
             versions,
         })
+    }
+
+    /// Makes this a source whose connection ids mean nothing to the target, as those of a build without loops.
+    #[cfg(test)]
+    pub(super) fn with_ids_like_any_other(mut self) -> Self {
+        let other = Token::generate(self.token.target, &[]).expect("random numbers");
+        self.caller.key = TagKey::new(other.secret());
+        self
     }
 
     /// Begins the migration of the token, over all addresses of the target that can be reached (MIG-90
@@ -135,34 +146,38 @@ impl Dialer {
             bulk_streams: tuning.bulk_streams,
             bulk_connections: tuning.connections_to(addresses.len()),
         };
-        let (mut connections, mut endpoints) = (Vec::new(), Vec::new());
-        let (mut first, mut last) = (None, 0);
-        while ask.index <= last {
-            // Control, faults and the first bulk connection use the first address; further bulk
-            // connections take all in turn.
-            let place = usize::from(ask.index.saturating_sub(1)) % addresses.len();
-            let carries = match (ask.index, ask.bulk_connections) {
-                (0, 1..) => Carries::Messages,
-                _ => Carries::Bulk,
-            };
-            let called = match (carries, spare[place].take()) {
-                (Carries::Bulk, Some(called)) => called,
-                (_, kept) => {
-                    spare[place] = kept;
-                    let address = addresses[place];
-                    self.caller.call(address, carries, &bound).await?
-                }
-            };
-            let admitted = self.admitted(called, ask).await?;
-            connections.push(admitted.called.connection);
-            endpoints.push(admitted.called.endpoint);
-            if first.is_none() {
-                last = admitted.answer.bulk_connections;
-                first = Some((admitted.stream, admitted.answer));
+        // Control, faults and the first bulk connection use the first address; further bulk connections take all in turn.
+        let first = match spare[0].take_if(|_| ask.bulk_connections == 0) {
+            Some(called) => called,
+            None => {
+                let call = self.caller.call(addresses[0], Carries::Messages, &bound);
+                call.await?
             }
-            ask.index += 1;
+        };
+        let first = self.admitted(first, ask).await?;
+        let (control, answer) = (first.stream, first.answer);
+        // Asks must come in order, but the handshakes can take their round trips together.
+        let mut calls = JoinSet::new();
+        for turn in 0..usize::from(answer.bulk_connections) {
+            let place = turn % addresses.len();
+            let (caller, bound) = (self.caller.clone(), Arc::clone(&bound));
+            let (address, made) = (addresses[place], spare[place].take());
+            calls.spawn(async move {
+                match made {
+                    Some(called) => (turn, Ok(called)),
+                    None => (turn, caller.call(address, Carries::Bulk, &bound).await),
+                }
+            });
         }
-        let (control, answer) = first.ok_or(TransportError::ClosedHere)?;
+        let mut others = calls.join_all().await;
+        others.sort_by_key(|(turn, _)| *turn);
+        let endpoints = vec![first.called.endpoint];
+        let mut connections = vec![(first.called.connection, first.called.bulk_loop)];
+        for (_, called) in others {
+            ask.index += 1;
+            let called = self.admitted(called?, ask).await?.called;
+            connections.push((called.connection, called.bulk_loop));
+        }
         let cap = Cap::new(tuning.bandwidth_cap);
         let shared = Shared::new(connections, endpoints, cap, bound).without(unreached);
         self.streams(Arc::new(shared), control, answer).await
@@ -220,14 +235,11 @@ impl Dialer {
         let fault = open_bidi(first, StreamKind::Fault).await?;
         let mut bulk = Vec::with_capacity(answer.bulk_streams.into());
         for index in 0..answer.bulk_streams {
-            let connection = match shared.connections.len() - 1 {
-                0 => first,
-                others => &shared.connections[1 + usize::from(index) % others],
-            };
-            let opened = connection.open_uni().await.map_err(TransportError::lost)?;
+            let over = shared.carrying(index.into());
+            let opened = shared.connections[over].open_uni().await;
+            let opened = opened.map_err(TransportError::lost)?;
             let stream = label(opened, StreamKind::Bulk(index)).await?;
-            let connection = connection.clone();
-            bulk.push(BulkSender::new(stream, connection, stall_limit, &shared));
+            bulk.push(BulkSender::new(stream, over, stall_limit, &shared));
         }
         Ok(Link {
             control: Framed::new(Phase::Control, control, limits, stall_limit, &shared),

@@ -13,6 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
 use super::admission::{ASK_BYTES, Admission, Answer, Ask, Purpose};
+use super::bulk_loop::BulkLoop;
 use super::config::Tuning;
 use super::dialer::exporter;
 use super::error::{CloseCode, Phase, TransportError};
@@ -41,6 +42,7 @@ pub(super) struct Door {
 #[derive(Debug)]
 pub(super) struct Admitted {
     pub(super) connection: Connection,
+    pub(super) bulk_loop: Option<BulkLoop>,
     pub(super) stream: (SendStream, RecvStream),
     pub(super) ask: Ask,
     pub(super) answer: Answer,
@@ -83,10 +85,26 @@ impl Door {
         }
     }
 
+    /// Admits a connection or logs why not, within [`Tuning::handshake_limit`].
+    async fn examine(
+        &self,
+        incoming: Incoming,
+        bulk_loop: Option<BulkLoop>,
+        admitted: &mpsc::Sender<Admitted>,
+    ) {
+        let (address, limit) = (incoming.remote_address(), self.tuning.handshake_limit);
+        match timeout(limit, self.admit(incoming, bulk_loop, admitted)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::info!(%address, %error, "source not let in"),
+            Err(_) => tracing::info!(%address, "source not let in: it said nothing"),
+        }
+    }
+
     /// Completes the handshake, receives the ask, answers it, and passes the connection on.
     async fn admit(
         &self,
         incoming: Incoming,
+        bulk_loop: Option<BulkLoop>,
         admitted: &mpsc::Sender<Admitted>,
     ) -> Result<(), TransportError> {
         let connecting = incoming.accept().map_err(TransportError::lost)?;
@@ -130,6 +148,7 @@ impl Door {
         })?;
         let given_on = admitted.try_send(Admitted {
             connection: connection.clone(),
+            bulk_loop,
             stream: (send, receive),
             ask,
             answer,
@@ -150,7 +169,6 @@ pub(super) async fn accept_all(
 ) {
     let slots = Arc::new(Semaphore::new(MAX_PENDING));
     while let Some(incoming) = endpoint.accept().await {
-        let address = incoming.remote_address();
         // Under load, first make the peer prove its address.
         if slots.available_permits() < MAX_PENDING / 2 && incoming.may_retry() {
             let _ = incoming.retry();
@@ -162,13 +180,28 @@ pub(super) async fn accept_all(
         };
         let (door, admitted) = (Arc::clone(&door), admitted.clone());
         tokio::spawn(async move {
-            let limit = door.tuning.handshake_limit;
-            match timeout(limit, door.admit(incoming, &admitted)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::info!(%address, %error, "source not let in"),
-                Err(_) => tracing::info!(%address, "source not let in: it said nothing"),
-            }
+            door.examine(incoming, None, &admitted).await;
             drop(slot);
+        });
+    }
+}
+
+/// Handles the one incoming connection of each loop that a [port](super::port) starts, on that loop. The port bounds their
+/// number.
+pub(super) async fn accept_on_loops(
+    mut loops: mpsc::UnboundedReceiver<BulkLoop>,
+    door: Arc<Door>,
+    admitted: mpsc::Sender<Admitted>,
+) {
+    while let Some(started) = loops.recv().await {
+        let (door, admitted) = (Arc::clone(&door), admitted.clone());
+        started.runtime.clone().spawn(async move {
+            let endpoint = started.endpoint.clone();
+            let incoming = timeout(door.tuning.handshake_limit, endpoint.accept()).await;
+            if let Ok(Some(incoming)) = incoming {
+                door.examine(incoming, Some(started), &admitted).await;
+            }
+            endpoint.set_server_config(None);
         });
     }
 }

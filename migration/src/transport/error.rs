@@ -218,6 +218,9 @@ pub enum TransportError {
         #[source]
         source: io::Error,
     },
+    /// The thread of a connection for bulk cannot be set up.
+    #[error("cannot start the loop of a connection for bulk")]
+    Loop(#[source] io::Error),
     /// The address cannot be dialled.
     #[error("cannot dial {address}")]
     Dial {

@@ -15,7 +15,7 @@ use super::framed::Framed;
 use super::identity::Fingerprint;
 
 /// How long a side waits for its last packets to be sent.
-const GOODBYE: Duration = Duration::from_secs(1);
+pub(super) const GOODBYE: Duration = Duration::from_secs(1);
 
 /// The same for packets that need no acknowledgement, and the interval in which their number is
 /// checked.
@@ -160,7 +160,8 @@ impl Peer {
     pub async fn close(&self, code: CloseCode, text: &str) {
         self.shared.close(code, text);
         let quiet = async {
-            for endpoint in &self.shared.endpoints {
+            let of_loops = self.shared.loops.iter().flatten().map(|of| &of.endpoint);
+            for endpoint in self.shared.endpoints.iter().chain(of_loops) {
                 endpoint.wait_idle().await;
             }
         };

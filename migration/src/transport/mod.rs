@@ -18,7 +18,8 @@
 //! end. It never redials by itself: its user calls [`Dialer::resume`].
 //!
 //! If a target has several addresses, each has a connection for bulk, and the first that can be
-//! reached also has the connection for messages (MIG-90 to MIG-96).
+//! reached also has the connection for messages (MIG-90 to MIG-96). Each connection for bulk has a thread of its own at both
+//! ends, its *loop* (MIG-97); the work on its pages belongs there too, see [`BulkSender::runtime`].
 //!
 //! Invariants:
 //! - Bulk delays neither faults nor control: each stream has a window of its own, and the window of
@@ -68,7 +69,9 @@
 mod addresses;
 mod admission;
 mod base64url;
+mod batching;
 mod bulk;
+mod bulk_loop;
 mod cable;
 mod call;
 mod cap;
@@ -81,11 +84,13 @@ mod framed;
 mod identity;
 mod link;
 mod meter;
+mod port;
 mod receiver;
 mod shallow;
 mod socket;
 mod stall;
 mod stream;
+mod tag;
 mod token;
 mod verify;
 pub use addresses::{Addresses, AddressesError};
@@ -107,5 +112,3 @@ pub use token::{Token, TokenError};
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod throughput;

@@ -19,13 +19,14 @@ use super::bulk::BulkReceiver;
 use super::cap::Cap;
 use super::config::Tuning;
 use super::connections::Shared;
-use super::door::{Admitted, Door, accept_all, kind, prioritise};
+use super::door::{Admitted, Door, accept_all, accept_on_loops, kind, prioritise};
 use super::error::{CloseCode, Phase, TransportError};
 use super::framed::Framed;
 use super::identity::Identity;
 use super::link::{Link, Peer, TargetLink};
-use super::socket;
+use super::port::Port;
 use super::stream::StreamKind;
+use super::tag::TagKey;
 use super::token::Token;
 
 /// The most admitted connections that wait to be accepted.
@@ -75,10 +76,12 @@ impl Receiver {
     ) -> Result<Self, TransportError> {
         tuning.check()?;
         let identity = Identity::generate()?;
-        let (mut endpoints, mut bound) = (Vec::new(), Vec::new());
+        let mut token = Token::generate(identity.fingerprint(), &[])?;
+        let (mut endpoints, mut loops, mut bound) = (Vec::new(), Vec::new(), Vec::new());
         for &address in addresses.into().as_slice() {
-            let server = tuning.server(&identity)?;
-            let endpoint = socket::endpoint(address, &tuning, Some(server))?;
+            let (server, key) = (tuning.server(&identity)?, TagKey::new(token.secret()));
+            let (endpoint, started) = Port::listen(address, &tuning, server, key)?;
+            loops.push(started);
             let at = endpoint.local_addr();
             bound.push(at.map_err(|source| TransportError::Bind { address, source })?);
             endpoints.push(endpoint);
@@ -94,7 +97,7 @@ impl Receiver {
             told.extend(bound.iter().filter(|at| !at.ip().is_unspecified()));
         }
         let addresses = Addresses::new(bound).expect("sockets are bound to addresses of their own");
-        let mut token = Token::generate(identity.fingerprint(), &told)?;
+        token.set_addresses(&told)?;
         token.guest = invitation.guest;
         token.expires_unix_seconds = invitation.valid_for.map(unix_seconds_after);
         // If the time is beyond the range of the clock, the token never expires.
@@ -104,9 +107,9 @@ impl Receiver {
         let door = Arc::new(Door::new(&token, expires, tuning, reachable_at));
         let (sender, admitted) = mpsc::channel(MAX_ADMITTED);
         let mut acceptors = JoinSet::new();
-        for endpoint in &endpoints {
-            let (endpoint, door) = (endpoint.clone(), Arc::clone(&door));
-            acceptors.spawn(accept_all(endpoint, door, sender.clone()));
+        for (endpoint, loops) in endpoints.iter().zip(loops) {
+            acceptors.spawn(accept_all(endpoint.clone(), door.clone(), sender.clone()));
+            acceptors.spawn(accept_on_loops(loops, door.clone(), sender.clone()));
         }
         Ok(Self {
             endpoints,
@@ -218,11 +221,14 @@ impl Receiver {
             };
             let code = CloseCode::Protocol.varint();
             if next.source == first.source && next.ask == expected {
-                others.push(next.connection);
+                others.push((next.connection, next.bulk_loop));
             } else if next.source == first.source && next.ask.index == 0 {
                 // The source gave that link up and makes a new one, which shares no connection with the
                 // old one (MIG-94).
-                for old in others.drain(..).chain([first.connection]) {
+                for (old, _) in others
+                    .drain(..)
+                    .chain([(first.connection, first.bulk_loop)])
+                {
                     old.close(code, b"begun anew");
                 }
                 first = next;
@@ -232,12 +238,13 @@ impl Receiver {
         }
         let Admitted {
             connection,
+            bulk_loop,
             stream: control,
             answer,
             source,
             ..
         } = first;
-        let connections = [vec![connection], others].concat();
+        let connections = [vec![(connection, bulk_loop)], others].concat();
         let tuning = self.door.tuning();
         let cap = Cap::new(None);
         let endpoints = self.endpoints.clone();
@@ -284,21 +291,17 @@ async fn bulk_streams(
     shared: &Arc<Shared>,
     count: u8,
 ) -> Result<Vec<BulkReceiver>, TransportError> {
-    let others = shared.connections.len() - 1;
     let mut slots: Vec<Option<BulkReceiver>> = (0..count).map(|_| None).collect();
     for turn in 0..usize::from(count) {
-        let connection = match others {
-            0 => &shared.connections[0],
-            others => &shared.connections[1 + turn % others],
-        };
-        let stream = connection.accept_uni().await;
+        let over = shared.carrying(turn);
+        let stream = shared.connections[over].accept_uni().await;
         let mut stream = stream.map_err(TransportError::lost)?;
         let slot = match kind(&mut stream).await? {
             StreamKind::Bulk(index) => slots.get_mut(usize::from(index)),
             _ => None,
         };
         match slot {
-            Some(slot) if slot.is_none() => *slot = Some(BulkReceiver::new(stream, shared)),
+            Some(slot) if slot.is_none() => *slot = Some(BulkReceiver::new(stream, over, shared)),
             _ => {
                 let what = "bulk stream twice, or without a number";
                 return Err(TransportError::Protocol { what });

@@ -12,6 +12,7 @@ use super::config::ALPN;
 use super::*;
 
 mod endpoints;
+mod loops;
 
 const LOOPBACK: &str = "127.0.0.1:0";
 /// Generous: no test takes this long unless it hangs.
@@ -264,7 +265,7 @@ fn stranger(
     };
     tls.alpn_protocols = vec![alpn.to_vec()];
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
-    let endpoint = super::socket::endpoint(LOOPBACK.parse().unwrap(), &Tuning::default(), None);
+    let endpoint = super::socket::endpoint(LOOPBACK.parse().unwrap(), &Tuning::default());
     (
         endpoint.unwrap(),
         quinn::ClientConfig::new(Arc::new(crypto)),

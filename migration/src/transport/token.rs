@@ -111,20 +111,29 @@ impl Token {
     /// # Errors
     /// [`TokenError::TooManyAddresses`], [`TokenError::Random`].
     pub fn generate(target: Fingerprint, addresses: &[SocketAddr]) -> Result<Self, TokenError> {
+        let mut secret = [0; Secret::BYTES];
+        let random = SystemRandom::new();
+        random.fill(&mut secret).map_err(|_| TokenError::Random)?;
+        let mut token = Self {
+            target,
+            guest: None,
+            expires_unix_seconds: None,
+            addresses: Vec::new(),
+            secret: Secret(secret),
+        };
+        token.set_addresses(addresses)?;
+        Ok(token)
+    }
+
+    /// # Errors
+    /// [`TokenError::TooManyAddresses`].
+    pub(super) fn set_addresses(&mut self, addresses: &[SocketAddr]) -> Result<(), TokenError> {
         if addresses.len() > Self::MAX_ADDRESSES {
             let count = addresses.len();
             return Err(TokenError::TooManyAddresses { count });
         }
-        let mut secret = [0; Secret::BYTES];
-        let random = SystemRandom::new();
-        random.fill(&mut secret).map_err(|_| TokenError::Random)?;
-        Ok(Self {
-            target,
-            guest: None,
-            expires_unix_seconds: None,
-            addresses: addresses.to_vec(),
-            secret: Secret(secret),
-        })
+        self.addresses = addresses.to_vec();
+        Ok(())
     }
 
     /// The addresses of the target, best first; may be empty.

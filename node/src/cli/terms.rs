@@ -50,7 +50,8 @@ pub(super) struct Terms {
     /// Most bytes per second on the network: bytes, or with K, M or G
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
-    /// Number of streams for pages, 1 to 16 [default: 4]
+    /// Number of streams for pages, 1 to 16; a move uses at most as many processors for them [default: one
+    /// for each processor, 4 to 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
     streams: Option<u16>,
     /// Keep the guest's memory at the source for this many seconds after the move, so that the guest

@@ -54,7 +54,21 @@ fn forecast_and_move(cmdline: &str, words: &[&str]) -> (Value, Value) {
     let receipt = document(&with(&[]));
     assert_eq!(source.end().code, Some(0));
     assert_healthy(&mut target);
+    // A forecast leaves the target's threads behind guests, and a vCPU has the priority of the thread that built it.
+    let usual = rustix::process::getpriority_process(None).unwrap();
+    assert_eq!(priorities_of_vcpus(target.pid()), [usual; 2]);
     (forecast, receipt)
+}
+
+fn priorities_of_vcpus(pid: i32) -> Vec<i32> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let priority = |thread: std::fs::DirEntry| {
+        // The name in brackets, and 17 fields later the nice value (proc(5)).
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        let (_, fields) = stat.split_once("(vcpu")?;
+        fields.split(' ').nth(17)?.parse().ok()
+    };
+    threads.flatten().filter_map(priority).collect()
 }
 
 /// Asserts that what was said is what came. On a busy machine either may be anything.

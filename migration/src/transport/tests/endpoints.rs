@@ -8,6 +8,7 @@ use super::super::call::{Called, Caller};
 use super::super::config::Carries;
 use super::super::dialer::exporter;
 use super::super::stream::StreamKind;
+use super::super::tag::TagKey;
 use super::*;
 
 /// Two addresses of this host.
@@ -215,6 +216,7 @@ async fn a_further_connection_of_anybody_else_is_refused_by_code_and_harms_nothi
         target: token.target,
         identity: Arc::new(Identity::generate().unwrap()),
         tuning: Tuning::default(),
+        key: TagKey::new(token.secret()),
     };
     let join = Ask {
         purpose: Purpose::Open,
@@ -251,6 +253,7 @@ async fn a_link_that_was_begun_anew_takes_nothing_of_the_one_before() {
         target: token.target,
         identity,
         tuning: Tuning::default(),
+        key: TagKey::new(token.secret()),
     };
     // The same source connects again, and gives up half way.
     let begun = Ask {

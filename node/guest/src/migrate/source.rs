@@ -196,17 +196,18 @@ impl Plan {
             pages: memory.pages(),
             ..offer(&guest, &options, &leaver)?
         };
+        let (runtime, threads) = Threads::start()?;
         let tuning = Tuning {
             bulk_streams: options.streams as u8,
             bulk_connections: Tuning::connections_for(processors()).min(options.streams as u8),
             bandwidth_cap: options.bandwidth_cap,
             cable: faults.cable(),
+            threads: Some(threads.clone()),
             ..Tuning::default()
         };
         let dialer = ForecastIdentities::dialer(known, token, tuning);
         let disk_bytes = memory.pages() * 4096 - guest.ram().bytes();
         let throttled = guest.clone();
-        let (runtime, threads) = Threads::start()?;
         let plan = Self {
             reconnect: Reconnect {
                 dialer: Arc::new(dialer.map_err(|error| unreachable(&error))?),
@@ -277,6 +278,10 @@ fn options(guest: &Guest, request: &MigrateRequest) -> Options {
     let milliseconds = |asked: Option<u64>, default| asked.map_or(default, Duration::from_millis);
     let throttle = default.throttle;
     let terms = &request.terms;
+    // A connection needs a stream.
+    let streams = default
+        .streams
+        .max(Tuning::connections_for(processors()).into());
     Options {
         mode: terms.mode.unwrap_or(default.mode),
         downtime_limit: milliseconds(terms.downtime_limit_ms, default.downtime_limit),
@@ -293,7 +298,7 @@ fn options(guest: &Guest, request: &MigrateRequest) -> Options {
             step: terms.throttle_step.unwrap_or(throttle.step),
             max: terms.throttle_max.unwrap_or(throttle.max),
         },
-        streams: terms.streams.unwrap_or(default.streams).min(MAX_STREAMS),
+        streams: terms.streams.unwrap_or(streams).min(MAX_STREAMS),
         compression: match terms.compression {
             None => default.compression,
             Some(migrate::Compression::Auto) => options::Compression::Auto,

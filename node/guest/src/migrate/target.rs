@@ -290,17 +290,18 @@ impl Listening {
             recovery_window: door.recovery_window,
             ..Limits::new(MAX_BYTES / 4096)
         };
+        let (runtime, threads) = Threads::start()?;
         let tuning = Tuning {
             bulk_streams: 16,
             bulk_connections: Tuning::connections_for(processors()),
             cable: faults.cable(),
+            threads: Some(threads.clone()),
             ..Tuning::default()
         };
         let invitation = Invitation {
             guest: door.guest,
             ..Invitation::default()
         };
-        let (runtime, threads) = Threads::start()?;
         let receiver = {
             let _entered = runtime.enter();
             let bound = Receiver::bind(door.listen.clone(), invitation, tuning, VERSIONS);

@@ -123,6 +123,14 @@ impl Pool {
 }
 
 impl ports::Threads for Threads {
+    fn enter(&self) {
+        self.0.enter();
+    }
+
+    fn leave(&self) {
+        self.0.leave();
+    }
+
     fn let_guests_go_first(&self, first: bool) {
         let pool = &self.0;
         let mut state = pool.state();

@@ -1,0 +1,114 @@
+//! Rounds over a real link with several loops.
+
+use std::net::SocketAddr;
+
+use godwit_proto::migrate::VERSIONS;
+
+use super::*;
+use crate::page::{BatchReader, DigestSeed, DigestTable, PAGE_VERSIONS, PageDecoder};
+use crate::ports::PortError;
+use crate::transport::{BulkReceiver, Dialer, Invitation, Receiver, Tuning};
+
+const PAGES: u64 = 4096;
+const LOOPS: usize = 3;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+struct Memory(Mutex<Vec<u8>>);
+
+impl GuestMemory for Memory {
+    fn pages(&self) -> u64 {
+        PAGES
+    }
+
+    fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
+        let all = self.0.lock().unwrap();
+        bytes.copy_from_slice(&all[first as usize * PAGE_BYTES..][..bytes.len()]);
+        Ok(())
+    }
+
+    fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
+        let mut all = self.0.lock().unwrap();
+        all[first as usize * PAGE_BYTES..][..bytes.len()].copy_from_slice(bytes);
+        Ok(())
+    }
+
+    fn write_zeros(&self, first: u64, count: u64) -> Result<(), PortError> {
+        self.write(first, &vec![0; count as usize * PAGE_BYTES])
+    }
+
+    fn is_untouched(&self, _: u64, _: u64) -> bool {
+        false
+    }
+}
+
+fn digests() -> Arc<DigestTable> {
+    Arc::new(DigestTable::new(PAGES, DigestSeed(7)))
+}
+
+/// Applies the batches of a stream, and tells of each.
+async fn apply(
+    (stream, mut bulk): (usize, BulkReceiver),
+    memory: Arc<Memory>,
+    applied: mpsc::UnboundedSender<usize>,
+) {
+    let mut batches = BatchReader::new(PAGE_VERSIONS.newest(), PAGES);
+    let (mut decoder, mut buffer) = (PageDecoder::new(digests()), vec![0; 1 << 16]);
+    while let Ok(read @ 1..) = bulk.read(&mut buffer).await {
+        let mut input = &buffer[..read];
+        while let Some(batch) = batches.next(&mut input).unwrap() {
+            decoder.apply(&batch, &*memory).unwrap();
+            applied.send(stream).unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_batches() {
+    let tuning = Tuning {
+        bulk_streams: 6,
+        bulk_connections: LOOPS as u8,
+        // Slow enough for the round to outlast all changes.
+        stream_window_bytes: 64 << 10,
+        stall_limit: PATIENCE,
+        ..Tuning::default()
+    };
+    let any: SocketAddr = "127.0.0.1:0".parse().unwrap();
+    let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
+    let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
+    let (source, target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
+    // Every seventh page is zero, so that batches are not the pieces that are read.
+    let byte = |at: usize| (at / PAGE_BYTES % 7 * (at / PAGE_BYTES + at) % 251) as u8;
+    let content: Vec<u8> = (0..PAGES as usize * PAGE_BYTES).map(byte).collect();
+    let here: Arc<dyn GuestMemory> = Arc::new(Memory(Mutex::new(content.clone())));
+    let there = Arc::new(Memory(Mutex::new(vec![1; content.len()])));
+    let (applied, mut arrivals) = mpsc::unbounded_channel();
+    let mut readers = JoinSet::new();
+    for stream in target.unwrap().bulk.into_iter().enumerate() {
+        readers.spawn(apply(stream, there.clone(), applied.clone()));
+    }
+    let sent = Arc::new(SentPages::new(digests(), 0));
+    let rounds = Rounds::start(source.unwrap().bulk, &here, &sent, Compression::Off);
+    let set = |count| *rounds.loops.deciding() = LoopCount::new(count, count);
+    set(1);
+    let round = tokio::spawn(rounds.send(1, PageSet::full(PAGES), None));
+    let mut batches = vec![0; 6];
+    let mut arrive = async |batches: &mut Vec<u64>| {
+        let next = tokio::time::timeout(PATIENCE, arrivals.recv()).await;
+        batches[next.unwrap().unwrap()] += 1;
+    };
+    arrive(&mut batches).await;
+    assert_eq!(batches, [1, 0, 0, 0, 0, 0]);
+    set(LOOPS);
+    while batches[..LOOPS].contains(&0) {
+        arrive(&mut batches).await;
+    }
+    set(1);
+    let round = round.await.unwrap().unwrap();
+    while batches.iter().sum::<u64>() < round.batches.iter().sum() {
+        arrive(&mut batches).await;
+    }
+    assert_eq!((round.pages, round.left), (PAGES, None));
+    assert_eq!(round.batches, batches);
+    assert!(!batches.contains(&0), "streams take turns: {batches:?}");
+    assert!(*there.0.lock().unwrap() == content);
+}

@@ -1,0 +1,268 @@
+//! The task that encodes and sends pages on the loop of one connection, at the source.
+//!
+//! It works in pieces of one block, and lets QUIC send each before it reads the next: the block is still in the processor's
+//! cache when it is encrypted, and the link does not run dry while much is compressed. The connection's streams take turns,
+//! because each has a window of its own.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::migrate::PageRun;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::yield_now;
+
+use super::loop_count::Work;
+use super::rounds::{Job, Loops};
+use super::workplace::run_beside;
+use crate::page::wire::MAX_BLOCK_PAGES;
+use crate::page::{PageEncoder, PageStats, Run, SentPages};
+use crate::ports::{GuestMemory, PAGE_BYTES};
+use crate::report::BytesByKind;
+use crate::transport::BulkSender;
+
+/// The most pages that are encoded at a time.
+const PIECE_PAGES: u64 = MAX_BLOCK_PAGES as u64;
+
+/// The bytes after which the next stream has its turn: half of a stream's window by default.
+const TURN_BYTES: u64 = 1 << 20;
+
+/// Writes that take longer than this had to wait for the link, if they also took a good part of the
+/// time.
+const FILLED: Duration = Duration::from_micros(200);
+/// The link is the bottleneck if writing takes more than one part in this many of the time,
+/// encoding included.
+const LIMITING: u32 = 8;
+
+/// What a sender is asked to do.
+pub(super) enum Order {
+    /// Takes pages from a round, as long as it has some and this loop is needed.
+    Round(Job),
+    Push(Push),
+}
+
+/// Pages to push in post-copy.
+pub(super) struct Push {
+    pub(super) run: PageRun,
+    /// The number of pushes that the sender has to do.
+    pub(super) waiting: Arc<AtomicUsize>,
+    pub(super) done: oneshot::Sender<Result<BytesByKind, CodedError>>,
+}
+
+/// What a sender sent of a round.
+pub(super) struct Share {
+    pub(super) rank: usize,
+    /// The number of batches, by the index of their stream.
+    pub(super) batches: Vec<(usize, u64)>,
+    pub(super) stats: PageStats,
+}
+
+/// A bulk stream.
+pub(super) struct Stream {
+    pub(super) index: usize,
+    pub(super) bulk: BulkSender,
+    /// The number of batches so far.
+    pub(super) batches: u64,
+}
+
+/// The sender of one connection.
+pub(super) struct Sender {
+    /// Its place among the loops; the first ones work.
+    pub(super) rank: usize,
+    /// The stream whose turn it is comes first.
+    pub(super) streams: Vec<Stream>,
+    pub(super) sent_in_turn: u64,
+    pub(super) encoder: PageEncoder,
+    /// The current round, as batches number it.
+    pub(super) round: u32,
+    pub(super) sent: Arc<SentPages>,
+    pub(super) memory: Arc<dyn GuestMemory>,
+    pub(super) loops: Arc<Loops>,
+}
+
+impl Sender {
+    /// Carries out orders until there are no more, or one fails.
+    pub(super) async fn serve(mut self, mut orders: mpsc::UnboundedReceiver<Order>) {
+        while let Some(order) = orders.recv().await {
+            let failed = match order {
+                Order::Round(mut job) => {
+                    let share = self.work(&job).await;
+                    let failed = share.is_err();
+                    job.report(share);
+                    failed
+                }
+                Order::Push(push) => {
+                    let pushed = self.push(push.run).await;
+                    let failed = pushed.is_err();
+                    push.waiting.fetch_sub(1, Ordering::Relaxed);
+                    // Without a receiver the result is not needed any more.
+                    let _ = push.done.send(pushed);
+                    failed
+                }
+            };
+            if failed {
+                return;
+            }
+        }
+    }
+
+    async fn push(&mut self, run: PageRun) -> Result<BytesByKind, CodedError> {
+        self.streams[0].bulk.make_way();
+        let before = self.encoder.stats();
+        // The target gave these pages up, or a batch was lost with its link (MIG-76).
+        self.sent.digests().forget(run.first, run.count);
+        self.send(&[(run.first, run.count)]).await?;
+        Ok(bytes_by_kind(&self.encoder.stats().since(&before)))
+    }
+
+    async fn work(&mut self, job: &Job) -> Result<Share, CodedError> {
+        let before = self.encoder.stats();
+        let mut batches = self.batches();
+        // Batches are numbered from round 0, in which the encoder need not read untouched memory.
+        self.round = job.round.round - 1;
+        while self.loops.needs(self.rank, job) {
+            let runs = job.round.take();
+            if runs.is_empty() {
+                break;
+            }
+            let work = self.send(&runs).await?;
+            let together = job.round.note(&runs, &work);
+            let codec = self.encoder.codec_mut();
+            codec.observe_together(together, job.round.took());
+        }
+        for (before, now) in batches.iter_mut().zip(self.batches()) {
+            before.1 = now.1 - before.1;
+        }
+        Ok(Share {
+            rank: self.rank,
+            batches,
+            stats: self.encoder.stats().since(&before),
+        })
+    }
+
+    fn batches(&self) -> Vec<(usize, u64)> {
+        let each = self.streams.iter().map(|of| (of.index, of.batches));
+        let mut all: Vec<_> = each.collect();
+        all.sort_unstable();
+        all
+    }
+
+    /// Encodes pages and gives them to the link.
+    async fn send(&mut self, runs: &[Run]) -> Result<Work, CodedError> {
+        let begin = Instant::now();
+        let mut all = Work::default();
+        let mut pieces = match runs {
+            &[(first, count)] if self.round == 0 && self.memory.is_untouched(first, count) => {
+                vec![runs.to_vec()]
+            }
+            _ => pieces(runs),
+        }
+        .into_iter();
+        while let Some(piece) = pieces.next() {
+            let work = self.send_piece(&piece, pieces.len() == 0).await?;
+            self.loops.observe(&work);
+            all.add(&work);
+            if work.wire_bytes > 0 {
+                yield_now().await;
+            }
+        }
+        let took = begin.elapsed();
+        let codec = self.encoder.codec_mut();
+        let limits = all.waited > FILLED.max(took / LIMITING);
+        codec.observe_link(all.wire_bytes, took, limits);
+        codec.observe_moved(all.guest_bytes, took);
+        Ok(all)
+    }
+
+    async fn send_piece(&mut self, runs: &[Run], is_last: bool) -> Result<Work, CodedError> {
+        if self.sent_in_turn >= TURN_BYTES {
+            self.streams.rotate_left(1);
+            self.sent_in_turn = 0;
+        }
+        let (stream, encoder) = (&mut self.streams[0], &mut self.encoder);
+        let (memory, round) = (&*self.memory, self.round);
+        let before = content_pages(&encoder.stats());
+        let (begin, used) = (Instant::now(), processor_time());
+        let end = runs.last().map_or(0, |(first, count)| first + count);
+        let may_wait = end > memory.ram_pages();
+        encoder.continue_after(stream.batches);
+        let encode = || encoder.encode_parts(memory, runs.iter().copied(), round, is_last);
+        let parts = run_beside(may_wait, encode);
+        let parts = parts.map_err(|error| super::coded(ErrorCode::Memory, &error))?;
+        stream.batches = encoder.batches();
+        let (encoded, encoding) = (Instant::now(), begin.elapsed());
+        // Waiting for a disk says nothing about processors.
+        let on_processor = match may_wait {
+            true => encoding,
+            false => processor_time().saturating_sub(used),
+        };
+        let wire_bytes = parts.iter().map(|part| part.len() as u64).sum();
+        let written = stream.bulk.write_parts(parts).await;
+        written.map_err(|error| super::coded(error.code(), &error))?;
+        self.sent_in_turn += wire_bytes;
+        Ok(Work {
+            guest_bytes: (content_pages(&encoder.stats()) - before) * PAGE_BYTES as u64,
+            wire_bytes,
+            encoding,
+            on_processor,
+            waited: encoded.elapsed(),
+        })
+    }
+}
+
+/// Cuts `runs` into pieces of at most [`PIECE_PAGES`].
+fn pieces(runs: &[Run]) -> Vec<Vec<Run>> {
+    let (mut pieces, mut room): (Vec<Vec<Run>>, _) = (Vec::new(), 0);
+    for &(mut first, mut count) in runs {
+        while count > 0 {
+            if room == 0 {
+                pieces.push(Vec::new());
+                room = PIECE_PAGES;
+            }
+            let now = count.min(room);
+            let last = pieces.len() - 1;
+            pieces[last].push((first, now));
+            (first, count, room) = (first + now, count - now, room - now);
+        }
+    }
+    pieces
+}
+
+/// Of this thread.
+fn processor_time() -> Duration {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
+pub(super) fn content_pages(stats: &PageStats) -> u64 {
+    stats.delta.pages + stats.zstd.pages + stats.raw.pages
+}
+
+pub(super) fn bytes_by_kind(stats: &PageStats) -> BytesByKind {
+    BytesByKind {
+        zero: stats.zero.bytes,
+        unchanged: stats.unchanged.bytes,
+        delta: stats.delta.bytes,
+        zstd: stats.zstd.bytes,
+        raw: stats.raw.bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_are_full_blocks_of_all_pages_in_their_order() {
+        assert_eq!(
+            pieces(&[(3, 1), (10, 130), (500, 2)]),
+            [
+                vec![(3, 1), (10, 63)],
+                vec![(73, 64)],
+                vec![(137, 3), (500, 2)]
+            ]
+        );
+    }
+}
