@@ -27,7 +27,7 @@ pub(super) fn contents(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();
     for (kind, aim) in [
         (Kind::Files, 0.36),
-        (Kind::Database, 0.16),
+        (Kind::Database, 0.15),
         (Kind::Random, 1.01),
     ] {
         let mut guest = BenchGuest::new(&image::payload(bench)?, &heartbeat::calm_words());
@@ -65,12 +65,16 @@ fn of_guest(
     let mut times = TUNINGS.map(|tuning| (tuning, Samples::new()));
     let mut seconds = Samples::new();
     let mut tried_seconds = TUNINGS.map(|tuning| (tuning, Samples::new()));
+    let gib = guest_bytes / f64::from(1 << 30);
+    let cost = |trip: &Trip| trip.processor_seconds.iter().sum::<f64>() / gib;
+    let (mut ours, mut theirs) = (Samples::new(), Samples::new());
     rounds(bench.repeats(1, 5), LIMIT, || {
         let asked = Asked::default();
         let trip = once(bench, link, guest, Mover::Godwit, &asked)?;
         wire.push(share(&trip));
         time.push(busy(&trip));
         seconds.push(trip.total.as_secs_f64());
+        ours.push(cost(&trip));
         given.push(sent_bytes(&trip) / guest_bytes);
         if let Some(peer) = &bench.peer {
             for index in 0..TUNINGS.len() {
@@ -78,6 +82,9 @@ fn of_guest(
                 let trip = once(bench, link, guest, mover, &asked)?;
                 tried[index].1.push(share(&trip));
                 times[index].1.push(busy(&trip));
+                if TUNINGS[index] == ZSTD {
+                    theirs.push(cost(&trip));
+                }
                 tried_seconds[index].1.push(trip.total.as_secs_f64());
             }
         }
@@ -106,7 +113,9 @@ fn of_guest(
     if let Some((tuning, samples)) = best(&tried_seconds, false) {
         whole = whole.beside(tuning.name(), samples);
     }
-    Ok(vec![bytes, total, whole])
+    let what = format!("processor time of both ends at 1 Gb/s, {name}");
+    let cost = Row::new(what, "s/GiB", &ours, Aim::AtMostOfPeer(1.0)).beside(ZSTD.name(), &theirs);
+    Ok(vec![bytes, total, whole, cost])
 }
 
 /// Bytes of pages that the receipt tells of.

@@ -84,10 +84,24 @@ pub(super) fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     guest.memory_mib = MEMORY_MIB;
     guest.cmdline += " dirty=256M,pattern:random,entropy:50,rate:8000";
     let (mut godwit, mut qemu) = ([const { Samples::new() }; 2], [const { Samples::new() }; 2]);
+    let (fast, mut with_loops) = (Link::new(Speed::Unshaped)?, [const { Samples::new() }; 2]);
     rounds(bench.repeats(1, 3), LIMIT, || {
-        watch(bench, &link, &guest, Mover::Godwit, &mut godwit)?;
+        watch(bench, &link, &guest, (Mover::Godwit, None), &mut godwit)?;
+        watch(
+            bench,
+            &fast,
+            &guest,
+            (Mover::Godwit, Some(8)),
+            &mut with_loops,
+        )?;
         match &bench.peer {
-            Some(peer) => watch(bench, &link, &guest, Mover::Qemu(peer, TUNING), &mut qemu),
+            Some(peer) => watch(
+                bench,
+                &link,
+                &guest,
+                (Mover::Qemu(peer, TUNING), None),
+                &mut qemu,
+            ),
             None => Ok(()),
         }
     })?;
@@ -96,7 +110,16 @@ pub(super) fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let what = format!("memory beyond the guest's 1 GiB, {name}");
         Row::new(what, "MiB", &godwit[side], Aim::AtMost(bound)).beside(TUNING.name(), &qemu[side])
     };
-    Ok(vec![row(0, "source"), row(1, "target")])
+    let of_loops = |side: usize, name: &str| {
+        let what = format!("the same with 8 loops, unshaped, {name}");
+        Row::new(what, "MiB", &with_loops[side], Aim::AtMost(bound))
+    };
+    Ok(vec![
+        row(0, "source"),
+        row(1, "target"),
+        of_loops(0, "source"),
+        of_loops(1, "target"),
+    ])
 }
 
 /// Moves the guest once and adds the peaks of both sides.
@@ -104,10 +127,11 @@ fn watch(
     bench: &Bench,
     link: &Link,
     guest: &BenchGuest,
-    mover: Mover<'_>,
+    (mover, loops): (Mover<'_>, Option<u16>),
     into: &mut [Samples; 2],
 ) -> Result<(), BenchError> {
     let asked = Asked {
+        loops,
         ready: "dirty id=0",
         ..Asked::default()
     };

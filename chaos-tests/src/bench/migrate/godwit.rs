@@ -15,6 +15,7 @@ use super::trip::Asked;
 const START: Duration = Duration::from_secs(20);
 /// Longer than a guest stays away here; what is kept goes then, also when the benchmark failed.
 const RETAIN_SECONDS: &str = "60";
+const FIRST_PORT: u16 = 4450;
 const POLL: Duration = Duration::from_millis(2);
 
 /// A process with a guest, or one that waits for it.
@@ -45,13 +46,21 @@ impl GodwitProcess {
         })
     }
 
-    /// Waits for a guest at `end`.
-    pub(super) fn receive(bench: &Bench, link: &Link, end: End) -> Result<Self, BenchError> {
+    /// Waits for a guest at `end`, at an address for each of `loops`.
+    pub(super) fn receive(
+        bench: &Bench,
+        link: &Link,
+        end: End,
+        loops: Option<u16>,
+    ) -> Result<Self, BenchError> {
         let socket = fresh(bench, &format!("{end:?}.sock"));
         let token = fresh(bench, "token");
         let mut command = Command::new(&bench.godwit);
+        command.arg("receive");
+        for port in loops.map_or(0..1, |loops| FIRST_PORT..FIRST_PORT + loops) {
+            command.args(["--listen", &format!("{}:{port}", end.address())]);
+        }
         command
-            .args(["receive", "--listen", &format!("{}:0", end.address())])
             .arg("--socket")
             .arg(&socket)
             .arg("--token-file")
@@ -95,6 +104,9 @@ impl GodwitProcess {
             .arg(&self.socket);
         if let Some(limit) = asked.downtime_limit_ms {
             command.args(["--downtime-limit", &limit.to_string()]);
+        }
+        if let Some(loops) = asked.loops {
+            command.args(["--streams", &loops.to_string()]);
         }
         if asked.retain {
             command.args(["--retain", RETAIN_SECONDS]);

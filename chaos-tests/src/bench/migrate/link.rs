@@ -31,6 +31,8 @@ pub(super) enum Speed {
     Gigabit,
     /// As fast as the machine, packets of 9,000 bytes.
     Unshaped,
+    /// The same with packets of 1,500 bytes.
+    UnshapedOrdinary,
 }
 
 impl Speed {
@@ -41,7 +43,7 @@ impl Speed {
 
     fn mtu(self) -> &'static str {
         match self {
-            Self::Gigabit => "1500",
+            Self::Gigabit | Self::UnshapedOrdinary => "1500",
             Self::Unshaped => "9000",
         }
     }
@@ -105,6 +107,19 @@ impl Link {
             let (program, arguments) = command.split_once(' ').expect("has arguments");
             let mut command = Command::new(program);
             self.run(end, command.args(arguments.split(' ')))?;
+        }
+        Ok(())
+    }
+
+    /// Gives both hosts a tap of this name.
+    pub(super) fn add_taps(&self, name: &str) -> Result<(), BenchError> {
+        for end in [End::Source, End::Target] {
+            for arguments in [
+                format!("tuntap add {name} mode tap vnet_hdr"),
+                format!("link set {name} up"),
+            ] {
+                self.run(end, Command::new("ip").args(arguments.split(' ')))?;
+            }
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ mod follow;
 mod godwit;
 mod heartbeat;
 mod link;
+mod loops;
 mod qemu;
 mod rate;
 mod tls;
@@ -24,8 +25,9 @@ use qemu::Tuning;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 10] = [
+const PARTS: [Part; 12] = [
     ("idle blackout", blackout::idle),
+    ("devices", blackout::with_devices),
     ("busy blackout", blackout::half_the_link),
     ("four times the link", follow::four_times_the_link),
     ("post-copy faults", follow::faults),
@@ -33,6 +35,7 @@ const PARTS: [Part; 10] = [
     ("small writes", bytes::small_writes),
     ("return", bytes::there_and_back),
     ("encrypted", rate::encrypted),
+    ("loops", loops::scaling),
     ("throughput", cost::throughput),
     ("memory", cost::memory),
 ];

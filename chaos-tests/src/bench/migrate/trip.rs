@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use serde_json::Value;
 
 use super::super::guests::BenchGuest;
@@ -59,6 +60,10 @@ pub(super) struct Asked {
     pub(super) retain: bool,
     /// The longest blackout; 300 ms for both when it is not given.
     pub(super) downtime_limit_ms: Option<u64>,
+    /// The number of Godwit's loops; it finds one itself when none is given.
+    pub(super) loops: Option<u16>,
+    /// The memory that the target will take for the guest's content.
+    pub(super) content_bytes: u64,
     /// How long a move may take.
     pub(super) patience: Duration,
 }
@@ -70,6 +75,8 @@ impl Default for Asked {
             mode: Mode::PreCopy,
             retain: false,
             downtime_limit_ms: None,
+            loops: None,
+            content_bytes: 0,
             patience: Duration::from_secs(60),
         }
     }
@@ -82,7 +89,8 @@ pub(super) struct Trip {
     pub(super) blackout: Duration,
     /// From the command until it said that it was done.
     pub(super) total: Duration,
-    /// Processor time that the processes at the source and at the target took meanwhile.
+    /// Processor time that the processes at the source and at the target took meanwhile, beyond what they took in as long a
+    /// time before: that is the guest's own.
     pub(super) processor_seconds: [f64; 2],
     /// Bytes that the source put on the wire; only of a shaped link.
     pub(super) wire_bytes: u64,
@@ -130,7 +138,7 @@ impl Pair {
         let mut pair = match mover {
             Mover::Godwit => Self::Godwit {
                 source: GodwitProcess::run(bench, link, End::Source, guest)?,
-                target: GodwitProcess::receive(bench, link, End::Target)?,
+                target: GodwitProcess::receive(bench, link, End::Target, asked.loops)?,
             },
             Mover::Qemu(peer, tuning) => Self::Qemu {
                 source: QemuProcess::run(bench, peer, link, guest, tuning)?,
@@ -165,7 +173,11 @@ impl Pair {
     ) -> Result<Trip, BenchError> {
         let epoch = Instant::now();
         let mut said = Vec::new();
+        let idle_before = self.processor_seconds()?;
         let before = Beats::listen(self.programs()[0], epoch, &mut said)?;
+        let (idle, idle_seconds) = (self.processor_seconds()?, epoch.elapsed().as_secs_f64());
+        let usual = |end: usize| (idle[end] - idle_before[end]) / idle_seconds;
+        touch_free_memory(asked.content_bytes)?;
         let count = || match link.speed.bytes_per_second() {
             Some(_) => link.wire_bytes(from),
             None => Ok(0),
@@ -189,7 +201,8 @@ impl Pair {
         Ok(Trip {
             blackout: before.blackout(&after),
             total,
-            processor_seconds: [0, 1].map(|end| busy[end] - busy_before[end]),
+            processor_seconds: [0, 1]
+                .map(|end| busy[end] - busy_before[end] - usual(end) * total.as_secs_f64()),
             wire_bytes,
             own,
             said,
@@ -205,12 +218,26 @@ impl Pair {
                 drop(source);
                 Ok(Self::Godwit {
                     source: target,
-                    target: GodwitProcess::receive(bench, link, End::Source)?,
+                    target: GodwitProcess::receive(bench, link, End::Source, None)?,
                 })
             }
             Self::Qemu { .. } => Err(BenchError::Peer("it does not go back".to_owned())),
         }
     }
+}
+
+/// Uses `bytes` of memory and a little more, and frees them. The host of a virtual machine may take back what has been free
+/// for some seconds. Its first use then takes several times as long as the rest of a move, whichever VMM happens to get it.
+fn touch_free_memory(bytes: u64) -> Result<(), BenchError> {
+    if bytes == 0 {
+        return Ok(());
+    }
+    let file = memfd_create("touched", MemfdFlags::CLOEXEC);
+    let touched = file.and_then(|file| fallocate(file, FallocateFlags::empty(), 0, bytes * 5 / 4));
+    touched.map_err(|error| BenchError::System {
+        doing: "touch free memory".to_owned(),
+        source: error.into(),
+    })
 }
 
 /// Starts `guest` and moves it once.
@@ -221,5 +248,9 @@ pub(super) fn once(
     mover: Mover<'_>,
     asked: &Asked,
 ) -> Result<Trip, BenchError> {
+    let asked = &Asked {
+        content_bytes: guest.content.as_ref().map_or(0, |content| content.bytes),
+        ..asked.clone()
+    };
     Pair::start(bench, link, guest, mover, asked)?.migrate(bench, link, End::Source, asked)
 }
