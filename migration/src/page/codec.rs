@@ -47,8 +47,11 @@ const HIGHEST_LEVEL: i8 = 3;
 /// the link, so these would go raw even if it is slow.
 const USUAL_LEVEL: i8 = 1;
 
-/// After this many writes of which none had to wait, a link counts as fast.
-const UNKNOWN_WRITES: u32 = 16;
+/// When this many bytes were written without a wait, a link counts as fast: several times what QUIC's buffer takes.
+const UNKNOWN_BYTES: u64 = 8 << 20;
+
+/// Shorter writes, as of memory that is mostly zeros, say nothing about a link.
+const TELLING_BYTES: u64 = 16 << 10;
 
 /// The link rate assumed until measured, bytes per second, for all streams together: 10 Gb/s.
 const ASSUMED_LINK: f64 = 1.25e9;
@@ -144,8 +147,8 @@ pub struct CodecChooser {
     link: f64,
     /// The rate of all streams together, once measured.
     together: Option<f64>,
-    /// The writes after which the link counts as measured: none once a write had to wait, or `together` is known.
-    until_known: u32,
+    /// The bytes after which the link counts as measured: none once a write had to wait, or `together` is known.
+    until_known: u64,
     /// Whether `link` is an assumption: the first guess, or a measurement that has grown since.
     link_assumed: bool,
     growth_patience: u32,
@@ -168,7 +171,7 @@ impl CodecChooser {
             compression,
             link: ASSUMED_LINK,
             together: None,
-            until_known: UNKNOWN_WRITES,
+            until_known: UNKNOWN_BYTES,
             link_assumed: true,
             growth_patience: FIRST_GROWTH_PATIENCE,
             distrust: FIRST_DISTRUST,
@@ -259,13 +262,13 @@ impl CodecChooser {
     /// to wait for the link. If not, the link is at least that fast; after some such calls it is
     /// assumed to be faster, so that a slow codec cannot make the link look slow for ever.
     pub fn observe_link(&mut self, bytes: u64, took: Duration, waited: bool) {
-        if bytes == 0 || took.is_zero() {
+        if bytes < TELLING_BYTES || took.is_zero() {
             return;
         }
         let speed = bytes as f64 / took.as_secs_f64();
         self.until_known = match waited {
             true => 0,
-            false => self.until_known.saturating_sub(1),
+            false => self.until_known.saturating_sub(bytes),
         };
         if waited && self.link_assumed {
             self.growth_patience = GROWTH_PATIENCE;
@@ -294,6 +297,10 @@ impl CodecChooser {
         if bytes >= MEASURED_BYTES && !took.is_zero() {
             self.together = Some(bytes as f64 / took.as_secs_f64());
             self.until_known = 0;
+        }
+        if !self.link_is_narrow() {
+            // Here a wrong assumption costs little, and compressing for too long much.
+            self.until_growth = self.until_growth.min(GROWTH_PATIENCE);
         }
     }
 
@@ -483,14 +490,18 @@ mod tests {
 
     #[test]
     fn nothing_goes_raw_before_the_link_is_known() {
-        let second = Duration::from_secs(1);
+        let moment = Duration::from_micros(20);
         for streams in [0, 1, 4] {
             let mut chooser = CodecChooser::new(Compression::Auto).sharing(streams);
-            for _ in 1..UNKNOWN_WRITES {
-                chooser.observe_link(12_000_000_000, second, false);
+            // Memory begins with zeros, which take a few bytes for each write.
+            for _ in 0..1_000_000 {
+                chooser.observe_link(40, moment, false);
+            }
+            for _ in 1..UNKNOWN_BYTES / BLOCK {
+                chooser.observe_link(BLOCK, moment, false);
                 assert!(matches!(chooser.current(), Codec::Zstd(_)));
             }
-            chooser.observe_link(12_000_000_000, second, false);
+            chooser.observe_link(BLOCK, moment, false);
             assert_eq!(chooser.current(), Codec::Raw);
         }
     }
