@@ -114,6 +114,9 @@ impl Port {
 
     /// Gives `datagram` to the endpoint that it is for, and starts that if it is the first of a loop.
     fn pass(self: &Arc<Self>, meta: RecvMeta, datagram: &[u8]) {
+        if datagram.len() > self.tuning.mtu_limit.into() {
+            return;
+        }
         let mut loops = self.loops();
         loops.retain(|(_, inbox)| !inbox.is_closed());
         let tag = Tag::of(datagram);
