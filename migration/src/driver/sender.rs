@@ -4,6 +4,8 @@
 //! cache when it is encrypted, and the link does not run dry while much is compressed. The connection's streams take turns,
 //! because each has a window of its own.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -86,6 +88,10 @@ impl Sender {
     /// Carries out orders until there are no more, or one fails.
     pub(super) async fn serve(mut self, mut orders: mpsc::UnboundedReceiver<Order>) {
         while let Some(order) = orders.recv().await {
+            if self.rank > 0 {
+                // A loop that joins has seen nothing of link and content lately.
+                *self.encoder.codec_mut() = self.loops.codec().clone();
+            }
             let failed = match order {
                 Order::Round(mut job) => {
                     let share = self.work(&job).await;
@@ -173,6 +179,9 @@ impl Sender {
         let limits = all.waited > FILLED.max(took / LIMITING);
         codec.observe_link(all.wire_bytes, took, limits);
         codec.observe_moved(all.guest_bytes, took);
+        if self.rank == 0 {
+            self.loops.codec().clone_from(codec);
+        }
         Ok(all)
     }
 
@@ -192,14 +201,13 @@ impl Sender {
         let parts = run_beside(may_wait, encode);
         let parts = parts.map_err(|error| super::coded(ErrorCode::Memory, &error))?;
         stream.batches = encoder.batches();
-        let (encoded, encoding) = (Instant::now(), begin.elapsed());
+        // Asking for it is a moment at which the kernel may give the processor to another thread; so it comes first.
+        let used = processor_time().saturating_sub(used);
+        let encoding = begin.elapsed();
         // Waiting for a disk says nothing about processors.
-        let on_processor = match may_wait {
-            true => encoding,
-            false => processor_time().saturating_sub(used),
-        };
+        let on_processor = if may_wait { encoding } else { used };
         let wire_bytes = parts.iter().map(|part| part.len() as u64).sum();
-        let written = stream.bulk.write_parts(parts).await;
+        let (written, waited) = with_wait(stream.bulk.write_parts(parts)).await;
         written.map_err(|error| super::coded(error.code(), &error))?;
         self.sent_in_turn += wire_bytes;
         Ok(Work {
@@ -207,7 +215,7 @@ impl Sender {
             wire_bytes,
             encoding,
             on_processor,
-            waited: encoded.elapsed(),
+            waited,
         })
     }
 }
@@ -228,6 +236,20 @@ fn pieces(runs: &[Run]) -> Vec<Vec<Run>> {
         }
     }
     pieces
+}
+
+/// The result of `work`, and the time since it first had to wait. Time without a processor does not count if it never had to.
+async fn with_wait<T>(work: impl Future<Output = T>) -> (T, Duration) {
+    let (mut work, mut since) = (pin!(work), None);
+    let done = poll_fn(|cx| {
+        let polled = work.as_mut().poll(cx);
+        if polled.is_pending() {
+            since.get_or_insert_with(Instant::now);
+        }
+        polled
+    })
+    .await;
+    (done, since.map_or(Duration::ZERO, |since| since.elapsed()))
 }
 
 /// Of this thread.

@@ -1,6 +1,6 @@
 //! Chooses the codec that moves the guest's bytes fastest, by measurement.
 //!
-//! Compressing and sending overlap, so a zstd level moves `min(speed of the CPU, link / ratio)`
+//! The link carries bytes while others are compressed, so a zstd level moves `min(speed of the loop, link / ratio)`
 //! guest bytes a second, and raw pages move at the speed of the link. The chooser takes the best of
 //! these, and raw in case of doubt: compression is never slower than none (MIG-78). Over fast links
 //! a [`Comparison`] checks the prediction, which takes processors for granted.
@@ -66,6 +66,13 @@ const SLOW_LINK: f64 = 200e6;
 /// show.
 const NARROW_LINK: f64 = 130e6;
 
+/// A link that took writes faster than this, bytes per second, is not narrow, however few bytes compressing leaves for it.
+/// Buffers make a narrow one look up to twice as fast as it is.
+const WIDE_LINK: f64 = 3.0 * NARROW_LINK;
+
+/// Guest bytes a second of what a loop does besides compressing: reading, digests, and sending the result.
+const OTHER_WORK: f64 = 2.5e9;
+
 /// The rate of all streams together is known once a round has sent this much: little beside it waits in
 /// QUIC's buffers.
 const MEASURED_BYTES: u64 = 32 << 20;
@@ -82,17 +89,13 @@ const MIN_GAIN: f64 = 1.05;
 /// The factor by which the assumed link rate grows when writes did not have to wait for the link.
 const LINK_GROWTH: f64 = 1.5;
 
-/// After this many writes that did not wait for the link, its assumed rate grows. This holds until the
-/// link was measured; it is more than one, because buffers take the first writes whatever the speed of the
-/// link.
-const FIRST_GROWTH_PATIENCE: u32 = 4;
+/// After this many writes that did not wait for the link, its assumed rate grows. It is more than one, because buffers take
+/// the first writes whatever the speed of the link.
+const GROWTH_PATIENCE: u32 = 4;
 
-/// The same number once the link was measured.
-const GROWTH_PATIENCE: u32 = 8;
-
-/// And before the first growth after an assumption has proved wrong, at first and at most: finding that out has cost some
+/// The same number after an assumption has proved wrong, at first and at most: finding that out has cost some
 /// megabytes that went raw. It doubles each time.
-const FIRST_DISTRUST: u32 = 128;
+const FIRST_DISTRUST: u32 = 64;
 const MAX_DISTRUST: u32 = 1024;
 
 /// The part of an assumed link rate that must be reached to confirm the assumption.
@@ -151,7 +154,8 @@ pub struct CodecChooser {
     until_known: u64,
     /// Whether `link` is an assumption: the first guess, or a measurement that has grown since.
     link_assumed: bool,
-    growth_patience: u32,
+    /// Whether the last measurement of `link` was above [`WIDE_LINK`].
+    link_is_wide: bool,
     distrust: u32,
     until_growth: u32,
     speed: Scale,
@@ -173,9 +177,9 @@ impl CodecChooser {
             together: None,
             until_known: UNKNOWN_BYTES,
             link_assumed: true,
-            growth_patience: FIRST_GROWTH_PATIENCE,
+            link_is_wide: false,
             distrust: FIRST_DISTRUST,
-            until_growth: FIRST_GROWTH_PATIENCE,
+            until_growth: GROWTH_PATIENCE,
             speed: Scale::NEUTRAL,
             ratio: Scale::NEUTRAL,
             current: Codec::Raw,
@@ -211,7 +215,7 @@ impl CodecChooser {
 
     /// Whether the link may be the limit, and not the processors.
     fn link_is_narrow(&self) -> bool {
-        self.together.is_none_or(|rate| rate < NARROW_LINK)
+        !self.link_is_wide && self.together.is_none_or(|rate| rate < NARROW_LINK)
     }
 
     /// The codec for the next block; it may be a try.
@@ -271,8 +275,8 @@ impl CodecChooser {
             false => self.until_known.saturating_sub(bytes),
         };
         if waited && self.link_assumed {
-            self.growth_patience = GROWTH_PATIENCE;
-            (self.until_growth, self.distrust) = match speed >= self.link * ASSUMED_REACHED {
+            let did_no_harm = speed >= self.link * ASSUMED_REACHED || self.current != Codec::Raw;
+            (self.until_growth, self.distrust) = match did_no_harm {
                 true => (GROWTH_PATIENCE, FIRST_DISTRUST),
                 false => (self.distrust, (self.distrust * 2).min(MAX_DISTRUST)),
             };
@@ -284,10 +288,15 @@ impl CodecChooser {
             self.until_growth = self.until_growth.saturating_sub(1);
             if self.until_growth == 0 {
                 self.link = (self.link * LINK_GROWTH).min(MAX_LINK);
-                self.until_growth = self.growth_patience;
+                self.until_growth = GROWTH_PATIENCE;
                 self.link_assumed = true;
             }
-            self.link = self.link.max(speed);
+            if speed > self.link {
+                (self.link, self.link_assumed) = (speed, true);
+            }
+        }
+        if waited {
+            self.link_is_wide = self.link > WIDE_LINK;
         }
         self.decide();
     }
@@ -317,13 +326,19 @@ impl CodecChooser {
     #[must_use]
     pub fn predicted_bytes_per_second(&self, codec: Codec) -> f64 {
         let Codec::Zstd(level) = codec else {
-            return self.link;
+            // Buffers let single writes look faster than all streams together are.
+            let is_inflated = self.link_is_narrow() && self.link <= WIDE_LINK;
+            return if is_inflated {
+                self.link.min(NARROW_LINK)
+            } else {
+                self.link
+            };
         };
         let Some(at) = index_of(level) else {
             return 0.0;
         };
         let (_, speed, ratio) = LEVELS[at];
-        (speed * self.speed.at(at)).min(self.link / (ratio * self.ratio.at(at)))
+        of_loop(speed * self.speed.at(at)).min(self.link / (ratio * self.ratio.at(at)))
     }
 
     fn decide(&mut self) {
@@ -345,7 +360,8 @@ impl CodecChooser {
                 }
                 // A codec barely faster than raw is not worth its CPU time, which the guest may
                 // need.
-                if self.predicted_bytes_per_second(best) < self.link * MIN_GAIN
+                let raw = self.predicted_bytes_per_second(Codec::Raw);
+                if self.predicted_bytes_per_second(best) < raw * MIN_GAIN
                     || !self.link_is_narrow() && self.comparison.wants_raw()
                 {
                     best = Codec::Raw;
@@ -358,6 +374,11 @@ impl CodecChooser {
             }
         };
     }
+}
+
+/// Guest bytes a second of a loop that compresses at `speed`.
+fn of_loop(speed: f64) -> f64 {
+    1.0 / (1.0 / speed + 1.0 / OTHER_WORK)
 }
 
 fn index_of(level: i8) -> Option<usize> {
@@ -385,7 +406,7 @@ mod tests {
                     let bytes_out = BLOCK as f64 * (typical_ratio * ratio).min(1.0);
                     let took = Duration::from_secs_f64(seconds);
                     chooser.observe_compress(level, BLOCK, bytes_out as u64, took);
-                    (seconds, bytes_out)
+                    (seconds + BLOCK as f64 / OTHER_WORK, bytes_out)
                 }
             };
             let link_seconds = bytes_out / link;
@@ -401,7 +422,7 @@ mod tests {
 
     fn best_possible(link: f64, speed: f64, ratio: f64) -> f64 {
         LEVELS.iter().fold(link, |best, &(_, s, r)| {
-            best.max((s * speed).min(link / (r * ratio).min(1.0)))
+            best.max(of_loop(s * speed).min(link / (r * ratio).min(1.0)))
         })
     }
 
