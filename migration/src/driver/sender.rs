@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::PageRun;
 use rustix::time::{ClockId, clock_gettime};
@@ -30,6 +31,9 @@ const PIECE_PAGES: u64 = MAX_BLOCK_PAGES as u64;
 
 /// The bytes after which the next stream has its turn: half of a stream's window by default.
 const TURN_BYTES: u64 = 1 << 20;
+
+/// The bytes of a burst: twice what QUIC's smallest buffer takes at once.
+const BURST_BYTES: usize = 2 << 20;
 
 /// Writes that take longer than this had to wait for the link, if they also took a good part of the
 /// time.
@@ -76,6 +80,8 @@ pub(super) struct Sender {
     /// The stream whose turn it is comes first.
     pub(super) streams: Vec<Stream>,
     pub(super) sent_in_turn: u64,
+    /// `Some` while the first stream's batches are held back for a burst.
+    pub(super) burst: Option<Vec<Bytes>>,
     pub(super) encoder: PageEncoder,
     /// The current round, as batches number it.
     pub(super) round: u32,
@@ -116,6 +122,8 @@ impl Sender {
 
     async fn push(&mut self, run: PageRun) -> Result<BytesByKind, CodedError> {
         self.streams[0].bulk.make_way();
+        // A guest may wait for these pages, so none is held back.
+        self.encoder.codec_mut().observe_burst(None);
         let before = self.encoder.stats();
         // The target gave these pages up, or a batch was lost with its link (MIG-76).
         self.sent.digests().forget(run.first, run.count);
@@ -133,11 +141,18 @@ impl Sender {
             if runs.is_empty() {
                 break;
             }
+            if self.encoder.codec_mut().offer_burst() {
+                self.burst.get_or_insert_default();
+            }
             let work = self.send(&runs).await?;
+            if self.held_bytes() >= BURST_BYTES {
+                self.send_burst().await?;
+            }
             let together = job.round.note(&runs, &work);
             let codec = self.encoder.codec_mut();
             codec.observe_together(together, job.round.took());
         }
+        self.send_burst().await?;
         for (before, now) in batches.iter_mut().zip(self.batches()) {
             before.1 = now.1 - before.1;
         }
@@ -146,6 +161,21 @@ impl Sender {
             batches,
             stats: self.encoder.stats().since(&before),
         })
+    }
+
+    fn held_bytes(&self) -> usize {
+        self.burst.iter().flatten().map(Bytes::len).sum()
+    }
+
+    /// Gives what was held back to the link, and tells the codec chooser how fast the link took it.
+    async fn send_burst(&mut self) -> Result<(), CodedError> {
+        let bytes = self.held_bytes();
+        let parts = self.burst.take().unwrap_or_default();
+        let (written, waited) = with_wait(self.streams[0].bulk.write_unbuffered(parts)).await;
+        written.map_err(|error| super::coded(error.code(), &error))?;
+        let rate = (bytes >= BURST_BYTES).then(|| bytes as f64 / waited.as_secs_f64());
+        self.encoder.codec_mut().observe_burst(rate);
+        Ok(())
     }
 
     fn batches(&self) -> Vec<(usize, u64)> {
@@ -174,6 +204,9 @@ impl Sender {
                 yield_now().await;
             }
         }
+        if self.burst.is_some() {
+            return Ok(all);
+        }
         let took = begin.elapsed();
         let codec = self.encoder.codec_mut();
         let limits = all.waited > FILLED.max(took / LIMITING);
@@ -186,7 +219,7 @@ impl Sender {
     }
 
     async fn send_piece(&mut self, runs: &[Run], is_last: bool) -> Result<Work, CodedError> {
-        if self.sent_in_turn >= TURN_BYTES {
+        if self.sent_in_turn >= TURN_BYTES && self.burst.is_none() {
             self.streams.rotate_left(1);
             self.sent_in_turn = 0;
         }
@@ -199,7 +232,7 @@ impl Sender {
         encoder.continue_after(stream.batches);
         let encode = || encoder.encode_parts(memory, runs.iter().copied(), round, is_last);
         let parts = run_beside(may_wait, encode);
-        let parts = parts.map_err(|error| super::coded(ErrorCode::Memory, &error))?;
+        let mut parts = parts.map_err(|error| super::coded(ErrorCode::Memory, &error))?;
         stream.batches = encoder.batches();
         // Asking for it is a moment at which the kernel may give the processor to another thread; so it comes first.
         let used = processor_time().saturating_sub(used);
@@ -207,6 +240,9 @@ impl Sender {
         // Waiting for a disk says nothing about processors.
         let on_processor = if may_wait { encoding } else { used };
         let wire_bytes = parts.iter().map(|part| part.len() as u64).sum();
+        if let Some(held) = &mut self.burst {
+            held.append(&mut parts);
+        }
         let (written, waited) = with_wait(stream.bulk.write_parts(parts)).await;
         written.map_err(|error| super::coded(error.code(), &error))?;
         self.sent_in_turn += wire_bytes;

@@ -5,6 +5,9 @@
 //! these, and raw in case of doubt: compression is never slower than none (MIG-78). Over fast links
 //! a [`Comparison`] checks the prediction, which takes processors for granted.
 //!
+//! A link that never makes a loop wait may be fast, or just fast enough for what compressing leaves. A *burst* tells which: the
+//! sender holds compressed pages back, and times how the link takes them all at once.
+//!
 //! Pure and deterministic: durations are passed in, no clock is read. What one level shows about
 //! the content is assumed to hold for the others in proportion. Now and then a neighbour of the
 //! current level is tried for one block, less and less often while that brings nothing.
@@ -93,9 +96,9 @@ const LINK_GROWTH: f64 = 1.5;
 /// the first writes whatever the speed of the link.
 const GROWTH_PATIENCE: u32 = 4;
 
-/// The same number after an assumption has proved wrong, at first and at most: finding that out has cost some
-/// megabytes that went raw. It doubles each time.
-const FIRST_DISTRUST: u32 = 64;
+/// The same number after an assumption has proved wrong, at first and at most: finding that out has cost
+/// some milliseconds. It doubles each time.
+const FIRST_DISTRUST: u32 = 24;
 const MAX_DISTRUST: u32 = 1024;
 
 /// The part of an assumed link rate that must be reached to confirm the assumption.
@@ -156,6 +159,8 @@ pub struct CodecChooser {
     link_assumed: bool,
     /// Whether the last measurement of `link` was above [`WIDE_LINK`].
     link_is_wide: bool,
+    may_burst: bool,
+    awaits_burst: bool,
     distrust: u32,
     until_growth: u32,
     speed: Scale,
@@ -178,6 +183,8 @@ impl CodecChooser {
             until_known: UNKNOWN_BYTES,
             link_assumed: true,
             link_is_wide: false,
+            may_burst: false,
+            awaits_burst: false,
             distrust: FIRST_DISTRUST,
             until_growth: GROWTH_PATIENCE,
             speed: Scale::NEUTRAL,
@@ -277,7 +284,7 @@ impl CodecChooser {
         if waited && self.link_assumed {
             let did_no_harm = speed >= self.link * ASSUMED_REACHED || self.current != Codec::Raw;
             (self.until_growth, self.distrust) = match did_no_harm {
-                true => (GROWTH_PATIENCE, FIRST_DISTRUST),
+                true => (GROWTH_PATIENCE, self.distrust),
                 false => (self.distrust, (self.distrust * 2).min(MAX_DISTRUST)),
             };
             self.link = speed;
@@ -297,6 +304,28 @@ impl CodecChooser {
         }
         if waited {
             self.link_is_wide = self.link > WIDE_LINK;
+        }
+        self.decide();
+    }
+
+    /// Says that the sender can make a burst, until [`CodecChooser::observe_burst`]. Returns whether one is wanted, because
+    /// pages would otherwise go raw on a guess about the link.
+    pub fn offer_burst(&mut self) -> bool {
+        self.may_burst = true;
+        self.decide();
+        self.awaits_burst
+    }
+
+    /// Records that the link took a burst at this rate, bytes per second; `None` if the sender makes none.
+    pub fn observe_burst(&mut self, rate: Option<f64>) {
+        (self.may_burst, self.awaits_burst) = (false, false);
+        if let Some(rate) = rate {
+            self.link_is_wide = rate > WIDE_LINK;
+            if !self.link_is_wide {
+                (self.link, self.link_assumed) = (rate.min(NARROW_LINK), false);
+                self.until_growth = self.distrust;
+                self.distrust = (self.distrust * 2).min(MAX_DISTRUST);
+            }
         }
         self.decide();
     }
@@ -345,7 +374,9 @@ impl CodecChooser {
         self.current = match self.compression {
             Compression::Off => Codec::Raw,
             Compression::Level(level) => Codec::Zstd(level.clamp(LOWEST_LEVEL, HIGHEST_LEVEL)),
-            Compression::Auto if self.until_known > 0 => Codec::Zstd(USUAL_LEVEL),
+            Compression::Auto if self.until_known > 0 || self.awaits_burst => {
+                Codec::Zstd(USUAL_LEVEL)
+            }
             Compression::Auto => {
                 let (mut best, mut gain) = (self.current, MIN_GAIN);
                 let now = self.predicted_bytes_per_second(self.current);
@@ -365,6 +396,10 @@ impl CodecChooser {
                     || !self.link_is_narrow() && self.comparison.wants_raw()
                 {
                     best = Codec::Raw;
+                }
+                let is_guess = self.link_assumed && self.link > WIDE_LINK && self.link_is_narrow();
+                if best == Codec::Raw && is_guess && self.may_burst {
+                    (best, self.awaits_burst) = (Codec::Zstd(USUAL_LEVEL), true);
                 }
                 if best != self.current {
                     self.try_blocks = FIRST_TRY_BLOCKS;
@@ -524,6 +559,26 @@ mod tests {
             }
             chooser.observe_link(BLOCK, moment, false);
             assert_eq!(chooser.current(), Codec::Raw);
+        }
+    }
+
+    #[test]
+    fn a_burst_and_no_raw_page_tells_a_narrow_link_from_a_fast_one() {
+        for (link, is_raw) in [(240e6, false), (1.2e9, true)] {
+            let mut chooser = CodecChooser::new(Compression::Auto);
+            let (mut bursts, mut raw) = (0, 0);
+            for _ in 0..1000 {
+                if chooser.offer_burst() {
+                    assert_eq!(chooser.current(), Codec::Zstd(USUAL_LEVEL));
+                    chooser.observe_burst(Some(link));
+                    bursts += 1;
+                }
+                raw += u32::from(chooser.current() == Codec::Raw);
+                // Compressing leaves 100 MB/s, for which no write waits.
+                chooser.observe_link(400_000, Duration::from_millis(4), false);
+            }
+            assert!((1..=6).contains(&bursts), "{bursts} at {link}");
+            assert!(if is_raw { raw > 950 } else { raw == 0 }, "{raw} at {link}");
         }
     }
 
