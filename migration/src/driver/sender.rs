@@ -35,6 +35,9 @@ const TURN_BYTES: u64 = 1 << 20;
 /// The bytes of a burst: twice what QUIC's smallest buffer takes at once.
 const BURST_BYTES: usize = 2 << 20;
 
+/// A share of a round with fewer bytes ends a burst early: the target would hear nothing for as long as memory is empty.
+const SPARSE_BYTES: u64 = 16 << 10;
+
 /// Writes that take longer than this had to wait for the link, if they also took a good part of the
 /// time.
 const FILLED: Duration = Duration::from_micros(200);
@@ -145,7 +148,8 @@ impl Sender {
                 self.burst.get_or_insert_default();
             }
             let work = self.send(&runs).await?;
-            if self.held_bytes() >= BURST_BYTES {
+            let is_sparse = self.burst.is_some() && work.wire_bytes < SPARSE_BYTES;
+            if is_sparse || self.held_bytes() >= BURST_BYTES {
                 self.send_burst().await?;
             }
             let together = job.round.note(&runs, &work);
@@ -200,7 +204,8 @@ impl Sender {
             let work = self.send_piece(&piece, pieces.len() == 0).await?;
             self.loops.observe(&work);
             all.add(&work);
-            if work.wire_bytes > 0 {
+            // Also when nothing is to be sent: the connection must show that it lives.
+            if work.wire_bytes > 0 || pieces.len() == 0 {
                 yield_now().await;
             }
         }

@@ -112,3 +112,55 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     assert!(!batches.contains(&0), "streams take turns: {batches:?}");
     assert!(*there.0.lock().unwrap() == content);
 }
+
+/// Zeros. The first read starts another task on its thread, and each notes whether that has run.
+#[derive(Default)]
+struct Watchful {
+    other: std::sync::OnceLock<tokio::task::JoinHandle<()>>,
+    other_has_run: std::sync::atomic::AtomicBool,
+}
+
+impl GuestMemory for Watchful {
+    fn pages(&self) -> u64 {
+        PAGES
+    }
+
+    fn read(&self, _: u64, bytes: &mut [u8]) -> Result<(), PortError> {
+        let other = self.other.get_or_init(|| tokio::spawn(async {}));
+        self.other_has_run
+            .store(other.is_finished(), Ordering::Relaxed);
+        bytes.fill(0);
+        Ok(())
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> Result<(), PortError> {
+        Err("a source writes nothing".into())
+    }
+
+    fn write_zeros(&self, first: u64, _: u64) -> Result<(), PortError> {
+        self.write(first, &[])
+    }
+
+    fn is_untouched(&self, _: u64, _: u64) -> bool {
+        false
+    }
+}
+
+#[tokio::test]
+async fn a_connection_gets_its_thread_while_no_page_has_to_be_sent() {
+    let (any, tuning): (SocketAddr, _) = ("127.0.0.1:0".parse().unwrap(), Tuning::default());
+    let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
+    let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
+    let (source, _target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
+    let known = digests();
+    (0..PAGES).for_each(|page| known.note(page, known.zero()));
+    let (watchful, sent) = (
+        Arc::new(Watchful::default()),
+        Arc::new(SentPages::new(known, 0)),
+    );
+    let memory: Arc<dyn GuestMemory> = watchful.clone();
+    let rounds = Rounds::start(source.unwrap().bulk, &memory, &sent, Compression::Auto);
+    let round = rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
+    assert_eq!(round.pages, 0);
+    assert!(watchful.other_has_run.load(Ordering::Relaxed));
+}
