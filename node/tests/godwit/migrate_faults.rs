@@ -318,8 +318,14 @@ impl Lane {
             Side::Source => &guest.process,
             Side::Target => &target,
         };
-        await_struck(side, &fault);
+        let is_struck = await_struck(side, &fault);
         truthful(code, &moved.stdout);
+        if !is_struck {
+            // The target may say that it has all pages before the source has got to saying that it sent them.
+            assert!(case.step == Step::SendPushDone && code == 0, "no {fault}");
+            guest.beats.await_in(&mut target);
+            return;
+        }
 
         if case.kills(Side::Source) {
             assert!(code != 0 || case.after, "success of a killed source");
@@ -442,17 +448,19 @@ impl Lane {
     }
 }
 
-/// Waits until it is read that the process injected the fault.
-fn await_struck(process: &Running, fault: &str) {
+/// Waits until it is read whether the process injected the fault.
+fn await_struck(process: &Running, fault: &str) -> bool {
     let struck = format!("a fault is injected {fault}");
     let deadline = Instant::now() + PATIENCE;
     loop {
         let said = process.said();
         if said.contains(&struck) {
-            return;
+            return true;
         }
-        let missed = said.contains(&format!("did not reach its step {fault}"));
-        assert!(!missed && Instant::now() < deadline, "no {struck}: {said}");
+        if said.contains(&format!("did not reach its step {fault}")) {
+            return false;
+        }
+        assert!(Instant::now() < deadline, "no {struck}: {said}");
         thread::sleep(Duration::from_millis(5));
     }
 }
