@@ -389,7 +389,13 @@ impl Lane {
                 &token,
             ],
         );
-        assert_eq!(moved.code, Some(0), "the retry: {}", moved.stderr);
+        let (at_source, at_target) = (guest.process.said(), target.said());
+        assert_eq!(
+            moved.code,
+            Some(0),
+            "the retry: {}source: {at_source}target: {at_target}",
+            moved.stderr
+        );
         // What it said before the end is counted too: nobody says the same again.
         guest.beats.take(&mut guest.process);
         guest.beats.await_in(&mut target);

@@ -61,14 +61,15 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
         .zip(&codes)
         .filter_map(|(name, code)| (*code == Some(0)).then_some(name))
         .collect();
-    cluster.kill(2);
+    // Starts at once need not spread evenly, and a node without guests would lose none.
+    let lost = cluster.until("a guest runs", |cluster| cluster.runs_on(0, started[0]));
+    let left = (lost + 1) % 3;
+    cluster.kill(lost);
     cluster.until("all guests run on the nodes that are left", |cluster| {
-        let at = |name: &&String| cluster.runs_on(0, name);
-        started
-            .iter()
-            .all(|name| matches!(at(name), Some(0 | 1)))
-            .then_some(())
+        let is_elsewhere =
+            |name: &&String| cluster.runs_on(left, name).is_some_and(|at| at != lost);
+        started.iter().all(is_elsewhere).then_some(())
     });
-    let lost = cluster.done(0, &["node", "show", NAMES[2]]);
-    assert_eq!(lost["state"], "lost");
+    let shown = cluster.done(left, &["node", "show", NAMES[lost]]);
+    assert_eq!(shown["state"], "lost");
 }
