@@ -164,7 +164,7 @@ pub trait ArrivingMemory: Send + Sync {
 
 /// The threads that a migration runs on.
 pub trait Threads: Send + Sync + std::fmt::Debug {
-    /// The calling thread works for the migration from now on.
+    /// The calling thread, which a tokio runtime has started, works for the migration from now on.
     fn enter(&self);
     /// The calling thread ends.
     fn leave(&self);

@@ -1,7 +1,7 @@
 //! The threads of a migration, and when they leave the processors to guests (nice(2)).
 
+use std::collections::HashMap;
 use std::num::NonZero;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use godwit_migration::ports;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 use rustix::thread::gettid;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinHandle;
 
 /// By how much a thread that leaves the processors to guests is nicer than others. Where both want the same processor, it
 /// gets a tenth of it.
 const NICER: i32 = 10;
 const NICEST: i32 = 19;
 
-/// How often the threads show that they get a processor, and how long they may go without before they stop leaving it to
-/// guests: long before the peer takes the link for dead.
-const PULSE: Duration = Duration::from_millis(10);
-const STARVED: Duration = Duration::from_millis(100);
+/// How long a runtime may go without a processor before the threads stop leaving it to guests. That is noticed within twice
+/// this time, long before the peer takes the link for dead.
+const STARVED: Duration = Duration::from_millis(200);
 
 /// The threads of one migration.
 #[derive(Debug)]
@@ -30,12 +30,12 @@ pub(super) struct Threads(Arc<Pool>);
 struct Pool {
     usual: i32,
     state: Mutex<State>,
-    pulses: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    running: Vec<Pid>,
+    /// Each thread with its runtime: that of the migration, or of a connection for bulk.
+    running: HashMap<Pid, Handle>,
     guests_first: bool,
     /// Whether the threads once got no processor, because too many others want one.
     starved: bool,
@@ -48,7 +48,6 @@ impl Threads {
         let pool = Arc::new(Pool {
             usual: getpriority_process(None).unwrap_or(0),
             state: Mutex::default(),
-            pulses: AtomicU64::new(0),
         });
         let (begun, over) = (pool.clone(), pool.clone());
         let runtime = Builder::new_multi_thread()
@@ -70,46 +69,40 @@ impl Pool {
 
     fn enter(&self) {
         let mut state = self.state();
-        state.running.push(gettid());
+        state.running.insert(gettid(), Handle::current());
         // A new thread has the priority of the one that started it.
-        self.apply(&state, &[gettid()]);
+        self.apply(&state, [&gettid()]);
     }
 
     fn leave(&self) {
-        let this = gettid();
         // Its number may soon be another thread's.
-        self.state().running.retain(|&thread| thread != this);
+        self.state().running.remove(&gettid());
     }
 
-    async fn pulse(self: Arc<Self>) {
-        while self.state().guests_first {
-            self.pulses.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(PULSE).await;
-        }
-    }
-
-    /// Gives the threads their usual priority back when they get no processor.
+    /// Gives the threads their usual priority back when one of their runtimes gets no processor. Each is asked: the kernel
+    /// soon runs a thread that mostly sleeps, and lets a busy one wait for seconds.
     fn watch(&self) {
-        let mut seen = None;
+        let mut probes: Vec<JoinHandle<()>> = Vec::new();
         loop {
-            thread::sleep(STARVED);
             let mut state = self.state();
             if !state.guests_first {
                 return;
             }
-            let now = Some(self.pulses.load(Ordering::Relaxed));
-            if now == seen {
+            if !probes.iter().all(JoinHandle::is_finished) {
                 tracing::debug!(
                     "the migration gets no processor, and no longer lets guests go first"
                 );
                 (state.guests_first, state.starved) = (false, true);
-                return self.apply(&state, &state.running);
+                return self.apply(&state, state.running.keys());
             }
-            seen = now;
+            let runtimes = state.running.values();
+            probes = runtimes.map(|runtime| runtime.spawn(async {})).collect();
+            drop(state);
+            thread::sleep(STARVED);
         }
     }
 
-    fn apply(&self, state: &State, threads: &[Pid]) {
+    fn apply<'a>(&self, state: &State, threads: impl IntoIterator<Item = &'a Pid>) {
         let nice = match state.guests_first {
             true => nicer(self.usual),
             false => self.usual,
@@ -144,10 +137,9 @@ impl ports::Threads for Threads {
             if watch.spawn(move || watched.watch()).is_err() {
                 return;
             }
-            tokio::spawn(pool.clone().pulse());
         }
         state.guests_first = first;
-        pool.apply(&state, &state.running);
+        pool.apply(&state, state.running.keys());
     }
 }
 
@@ -203,7 +195,6 @@ mod tests {
         let usual = priority_now();
         let (runtime, threads) = Threads::start().unwrap();
         assert_eq!(priorities(&runtime), [usual; 2]);
-        let entered = runtime.enter();
         threads.let_guests_go_first(true);
         let behind = match may_return(usual) {
             true => nicer(usual),
@@ -213,36 +204,48 @@ mod tests {
         threads.let_guests_go_first(false);
         assert_eq!(priorities(&runtime), [usual; 2]);
         assert_eq!(priority_now(), usual);
-        drop(entered);
         drop(runtime);
         assert!(threads.0.state().running.is_empty());
     }
 
+    /// Keeps `kept` threads of `runtime`, as if others had the processors, until the migration has noticed.
+    fn starve(threads: &Threads, runtime: &Runtime, kept: usize) {
+        let usual = priority_now();
+        let over = Arc::new(Barrier::new(kept + 1));
+        let (tell, told) = std::sync::mpsc::channel();
+        for _ in 0..kept {
+            let (over, tell) = (over.clone(), tell.clone());
+            runtime.spawn(async move {
+                tell.send(()).unwrap();
+                over.wait();
+            });
+            told.recv().unwrap();
+        }
+        threads.let_guests_go_first(true);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while threads.0.state().guests_first && Instant::now() < deadline {
+            thread::sleep(STARVED / 10);
+        }
+        over.wait();
+        // Threads that may not return never begin.
+        assert_eq!(threads.0.state().starved, may_return(usual));
+        threads.let_guests_go_first(true);
+        assert_eq!(priorities(runtime), [usual; 2]);
+    }
+
     #[test]
     fn threads_that_get_no_processor_leave_it_to_guests_no_longer() {
-        let usual = priority_now();
         let (runtime, threads) = Threads::start().unwrap();
-        let entered = runtime.enter();
-        threads.let_guests_go_first(true);
-        if !threads.0.state().guests_first {
-            return; // They may not return, and so they never began.
-        }
-        // All of them are kept, as if others had the processors.
-        let kept = processors().max(2);
-        let over = Arc::new(Barrier::new(kept + 1));
-        for _ in 0..kept {
-            let over = over.clone();
-            runtime.spawn(async move { over.wait() });
-        }
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while !threads.0.state().starved && Instant::now() < deadline {
-            thread::sleep(PULSE);
-        }
-        let starved = threads.0.state().starved;
-        over.wait();
-        assert!(starved);
-        threads.let_guests_go_first(true);
-        assert_eq!(priorities(&runtime), [usual; 2]);
-        drop(entered);
+        starve(&threads, &runtime, processors().max(2));
+    }
+
+    #[test]
+    fn one_connection_without_a_processor_is_enough() {
+        let (_idle, threads) = Threads::start().unwrap();
+        let (begun, over) = (threads.clone(), threads.clone());
+        let mut builder = Builder::new_multi_thread();
+        builder.on_thread_start(move || begun.enter());
+        builder.on_thread_stop(move || over.leave());
+        starve(&threads, &builder.worker_threads(1).build().unwrap(), 1);
     }
 }
