@@ -87,6 +87,11 @@ impl LoopCount {
         self.count
     }
 
+    /// Whether the loop of this rank always works, and no further one is on trial.
+    pub(super) const fn is_settled(&self, rank: usize) -> bool {
+        rank < self.least && self.trial.is_none()
+    }
+
     /// Work begins again at `now`; the pause before it says nothing about the loops.
     pub(super) fn resume(&mut self, now: Duration) {
         self.since = now;

@@ -126,7 +126,7 @@ impl Sender {
     async fn push(&mut self, run: PageRun) -> Result<BytesByKind, CodedError> {
         self.streams[0].bulk.make_way();
         // A guest may wait for these pages, so none is held back.
-        self.encoder.codec_mut().observe_burst(None);
+        self.encoder.codec_mut().allow_bursts(false);
         let before = self.encoder.stats();
         // The target gave these pages up, or a batch was lost with its link (MIG-76).
         self.sent.digests().forget(run.first, run.count);
@@ -139,12 +139,13 @@ impl Sender {
         let mut batches = self.batches();
         // Batches are numbered from round 0, in which the encoder need not read untouched memory.
         self.round = job.round.round - 1;
+        self.encoder.codec_mut().allow_bursts(true);
         while self.loops.needs(self.rank, job) {
             let runs = job.round.take();
             if runs.is_empty() {
                 break;
             }
-            if self.encoder.codec_mut().offer_burst() {
+            if self.encoder.codec_mut().wants_burst() && self.loops.allow_burst(self.rank) {
                 self.burst.get_or_insert_default();
             }
             let work = self.send(&runs).await?;
@@ -174,11 +175,16 @@ impl Sender {
     /// Gives what was held back to the link, and tells the codec chooser how fast the link took it.
     async fn send_burst(&mut self) -> Result<(), CodedError> {
         let bytes = self.held_bytes();
-        let parts = self.burst.take().unwrap_or_default();
+        let Some(parts) = self.burst.take() else {
+            return Ok(());
+        };
         let (written, waited) = with_wait(self.streams[0].bulk.write_unbuffered(parts)).await;
-        written.map_err(|error| super::coded(error.code(), &error))?;
-        let rate = (bytes >= BURST_BYTES).then(|| bytes as f64 / waited.as_secs_f64());
-        self.encoder.codec_mut().observe_burst(rate);
+        let arrived = written.map_err(|error| super::coded(error.code(), &error))?;
+        self.loops.resume();
+        if bytes >= BURST_BYTES {
+            let rate = arrived as f64 / waited.max(FILLED).as_secs_f64();
+            self.encoder.codec_mut().observe_burst(rate);
+        }
         Ok(())
     }
 
@@ -202,7 +208,9 @@ impl Sender {
         .into_iter();
         while let Some(piece) = pieces.next() {
             let work = self.send_piece(&piece, pieces.len() == 0).await?;
-            self.loops.observe(&work);
+            if self.burst.is_none() {
+                self.loops.observe(&work);
+            }
             all.add(&work);
             // Also when nothing is to be sent: the connection must show that it lives.
             if work.wire_bytes > 0 || pieces.len() == 0 {

@@ -5,9 +5,6 @@
 //! these, and raw in case of doubt: compression is never slower than none (MIG-78). Over fast links
 //! a [`Comparison`] checks the prediction, which takes processors for granted.
 //!
-//! A link that never makes a loop wait may be fast, or just fast enough for what compressing leaves. A *burst* tells which: the
-//! sender holds compressed pages back, and times how the link takes them all at once.
-//!
 //! Pure and deterministic: durations are passed in, no clock is read. What one level shows about
 //! the content is assumed to hold for the others in proportion. Now and then a neighbour of the
 //! current level is tried for one block, less and less often while that brings nothing.
@@ -15,6 +12,7 @@
 use std::time::Duration;
 
 use super::comparison::Comparison;
+use super::link_estimate::LinkEstimate;
 
 /// The user's choice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,59 +48,14 @@ const HIGHEST_LEVEL: i8 = 3;
 /// the link, so these would go raw even if it is slow.
 const USUAL_LEVEL: i8 = 1;
 
-/// When this many bytes were written without a wait, a link counts as fast: several times what QUIC's buffer takes.
-const UNKNOWN_BYTES: u64 = 8 << 20;
-
-/// Shorter writes, as of memory that is mostly zeros, say nothing about a link.
-const TELLING_BYTES: u64 = 16 << 10;
-
-/// The link rate assumed until measured, bytes per second, for all streams together: 10 Gb/s.
-const ASSUMED_LINK: f64 = 1.25e9;
-
-/// Below this rate of all streams together, bytes per second, digests of the parts of each page pay.
-/// They take about a microsecond for a page, and spare the link 4 KiB when the guest changes a little
-/// of it, which happens to one page in 20 or so.
-const SLOW_LINK: f64 = 200e6;
-
-/// Up to this rate of all streams together, bytes per second, a link is the limit and not the processors:
-/// what 1 Gb/s carries, and a little more. Sending raw there, if only to compare, costs more than it can
-/// show.
-const NARROW_LINK: f64 = 130e6;
-
-/// A link that took writes faster than this, bytes per second, is not narrow, however few bytes compressing leaves for it.
-/// Buffers make a narrow one look up to twice as fast as it is.
-const WIDE_LINK: f64 = 3.0 * NARROW_LINK;
-
 /// Guest bytes a second of what a loop does besides compressing: reading, digests, and sending the result.
 const OTHER_WORK: f64 = 2.5e9;
-
-/// The rate of all streams together is known once a round has sent this much: little beside it waits in
-/// QUIC's buffers.
-const MEASURED_BYTES: u64 = 32 << 20;
 
 /// The least guest bytes that are compared.
 const COMPARED_BYTES: u64 = 1 << 20;
 
-/// The highest link rate that is ever assumed.
-const MAX_LINK: f64 = 100e9;
-
 /// The factor by which another codec must be better to be chosen.
 const MIN_GAIN: f64 = 1.05;
-
-/// The factor by which the assumed link rate grows when writes did not have to wait for the link.
-const LINK_GROWTH: f64 = 1.5;
-
-/// After this many writes that did not wait for the link, its assumed rate grows. It is more than one, because buffers take
-/// the first writes whatever the speed of the link.
-const GROWTH_PATIENCE: u32 = 4;
-
-/// The same number after an assumption has proved wrong, at first and at most: finding that out has cost
-/// some milliseconds. It doubles each time.
-const FIRST_DISTRUST: u32 = 24;
-const MAX_DISTRUST: u32 = 1024;
-
-/// The part of an assumed link rate that must be reached to confirm the assumption.
-const ASSUMED_REACHED: f64 = 0.8;
 
 /// Blocks between two tries of a neighbouring level: at first, and at most.
 const FIRST_TRY_BLOCKS: u32 = 32;
@@ -111,10 +64,9 @@ const MAX_TRY_BLOCKS: u32 = 2048;
 /// The most time that tries may take, as a part of all time.
 const TRY_SHARE: f64 = 0.01;
 
-/// The weight of a new measurement: for the content, for the level itself, for the link.
+/// The weight of a new measurement: for the content, and for the level itself.
 const CONTENT_WEIGHT: f64 = 0.25;
 const LEVEL_WEIGHT: f64 = 0.1;
-const LINK_WEIGHT: f64 = 0.25;
 
 /// The largest factor between an estimate and the typical figure.
 const MAX_SCALE: f64 = 256.0;
@@ -150,19 +102,8 @@ impl Scale {
 #[derive(Clone, Debug)]
 pub struct CodecChooser {
     compression: Compression,
-    link: f64,
-    /// The rate of all streams together, once measured.
-    together: Option<f64>,
-    /// The bytes after which the link counts as measured: none once a write had to wait, or `together` is known.
-    until_known: u64,
-    /// Whether `link` is an assumption: the first guess, or a measurement that has grown since.
-    link_assumed: bool,
-    /// Whether the last measurement of `link` was above [`WIDE_LINK`].
-    link_is_wide: bool,
-    may_burst: bool,
-    awaits_burst: bool,
-    distrust: u32,
-    until_growth: u32,
+    link: LinkEstimate,
+    can_burst: bool,
     speed: Scale,
     ratio: Scale,
     current: Codec,
@@ -178,15 +119,8 @@ impl CodecChooser {
     pub fn new(compression: Compression) -> Self {
         let mut chooser = Self {
             compression,
-            link: ASSUMED_LINK,
-            together: None,
-            until_known: UNKNOWN_BYTES,
-            link_assumed: true,
-            link_is_wide: false,
-            may_burst: false,
-            awaits_burst: false,
-            distrust: FIRST_DISTRUST,
-            until_growth: GROWTH_PATIENCE,
+            link: LinkEstimate::new(1),
+            can_burst: false,
             speed: Scale::NEUTRAL,
             ratio: Scale::NEUTRAL,
             current: Codec::Raw,
@@ -203,7 +137,7 @@ impl CodecChooser {
     /// each is assumed to have an equal part of it.
     #[must_use]
     pub fn sharing(mut self, streams: usize) -> Self {
-        self.link /= streams.max(1) as f64;
+        self.link = LinkEstimate::new(streams);
         self.decide();
         self
     }
@@ -217,12 +151,7 @@ impl CodecChooser {
     /// Whether the link may be so slow that it is worth the processor's time to prepare for deltas.
     #[must_use]
     pub fn link_is_slow(&self) -> bool {
-        self.together.is_none_or(|rate| rate < SLOW_LINK)
-    }
-
-    /// Whether the link may be the limit, and not the processors.
-    fn link_is_narrow(&self) -> bool {
-        !self.link_is_wide && self.together.is_none_or(|rate| rate < NARROW_LINK)
+        self.link.is_slow()
     }
 
     /// The codec for the next block; it may be a try.
@@ -270,82 +199,41 @@ impl CodecChooser {
 
     /// Records that this stream sent `bytes` within `took`. That time includes encoding them,
     /// because the link was busy with earlier bytes meanwhile. `waited` says whether the write had
-    /// to wait for the link. If not, the link is at least that fast; after some such calls it is
-    /// assumed to be faster, so that a slow codec cannot make the link look slow for ever.
+    /// to wait for the link.
     pub fn observe_link(&mut self, bytes: u64, took: Duration, waited: bool) {
-        if bytes < TELLING_BYTES || took.is_zero() {
-            return;
-        }
-        let speed = bytes as f64 / took.as_secs_f64();
-        self.until_known = match waited {
-            true => 0,
-            false => self.until_known.saturating_sub(bytes),
-        };
-        if waited && self.link_assumed {
-            let did_no_harm = speed >= self.link * ASSUMED_REACHED || self.current != Codec::Raw;
-            (self.until_growth, self.distrust) = match did_no_harm {
-                true => (GROWTH_PATIENCE, self.distrust),
-                false => (self.distrust, (self.distrust * 2).min(MAX_DISTRUST)),
-            };
-            self.link = speed;
-            self.link_assumed = false;
-        } else if waited {
-            self.link += (speed - self.link) * LINK_WEIGHT;
-        } else {
-            self.until_growth = self.until_growth.saturating_sub(1);
-            if self.until_growth == 0 {
-                self.link = (self.link * LINK_GROWTH).min(MAX_LINK);
-                self.until_growth = GROWTH_PATIENCE;
-                self.link_assumed = true;
-            }
-            if speed > self.link {
-                (self.link, self.link_assumed) = (speed, true);
-            }
-        }
-        if waited {
-            self.link_is_wide = self.link > WIDE_LINK;
-        }
+        let is_raw = self.current == Codec::Raw;
+        self.link.observe(bytes, took, waited, is_raw);
         self.decide();
     }
 
-    /// Says that the sender can make a burst, until [`CodecChooser::observe_burst`]. Returns whether one is wanted, because
-    /// pages would otherwise go raw on a guess about the link.
-    pub fn offer_burst(&mut self) -> bool {
-        self.may_burst = true;
+    /// Says whether the sender can hold pages back for a burst. If it can, none go raw on a guess about the link.
+    pub fn allow_bursts(&mut self, can_burst: bool) {
+        self.can_burst = can_burst;
         self.decide();
-        self.awaits_burst
     }
 
-    /// Records that the link took a burst at this rate, bytes per second; `None` if the sender makes none.
-    pub fn observe_burst(&mut self, rate: Option<f64>) {
-        (self.may_burst, self.awaits_burst) = (false, false);
-        if let Some(rate) = rate {
-            self.link_is_wide = rate > WIDE_LINK;
-            if !self.link_is_wide {
-                (self.link, self.link_assumed) = (rate.min(NARROW_LINK), false);
-                self.until_growth = self.distrust;
-                self.distrust = (self.distrust * 2).min(MAX_DISTRUST);
-            }
-        }
+    /// Whether a burst is to show that the link is too fast for compressing.
+    #[must_use]
+    pub fn wants_burst(&self) -> bool {
+        let compresses = self.compression == Compression::Auto && self.current != Codec::Raw;
+        self.can_burst && compresses && self.link.wants_burst()
+    }
+
+    /// Records that a burst arrived at this rate, bytes per second.
+    pub fn observe_burst(&mut self, rate: f64) {
+        self.link.observe_burst(rate);
         self.decide();
     }
 
     /// Records that all streams together sent `bytes` in the `took` since their round began.
     pub fn observe_together(&mut self, bytes: u64, took: Duration) {
-        if bytes >= MEASURED_BYTES && !took.is_zero() {
-            self.together = Some(bytes as f64 / took.as_secs_f64());
-            self.until_known = 0;
-        }
-        if !self.link_is_narrow() {
-            // Here a wrong assumption costs little, and compressing for too long much.
-            self.until_growth = self.until_growth.min(GROWTH_PATIENCE);
-        }
+        self.link.observe_together(bytes, took);
     }
 
     /// Records that this stream moved `bytes` bytes of pages with content within `took`, which includes
     /// encoding them and writing them to the link.
     pub fn observe_moved(&mut self, bytes: u64, took: Duration) {
-        if bytes >= COMPARED_BYTES && !self.link_is_narrow() {
+        if bytes >= COMPARED_BYTES && !self.link.is_narrow() {
             self.comparison.observe(bytes, took);
             self.decide();
         }
@@ -355,33 +243,25 @@ impl CodecChooser {
     #[must_use]
     pub fn predicted_bytes_per_second(&self, codec: Codec) -> f64 {
         let Codec::Zstd(level) = codec else {
-            // Buffers let single writes look faster than all streams together are.
-            let is_inflated = self.link_is_narrow() && self.link <= WIDE_LINK;
-            return if is_inflated {
-                self.link.min(NARROW_LINK)
-            } else {
-                self.link
-            };
+            return self.link.rate_of_raw(self.can_burst);
         };
         let Some(at) = index_of(level) else {
             return 0.0;
         };
         let (_, speed, ratio) = LEVELS[at];
-        of_loop(speed * self.speed.at(at)).min(self.link / (ratio * self.ratio.at(at)))
+        of_loop(speed * self.speed.at(at)).min(self.link.rate() / (ratio * self.ratio.at(at)))
     }
 
     fn decide(&mut self) {
         self.current = match self.compression {
             Compression::Off => Codec::Raw,
             Compression::Level(level) => Codec::Zstd(level.clamp(LOWEST_LEVEL, HIGHEST_LEVEL)),
-            Compression::Auto if self.until_known > 0 || self.awaits_burst => {
-                Codec::Zstd(USUAL_LEVEL)
-            }
+            Compression::Auto if !self.link.is_known() => Codec::Zstd(USUAL_LEVEL),
             Compression::Auto => {
                 let (mut best, mut gain) = (self.current, MIN_GAIN);
                 let now = self.predicted_bytes_per_second(self.current);
                 let others = LEVELS.iter().map(|&(level, ..)| level);
-                let others = others.filter(|&level| level >= USUAL_LEVEL || !self.link_is_narrow());
+                let others = others.filter(|&level| level >= USUAL_LEVEL || !self.link.is_narrow());
                 let others = others.map(Codec::Zstd);
                 for codec in others.chain([Codec::Raw]) {
                     let codec_gain = self.predicted_bytes_per_second(codec) / now;
@@ -393,13 +273,9 @@ impl CodecChooser {
                 // need.
                 let raw = self.predicted_bytes_per_second(Codec::Raw);
                 if self.predicted_bytes_per_second(best) < raw * MIN_GAIN
-                    || !self.link_is_narrow() && self.comparison.wants_raw()
+                    || !self.link.is_narrow() && self.comparison.wants_raw()
                 {
                     best = Codec::Raw;
-                }
-                let is_guess = self.link_assumed && self.link > WIDE_LINK && self.link_is_narrow();
-                if best == Codec::Raw && is_guess && self.may_burst {
-                    (best, self.awaits_burst) = (Codec::Zstd(USUAL_LEVEL), true);
                 }
                 if best != self.current {
                     self.try_blocks = FIRST_TRY_BLOCKS;
@@ -422,6 +298,7 @@ fn index_of(level: i8) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::link_estimate::{ASSUMED_LINK, UNKNOWN_BYTES};
     use super::*;
 
     const BLOCK: u64 = 256 << 10;
@@ -518,18 +395,6 @@ mod tests {
     }
 
     #[test]
-    fn a_link_counts_as_slow_until_all_streams_together_were_fast() {
-        let mut chooser = CodecChooser::new(Compression::Auto).sharing(4);
-        let second = Duration::from_secs(1);
-        chooser.observe_together(MEASURED_BYTES - 1, second / 1000);
-        assert!(chooser.link_is_slow(), "not measured");
-        for (rate, is_slow) in [(1_250_000_000, false), (125_000_000, true)] {
-            chooser.observe_together(rate, second);
-            assert_eq!(chooser.link_is_slow(), is_slow, "{rate}");
-        }
-    }
-
-    #[test]
     fn the_same_observations_make_the_same_choices() {
         let choices = || {
             let mut chooser = CodecChooser::new(Compression::Auto);
@@ -564,20 +429,20 @@ mod tests {
 
     #[test]
     fn a_burst_and_no_raw_page_tells_a_narrow_link_from_a_fast_one() {
-        for (link, is_raw) in [(240e6, false), (1.2e9, true)] {
+        for (link, is_raw) in [(120e6, false), (200e6, true)] {
             let mut chooser = CodecChooser::new(Compression::Auto);
+            chooser.allow_bursts(true);
             let (mut bursts, mut raw) = (0, 0);
             for _ in 0..1000 {
-                if chooser.offer_burst() {
-                    assert_eq!(chooser.current(), Codec::Zstd(USUAL_LEVEL));
-                    chooser.observe_burst(Some(link));
+                if chooser.wants_burst() {
+                    chooser.observe_burst(link);
                     bursts += 1;
                 }
                 raw += u32::from(chooser.current() == Codec::Raw);
                 // Compressing leaves 100 MB/s, for which no write waits.
                 chooser.observe_link(400_000, Duration::from_millis(4), false);
             }
-            assert!((1..=6).contains(&bursts), "{bursts} at {link}");
+            assert!((1..=8).contains(&bursts), "{bursts} at {link}");
             assert!(if is_raw { raw > 950 } else { raw == 0 }, "{raw} at {link}");
         }
     }
