@@ -45,8 +45,8 @@ use crate::page::DigestSeed;
 /// holds the peer back.
 const MAX_HEARD: usize = 64;
 
-/// The round in which guests come first where processors are scarce: the one that copies all memory. The others race with what
-/// the guest writes.
+/// The round in which guests come first where processors are scarce, and pages may be held back to measure the link: the one
+/// that copies all memory. The others race with what the guest writes.
 const UNHURRIED_ROUND: u32 = 1;
 
 /// The seed for the digests of a migration. If the offer names a retained copy, it is the seed of that

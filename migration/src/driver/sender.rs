@@ -145,7 +145,7 @@ impl Sender {
             if runs.is_empty() {
                 break;
             }
-            if self.encoder.codec_mut().wants_burst() && self.loops.allow_burst(self.rank) {
+            if self.encoder.codec_mut().wants_burst() && self.loops.allow_burst(self.rank, job) {
                 self.burst.get_or_insert_default();
             }
             let work = self.send(&runs).await?;

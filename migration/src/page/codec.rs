@@ -206,7 +206,7 @@ impl CodecChooser {
         self.decide();
     }
 
-    /// Says whether the sender can hold pages back for a burst. If it can, none go raw on a guess about the link.
+    /// Says whether the sender measures the link by bursts. If so, no page goes raw on a guess about it.
     pub fn allow_bursts(&mut self, can_burst: bool) {
         self.can_burst = can_burst;
         self.decide();
