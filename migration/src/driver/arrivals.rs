@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use std::vec::Drain;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::FromSource;
@@ -66,6 +67,25 @@ struct Held {
     until: Option<Instant>,
 }
 
+impl Held {
+    /// Takes a batch that was applied at `now`; returns those that the driver is to hear of.
+    fn batch(&mut self, applied: Event, now: Instant) -> Drain<'_, Event> {
+        self.batches.push(applied);
+        if self.batches.len() < HELD_BATCHES && self.until.is_some_and(|until| now < until) {
+            return self.batches.drain(..0);
+        }
+        self.until = self.until.map(|_| now + HELD_FOR);
+        self.batches.drain(..)
+    }
+
+    /// Takes note of an event of the control stream; returns the batches that were applied before it.
+    fn control(&mut self, event: &Event, now: Instant) -> Drain<'_, Event> {
+        let begins = matches!(event, Event::Control(FromSource::RoundBegin { .. }));
+        self.until = begins.then_some(now);
+        self.batches.drain(..)
+    }
+}
+
 /// Creates the queue for what happens on the links to a source.
 pub(super) fn hearing() -> (Told, Heard) {
     let (sender, happenings) = mpsc::unbounded_channel();
@@ -110,20 +130,13 @@ impl Events {
 
     /// Reports a batch that was applied, perhaps later: nothing waits for it before the source says that its round ends.
     pub(super) fn tell_of_batch(&self, applied: Event) {
-        let (mut held, now) = (self.held(), Instant::now());
-        held.batches.push(applied);
-        if held.batches.len() >= HELD_BATCHES || held.until.is_none_or(|until| now >= until) {
-            held.until = held.until.map(|_| now + HELD_FOR);
-            self.release(&mut held);
-        }
+        self.release(self.held().batch(applied, Instant::now()));
     }
 
     /// Reports an event of the control stream, after the batches that were applied before it.
     fn tell_of_control(&self, event: Event) {
         let mut held = self.held();
-        self.release(&mut held);
-        let begins = matches!(event, Event::Control(FromSource::RoundBegin { .. }));
-        held.until = begins.then(Instant::now);
+        self.release(held.control(&event, Instant::now()));
         self.tell(Happening::FromLink(self.number, event));
     }
 
@@ -132,8 +145,8 @@ impl Events {
         held.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn release(&self, held: &mut Held) {
-        for applied in held.batches.drain(..) {
+    fn release(&self, batches: Drain<'_, Event>) {
+        for applied in batches {
             self.tell(Happening::Event(applied));
         }
     }
@@ -235,5 +248,38 @@ pub(super) async fn listen(mut control: FrameReceiver, events: Events) {
         if over {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const APPLIED: Event = Event::BatchApplied {
+        round: 1,
+        stream: 0,
+        pages: 1,
+    };
+
+    #[test]
+    fn batches_are_told_in_groups_only_while_nothing_waits_for_them() {
+        let (mut held, now) = (Held::default(), Instant::now());
+        assert_eq!(held.batch(APPLIED, now).len(), 1, "before a round");
+        let begins = Event::Control(FromSource::RoundBegin {
+            round: 1,
+            pages: 99,
+        });
+        assert_eq!(held.control(&begins, now).len(), 0);
+        assert_eq!(held.batch(APPLIED, now).len(), 1, "the first of a round");
+        for _ in 1..HELD_BATCHES {
+            assert_eq!(held.batch(APPLIED, now).len(), 0);
+        }
+        assert_eq!(held.batch(APPLIED, now).len(), HELD_BATCHES);
+        assert_eq!(held.batch(APPLIED, now).len(), 0);
+        let later = now + HELD_FOR;
+        assert_eq!(held.batch(APPLIED, later).len(), 2);
+        assert_eq!(held.batch(APPLIED, later).len(), 0);
+        assert_eq!(held.control(&Event::LinkLost, later).len(), 1);
+        assert_eq!(held.batch(APPLIED, later).len(), 1, "after a round");
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The kernel sends a batch of equal datagrams in one call (GSO), of at most 65,507 bytes. quinn makes batches of a fixed
 //! number of datagrams. Ten jumbo frames would be too much: the send fails with EMSGSIZE, and quinn falls back to 1,200 bytes
-//! for good. So the socket tells it how many of the largest fit. As many ordinary frames are a sixth of what fits, and each
-//! call costs as much as encrypting 20 KB. So the socket joins quinn's batches while they follow each other.
+//! for good. So the socket tells it how many of the largest fit. As many ordinary frames are a sixth of what fits, and would
+//! take six times the calls. So the socket joins quinn's batches while they follow each other.
 
 use std::future::poll_fn;
 use std::io::{self, IoSliceMut};

@@ -7,7 +7,7 @@ use godwit_proto::migrate::VERSIONS;
 use super::*;
 use crate::page::{BatchReader, DigestSeed, DigestTable, PAGE_VERSIONS, PageDecoder};
 use crate::ports::PortError;
-use crate::transport::{BulkReceiver, Dialer, Invitation, Receiver, Tuning};
+use crate::transport::{BulkReceiver, ByteCount, Dialer, Invitation, Receiver, Tuning};
 
 const PAGES: u64 = 4096;
 const LOOPS: usize = 3;
@@ -163,4 +163,65 @@ async fn a_connection_gets_its_thread_while_no_page_has_to_be_sent() {
     let round = rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
     assert_eq!(round.pages, 0);
     assert!(watchful.other_has_run.load(Ordering::Relaxed));
+}
+
+/// A little content in each page up to `content_pages`, then zeros. Notes what the link was given before each share.
+struct Sparse {
+    content_pages: u64,
+    written: ByteCount,
+    before_share: Mutex<Vec<u64>>,
+}
+
+impl GuestMemory for Sparse {
+    fn pages(&self) -> u64 {
+        PAGES
+    }
+
+    fn read(&self, first: u64, bytes: &mut [u8]) -> Result<(), PortError> {
+        if first.is_multiple_of(SHARE_PAGES) {
+            self.before_share.lock().unwrap().push(self.written.bytes());
+        }
+        bytes.fill(0);
+        for (page, bytes) in (first..self.content_pages).zip(bytes.chunks_mut(PAGE_BYTES)) {
+            for (index, word) in (0..8).zip(bytes.chunks_mut(8)) {
+                let random = DigestSeed(page * 8 + index).digest(&[0; PAGE_BYTES]);
+                word.copy_from_slice(&random.to_le_bytes());
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> Result<(), PortError> {
+        Err("a source writes nothing".into())
+    }
+
+    fn write_zeros(&self, first: u64, _: u64) -> Result<(), PortError> {
+        self.write(first, &[])
+    }
+
+    fn is_untouched(&self, _: u64, _: u64) -> bool {
+        false
+    }
+}
+
+#[tokio::test]
+async fn pages_are_held_for_a_burst_only_until_memory_is_empty() {
+    let (any, tuning): (SocketAddr, _) = ("127.0.0.1:0".parse().unwrap(), Tuning::default());
+    let mut door = Receiver::bind(any, Invitation::default(), tuning.clone(), VERSIONS).unwrap();
+    let dialer = Dialer::new(door.token().clone(), tuning, VERSIONS).unwrap();
+    let (source, _target) = tokio::join!(dialer.open(door.address()), door.accept(PATIENCE));
+    let bulk = source.unwrap().bulk;
+    // All of it fits into QUIC's buffer, so no write waits and the fifth share begins a burst.
+    let sparse = Arc::new(Sparse {
+        content_pages: 5 * SHARE_PAGES,
+        written: bulk[0].written().clone(),
+        before_share: Mutex::default(),
+    });
+    let (memory, sent): (Arc<dyn GuestMemory>, _) = (sparse.clone(), SentPages::new(digests(), 0));
+    let rounds = Rounds::start(bulk, &memory, &Arc::new(sent), Compression::Auto);
+    rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
+    let written = sparse.before_share.lock().unwrap().clone();
+    let share = written[1];
+    let shares = written.iter().map(|bytes| (bytes + share / 2) / share);
+    assert_eq!(shares.collect::<Vec<_>>(), [0, 1, 2, 3, 4, 4, 5, 5]);
 }
