@@ -84,16 +84,14 @@ pub(super) fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     guest.memory_mib = MEMORY_MIB;
     guest.cmdline += " dirty=256M,pattern:random,entropy:50,rate:8000";
     let (mut godwit, mut qemu) = ([const { Samples::new() }; 2], [const { Samples::new() }; 2]);
-    let (fast, mut with_loops) = (Link::new(Speed::Unshaped)?, [const { Samples::new() }; 2]);
+    let fast = Link::new(Speed::Unshaped)?;
+    let mut with_loops = [(&link, "1 Gb/s"), (&fast, "unshaped")]
+        .map(|(link, speed)| (link, speed, [const { Samples::new() }; 2]));
     rounds(bench.repeats(1, 3), LIMIT, || {
         watch(bench, &link, &guest, (Mover::Godwit, None), &mut godwit)?;
-        watch(
-            bench,
-            &fast,
-            &guest,
-            (Mover::Godwit, Some(8)),
-            &mut with_loops,
-        )?;
+        for (link, _, peaks) in &mut with_loops {
+            watch(bench, link, &guest, (Mover::Godwit, Some(8)), peaks)?;
+        }
         match &bench.peer {
             Some(peer) => watch(
                 bench,
@@ -110,16 +108,14 @@ pub(super) fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let what = format!("memory beyond the guest's 1 GiB, {name}");
         Row::new(what, "MiB", &godwit[side], Aim::AtMost(bound)).beside(TUNING.name(), &qemu[side])
     };
-    let of_loops = |side: usize, name: &str| {
-        let what = format!("the same with 8 loops, unshaped, {name}");
-        Row::new(what, "MiB", &with_loops[side], Aim::AtMost(bound))
-    };
-    Ok(vec![
-        row(0, "source"),
-        row(1, "target"),
-        of_loops(0, "source"),
-        of_loops(1, "target"),
-    ])
+    let mut rows = vec![row(0, "source"), row(1, "target")];
+    for (_, speed, peaks) in &with_loops {
+        for (name, peak) in ["source", "target"].into_iter().zip(peaks) {
+            let what = format!("the same with 8 loops, {speed}, {name}");
+            rows.push(Row::new(what, "MiB", peak, Aim::AtMost(bound)));
+        }
+    }
+    Ok(rows)
 }
 
 /// Moves the guest once and adds the peaks of both sides.

@@ -108,6 +108,9 @@ impl GodwitProcess {
         if let Some(loops) = asked.loops {
             command.args(["--streams", &loops.to_string()]);
         }
+        if let Some(how) = asked.compression {
+            command.args(["--compression", how]);
+        }
         if asked.retain {
             command.args(["--retain", RETAIN_SECONDS]);
         }

@@ -7,6 +7,7 @@
 
 mod blackout;
 mod bytes;
+mod compression;
 mod corpus;
 mod cost;
 mod follow;
@@ -25,13 +26,14 @@ use qemu::Tuning;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 12] = [
+const PARTS: [Part; 13] = [
     ("idle blackout", blackout::idle),
     ("devices", blackout::with_devices),
     ("busy blackout", blackout::half_the_link),
     ("four times the link", follow::four_times_the_link),
     ("post-copy faults", follow::faults),
     ("bytes", bytes::contents),
+    ("compression", compression::choices),
     ("small writes", bytes::small_writes),
     ("return", bytes::there_and_back),
     ("encrypted", rate::encrypted),

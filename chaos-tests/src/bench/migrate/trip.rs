@@ -62,6 +62,8 @@ pub(super) struct Asked {
     pub(super) downtime_limit_ms: Option<u64>,
     /// The number of Godwit's loops; it finds one itself when none is given.
     pub(super) loops: Option<u16>,
+    /// Godwit's `--compression`, if not its default.
+    pub(super) compression: Option<&'static str>,
     /// The memory that the target will take for the guest's content.
     pub(super) content_bytes: u64,
     /// How long a move may take.
@@ -76,6 +78,7 @@ impl Default for Asked {
             retain: false,
             downtime_limit_ms: None,
             loops: None,
+            compression: None,
             content_bytes: 0,
             patience: Duration::from_secs(60),
         }
