@@ -47,7 +47,7 @@ enum Taken {
     /// state needs, when the source still owns it.
     Following(u32),
     /// While memory follows the guest, if this fault was met first.
-    Recovering(&'static str),
+    FollowingAfter(&'static str),
     /// While the source owns it, when it writes more than the link takes and memory is to follow it.
     Outrun,
     /// Only of guests that are slowed, see `migrate_limits`; or never.
@@ -94,10 +94,11 @@ fn taken(step: Step) -> Taken {
         Step::DigestMemory | Step::SendDigests | Step::CheckDigests => Taken::Compared,
         Step::SendMissing | Step::RegisterMissing => Taken::BeforeItFollows,
         Step::SendPages | Step::RequestPages | Step::InstallPages => Taken::Following(4),
-        Step::SendPushDone => Taken::Following(1),
+        // Otherwise the target may say that it has all pages before the source says that it sent them.
+        Step::SendPushDone => Taken::FollowingAfter("target:send-complete=delay:1500ms"),
         // Longer than a dead peer goes unnoticed, and shorter than the window.
         Step::Redial | Step::SendRecover | Step::SendReceived => {
-            Taken::Recovering("source:send-relinquish=cut:4s")
+            Taken::FollowingAfter("source:send-relinquish=cut:4s")
         }
         Step::SendStale | Step::GiveUp | Step::SendGaveUp => Taken::Outrun,
         Step::SetThrottle | Step::Untaken(..) => Taken::Elsewhere,
@@ -163,7 +164,7 @@ fn cases(plain: bool, faults: &[&str]) -> Vec<Case> {
             Taken::Compared => (false, false, None, &["--verify"][..]),
             Taken::BeforeItFollows => (false, false, None, post_copy),
             Taken::Following(_) => (true, true, None, post_copy),
-            Taken::Recovering(cause) => (true, true, Some(cause), post_copy),
+            Taken::FollowingAfter(cause) => (true, true, Some(cause), post_copy),
             // A sixteenth of what the guest writes: it outruns that on a starved machine too.
             Taken::Outrun => (false, false, None, &["--bandwidth", "500K"][..]),
             Taken::Elsewhere => continue,
@@ -318,14 +319,8 @@ impl Lane {
             Side::Source => &guest.process,
             Side::Target => &target,
         };
-        let is_struck = await_struck(side, &fault);
+        await_struck(side, &fault);
         truthful(code, &moved.stdout);
-        if !is_struck {
-            // The target may say that it has all pages before the source has got to saying that it sent them.
-            assert!(case.step == Step::SendPushDone && code == 0, "no {fault}");
-            guest.beats.await_in(&mut target);
-            return;
-        }
 
         if case.kills(Side::Source) {
             assert!(code != 0 || case.after, "success of a killed source");
@@ -454,19 +449,17 @@ impl Lane {
     }
 }
 
-/// Waits until it is read whether the process injected the fault.
-fn await_struck(process: &Running, fault: &str) -> bool {
+/// Waits until it is read that the process injected the fault.
+fn await_struck(process: &Running, fault: &str) {
     let struck = format!("a fault is injected {fault}");
     let deadline = Instant::now() + PATIENCE;
     loop {
         let said = process.said();
         if said.contains(&struck) {
-            return true;
+            return;
         }
-        if said.contains(&format!("did not reach its step {fault}")) {
-            return false;
-        }
-        assert!(Instant::now() < deadline, "no {struck}: {said}");
+        let missed = said.contains(&format!("did not reach its step {fault}"));
+        assert!(!missed && Instant::now() < deadline, "no {struck}: {said}");
         thread::sleep(Duration::from_millis(5));
     }
 }
