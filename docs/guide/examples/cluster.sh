@@ -74,7 +74,8 @@ run godwit node list
 # Without a kernel, the guest is the built-in test guest. This one writes memory, and checks what it has written.
 run godwit vm create web --memory 64M --node alpha --cmdline check=8M,rate:1000
 run godwit vm migrate web --target bravo
-run godwit node drain bravo
+# Without --retain 0, a process on bravo would keep the guest's memory for an hour, for a quick return.
+run godwit node drain bravo --retain 0
 run godwit vm list
 
 printf '\nThe guest runs on, with no wrong page in its memory:\n'
