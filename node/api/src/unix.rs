@@ -12,6 +12,10 @@ use super::connection::Caller;
 use super::serve::Accept;
 use godwit_system::socket::{Socket, SocketError};
 
+/// Room for all clients that a node serves to connect at once. Unlike TCP, a Unix socket with a full queue refuses a
+/// client that does not block.
+const BACKLOG: i32 = 2048;
+
 /// A socket in the file system, which only its owner can open unless its mode is changed. Its file
 /// is removed when this is dropped.
 #[derive(Debug)]
@@ -28,7 +32,7 @@ impl UnixSocket {
     /// # Errors
     /// [`SocketError`]; nothing was created then.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
-        let file = Socket::bind(path)?;
+        let file = Socket::bind_with_backlog(path, BACKLOG)?;
         let failed = |source| SocketError::Listen {
             path: path.into(),
             source,

@@ -1,4 +1,4 @@
-//! The Unix socket of a guest process. Only its user can open it. It replaces a socket that no
+//! The Unix socket of a daemon or a guest process. Only its user can open it. It replaces a socket that no
 //! process listens on, and is removed at the end.
 
 use std::fs::{self, File, TryLockError};
@@ -17,7 +17,7 @@ use crate::unix_path::{self, ShortPath};
 
 /// How long to wait for another process that creates a socket in the same directory.
 const BIND_TURN: Duration = Duration::from_secs(5);
-/// The most connections that wait to be accepted.
+/// The most connections that wait to be accepted, unless [`Socket::bind_with_backlog`] says otherwise.
 const BACKLOG: i32 = 16;
 
 /// Why a socket cannot be created.
@@ -80,6 +80,14 @@ impl Socket {
     /// # Errors
     /// [`SocketError`]; nothing was created then.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
+        Self::bind_with_backlog(path, BACKLOG)
+    }
+
+    /// As [`Socket::bind`], with room for `backlog` connections that wait to be accepted.
+    ///
+    /// # Errors
+    /// [`SocketError`]; nothing was created then.
+    pub fn bind_with_backlog(path: &Path, backlog: i32) -> Result<Self, SocketError> {
         let failed = |source: io::Error| SocketError::Listen {
             path: path.into(),
             source,
@@ -110,7 +118,7 @@ impl Socket {
             path: path.into(),
             identity: (identity.dev(), identity.ino()),
         };
-        rustix::net::listen(&socket.listener, BACKLOG).map_err(|error| failed(error.into()))?;
+        rustix::net::listen(&socket.listener, backlog).map_err(|error| failed(error.into()))?;
         socket.listener.set_nonblocking(true).map_err(failed)?;
         Ok(socket)
     }

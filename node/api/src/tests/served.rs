@@ -115,6 +115,17 @@ async fn what_is_no_http_is_let_go() {
 }
 
 #[tokio::test]
+async fn many_clients_can_connect_before_the_server_accepts_any() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("godwit.sock");
+    let _listener = UnixSocket::bind(&socket).unwrap();
+    for client in 0..100 {
+        let connected = UnixStream::connect(&socket).await;
+        connected.unwrap_or_else(|error| panic!("client {client}: {error}"));
+    }
+}
+
+#[tokio::test]
 async fn one_connection_too_many_is_told_so() {
     let server = Server::start();
     let mut held = Vec::new();
