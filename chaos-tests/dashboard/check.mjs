@@ -8,6 +8,7 @@ const axe = readFileSync(tools.resolve('axe-core/axe.min.js'), 'utf8');
 /** Text that would do something if it was taken for more than text. */
 const HOSTILE = '<img src=x onerror="document.title=1"> =cmd() ${7*7}';
 const GUESTS = 1000;
+const PHASES = ['preparing', 'copying', 'opening-window', 'switching', 'handed-over', 'post-copy', 'recovering', 'unwinding'];
 
 let failed = 0;
 const check = (what, is, more = '') => {
@@ -99,38 +100,74 @@ async function showHostileText(page) {
   await ask('POST', `/v1/nodes/${other}/uncordon`);
 }
 
+/** Checks what the page shows now, in both themes and at both widths. */
+async function audit(page, what) {
+  for (const [colorScheme, width] of [['light', 1440], ['dark', 390]]) {
+    await page.emulateMedia({ colorScheme, reducedMotion: 'reduce' });
+    await page.setViewportSize({ width, height: 900 });
+    await page.waitForTimeout(300);
+    await page.evaluate(axe);
+    const found = await page.evaluate(() => globalThis.axe.run(document, { resultTypes: ['violations'] }));
+    const told = found.violations.map((one) => `${one.impact} ${one.id}: ${one.nodes.slice(0, 2).map((node) => `${node.target} ${node.any[0]?.message ?? ''}`).join(' | ')}`);
+    const wide = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
+    if (wide > 0) told.push(`${wide} px too wide`);
+    check(`accessible, ${colorScheme}, ${width} px: ${what}`, !told.length, told.join('; '));
+  }
+}
+
+/** A phase is named in its bar only when it took long, which a real move leaves to chance: here all took equally long. */
+async function auditPhases(page, id) {
+  const receipt = await ask('GET', `/v1/migrations/${id}/receipt`);
+  const phases = PHASES.map((phase, n) => ({ phase, began_ms: (receipt.total_ms * n) / PHASES.length }));
+  await page.route('**/receipt', (route) => route.fulfill({ json: { ...receipt, phases } }));
+  await go(page, `#/moves/${id}`);
+  await page.locator('.phases span', { hasText: /\d/ }).nth(PHASES.length - 1).waitFor();
+  await audit(page, 'a receipt that names every phase');
+  await page.unroute('**/receipt');
+}
+
+/** A move that would take six minutes, and the same when it is cancelled. */
+async function auditSlowMove(page) {
+  await ask('POST', '/v1/guests', { name: 'full', memory_bytes: 2 ** 27, boot: { cmdline: 'dirty=24M,rate:10' } });
+  await go(page, '#/guests/full/console');
+  await page.locator('.terminal .screen div', { hasText: 'dirty id=' }).first().waitFor();
+  const { id } = await ask('POST', '/v1/guests/full/migrate', { terms: { bandwidth_cap: 2 ** 16, compression: 'off' } });
+  for (const hash of ['#/', '#/guests', '#/guests/full', '#/moves', `#/moves/${id}`]) {
+    await go(page, hash);
+    await audit(page, `${hash} during a move`);
+  }
+  await page.locator('button', { hasText: 'Cancel the move' }).click();
+  await heading(page, 'full stayed on');
+  await page.locator('h2', { hasText: 'Where the time went' }).waitFor();
+  await audit(page, 'a move that was cancelled');
+}
+
 /** Every view, for those who do not see or have a small screen. The context lets the checker add its own scripts. */
 async function accessibility(browser, storageState, address) {
   const context = await browser.newContext({ bypassCSP: true, storageState });
   const page = await tab(context);
   await page.goto(address);
   await live(page);
-  const { items } = await ask('GET', '/v1/migrations');
-  const views = ['#/', '#/guests', '#/guests/web-1', '#/guests/web-1/console', '#/moves', `#/moves/${items[0].id}`, '#/nodes/alpha', '#/nodes/alpha/drain',
+  const { items: [{ id }] } = await ask('GET', '/v1/migrations');
+  const views = ['#/', '#/guests', '#/guests/web-1', '#/guests/web-1/console', '#/moves', `#/moves/${id}`, '#/nodes/alpha', '#/nodes/alpha/drain',
     '#/volumes', '#/rules', '#/events', '#/new/guest', '#/new/volume', '#/new/rule'];
-  for (const [colorScheme, width] of [['light', 1440], ['dark', 390]]) {
-    await page.emulateMedia({ colorScheme, reducedMotion: 'reduce' });
-    await page.setViewportSize({ width, height: 900 });
-    for (const hash of views) {
-      await go(page, hash);
-      await page.evaluate(axe);
-      const found = await page.evaluate(() => globalThis.axe.run(document, { resultTypes: ['violations'] }));
-      const told = found.violations.map((one) => `${one.impact} ${one.id}: ${one.nodes.slice(0, 2).map((node) => `${node.target} ${node.any[0]?.message ?? ''}`).join(' | ')}`);
-      const wide = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
-      if (wide > 0) told.push(`${wide} px too wide`);
-      check(`accessible, ${colorScheme}, ${width} px: ${hash}`, !told.length, told.join('; '));
-    }
+  for (const hash of views) {
+    await go(page, hash);
+    await audit(page, hash);
   }
+  await auditPhases(page, id);
+  await auditSlowMove(page);
   await context.close();
 }
 
 async function manyGuests(browser, page) {
+  const { items: others } = await ask('GET', '/v1/guests');
   const names = Array.from({ length: GUESTS }, (_, n) => `many-${n}`);
   await Promise.all(Array.from({ length: 50 }, async () => {
     for (let name = names.pop(); name; name = names.pop()) await ask('POST', '/v1/guests', { name, memory_bytes: 2 ** 27, start: false, labels: { app: 'many' } });
   }));
   await go(page, '#/guests');
-  await page.locator('.choice small', { hasText: String(GUESTS + 1) }).first().waitFor();
+  await page.locator('.choice small', { hasText: String(GUESTS + others.length) }).first().waitFor();
   // Processor time, not the clock: a busy machine draws slowly whatever the page does.
   const session = await browser.newBrowserCDPSession();
   const spent = async () => {
