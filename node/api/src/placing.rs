@@ -1,6 +1,8 @@
 //! Creates the description of a new guest, and chooses the node for a guest.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use godwit_control_plane::scheduler::{Demand, Purpose, Scheduler, explain};
 use godwit_control_plane::state::State;
@@ -13,6 +15,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{BootSpec, Kernel};
 use godwit_proto::id::{GuestId, NetworkId, NodeId};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::find;
 use super::service::Api;
@@ -21,6 +24,36 @@ use godwit_system::random;
 const MIB: u64 = 1 << 20;
 /// The least memory of a guest with firmware, bytes.
 const LEAST_WITH_FIRMWARE: u64 = 128 * MIB;
+/// How long a request waits for its turn. Then it chooses anyway: an uneven spread is better than a refusal.
+const LONGEST_WAIT_FOR_TURN: Duration = Duration::from_secs(5);
+
+/// Lets the requests of this node choose nodes one after the other. The scheduler is pure, so requests that
+/// saw the same state would all choose the same node.
+#[derive(Clone)]
+pub(super) struct Turns {
+    turn: Arc<Mutex<()>>,
+    longest_wait: Duration,
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self {
+            turn: Arc::default(),
+            longest_wait: LONGEST_WAIT_FOR_TURN,
+        }
+    }
+}
+
+impl Turns {
+    /// Waits for the turn, which is to be held until the choice is committed. A request that has `named` its node needs none.
+    pub(super) async fn wait(&self, named: Option<&str>) -> Option<MutexGuard<'_, ()>> {
+        if named.is_some() {
+            return None;
+        }
+        let turn = tokio::time::timeout(self.longest_wait, self.turn.lock());
+        turn.await.ok()
+    }
+}
 
 /// The node for a guest: the one that is `named`, or the best one. A named node is checked when the
 /// command is applied.
@@ -248,6 +281,20 @@ mod tests {
         assert!(free_card(&taken).is_err());
         taken.remove(&0x1234);
         assert_eq!(number_of(free_card(&taken).unwrap()), 0x1234);
+    }
+
+    #[tokio::test]
+    async fn a_request_that_keeps_its_turn_delays_others_only_for_a_while() {
+        let turns = Turns {
+            longest_wait: Duration::from_millis(10),
+            ..Turns::default()
+        };
+        assert!(turns.wait(Some("alpha")).await.is_none());
+        let kept = turns.wait(None).await;
+        assert!(kept.is_some());
+        assert!(turns.wait(None).await.is_none());
+        drop(kept);
+        assert!(turns.wait(None).await.is_some());
     }
 
     #[test]

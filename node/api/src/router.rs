@@ -24,6 +24,7 @@ use super::openapi::{
     self, About, Forecast, Progress, Receipt, Routes, answers, changes, commits, creates, lists,
     shows,
 };
+use super::placing::Turns;
 use super::routes::resources::{network, pool, volume};
 use super::routes::{
     cluster, console, drains, events, guests, health, images, migrations, nodes, operations,
@@ -43,6 +44,7 @@ pub fn router(cluster: Arc<dyn Cluster>, options: Options) -> Router {
         metrics,
         options,
         uploads: Uploads::default(),
+        turns: Turns::default(),
         survival,
         usage: Arc::default(),
     };

@@ -18,6 +18,7 @@ use super::cluster::Cluster;
 use super::error::ApiError;
 use super::idempotency::ChangeRequest;
 use super::metrics::Metrics;
+use super::placing::Turns;
 use super::survival::KnownSurvival;
 use super::uploads::Uploads;
 use super::usage::UsageReadings;
@@ -59,6 +60,7 @@ pub(super) struct Api {
     pub(super) metrics: Arc<Metrics>,
     pub(super) options: Options,
     pub(super) uploads: Uploads,
+    pub(super) turns: Turns,
     pub(super) survival: KnownSurvival,
     pub(super) usage: Arc<UsageReadings>,
 }

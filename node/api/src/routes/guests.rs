@@ -129,6 +129,7 @@ async fn start_guest(
     node: Option<&str>,
     query: ForceQuery,
 ) -> Result<Applied, CodedError> {
+    let _turn = api.turns.wait(node).await;
     api.commit(asked, START, |state| {
         let guest = find::guest(state, name)?;
         if guest.ownership.hosts().next().is_some() {

@@ -59,6 +59,7 @@ pub(in super::super) async fn begin(
     let asked = requester.request(&request);
     let id = MigrationId::from_bytes(random::id()?);
     let target = request.target.as_deref();
+    let turn = api.turns.wait(target).await;
     let applied = api.commit(&asked, 0, |state| {
         let guest = find::guest(state, &name)?;
         movable(guest)?;
@@ -76,6 +77,7 @@ pub(in super::super) async fn begin(
         })
     });
     let applied = applied.await?;
+    drop(turn);
     let view = |state: &State| match applied.object {
         ObjectRef::Migration(id) => state.migration(id).map(|one| view::migration(state, one)),
         _ => None,

@@ -235,6 +235,22 @@ async fn of_two_starts_at_once_one_wins() {
 }
 
 #[tokio::test]
+async fn guests_that_are_started_at_once_are_spread() {
+    let world = World::new();
+    let starts = Vec::from_iter((0..4).map(|n| {
+        let world = world.clone();
+        let guest = json!({"name": format!("web-{n}")});
+        tokio::spawn(async move { world.post("/v1/guests", guest).await.ok() })
+    }));
+    let mut nodes = Vec::new();
+    for start in starts {
+        nodes.push(start.await.unwrap()["object"]["node"]["name"].clone());
+    }
+    let on_a = nodes.iter().filter(|node| **node == "a").count();
+    assert_eq!(on_a, 2, "{nodes:?}");
+}
+
+#[tokio::test]
 async fn a_decision_that_is_overtaken_is_made_anew_a_few_times() {
     let world = World::new();
     world
