@@ -2,8 +2,8 @@
 //!
 //! The link carries bytes while others are compressed, so a zstd level moves `min(speed of the loop, link / ratio)`
 //! guest bytes a second, and raw pages move at the speed of the link. The chooser takes the best of
-//! these, and raw in case of doubt: compression is never slower than none (MIG-78). Over fast links
-//! a [`Comparison`] checks the prediction, which takes processors for granted.
+//! these, and compresses while the link is not known (MIG-78). Over fast links a [`Comparison`] checks
+//! the prediction, which takes processors for granted.
 //!
 //! Pure and deterministic: durations are passed in, no clock is read. What one level shows about
 //! the content is assumed to hold for the others in proportion. Now and then a neighbour of the

@@ -36,7 +36,7 @@ pub(super) struct Terms {
     /// Most percent to take; 0: never slow the vCPUs down [default: 99]
     #[arg(long, value_name = "PERCENT")]
     throttle_max: Option<u8>,
-    /// Compression of pages: auto, off, or a zstd level from -7 to 19, of which -5 to 3 differ [default: auto]
+    /// Compression of pages: auto, off, or a zstd level from -5 to 3; -7 to 19 count as the nearest of these [default: auto]
     #[arg(long, value_name = "HOW", allow_hyphen_values = true)]
     compression: Option<CompressionArg>,
     /// Compare all memory while the guest is paused, and keep the guest at the source if a page
