@@ -25,7 +25,7 @@ pub(super) async fn listen(
 ) {
     loop {
         let event = from_target(control.next().await);
-        let over = matches!(event, Event::LinkLost | Event::Malformed(_));
+        let over = matches!(event, Event::LinkFailed(_) | Event::Malformed(_));
         let told = sender.send(Happening::FromLink(number, event)).await;
         if told.is_err() || over {
             return;
@@ -48,7 +48,7 @@ pub(super) fn from_target(frame: Result<Frame, TransportError>) -> Event {
         Err(error @ TransportError::Frame { .. }) => malformed(&error),
         Err(error) => {
             tracing::debug!(%error, "the link to the target has ended");
-            Event::LinkLost
+            Event::LinkFailed(CodedError::from_error(ErrorCode::LinkLost, &error))
         }
     }
 }

@@ -207,7 +207,7 @@ async fn next_request(live: &mut Option<Live>) -> Event {
     }
     live.requests = None;
     match event {
-        Event::Malformed(error) => Event::Malformed(error),
+        Event::Malformed(_) | Event::LinkFailed(_) => event,
         _ => Event::LinkLost,
     }
 }
@@ -397,7 +397,7 @@ impl Driver {
     /// Waits until the target has closed the link.
     async fn closed_there(&mut self) {
         while let Some(happening) = self.heard.recv().await {
-            if matches!(happening, Happening::FromLink(of, Event::LinkLost | Event::Malformed(_)) if of == self.number)
+            if matches!(happening, Happening::FromLink(of, Event::LinkLost | Event::LinkFailed(_) | Event::Malformed(_)) if of == self.number)
             {
                 return;
             }

@@ -52,6 +52,8 @@ pub enum Event {
     Malformed(CodedError),
     /// The connection is lost.
     LinkLost,
+    /// As [`Event::LinkLost`], with the cause that the transport knows.
+    LinkFailed(CodedError),
     /// [`Command::Redial`] is done: there is a new connection, on which nothing has been sent.
     LinkRestored,
     /// The user cancels the migration.

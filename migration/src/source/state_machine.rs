@@ -154,7 +154,7 @@ impl Source {
         let core = &mut self.core;
         let event = match event {
             // The guest is at the target: try a new connection instead of giving up (MIG-36).
-            Event::Malformed(_) if core.relinquished => Event::LinkLost,
+            Event::Malformed(_) | Event::LinkFailed(_) if core.relinquished => Event::LinkLost,
             event => event,
         };
         if let Event::Control(FromTarget::Ping { nonce }) = event {
@@ -230,14 +230,18 @@ impl Source {
             }
             Event::LinkLost => {
                 core.link_up = false;
-                return core.stay(CodedError::new(
-                    ErrorCode::LinkLost,
-                    "the link to the target was lost",
-                ));
+                return core.stay(link_lost(None));
+            }
+            Event::LinkFailed(cause) => {
+                core.link_up = false;
+                return core.stay(link_lost(Some(cause)));
             }
             Event::Failed { step, error } => {
                 core.failed(step);
-                return core.stay(error);
+                return core.stay(match error.code() {
+                    ErrorCode::LinkLost => link_lost(Some(error)),
+                    _ => error,
+                });
             }
             Event::Control(FromTarget::Abort(error)) | Event::Malformed(error) => {
                 return core.stay(error);
@@ -256,6 +260,18 @@ impl Source {
             }
         }
     }
+}
+
+/// The error of a migration whose link ends while the guest is still at the source.
+fn link_lost(cause: Option<CodedError>) -> CodedError {
+    let mut error = CodedError::new(ErrorCode::LinkLost, "the link to the target was lost");
+    if let Some(cause) = cause {
+        error.causes.push(cause.message);
+        error.causes.extend(cause.causes);
+    }
+    error.with_fix(
+        "look at the log of the target, and at the network between the hosts; then move the guest again",
+    )
 }
 
 fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {

@@ -228,10 +228,11 @@ impl Target {
                     "the migration was cancelled",
                 ))
             }
-            Event::LinkLost => Some(CodedError::new(
-                ErrorCode::LinkLost,
-                "the link to the source was lost",
-            )),
+            Event::LinkLost => Some(
+                CodedError::new(ErrorCode::LinkLost, "the link to the source was lost").with_fix(
+                    "look at the log of the source, and at the network between the hosts",
+                ),
+            ),
             Event::Failed { ref error, .. }
             | Event::Malformed(ref error)
             | Event::Control(FromSource::Abort(ref error)) => Some(error.clone()),
