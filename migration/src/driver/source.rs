@@ -571,7 +571,8 @@ impl Driver {
         };
         if let Err(error) = sent {
             tracing::debug!(error, "the target cannot be told");
-            self.tell_of_link(Event::LinkLost);
+            let cause = CodedError::new(ErrorCode::LinkLost, error);
+            self.tell_of_link(Event::LinkFailed(cause));
         }
     }
 
