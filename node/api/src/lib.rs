@@ -7,7 +7,7 @@
 //!                                              '-> view: the object as JSON
 //! ```
 //!
-//! The table of routes in `router` is also the source of the OpenAPI document.
+//! `route_table` is also the source of the OpenAPI document.
 //!
 //! The API makes no decisions of its own: the scheduler places guests, and the state machine checks
 //! each command again when it is applied. It does not touch guests. [`Cluster`] is its interface to
@@ -36,6 +36,7 @@ mod openapi;
 mod placing;
 mod progress;
 mod room;
+mod route_table;
 mod router;
 mod routes;
 mod serve;

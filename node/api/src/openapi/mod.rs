@@ -96,10 +96,10 @@ pub(super) async fn show(_: Of<Api>) -> Response {
 /// How many operations the router has.
 #[cfg(test)]
 pub(super) fn operations() -> usize {
-    super::router::routes().operations.len()
+    super::route_table::routes().operations.len()
 }
 
 /// The document.
 pub(super) fn document() -> serde_json::Value {
-    document::of(&super::router::routes().operations)
+    document::of(&super::route_table::routes().operations)
 }
