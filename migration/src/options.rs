@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use godwit_proto::migrate::{MAX_STREAMS, Mode};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::migrate::{self, MAX_STREAMS, MIN_BANDWIDTH_CAP, Mode, Terms};
 
 use crate::source::MAX_REQUEST_PAGES;
 
@@ -53,7 +54,7 @@ pub enum TimeoutAction {
 /// How vCPUs are throttled, in percent of their time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Throttle {
-    /// The first step; default 20.
+    /// The first step; default 20, or `max` if that is less.
     pub start: u8,
     /// Each further step; default 10.
     pub step: u8,
@@ -108,7 +109,55 @@ impl Default for Options {
     }
 }
 
+impl From<&Terms> for Options {
+    /// What a user has asked for, and defaults for the rest.
+    fn from(terms: &Terms) -> Self {
+        let default = Self::default();
+        let time = |asked: Option<u64>, default| asked.map_or(default, Duration::from_millis);
+        let max = terms.throttle_max.unwrap_or(default.throttle.max);
+        Self {
+            mode: terms.mode.unwrap_or(default.mode),
+            downtime_limit: time(terms.downtime_limit_ms, default.downtime_limit),
+            timeout: time(terms.timeout_ms, default.timeout),
+            timeout_action: match terms.timeout_action {
+                None => default.timeout_action,
+                Some(migrate::TimeoutAction::Cancel) => TimeoutAction::Cancel,
+                Some(migrate::TimeoutAction::PostCopy) => TimeoutAction::PostCopy,
+                Some(migrate::TimeoutAction::Pause) => TimeoutAction::Pause,
+            },
+            bandwidth_cap: terms.bandwidth_cap,
+            throttle: Throttle {
+                start: (terms.throttle_start).unwrap_or(default.throttle.start.min(max)),
+                step: terms.throttle_step.unwrap_or(default.throttle.step),
+                max,
+            },
+            streams: terms.streams.unwrap_or(default.streams),
+            compression: match terms.compression {
+                None => default.compression,
+                Some(migrate::Compression::Auto) => Compression::Auto,
+                Some(migrate::Compression::Off) => Compression::Off,
+                Some(migrate::Compression::Level(level)) => Compression::Level(level),
+            },
+            compare_memory: terms.verify,
+            recovery_window: time(terms.recovery_window_ms, default.recovery_window),
+            ..default
+        }
+    }
+}
+
 impl Options {
+    /// As [`Options::check`], with an error for the user.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Usage`] with every invalid setting.
+    pub fn check_for_user(&self) -> Result<(), CodedError> {
+        self.check().map_err(|wrong| {
+            let all: Vec<_> = wrong.iter().map(ToString::to_string).collect();
+            CodedError::new(ErrorCode::Usage, all.join("; "))
+                .with_fix("give a value in that range, or leave the option out")
+        })
+    }
+
     /// Checks all settings.
     ///
     /// # Errors
@@ -146,7 +195,8 @@ impl Options {
             );
         }
         want(
-            self.bandwidth_cap.is_none_or(|cap| cap >= 1 << 16),
+            self.bandwidth_cap
+                .is_none_or(|cap| cap >= MIN_BANDWIDTH_CAP),
             "bandwidth cap",
             format!("{} B/s", self.bandwidth_cap.unwrap_or_default()),
             "64 KiB/s or more",
@@ -233,6 +283,19 @@ mod tests {
             ]
         );
         assert_eq!(wrong[6].to_string(), "streams is 65, want 1 to 64");
+    }
+
+    #[test]
+    fn a_low_highest_throttle_needs_no_first_one() {
+        let mut terms = Terms {
+            throttle_max: Some(10),
+            ..Terms::default()
+        };
+        let options = Options::from(&terms);
+        assert_eq!((options.throttle.start, options.check()), (10, Ok(())));
+        terms.throttle_start = Some(20);
+        let told = Options::from(&terms).check_for_user().unwrap_err();
+        assert!(told.message.contains("throttle start is 20"), "{told}");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use godwit_proto::api::{
     CONSOLE_PROTOCOL, ClusterStatus, DrainPlan, Event, Explanation, Guest, Image, Migration,
     Network, Node, Operation, Pool, Restore, Rule, Settings, Usage, Volume, WatchLine,
 };
-use godwit_proto::codes::ErrorCode::*;
+use godwit_proto::codes::ErrorCode::{self, *};
 use serde_json::Value;
 
 use super::openapi::{
@@ -145,6 +145,7 @@ fn of_guests(routes: Routes) -> Routes {
                 NodeNotReady,
                 Unschedulable,
                 MigrationLimit,
+                ErrorCode::Usage,
             ]),
         )
         .get(
@@ -462,7 +463,7 @@ fn of_nodes(routes: Routes) -> Routes {
                      cannot move. With the `id` of a plan the drain begins only if it does what that \
                      plan says.",
             )
-            .fails(&[InUse, LimitReached, Conflict, NoRoomForNodeLoss]),
+            .fails(&[InUse, LimitReached, Conflict, NoRoomForNodeLoss, ErrorCode::Usage]),
         )
         .get(
             "/v1/nodes/{node}/restore",
@@ -484,7 +485,7 @@ fn of_nodes(routes: Routes) -> Routes {
                 "Guests that were stopped, started or moved since stay where they are. A cordon ends \
                  the way back.",
             )
-            .fails(&[WrongState]),
+            .fails(&[WrongState, ErrorCode::Usage]),
         )
         .post(
             "/v1/nodes/{node}/cordon",

@@ -27,7 +27,8 @@ pub(super) struct Terms {
     /// pause the guest for the rest [default: cancel]
     #[arg(long, value_enum, value_name = "ACTION")]
     timeout_action: Option<TimeoutActionArg>,
-    /// If pre-copy does not converge: percent of their time first taken from the vCPUs [default: 20]
+    /// If pre-copy does not converge: percent of their time first taken from the vCPUs [default: 20, at most
+    /// --throttle-max]
     #[arg(long, value_name = "PERCENT")]
     throttle_start: Option<u8>,
     /// Percent to add with each further step [default: 10]

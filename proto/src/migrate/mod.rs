@@ -29,7 +29,9 @@ mod terms;
 pub use from_source::{FromSource, PageRun, RoundTotals, RunDigest, SwitchKind};
 pub use from_target::{Accept, FromTarget, ResumeTimes};
 pub use offer::{DigestMode, Mode, Offer, OfferedDevice, Retained};
-pub use terms::{Compression, LEVELS, MAX_ASKED_STREAMS, MAX_THROTTLE, Terms, TimeoutAction};
+pub use terms::{
+    Compression, LEVELS, MAX_ASKED_STREAMS, MAX_THROTTLE, MIN_BANDWIDTH_CAP, Terms, TimeoutAction,
+};
 
 pub use crate::message::MessageError;
 

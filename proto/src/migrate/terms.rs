@@ -7,6 +7,8 @@ use crate::codes::{CodedError, ErrorCode};
 
 /// The most bulk streams that a user may ask for.
 pub const MAX_ASKED_STREAMS: u16 = 16;
+/// The lowest cap on a migration's bandwidth, in bytes a second.
+pub const MIN_BANDWIDTH_CAP: u64 = 64 << 10;
 /// The highest throttle, in percent of the vCPUs' time.
 pub const MAX_THROTTLE: u8 = 99;
 /// The zstd levels that a user may ask for.
@@ -42,7 +44,7 @@ pub struct Terms {
     pub timeout_action: Option<TimeoutAction>,
     /// The most bytes a second on the wire.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(range(min = 1)))]
+    #[cfg_attr(feature = "schema", schemars(range(min = MIN_BANDWIDTH_CAP)))]
     pub bandwidth_cap: Option<u64>,
     /// The number of bulk streams.
     #[serde(skip_serializing_if = "Option::is_none")]

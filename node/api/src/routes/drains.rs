@@ -21,6 +21,7 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, view};
+use super::migrations::check_terms;
 use godwit_system::random;
 
 pub(in super::super) async fn plan(
@@ -70,7 +71,7 @@ pub(in super::super) async fn begin(
     Query(query): Query<ForceQuery>,
     Json(request): Json<StartDrain>,
 ) -> Result<Response, ApiError> {
-    request.terms.check()?;
+    check_terms(&request.terms)?;
     if request.parallel == Some(0) {
         return Err(ApiError::invalid("parallel must be at least 1"));
     }
@@ -192,7 +193,7 @@ pub(in super::super) async fn restore(
     _: NoQuery,
     Json(request): Json<StartRestore>,
 ) -> Result<Response, ApiError> {
-    request.terms.check()?;
+    check_terms(&request.terms)?;
     let decide = |state: &State| {
         let node = find::node(state, &name)?;
         let Some(plan) = call_home(state, node.id, request.terms.clone()) else {

@@ -5,10 +5,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
+use godwit_migration::options::Options;
 use godwit_proto::api::MigrateGuest;
 use godwit_proto::cluster::{Command, Guest, MigrationCommand, MigrationReason, ObjectRef, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
+use godwit_proto::migrate::Terms;
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -48,6 +50,12 @@ pub(in super::super) async fn show(
     .await
 }
 
+/// Refuses terms that the source would refuse, before a migration is recorded or a node cordoned.
+pub(super) fn check_terms(terms: &Terms) -> Result<(), CodedError> {
+    terms.check()?;
+    Options::from(terms).check_for_user()
+}
+
 pub(in super::super) async fn begin(
     Of(api): Of<Api>,
     Name(name): Name,
@@ -55,7 +63,7 @@ pub(in super::super) async fn begin(
     _: NoQuery,
     Json(request): Json<MigrateGuest>,
 ) -> Result<Response, ApiError> {
-    request.terms.check()?;
+    check_terms(&request.terms)?;
     let asked = requester.request(&request);
     let id = MigrationId::from_bytes(random::id()?);
     let target = request.target.as_deref();

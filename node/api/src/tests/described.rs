@@ -162,7 +162,7 @@ fn all_terms_of_a_migration_are_in_the_document() {
         downtime_limit_ms: Some(1),
         timeout_ms: Some(1),
         timeout_action: Some(TimeoutAction::PostCopy),
-        bandwidth_cap: Some(1),
+        bandwidth_cap: Some(1 << 20),
         streams: Some(1),
         throttle_start: Some(1),
         throttle_step: Some(1),

@@ -158,6 +158,10 @@ async fn what_cannot_be_drained_or_undone_says_why() {
         .post("/v1/nodes/a/drain", json!({"terms": {"streams": 99}}))
         .await
         .refused(400, 65);
+    for path in ["/v1/nodes/a/drain", "/v1/nodes/a/restore"] {
+        let too_slow = json!({"terms": {"bandwidth_cap": 1000}});
+        world.post(path, too_slow).await.refused(400, 2);
+    }
     world
         .with_body("POST", "/v1/operations/x/pause", "", None)
         .await

@@ -150,6 +150,15 @@ async fn what_cannot_be_migrated_says_why() {
     let within = json!({"terms": {"mode": "local"}});
     let refused = world.post("/v1/guests/web/migrate", within).await;
     assert!(refused.refused(400, 65).error().contains("within a host"));
+    for (terms, told) in [
+        (json!({"bandwidth_cap": 1000}), "64 KiB/s or more"),
+        (json!({"downtime_limit_ms": 0}), "1 ms to 60 s"),
+        (json!({"timeout_ms": 999}), "1 s to 7 days"),
+    ] {
+        let asked = json!({ "terms": terms });
+        let refused = world.post("/v1/guests/web/migrate", asked).await;
+        assert!(refused.refused(400, 2).error().contains(told), "{told}");
+    }
     let cordon = NodeCommand::Cordon {
         node: node_id(1),
         reason: "fan".into(),

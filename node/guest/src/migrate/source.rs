@@ -8,14 +8,14 @@ use std::time::Duration;
 use godwit_migration::driver::{self, Controls, Reconnect, SourceGuest};
 use godwit_migration::fault::Faults;
 use godwit_migration::forecast::Forecast;
-use godwit_migration::options::{self, Options};
+use godwit_migration::options::Options;
 use godwit_migration::ports::{DirtyLog, GuestMemory};
 use godwit_migration::report::Receipt;
 use godwit_migration::source::Request;
 use godwit_migration::transport::{Addresses, SourceLink, Token, Tuning};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
-use godwit_proto::migrate::{self, DigestMode, Mode, Offer};
+use godwit_proto::migrate::{DigestMode, Mode, Offer};
 use godwit_proto::process::MigrateRequest;
 use godwit_proto::record::Record;
 use godwit_vmm::guest::Guest;
@@ -162,10 +162,7 @@ impl Plan {
         let mut options = options(&guest, request);
         // Each address needs at least one stream.
         options.streams = options.streams.max(addresses.as_slice().len() as u16);
-        options.check().map_err(|wrong| {
-            let all: Vec<_> = wrong.iter().map(ToString::to_string).collect();
-            CodedError::new(ErrorCode::Usage, all.join("; "))
-        })?;
+        options.check_for_user()?;
         // A lazily restored guest has not read all its pages yet, and those cannot be sent.
         guest.complete_memory().map_err(|error| error.coded())?;
         if options.mode == Mode::Local && request.local.is_none() {
@@ -274,41 +271,15 @@ fn addresses(to: &str, token: &Token) -> Result<Addresses, CodedError> {
 }
 
 fn options(guest: &Guest, request: &MigrateRequest) -> Options {
-    let default = Options::default();
-    let milliseconds = |asked: Option<u64>, default| asked.map_or(default, Duration::from_millis);
-    let throttle = default.throttle;
-    let terms = &request.terms;
+    let asked = Options::from(&request.terms);
     // A connection needs a stream.
-    let streams = default
+    let enough = asked
         .streams
         .max(Tuning::connections_for(processors()).into());
     Options {
-        mode: terms.mode.unwrap_or(default.mode),
-        downtime_limit: milliseconds(terms.downtime_limit_ms, default.downtime_limit),
-        timeout: milliseconds(terms.timeout_ms, default.timeout),
-        timeout_action: match terms.timeout_action {
-            None => default.timeout_action,
-            Some(migrate::TimeoutAction::Cancel) => options::TimeoutAction::Cancel,
-            Some(migrate::TimeoutAction::PostCopy) => options::TimeoutAction::PostCopy,
-            Some(migrate::TimeoutAction::Pause) => options::TimeoutAction::Pause,
-        },
-        bandwidth_cap: terms.bandwidth_cap,
-        throttle: options::Throttle {
-            start: terms.throttle_start.unwrap_or(throttle.start),
-            step: terms.throttle_step.unwrap_or(throttle.step),
-            max: terms.throttle_max.unwrap_or(throttle.max),
-        },
-        streams: terms.streams.unwrap_or(streams).min(MAX_STREAMS),
-        compression: match terms.compression {
-            None => default.compression,
-            Some(migrate::Compression::Auto) => options::Compression::Auto,
-            Some(migrate::Compression::Off) => options::Compression::Off,
-            Some(migrate::Compression::Level(level)) => options::Compression::Level(level),
-        },
+        streams: request.terms.streams.unwrap_or(enough).min(MAX_STREAMS),
         unit_pages: unit_pages(guest),
-        compare_memory: terms.verify,
-        recovery_window: milliseconds(terms.recovery_window_ms, default.recovery_window),
-        ..default
+        ..asked
     }
 }
 
