@@ -206,6 +206,15 @@ impl CodedError {
         }
     }
 
+    /// Makes this error the nearest cause of `message`. Its code and its advice stay.
+    #[must_use]
+    pub fn causing(mut self, message: impl Into<String>) -> Self {
+        let cause = std::mem::replace(&mut self.message, message.into());
+        self.causes.insert(0, cause);
+        self.causes.truncate(MAX_CAUSES);
+        self
+    }
+
     /// Replaces the code by this number, which may belong to a newer build.
     #[must_use]
     pub fn with_number(self, number: u8) -> Self {

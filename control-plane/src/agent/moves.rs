@@ -165,8 +165,9 @@ impl Look<'_> {
             // The window is closed, so the guest cannot have run here.
             Doing::Ended(end) if moving.window == Window::Closed => {
                 let error = match end {
-                    End::NeverRan(error) | End::Failed(error) => error.clone(),
-                    End::Stopped => process_gone(),
+                    End::NeverRan(error) => error.clone(),
+                    End::Failed(error) => at_target(error.clone()),
+                    End::Stopped => at_target(process_gone()),
                 };
                 self.abort(moving, AbortCause::NotOpened, error);
             }
@@ -178,7 +179,7 @@ impl Look<'_> {
             // The process died at an unknown time. If that was before the handover, the source has
             // the guest; if after it, the guest is lost.
             Doing::Ended(End::Failed(error)) => {
-                self.abort(moving, AbortCause::TargetGone, error.clone());
+                self.abort(moving, AbortCause::TargetGone, at_target(error.clone()));
             }
             // The guest was handed over. If it has stopped since, that is reported once this node
             // owns it.
@@ -197,10 +198,11 @@ impl Look<'_> {
     }
 
     pub(super) fn target_missing(&mut self, desired: &DesiredGuest, moving: &Move) {
+        let gone = at_target(process_gone());
         match (self.was_begun(desired), moving.window) {
-            (true, Window::Closed) => self.abort(moving, AbortCause::NotOpened, process_gone()),
+            (true, Window::Closed) => self.abort(moving, AbortCause::NotOpened, gone),
             // The process may have run the guest before it died.
-            (true, Window::Open) => self.abort(moving, AbortCause::TargetGone, process_gone()),
+            (true, Window::Open) => self.abort(moving, AbortCause::TargetGone, gone),
             (false, Window::Closed) => {
                 if self.begin(desired) {
                     let launch = self.launch(desired, Origin::Moved);
@@ -216,7 +218,7 @@ impl Look<'_> {
             }
             (false, Window::Open) => {
                 if self.spend(desired) {
-                    self.abort(moving, AbortCause::TargetNeverRan, process_gone());
+                    self.abort(moving, AbortCause::TargetNeverRan, gone);
                 }
             }
         }
@@ -243,4 +245,9 @@ impl Sending {
     fn is_over(&self) -> bool {
         matches!(self.stage, Stage::Kept(_) | Stage::Relinquished { .. })
     }
+}
+
+/// Source and target each have a process of the guest, so an error has to say which one failed.
+fn at_target(error: CodedError) -> CodedError {
+    error.causing("the target of the move has failed")
 }

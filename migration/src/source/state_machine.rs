@@ -264,11 +264,11 @@ impl Source {
 
 /// The error of a migration whose link ends while the guest is still at the source.
 fn link_lost(cause: Option<CodedError>) -> CodedError {
-    let mut error = CodedError::new(ErrorCode::LinkLost, "the link to the target was lost");
-    if let Some(cause) = cause {
-        error.causes.push(cause.message);
-        error.causes.extend(cause.causes);
-    }
+    let lost = "the link to the target was lost";
+    let error = match cause {
+        Some(cause) => cause.causing(lost),
+        None => CodedError::new(ErrorCode::LinkLost, lost),
+    };
     error.with_fix(
         "look at the log of the target, and at the network between the hosts; then move the guest again",
     )

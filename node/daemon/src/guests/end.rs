@@ -71,7 +71,8 @@ pub(super) fn gone(dir: &Path, error: &ClientError) -> CodedError {
     let words = words.into_iter().rev().collect::<Vec<_>>().join("\n");
     tracing::warn!(%error, dir = %dir.display(), "a guest process has ended unexpectedly; the last lines of its log:\n{words}");
     CodedError::from_error(ErrorCode::Other, error)
-        .with_fix("the guest's process has ended unexpectedly: see the end of its log in the log of the node's daemon")
+        .causing("the guest's process has ended unexpectedly")
+        .with_fix("see the end of its log in the log of the node's daemon")
 }
 
 /// The error of a process that was killed because of a forbidden system call. `None` if it ended for another reason,

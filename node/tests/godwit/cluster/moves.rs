@@ -127,6 +127,41 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
 }
 
 #[test]
+fn a_move_whose_target_is_killed_names_the_target_and_the_guest_stays() {
+    let cluster = Cluster::of(2);
+    cluster.create_with(0, "web", "never", "heartbeat=20 check=16M,rate:1000", &[]);
+    let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until("it has memory for minutes of this link", |cluster| {
+        let guest = cluster.ask(0, &["vm", "show", "web"]).document;
+        (guest["usage"]["resident_bytes"].as_u64()? >= 16 << 20).then_some(())
+    });
+    let slowly = ["--mode=pre-copy", "--bandwidth=64K", "--compression=off"];
+    let words = ["vm", "migrate", "web", "--no-wait"];
+    cluster.done(0, &[&words[..], &slowly].concat());
+    let latest = |cluster: &Cluster| {
+        let list = cluster.ask(0, &["migration", "list"]).document;
+        list["items"][0].clone()
+    };
+    let path = format!(
+        "/v1/migrations/{}/progress?watch=true",
+        latest(&cluster)["id"].as_str().unwrap()
+    );
+    let mut readings = cluster.watch(0, &path);
+    assert!(readings.any(|reading| reading["round"].as_u64() >= Some(1)));
+    for receiver in cluster.process_ids(1 - at) {
+        kill_process(receiver, Signal::KILL).unwrap();
+    }
+    let ended = cluster.until("the move is aborted", |cluster| {
+        Some(latest(cluster)).filter(|migration| migration["phase"] == "aborted")
+    });
+    // Either end may notice first.
+    let error = &ended["failure"];
+    assert!(error["message"].to_string().contains("target"), "{error:#}");
+    assert!(error["fix"].to_string().contains("log"), "{error:#}");
+    assert_eq!(cluster.runs_on(0, "web"), Some(at));
+}
+
+#[test]
 fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
     if !crate::migrate_modes::has_post_copy() {
         return;

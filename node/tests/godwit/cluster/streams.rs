@@ -12,7 +12,7 @@ use crate::support::PATIENCE;
 
 impl Cluster {
     /// The lines of a watch of a node, until it ends.
-    fn watch(&self, index: usize, path: &str) -> impl Iterator<Item = Value> + use<> {
+    pub(super) fn watch(&self, index: usize, path: &str) -> impl Iterator<Item = Value> + use<> {
         let mut socket = UnixStream::connect(self.socket(index)).unwrap();
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
         // A client of HTTP/1.0 gets the lines as they are, without chunks around them.
