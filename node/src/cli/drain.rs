@@ -184,10 +184,11 @@ impl Drain {
                 true => STANDSTILL_WITHOUT_PLACE,
                 false => STANDSTILL,
             };
+            // First, so that a short --timeout has its exit code also when the answers were slow.
+            time_is_up(begun, self.timeout, &format!("node {name} is not empty"))?;
             if !self.wait && moved_at.elapsed() >= patience {
                 return Err(held_up(name, &now, &operation));
             }
-            time_is_up(begun, self.timeout, &format!("node {name} is not empty"))?;
             std::thread::sleep(LOOK_EVERY);
         }
     }

@@ -83,7 +83,7 @@ impl Cluster {
 
 #[test]
 fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() {
-    let mut cluster = Cluster::of(3);
+    let (_alone, mut cluster) = Cluster::crowded(3);
     let only_here = cluster._dir.path().join("only-here");
     std::fs::create_dir(&only_here).unwrap();
     // The nodes share a machine. This is as if b and c did not have the directory.

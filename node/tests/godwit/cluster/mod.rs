@@ -36,7 +36,7 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -54,6 +54,9 @@ const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 const VOTERS: usize = 5;
 /// What a guest does that has nothing but memory.
 const CHECKS_MEMORY: &str = "heartbeat=20 check=8M,rate:2000,verify:20000";
+
+/// Held by a test whose guests take all of a small machine. Beside it, another cluster does not keep a leader.
+static CROWDED: Mutex<()> = Mutex::new(());
 
 /// What a command said.
 struct Said {
@@ -95,6 +98,20 @@ impl Cluster {
 
     /// One with a node at each site, of which as many vote as can.
     fn at(sites: Vec<Site>) -> Self {
+        drop(CROWDED.lock());
+        Self::set_up(sites)
+    }
+
+    /// As [`Self::of`]. No other cluster begins while the guard exists.
+    fn crowded(count: usize) -> (MutexGuard<'static, ()>, Self) {
+        let guard = CROWDED.lock().unwrap();
+        (
+            guard,
+            Self::set_up((0..count).map(|_| Site::shared()).collect()),
+        )
+    }
+
+    fn set_up(sites: Vec<Site>) -> Self {
         let count = sites.len();
         let dir = tempfile::tempdir().unwrap();
         let nodes = NAMES.iter().zip(sites).map(|(name, site)| Node {
