@@ -11,6 +11,9 @@ use vmm_sys_util::signal::{block_signal, unblock_signal};
 
 /// How often to look for the signal.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The sets of the signals that wait for the process, and that it ignores.
+const PENDING: &str = "ShdPnd:";
+const IGNORED: &str = "SigIgn:";
 
 /// While this exists, SIGINT first calls a function, and then ends the process as it always does. A shell ends its loop of
 /// commands only if the signal itself has ended one, so a handler that exits is no way.
@@ -20,15 +23,16 @@ pub struct LastWords(Option<Arc<AtomicBool>>);
 impl LastWords {
     /// Calls `say` in a thread of its own when the signal comes.
     pub fn new(say: impl FnOnce() + Send + 'static) -> Self {
+        // A script's `command &` ignores the signal, and goes on: there is nothing to say.
         // Threads that are started from here on block it too. If another has blocked it, it stays that one's.
-        if block_signal(SIGINT).is_err() {
+        if has_interrupt(&status(), IGNORED) || block_signal(SIGINT).is_err() {
             return Self(None);
         }
         let is_over = Arc::new(AtomicBool::new(false));
         let watched = is_over.clone();
         thread::spawn(move || {
             while !watched.load(Ordering::Relaxed) {
-                if is_pending(&fs::read_to_string("/proc/self/status").unwrap_or_default()) {
+                if has_interrupt(&status(), PENDING) {
                     say();
                     // The signal waits for a thread that takes it.
                     let _ = unblock_signal(SIGINT);
@@ -50,11 +54,15 @@ impl Drop for LastWords {
     }
 }
 
-/// Whether SIGINT waits for the process, by `/proc/PID/status` (proc(5)): bit N - 1 is signal N.
-fn is_pending(status: &str) -> bool {
-    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
-    let pending = pending.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
-    pending.is_some_and(|set| set & (1 << (SIGINT - 1)) != 0)
+fn status() -> String {
+    fs::read_to_string("/proc/self/status").unwrap_or_default()
+}
+
+/// Whether SIGINT is in a set of signals of `/proc/PID/status` (proc(5)): bit N - 1 is signal N.
+fn has_interrupt(status: &str, name: &str) -> bool {
+    let set = status.lines().find_map(|line| line.strip_prefix(name));
+    let set = set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+    set.is_some_and(|set| set & (1 << (SIGINT - 1)) != 0)
 }
 
 #[cfg(test)]
@@ -63,8 +71,14 @@ mod tests {
 
     #[test]
     fn a_signal_that_waits_is_seen() {
-        assert!(is_pending("SigPnd:\t0000\nShdPnd:\t0000000000000002\n"));
-        assert!(!is_pending("SigPnd:\t0002\nShdPnd:\t0000000000004001\n"));
-        assert!(!is_pending(""));
+        assert!(has_interrupt(
+            "SigPnd:\t0000\nShdPnd:\t0000000000000002\n",
+            PENDING
+        ));
+        assert!(!has_interrupt(
+            "SigPnd:\t0002\nShdPnd:\t0000000000004001\n",
+            PENDING
+        ));
+        assert!(!has_interrupt("", PENDING));
     }
 }

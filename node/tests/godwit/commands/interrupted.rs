@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -55,6 +55,28 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
         .unwrap();
     let moved = daemon.ok(&["migration", "watch", id]);
     assert!(moved.contains("guest web runs on node b"), "{moved}");
+}
+
+#[test]
+fn a_command_that_ignores_interrupts_does_not_say_that_it_ends() {
+    let daemon = Daemon::start();
+    daemon.ok(&["vm", "create", "web", "--node", "a"]);
+    let command = daemon.command(&["vm", "migrate", "web"]);
+    let script = r#"trap '' INT; "$@" & for _ in $(seq 500); do kill -INT $! || break; sleep 0.01; done; wait $!"#;
+    let ended = Command::new("sh")
+        .args(["-c", script, "sh"])
+        .arg(command.get_program())
+        .args(command.get_args())
+        .envs(
+            command
+                .get_envs()
+                .filter_map(|(name, value)| Some((name, value?))),
+        )
+        .output()
+        .unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+    let said = String::from_utf8(ended.stderr).unwrap();
+    assert!(!said.contains("without the command"), "{said}");
 }
 
 #[test]
