@@ -43,7 +43,7 @@ use crate::memory::{DirtyLog, GuestRam};
 use crate::opened::OpenedFiles;
 use crate::payload;
 use crate::processor::{Hypervisor, Interrupts, Moment, ProcessorError, Vm};
-use crate::vcpu::{Outside, VcpuHandle, VcpuShared};
+use crate::vcpu::{Outside, Restoring, VcpuError, VcpuHandle, VcpuShared};
 
 /// When a guest claims the right to use its disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -316,29 +316,22 @@ impl Hardware {
             .store(false, Ordering::Release);
         self.ram.clear().map_err(GuestError::Clear)?;
         self.vm.restore_irqchip(&self.power_on.irqchip)?;
-        self.restore_vcpus(self.power_on.vcpus.clone(), None, &|| false)?;
+        for answer in self.restore_vcpus(self.power_on.vcpus.clone(), None)? {
+            answer.wait_done()?;
+        }
         self.boot()
     }
 
-    /// Restores all vCPUs at the same time. Their states were saved when kvmclock showed
-    /// `clock_ns`, or are from power-on. Gives up when `hopeless` returns true.
+    /// Asks all vCPUs to restore their states, which were saved when kvmclock showed `clock_ns`, or are from power-on.
     pub(super) fn restore_vcpus(
         &self,
         states: Vec<VcpuState>,
         clock_ns: Option<u64>,
-        hopeless: &dyn Fn() -> bool,
-    ) -> Result<(), GuestError> {
+    ) -> Result<Vec<Restoring>, VcpuError> {
         let moment = clock_ns.map(|clock_ns| Arc::new(Moment::new(clock_ns)));
-        let answers: Vec<_> = self
-            .vcpus
-            .iter()
-            .zip(states)
-            .map(|(vcpu, state)| vcpu.restore(state, moment.clone()))
-            .collect::<Result<_, _>>()?;
-        for answer in answers {
-            answer.wait_done_unless(hopeless)?;
-        }
-        Ok(())
+        let each = self.vcpus.iter().zip(states);
+        each.map(|(vcpu, state)| vcpu.restore(state, moment.clone()))
+            .collect()
     }
 
     /// The statistics of the devices.

@@ -27,6 +27,7 @@ use crate::devices::virtio::DeviceType;
 use crate::memory::image;
 use crate::memory::layout::{PAGE_SIZE, Platform, VARIABLES_BYTES};
 use crate::memory::lazy::{LazyFill, Source};
+use crate::vcpu::Restoring;
 
 /// The records that [`super::save`] wrote.
 struct SavedGuest {
@@ -233,13 +234,17 @@ pub(super) fn take_state(guest: &Guest, bytes: &[u8]) -> Result<(), GuestError> 
 }
 
 /// The order matters: interrupt controllers and clock before vCPUs, whose timers refer to them;
-/// devices last, because they raise interrupts.
+/// what raises interrupts after them.
 fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
     let machine = &guest.machine;
     let begin = Instant::now();
     machine.vm.restore_irqchip(&saved.irqchip)?;
     machine.vm.restore_clock(&saved.clock)?;
-    restore_vcpus(guest, saved.vcpus, saved.clock.clock_ns)?;
+    // The vCPU threads restore their vCPUs at the same time, and this one the devices meanwhile.
+    let vcpus = machine.restore_vcpus(saved.vcpus, Some(saved.clock.clock_ns))?;
+    let devices = machine.pci.restore(&saved.pci_root, &saved.pci_devices);
+    await_vcpus(guest, vcpus)?;
+    devices?.connect();
     machine.serial.restore(&saved.serial)?;
     machine.power.restore(&saved.power)?;
     if let (Some(firmware), Some(state)) = (&machine.firmware, saved.firmware.first()) {
@@ -255,29 +260,28 @@ fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
             here: VARIABLES_BYTES / PAGE_SIZE,
         })?;
     }
-    machine.pci.restore(&saved.pci_root, &saved.pci_devices)?;
     *guest.phase() = Phase::Paused;
     guest.state_restore.get_or_init(|| begin.elapsed());
     Ok(())
 }
 
 /// Restoring a vCPU accesses guest memory (kvmclock's page, for instance), which may be damaged.
-fn restore_vcpus(guest: &Guest, states: Vec<VcpuState>, clock_ns: u64) -> Result<(), GuestError> {
+fn await_vcpus(guest: &Guest, vcpus: Vec<Restoring>) -> Result<(), GuestError> {
     let progress = guest.lazy().as_ref().map(|fill| fill.progress().clone());
     let hopeless = || {
         progress
             .as_ref()
             .is_some_and(|p| p.failed.load(Ordering::Acquire))
     };
-    let result = guest
-        .machine
-        .restore_vcpus(states, Some(clock_ns), &hopeless);
+    let result = vcpus
+        .into_iter()
+        .try_for_each(|vcpu| vcpu.wait_done_unless(&hopeless));
     match result
         .is_err()
         .then(|| guest.inbox.wait(Some(Instant::now())))
     {
         Some(Some(GuestEvent::MemoryLost { cause })) => Err(GuestError::MemoryLost { cause }),
-        _ => result,
+        _ => Ok(result?),
     }
 }
 

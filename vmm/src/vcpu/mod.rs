@@ -20,5 +20,5 @@ mod throttle;
 
 pub use exit::{Crash, CrashCause};
 pub(crate) use exit::{Exit, Outside, VcpuEvent};
-pub(crate) use thread::{VcpuError, VcpuHandle, VcpuShared};
+pub(crate) use thread::{Restoring, VcpuError, VcpuHandle, VcpuShared};
 pub(crate) use throttle::Throttle;

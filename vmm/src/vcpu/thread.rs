@@ -190,7 +190,7 @@ impl VcpuHandle {
         &self,
         state: VcpuState,
         moment: Option<Arc<Moment>>,
-    ) -> Result<Answer<Result<(), ProcessorError>>, VcpuError> {
+    ) -> Result<Restoring, VcpuError> {
         let (reply, answer) = mpsc::sync_channel(1);
         let request = Request::Restore(Box::new(state), moment, reply);
         self.send(request, "restore")?;
@@ -297,6 +297,9 @@ impl<T> Answer<T> {
         }
     }
 }
+
+/// A vCPU whose thread restores its state.
+pub(crate) type Restoring = Answer<Result<(), ProcessorError>>;
 
 impl<T> Answer<Result<T, ProcessorError>> {
     /// Waits until the request is done, and returns its result.

@@ -72,13 +72,16 @@ pub(crate) trait PciFunction: Send + Sync {
     }
     /// Says that this state, which is untrusted, is about to be restored.
     fn expect(&self, _state: &PciDeviceState) {}
-    /// Restores a saved state, which is untrusted. The function stays quiesced.
+    /// Restores a saved state, which is untrusted. The function stays quiesced, and unconnected until
+    /// [`PciFunction::connect`].
     ///
     /// # Errors
     /// [`StateError`] names the problem; the function is then unchanged.
     fn restore(&self, _state: &PciDeviceState) -> Result<(), StateError> {
         Err(StateError::Stateless)
     }
+    /// Places the doorbells of a restored function, and raises its pending interrupts.
+    fn connect(&self) {}
 }
 
 /// Why the state of a function could not be saved or was refused.

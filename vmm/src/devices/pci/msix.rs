@@ -119,6 +119,14 @@ impl Vector {
         Ok(())
     }
 
+    fn raise_pending(&self) -> Result<(), InterruptError> {
+        let mut slow = self.slow();
+        if matches!(slow.gate, Gate::Open(_)) && std::mem::take(&mut slow.pending) {
+            self.line.trigger()?;
+        }
+        Ok(())
+    }
+
     fn pending(&self) -> bool {
         self.slow().pending
     }
@@ -257,17 +265,23 @@ impl Msix {
         }
     }
 
-    /// Restores a saved table. The caller has checked its length and the reserved bits.
+    /// Restores a saved table, and raises no interrupt. The caller has checked its length and the reserved bits.
     pub(crate) fn restore(&mut self, control: u16, entries: &[Entry], pending: &[u64]) {
         self.set_control(0);
         self.entries.copy_from_slice(entries);
-        // Pending bits exist only while masked, so mask the function first. Setting the control then
-        // delivers the interrupts of open vectors.
-        self.set_control(control | CONTROL_FUNCTION_MASK);
+        self.set_control(control);
         for (index, vector) in self.vectors.iter().enumerate() {
             vector.set_pending(pending[index / 64] >> (index % 64) & 1 == 1);
         }
-        self.set_control(control);
+    }
+
+    /// Raises the interrupts that a restored table has pending although their vectors are open.
+    pub(crate) fn raise_pending(&self) {
+        for (index, vector) in self.vectors.iter().enumerate() {
+            if let Err(error) = vector.raise_pending() {
+                tracing::warn!(index, %error, "cannot raise an interrupt");
+            }
+        }
     }
 
     /// Serves a read of the table.

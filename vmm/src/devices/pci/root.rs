@@ -185,7 +185,7 @@ impl PciRoot {
     }
 
     /// Restores a saved state, which is untrusted and must have the same devices in the same slots.
-    /// They stay paused until [`PciRoot::resume_all`].
+    /// They stay paused until [`PciRoot::resume_all`]. The vCPUs may be restored meanwhile.
     ///
     /// # Errors
     /// [`PciError`] names the problem. Some devices may have restored their state already, so the
@@ -194,7 +194,7 @@ impl PciRoot {
         &self,
         root: &PciRootState,
         devices: &[PciDeviceState],
-    ) -> Result<(), PciError> {
+    ) -> Result<Restored<'_>, PciError> {
         let saved: Vec<u8> = devices.iter().map(|d| d.slot).collect();
         let here: Vec<u8> = self.with_state().map(|(slot, _)| slot).collect();
         if saved != here {
@@ -213,7 +213,7 @@ impl PciRoot {
                 .map_err(|source| PciError::State { slot, source })?;
         }
         self.address.store(found, Ordering::Relaxed);
-        Ok(())
+        Ok(Restored(self))
     }
 
     /// The functions by rising slot; the first is the host bridge.
@@ -256,6 +256,20 @@ impl PciRoot {
             let range = function.decoded()?;
             (range.start <= address && end <= range.end).then(|| (function, address - range.start))
         })
+    }
+}
+
+/// Devices that have their saved state, and wait for the vCPUs to have theirs.
+#[must_use = "the guest cannot reach the devices until they are connected"]
+pub(crate) struct Restored<'a>(&'a PciRoot);
+
+impl Restored<'_> {
+    /// Only after the vCPUs are restored. Their APICs' state would overwrite an interrupt, and Linux may make a new doorbell
+    /// wait, beyond any time limit, for a vCPU that waits for a page.
+    pub(crate) fn connect(self) {
+        for (_, function) in self.0.with_state() {
+            function.connect();
+        }
     }
 }
 
@@ -511,7 +525,7 @@ mod tests {
         let (mut state, devices) = root.save().unwrap();
         assert!(devices.is_empty());
         let (other, other_pio, _) = machine();
-        other.restore(&state, &[]).unwrap();
+        other.restore(&state, &[]).unwrap().connect();
         assert_eq!(read(&other_pio, 0xcf8), 0x8000_1234u32.to_le_bytes());
         state.config_address |= 1;
         assert!(matches!(
@@ -519,7 +533,7 @@ mod tests {
             Err(PciError::ConfigAddress { found: 0x8000_1235 })
         ));
         other.add(3, Probe::new(3)).unwrap();
-        let error = other.restore(&PciRootState::default(), &[]).unwrap_err();
+        let error = other.restore(&PciRootState::default(), &[]).err().unwrap();
         assert_eq!(
             error.to_string(),
             "saved state has devices in PCI slots [], this machine in [3]"

@@ -201,7 +201,7 @@ fn an_ejected_cd_stays_out_until_the_guest_closes_the_tray_also_after_a_move() {
 
     let target = Machine::with_memory(source.memory.clone());
     target.add(1, Box::new(cdrom(&dir.path().join("cd.iso"))));
-    target.root.restore(&root, &saved).unwrap();
+    target.root.restore(&root, &saved).unwrap().connect();
     assert_eq!(target.root.save().unwrap(), (root, saved));
     target.root.resume_all();
     let driver = target.driver(1);

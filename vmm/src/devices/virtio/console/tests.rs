@@ -147,7 +147,12 @@ fn a_pause_a_save_and_a_restore_lose_no_input() {
     let (root, saved) = source.machine.root.save().unwrap();
 
     let target = on(Machine::with_memory(source.machine.memory.clone()));
-    target.machine.root.restore(&root, &saved).unwrap();
+    target
+        .machine
+        .root
+        .restore(&root, &saved)
+        .unwrap()
+        .connect();
     assert_eq!(target.machine.root.save().unwrap(), (root, saved));
     assert_eq!(target.handle.offer(b"!"), 0);
     target.machine.root.resume_all();

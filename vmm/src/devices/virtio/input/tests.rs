@@ -200,7 +200,7 @@ fn a_pause_a_save_and_a_restore_lose_no_click_and_a_reset_forgets_them() {
     let (root, saved) = source.root.save().unwrap();
 
     let (target, moved) = on(Machine::with_memory(source.memory.clone()));
-    target.root.restore(&root, &saved).unwrap();
+    target.root.restore(&root, &saved).unwrap().connect();
     assert_eq!(target.root.save().unwrap(), (root, saved));
     target.root.resume_all();
     moved.set_pointer(at(8, RIGHT));

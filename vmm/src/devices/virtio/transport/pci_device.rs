@@ -240,10 +240,13 @@ impl PciFunction for VirtioPciDevice {
     }
 
     fn restore(&self, saved: &PciDeviceState) -> Result<(), StateError> {
+        persist::restore(&mut self.lock(), saved)
+    }
+
+    fn connect(&self) {
         let mut state = self.lock();
-        persist::restore(&mut state, saved)?;
         self.apply_config(&mut state);
-        Ok(())
+        state.msix.raise_pending();
     }
 }
 

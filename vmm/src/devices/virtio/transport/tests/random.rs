@@ -66,7 +66,7 @@ proptest! {
                     let target = Machine::with_memory(machine.memory.clone());
                     target.add(1, probe());
                     // Every state that a guest can cause can be saved and restored.
-                    target.root.restore(&root, &saved).unwrap();
+                    target.root.restore(&root, &saved).unwrap().connect();
                     prop_assert_eq!(target.root.save().unwrap(), (root, saved));
                     machine = target;
                 }

@@ -24,7 +24,11 @@ fn a_restored_device_goes_on_where_the_saved_one_stopped() {
     assert_eq!(saved[0].msix.pending, [0b100]);
     let target = Machine::with_memory(source.memory.clone());
     target.add(1, probe());
-    target.root.restore(&Default::default(), &saved).unwrap();
+    target
+        .root
+        .restore(&Default::default(), &saved)
+        .unwrap()
+        .connect();
     let (_, again) = target.root.save().unwrap();
     assert_eq!(again, saved, "restoring changes nothing");
     assert_eq!(target.doorbells.addresses(), source.doorbells.addresses());
@@ -44,6 +48,23 @@ fn a_restored_device_goes_on_where_the_saved_one_stopped() {
 }
 
 #[test]
+fn a_restored_device_has_no_doorbell_and_raises_no_interrupt_until_it_is_connected() {
+    let (source, mut saved) = paused();
+    // Pending although open, as when the source's kernel refused the route.
+    saved[0].msix.entries[2].masked = false;
+    let target = Machine::with_memory(source.memory.clone());
+    target.add(1, probe());
+    let restored = target.root.restore(&Default::default(), &saved).unwrap();
+    assert_eq!(target.doorbells.addresses(), [0_u64; 0]);
+    assert_eq!(target.msi.delivered(), []);
+
+    restored.connect();
+    assert_eq!(target.doorbells.addresses(), source.doorbells.addresses());
+    assert_eq!(target.driver(1).interrupts(2), 1);
+    assert_eq!(target.root.save().unwrap().1[0].msix.pending, [0]);
+}
+
+#[test]
 fn rings_continue_across_restores_without_losing_a_buffer() {
     let mut machine = machine();
     let mut ring = machine
@@ -59,7 +80,7 @@ fn rings_continue_across_restores_without_losing_a_buffer() {
         let (root, saved) = machine.root.save().unwrap();
         let target = Machine::with_memory(machine.memory.clone());
         target.add(1, probe());
-        target.root.restore(&root, &saved).unwrap();
+        target.root.restore(&root, &saved).unwrap().connect();
         target.root.resume_all();
         let driver = target.driver(1);
         assert_eq!(driver.wait_used(&mut ring), (head, 0));
@@ -177,7 +198,11 @@ fn a_record_that_does_not_fit_is_refused_by_the_name_of_its_field() {
     for (field, spoil) in spoilers {
         let mut bad = saved.clone();
         spoil(&mut bad[0]);
-        let error = target.root.restore(&Default::default(), &bad).unwrap_err();
+        let error = target
+            .root
+            .restore(&Default::default(), &bad)
+            .err()
+            .unwrap();
         let cause = match &error {
             crate::devices::pci::PciError::State { source, .. } => source.to_string(),
             other => other.to_string(),
@@ -185,7 +210,11 @@ fn a_record_that_does_not_fit_is_refused_by_the_name_of_its_field() {
         assert!(cause.contains(field), "{field}: {cause}");
         assert_eq!(target.root.save().unwrap(), before, "{field} left a trace");
     }
-    target.root.restore(&Default::default(), &saved).unwrap();
+    target
+        .root
+        .restore(&Default::default(), &saved)
+        .unwrap()
+        .connect();
     target.root.resume_all();
     assert_eq!(target.driver(1).status(), 15);
     let error = target.root.restore(&Default::default(), &saved);
