@@ -3,7 +3,8 @@
 //! The link carries bytes while others are compressed, so a zstd level moves `min(speed of the loop, link / ratio)`
 //! guest bytes a second, and raw pages move at the speed of the link. The chooser takes the best of
 //! these, and compresses while the link is not known (MIG-78). Over fast links a [`Comparison`] checks
-//! the prediction, which takes processors for granted.
+//! the prediction, which takes processors for granted. Over narrow ones raw pages must be much faster: they
+//! take several times the bytes from a link that others need too.
 //!
 //! Pure and deterministic: durations are passed in, no clock is read. What one level shows about
 //! the content is assumed to hold for the others in proportion. Now and then a neighbour of the
@@ -56,6 +57,14 @@ const COMPARED_BYTES: u64 = 1 << 20;
 
 /// The factor by which another codec must be better to be chosen.
 const MIN_GAIN: f64 = 1.05;
+
+/// The factor by which raw pages must be faster on a narrow link, instead of content that shrinks below this ratio.
+const NARROW_RAW_GAIN: f64 = 1.5;
+const WORTHWHILE_RATIO: f64 = 0.8;
+
+/// The blocks in a row after which raw pages must look better before a narrow link gets them. A few are often slow: their
+/// content is hard, or their thread lost its processor. Raw pages show nothing of that, so the choice would outlast it.
+const POOR_BLOCKS: u32 = 32;
 
 /// Blocks between two tries of a neighbouring level: at first, and at most.
 const FIRST_TRY_BLOCKS: u32 = 32;
@@ -110,6 +119,8 @@ pub struct CodecChooser {
     blocks_to_try: u32,
     try_blocks: u32,
     try_up: bool,
+    /// The last blocks in a row after which raw pages looked better for a narrow link.
+    poor_blocks: u32,
     comparison: Comparison,
 }
 
@@ -127,6 +138,7 @@ impl CodecChooser {
             blocks_to_try: FIRST_TRY_BLOCKS,
             try_blocks: FIRST_TRY_BLOCKS,
             try_up: false,
+            poor_blocks: 0,
             comparison: Comparison::new(),
         };
         chooser.decide();
@@ -194,6 +206,10 @@ impl CodecChooser {
         self.speed.correct(at, speed / estimate);
         let estimate = typical_ratio * self.ratio.at(at);
         self.ratio.correct(at, ratio / estimate);
+        self.poor_blocks = match self.is_poor_for_a_narrow_link() {
+            true => self.poor_blocks.saturating_add(1),
+            false => 0,
+        };
         self.decide();
     }
 
@@ -258,25 +274,11 @@ impl CodecChooser {
             Compression::Level(level) => Codec::Zstd(level.clamp(LOWEST_LEVEL, HIGHEST_LEVEL)),
             Compression::Auto if !self.link.is_known() => Codec::Zstd(USUAL_LEVEL),
             Compression::Auto => {
-                let (mut best, mut gain) = (self.current, MIN_GAIN);
-                let now = self.predicted_bytes_per_second(self.current);
-                let others = LEVELS.iter().map(|&(level, ..)| level);
-                let others = others.filter(|&level| level >= USUAL_LEVEL || !self.link.is_narrow());
-                let others = others.map(Codec::Zstd);
-                for codec in others.chain([Codec::Raw]) {
-                    let codec_gain = self.predicted_bytes_per_second(codec) / now;
-                    if codec_gain > gain {
-                        (best, gain) = (codec, codec_gain);
-                    }
-                }
-                // A codec barely faster than raw is not worth its CPU time, which the guest may
-                // need.
-                let raw = self.predicted_bytes_per_second(Codec::Raw);
-                if self.predicted_bytes_per_second(best) < raw * MIN_GAIN
-                    || !self.link.is_narrow() && self.comparison.wants_raw()
-                {
-                    best = Codec::Raw;
-                }
+                let level = self.best_level();
+                let best = match self.prefers_raw_to(level) {
+                    true => Codec::Raw,
+                    false => Codec::Zstd(level),
+                };
                 if best != self.current {
                     self.try_blocks = FIRST_TRY_BLOCKS;
                     self.blocks_to_try = FIRST_TRY_BLOCKS;
@@ -284,6 +286,45 @@ impl CodecChooser {
                 best
             }
         };
+    }
+
+    /// The level in use, unless another is better by [`MIN_GAIN`].
+    fn best_level(&self) -> i8 {
+        let speed = |level| self.predicted_bytes_per_second(Codec::Zstd(level));
+        let mut best = match self.current {
+            Codec::Zstd(level) => (level, speed(level) * MIN_GAIN),
+            Codec::Raw => (USUAL_LEVEL, 0.0),
+        };
+        for (level, ..) in LEVELS {
+            if (level >= USUAL_LEVEL || !self.link.is_narrow()) && speed(level) > best.1 {
+                best = (level, speed(level));
+            }
+        }
+        best.0
+    }
+
+    fn prefers_raw_to(&self, level: i8) -> bool {
+        if self.link.is_narrow_for_raw(self.can_burst) {
+            return self.poor_blocks >= POOR_BLOCKS;
+        }
+        // A codec barely faster than raw is not worth its CPU time, which the guest may need.
+        self.gain_over_raw(level) < MIN_GAIN
+            || !self.link.is_narrow() && self.comparison.wants_raw()
+    }
+
+    fn is_poor_for_a_narrow_link(&self) -> bool {
+        let level = self.best_level();
+        let ratio = index_of(level).map_or(1.0, |at| LEVELS[at].2 * self.ratio.at(at));
+        let least = match ratio < WORTHWHILE_RATIO {
+            true => 1.0 / NARROW_RAW_GAIN,
+            false => MIN_GAIN,
+        };
+        self.gain_over_raw(level) < least
+    }
+
+    fn gain_over_raw(&self, level: i8) -> f64 {
+        self.predicted_bytes_per_second(Codec::Zstd(level))
+            / self.predicted_bytes_per_second(Codec::Raw)
     }
 }
 
@@ -352,6 +393,47 @@ mod tests {
                     );
                 }
             }
+        }
+    }
+
+    /// Sends blocks over 1 Gb/s, each of which compresses at the given speed and ratio; returns how many went raw.
+    fn raw_at_one_gigabit(blocks: impl Iterator<Item = (f64, f64)>) -> usize {
+        const LINK: f64 = 120e6;
+        let mut chooser = CodecChooser::new(Compression::Auto);
+        chooser.allow_bursts(true);
+        chooser.observe_burst(LINK);
+        let is_raw = |&(speed, ratio): &(f64, f64)| {
+            let codec = chooser.next_block();
+            let (mut seconds, mut bytes) = (0.0, BLOCK as f64);
+            if let Codec::Zstd(level) = codec {
+                (seconds, bytes) = (bytes / speed, bytes * ratio);
+                let took = Duration::from_secs_f64(seconds);
+                chooser.observe_compress(level, BLOCK, bytes as u64, took);
+            }
+            let took = Duration::from_secs_f64(seconds.max(bytes / LINK));
+            chooser.observe_link(bytes as u64, took, bytes / LINK > seconds);
+            codec == Codec::Raw
+        };
+        blocks.filter(is_raw).count()
+    }
+
+    #[test]
+    fn a_narrow_link_gets_raw_pages_only_if_they_are_much_faster_or_hardly_longer() {
+        let steady = |speed, ratio| raw_at_one_gigabit(std::iter::repeat_n((speed, ratio), 1000));
+        assert_eq!(steady(130e6, 0.4), 0, "as fast as the link");
+        assert_eq!(steady(100e6, 0.4), 0, "a little slower");
+        assert!(steady(50e6, 0.4) > 900, "much slower");
+        assert!(steady(300e6, 0.99) > 900, "hardly shorter");
+    }
+
+    #[test]
+    fn a_few_poor_blocks_do_not_make_a_narrow_link_raw() {
+        for poor in [(30e6, 0.4), (200e6, 1.0)] {
+            let blocks = (0..1000).map(|block| match block % 100 < 16 {
+                true => poor,
+                false => (200e6, 0.4),
+            });
+            assert_eq!(raw_at_one_gigabit(blocks), 0, "{poor:?}");
         }
     }
 

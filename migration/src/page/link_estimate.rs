@@ -112,10 +112,15 @@ impl LinkEstimate {
 
     /// The bytes per second that raw pages can count on. A sender that `can_burst` needs no guess about that.
     pub(super) fn rate_of_raw(&self, can_burst: bool) -> f64 {
-        match self.is_narrow() && (can_burst || self.rate <= WIDE_WRITES) {
+        match self.is_narrow_for_raw(can_burst) {
             true => self.rate.min(NARROW_LINK),
             false => self.rate,
         }
+    }
+
+    /// Whether raw pages would fill a narrow link, and could not show that it is a wide one.
+    pub(super) fn is_narrow_for_raw(&self, can_burst: bool) -> bool {
+        self.is_narrow() && (can_burst || self.rate <= WIDE_WRITES)
     }
 
     pub(super) const fn is_known(&self) -> bool {
