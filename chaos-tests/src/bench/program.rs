@@ -3,12 +3,16 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use super::BenchError;
 
-const QUEUED_READS: usize = 4096;
+/// The most memory that a program's output may take in all, and what each read takes beside its bytes.
+const MAX_OUTPUT_BYTES: usize = 512 << 20;
+const READ_OVERHEAD: usize = 64;
+/// How long a program that does not become quiet is listened to, beyond the time that it was to be quiet.
+const CHATTER: Duration = Duration::from_secs(1);
 const READ_BYTES: usize = 64 << 10;
 /// A program that writes a longer line has run wild.
 const MAX_LINE_BYTES: usize = 64 << 10;
@@ -136,20 +140,20 @@ impl Program {
     /// The lines that were not asked for yet, and when they came, until it says nothing for `quiet`
     /// or has ended.
     pub fn lines_until_quiet(&mut self, quiet: Duration) -> Vec<(Instant, String)> {
-        let mut lines = Vec::new();
-        for _ in 0..QUEUED_READS {
+        let (mut lines, until) = (Vec::new(), Instant::now() + quiet + CHATTER);
+        loop {
             while let Some(line) = self.take_line() {
                 lines.push((self.last_read, line));
             }
-            match self.reads.recv_timeout(quiet) {
-                Ok((at, bytes)) => {
-                    self.last_read = at;
-                    self.pending.extend(bytes);
-                }
-                Err(_) => break,
+            if self.last_read > until {
+                return lines;
             }
+            let Ok((at, bytes)) = self.reads.recv_timeout(quiet) else {
+                return lines;
+            };
+            self.last_read = at;
+            self.pending.extend(bytes);
         }
-        lines
     }
 
     /// The begin of a line whose end has not come.
@@ -229,16 +233,16 @@ fn tail(file: &mut File) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
 }
 
-/// The thread ends with the program's output.
+/// The thread ends with the program's output. It never waits for the receiver, or the times would be wrong: a guest's serial
+/// port gives a byte at a time, and nobody listens while the guest moves.
 fn read_in_background(mut from: impl Read + Send + 'static) -> Receiver<(Instant, Vec<u8>)> {
-    let (sender, receiver) = sync_channel(QUEUED_READS);
+    let (sender, receiver) = channel();
     std::thread::spawn(move || {
-        let mut buffer = vec![0; READ_BYTES];
+        let (mut buffer, mut taken) = (vec![0; READ_BYTES], 0);
         while let Ok(count @ 1..) = from.read(&mut buffer) {
-            if sender
-                .send((Instant::now(), buffer[..count].to_vec()))
-                .is_err()
-            {
+            taken += count + READ_OVERHEAD;
+            let read = (Instant::now(), buffer[..count].to_vec());
+            if taken > MAX_OUTPUT_BYTES || sender.send(read).is_err() {
                 break;
             }
         }
@@ -289,6 +293,26 @@ mod tests {
         program.lines_until_quiet(LIMIT);
         let took = program.processor_seconds().unwrap();
         assert!(took > 0.0 && took < LIMIT.as_secs_f64(), "{took}");
+    }
+
+    #[test]
+    fn lines_that_came_byte_by_byte_while_nobody_listened_are_all_there() {
+        const LINES: usize = 20_000;
+        struct Serial(io::Cursor<String>, std::sync::mpsc::Sender<()>);
+        impl Read for Serial {
+            fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+                let count = self.0.read(&mut buffer[..1])?;
+                if count == 0 {
+                    self.1.send(()).unwrap();
+                }
+                Ok(count)
+            }
+        }
+        let mut program = Program::start("true", &mut Command::new("true")).unwrap();
+        let (ends, end) = channel();
+        program.reads = read_in_background(Serial(io::Cursor::new("x\n".repeat(LINES)), ends));
+        end.recv_timeout(LIMIT).unwrap();
+        assert_eq!(program.lines_until_quiet(Duration::ZERO).len(), LINES);
     }
 
     #[test]

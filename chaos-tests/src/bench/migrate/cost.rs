@@ -12,7 +12,7 @@ use super::link::{End, Link, Speed};
 use super::qemu::{Channels, Tuning};
 use super::trip::{Asked, Mover, Pair, Trip, once};
 
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(120);
 const CONTENT_MIB: u64 = 256;
 const OTHER_MIB: u64 = 64;
 const TUNING: Tuning = Tuning::of(Channels::Multi(2));
@@ -30,21 +30,29 @@ pub(super) fn throughput(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     guest.cmdline += &format!(",at:{:#x}", guest.content_at() - (32 << 20));
     let asked = Asked {
         ready: "dirty id=0 cpu=1 pages",
+        calm: Duration::from_secs(3),
         ..Asked::default()
     };
     let (mut godwit, mut qemu) = (Samples::new(), Samples::new());
+    let mut seconds = [const { Samples::new() }; 2];
     rounds(bench.repeats(1, 7), LIMIT, || {
         let trip = once(bench, &link, &guest, Mover::Godwit, &asked)?;
         godwit.push(undisturbed(&trip)?);
+        seconds[0].push(trip.total.as_secs_f64());
         if let Some(peer) = &bench.peer {
             let trip = once(bench, &link, &guest, Mover::Qemu(peer, TUNING), &asked)?;
             qemu.push(undisturbed(&trip)?);
+            seconds[1].push(trip.total.as_secs_f64());
         }
         Ok(())
     })?;
     let what = "guest throughput during pre-copy / before";
     let row = Row::new(what, "x", &godwit, Aim::AtLeast(0.85));
-    Ok(vec![row.beside(TUNING.name(), &qemu)])
+    let total = Row::new("the same move, total time", "s", &seconds[0], Aim::Nothing);
+    Ok(vec![
+        row.beside(TUNING.name(), &qemu),
+        total.beside(TUNING.name(), &seconds[1]),
+    ])
 }
 
 /// Pages a second during the move by those before.
@@ -52,12 +60,11 @@ fn undisturbed(trip: &Trip) -> Result<f64, BenchError> {
     let (mut before, mut during) = (Vec::new(), Vec::new());
     for (at, line) in &trip.said {
         if line.starts_with("dirty id=0") && line.contains(" pages=") {
-            let side = if *at < trip.began {
-                &mut before
-            } else {
-                &mut during
-            };
-            side.push((*at, number(line, "pages")?));
+            if trip.calm.contains(at) {
+                before.push((*at, number(line, "pages")?));
+            } else if *at >= trip.began {
+                during.push((*at, number(line, "pages")?));
+            }
         }
     }
     match (rate(&before), rate(&during)) {

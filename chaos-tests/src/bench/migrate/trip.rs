@@ -1,5 +1,6 @@
 //! One move of one guest, with either VMM, and what was seen of it.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
@@ -66,6 +67,8 @@ pub(super) struct Asked {
     pub(super) compression: Option<&'static str>,
     /// The memory that the target will take for the guest's content.
     pub(super) content_bytes: u64,
+    /// How long the guest is left alone before the move, to show its usual speed.
+    pub(super) calm: Duration,
     /// How long a move may take.
     pub(super) patience: Duration,
 }
@@ -80,6 +83,7 @@ impl Default for Asked {
             loops: None,
             compression: None,
             content_bytes: 0,
+            calm: Duration::ZERO,
             patience: Duration::from_secs(60),
         }
     }
@@ -103,6 +107,8 @@ pub(super) struct Trip {
     pub(super) said: Vec<(Instant, String)>,
     /// What it said at the target until the move was over, and some time longer.
     pub(super) arrived: Vec<(Instant, String)>,
+    /// When the guest was left alone, as asked.
+    pub(super) calm: Range<Instant>,
     /// When the move began.
     pub(super) began: Instant,
 }
@@ -180,6 +186,8 @@ impl Pair {
         let before = Beats::listen(self.programs()[0], epoch, &mut said)?;
         let (idle, idle_seconds) = (self.processor_seconds()?, epoch.elapsed().as_secs_f64());
         let usual = |end: usize| (idle[end] - idle_before[end]) / idle_seconds;
+        let calm = Instant::now()..Instant::now() + asked.calm;
+        std::thread::sleep(asked.calm);
         touch_free_memory(asked.content_bytes)?;
         let count = || match link.speed.bytes_per_second() {
             Some(_) => link.wire_bytes(from),
@@ -210,6 +218,7 @@ impl Pair {
             own,
             said,
             arrived,
+            calm,
             began,
         })
     }
