@@ -305,7 +305,7 @@ impl CodecChooser {
 
     fn prefers_raw_to(&self, level: i8) -> bool {
         if self.link.is_narrow_for_raw(self.can_burst) {
-            return self.poor_blocks >= POOR_BLOCKS;
+            return self.poor_blocks >= POOR_BLOCKS && self.is_poor_for_a_narrow_link();
         }
         // A codec barely faster than raw is not worth its CPU time, which the guest may need.
         self.gain_over_raw(level) < MIN_GAIN
@@ -434,6 +434,23 @@ mod tests {
                 false => (200e6, 0.4),
             });
             assert_eq!(raw_at_one_gigabit(blocks), 0, "{poor:?}");
+        }
+    }
+
+    #[test]
+    fn blocks_that_were_too_slow_for_a_faster_link_do_not_count_for_a_narrower_one() {
+        // The speed of zstd, whether 1 Gb/s is measured or 10 Gb/s assumed, and the link afterwards.
+        for (speed, is_measured, link) in [(200e6, false, 120e6), (50e6, true, 10e6)] {
+            let mut chooser = CodecChooser::new(Compression::Auto);
+            if is_measured {
+                chooser.observe_burst(120e6);
+            }
+            let took = Duration::from_secs_f64(BLOCK as f64 / speed);
+            for _ in 0..100 {
+                chooser.observe_compress(1, BLOCK, BLOCK / 3, took);
+            }
+            chooser.observe_burst(link);
+            assert_ne!(chooser.current(), Codec::Raw, "{link}");
         }
     }
 
