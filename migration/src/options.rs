@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::{self, MAX_STREAMS, MIN_BANDWIDTH_CAP, Mode, Terms};
+use godwit_proto::migrate::{
+    self, MAX_DOWNTIME_LIMIT_MS, MAX_STREAMS, MAX_TIMEOUT_MS, MIN_BANDWIDTH_CAP, MIN_TIMEOUT_MS,
+    Mode, Terms,
+};
 
 use crate::source::MAX_REQUEST_PAGES;
 
@@ -176,7 +179,7 @@ impl Options {
         let Throttle { start, step, max } = self.throttle;
         let ms = |time: Duration| format!("{} ms", time.as_millis());
         want(
-            (1..=60_000).contains(&self.downtime_limit.as_millis()),
+            (1..=MAX_DOWNTIME_LIMIT_MS.into()).contains(&self.downtime_limit.as_millis()),
             "downtime limit",
             ms(self.downtime_limit),
             "1 ms to 60 s",
@@ -188,7 +191,7 @@ impl Options {
             ("recovery window", self.recovery_window),
         ] {
             want(
-                (1_000..=7 * 86_400_000).contains(&time.as_millis()),
+                (MIN_TIMEOUT_MS.into()..=MAX_TIMEOUT_MS.into()).contains(&time.as_millis()),
                 setting,
                 ms(time),
                 "1 s to 7 days",

@@ -30,7 +30,8 @@ pub use from_source::{FromSource, PageRun, RoundTotals, RunDigest, SwitchKind};
 pub use from_target::{Accept, FromTarget, ResumeTimes};
 pub use offer::{DigestMode, Mode, Offer, OfferedDevice, Retained};
 pub use terms::{
-    Compression, LEVELS, MAX_ASKED_STREAMS, MAX_THROTTLE, MIN_BANDWIDTH_CAP, Terms, TimeoutAction,
+    Compression, LEVELS, MAX_ASKED_STREAMS, MAX_DOWNTIME_LIMIT_MS, MAX_THROTTLE, MAX_TIMEOUT_MS,
+    MIN_BANDWIDTH_CAP, MIN_TIMEOUT_MS, Terms, TimeoutAction,
 };
 
 pub use crate::message::MessageError;

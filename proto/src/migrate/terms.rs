@@ -9,6 +9,12 @@ use crate::codes::{CodedError, ErrorCode};
 pub const MAX_ASKED_STREAMS: u16 = 16;
 /// The lowest cap on a migration's bandwidth, in bytes a second.
 pub const MIN_BANDWIDTH_CAP: u64 = 64 << 10;
+/// The highest limit of a blackout, in milliseconds.
+pub const MAX_DOWNTIME_LIMIT_MS: u64 = 60_000;
+/// The shortest timeout or recovery window, in milliseconds.
+pub const MIN_TIMEOUT_MS: u64 = 1_000;
+/// The longest one: 7 days.
+pub const MAX_TIMEOUT_MS: u64 = 7 * 86_400_000;
 /// The highest throttle, in percent of the vCPUs' time.
 pub const MAX_THROTTLE: u8 = 99;
 /// The zstd levels that a user may ask for.
@@ -35,9 +41,11 @@ pub struct Terms {
     pub mode: Option<Mode>,
     /// The longest predicted blackout at which the guest may switch, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(range(min = 1, max = MAX_DOWNTIME_LIMIT_MS)))]
     pub downtime_limit_ms: Option<u64>,
     /// The longest time until the switch, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(range(min = MIN_TIMEOUT_MS, max = MAX_TIMEOUT_MS)))]
     pub timeout_ms: Option<u64>,
     /// What to do when that time is up.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -70,6 +78,7 @@ pub struct Terms {
     pub verify: bool,
     /// How long the source redials a cut link after the handover, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(range(min = MIN_TIMEOUT_MS, max = MAX_TIMEOUT_MS)))]
     pub recovery_window_ms: Option<u64>,
     /// How long the source retains the memory of the guest for a quick return, in milliseconds; 0:
     /// not at all.

@@ -160,7 +160,7 @@ fn all_terms_of_a_migration_are_in_the_document() {
     let terms = Terms {
         mode: Some(Mode::Hybrid),
         downtime_limit_ms: Some(1),
-        timeout_ms: Some(1),
+        timeout_ms: Some(1000),
         timeout_action: Some(TimeoutAction::PostCopy),
         bandwidth_cap: Some(1 << 20),
         streams: Some(1),
@@ -169,7 +169,7 @@ fn all_terms_of_a_migration_are_in_the_document() {
         throttle_max: Some(1),
         compression: Some(Compression::Level(3)),
         verify: true,
-        recovery_window_ms: Some(1),
+        recovery_window_ms: Some(1000),
         retain_ms: Some(1),
     };
     let terms = serde_json::to_value(terms).unwrap();
