@@ -19,12 +19,26 @@ fn holds_back_interrupts(pid: u32) -> bool {
     blocked.is_none_or(|set| set & 2 != 0) || status.contains("State:\tZ")
 }
 
+/// `command` as the last arguments of `program`.
+fn through(program: &str, args: &[&str], command: &Command) -> Command {
+    let set = command.get_envs();
+    let mut outer = Command::new(program);
+    outer
+        .args(args)
+        .arg(command.get_program())
+        .args(command.get_args())
+        .envs(set.filter_map(|(name, value)| Some((name, value?))))
+        .stdin(Stdio::null());
+    outer
+}
+
 #[test]
 fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it() {
     let daemon = Daemon::start();
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
-    let mut command = daemon.command(&["vm", "migrate", "web"]);
-    let child = command
+    let command = daemon.command(&["vm", "migrate", "web"]);
+    // Tests that run in the background of a shell ignore SIGINT, and so would the command.
+    let child = through("env", &["--default-signal=INT"], &command)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -63,15 +77,7 @@ fn a_command_that_ignores_interrupts_does_not_say_that_it_ends() {
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
     let command = daemon.command(&["vm", "migrate", "web"]);
     let script = r#"trap '' INT; "$@" & for _ in $(seq 500); do kill -INT $! || break; sleep 0.01; done; wait $!"#;
-    let ended = Command::new("sh")
-        .args(["-c", script, "sh"])
-        .arg(command.get_program())
-        .args(command.get_args())
-        .envs(
-            command
-                .get_envs()
-                .filter_map(|(name, value)| Some((name, value?))),
-        )
+    let ended = through("sh", &["-c", script, "sh"], &command)
         .output()
         .unwrap();
     assert!(ended.status.success(), "{ended:?}");
