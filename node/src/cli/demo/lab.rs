@@ -241,6 +241,13 @@ impl Lab {
             .with_fix("see daemon.log in the directory of each node"))
     }
 
+    /// Waits until all guests run. On a busy machine one may stand still until its node's lease is renewed.
+    pub(super) fn until_all_run(&self) -> Result<(), CodedError> {
+        self.until("all guests run", |lab| {
+            Ok(lab.missing().is_empty().then_some(()))
+        })
+    }
+
     /// The guests that must run and do not.
     pub(super) fn missing(&self) -> Vec<String> {
         let index = self.other(usize::MAX);

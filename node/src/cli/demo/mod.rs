@@ -67,7 +67,12 @@ impl Demo {
             Ok(dashboard)
         });
         let seen = witness.end();
-        report.invariants(&seen, &lab.missing());
+        // The last step has seen all guests run.
+        let missing = match told {
+            Ok(_) => Vec::new(),
+            Err(_) => lab.missing(),
+        };
+        report.invariants(&seen, &missing);
         if let Err(error) = &told {
             report.failed(error);
         }

@@ -25,7 +25,8 @@ pub(super) fn after_forming(lab: &mut Lab, report: &mut Report) -> Result<(), Co
     migrate(lab, report)?;
     empty(lab, report)?;
     lose_node(lab, report)?;
-    lose_daemon(lab, report)
+    lose_daemon(lab, report)?;
+    lab.until_all_run()
 }
 
 /// Makes the cluster.
