@@ -6,15 +6,21 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{PATIENCE, Running, godwit};
+use crate::support::{PATIENCE, Running, godwit, whole_machine};
+
+/// Longer than the demo waits for one of its steps, so that it can tell which.
+const WHOLE_DEMO: Duration = Duration::from_secs(240);
 
 #[test]
 fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
+    let _alone = whole_machine();
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab");
     let _left = Left(&lab);
     let place = lab.to_str().unwrap();
-    let ended = godwit(dir.path(), &["demo", "--json", "--keep", "--dir", place]);
+    let mut demo = Running::start(dir.path(), &["demo", "--json", "--keep", "--dir", place]);
+    demo.close_stdin();
+    let ended = demo.end_within(WHOLE_DEMO);
     let document: serde_json::Value = serde_json::from_str(&ended.stdout.join("\n")).unwrap();
     assert_eq!(document["ok"], true, "{document:#}");
     let names: Vec<_> = document["steps"]
@@ -83,6 +89,7 @@ impl Drop for Left<'_> {
 
 #[test]
 fn a_demo_that_is_interrupted_cleans_up() {
+    let _alone = whole_machine();
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab");
     let left = Left(&lab);

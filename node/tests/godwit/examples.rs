@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{GODWIT, names, say_skipped};
+use crate::support::{GODWIT, names, say_skipped, whole_machine};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/examples");
 /// Seconds after which an example is asked to end. It cleans up then, too.
@@ -69,6 +69,7 @@ fn free_port() -> (String, [UdpSocket; 3]) {
 
 #[test]
 fn the_example_of_a_cluster_moves_a_guest_and_drains_a_node() {
+    let _alone = whole_machine();
     let (port, held) = free_port();
     drop(held);
     run("cluster.sh", &port).showed(&[
@@ -95,6 +96,7 @@ fn the_example_of_the_api_makes_watches_and_stops_a_guest() {
     if Command::new("curl").arg("--version").output().is_err() {
         return say_skipped("there is no curl");
     }
+    let _alone = whole_machine();
     run("api.sh", "").showed(&[
         r#""name":"web""#,
         r#""state":"running""#,

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -19,6 +19,12 @@ pub const NOTICE: &str = "godwit: guests have the software processor";
 /// Says that a test is skipped, past the test runner's capture of output.
 pub fn say_skipped(why: &str) {
     let _ = writeln!(std::io::stderr(), "SKIPPED: {why}");
+}
+
+/// Held by a test whose guests take all of a small machine. Beside it, another cluster does not keep a leader.
+pub fn whole_machine() -> MutexGuard<'static, ()> {
+    static TAKEN: Mutex<()> = Mutex::new(());
+    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// How a program ended.
@@ -140,16 +146,21 @@ impl Running {
     }
 
     /// Waits for its end.
-    pub fn end(mut self) -> Ended {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn end(self) -> Ended {
+        self.end_within(PATIENCE)
+    }
+
+    pub fn end_within(mut self, limit: Duration) -> Ended {
+        let deadline = Instant::now() + limit;
         let code = loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status.code();
             }
             assert!(
                 Instant::now() < deadline,
-                "it does not end: {:#?}",
-                self.seen
+                "it does not end: {:#?}\n{}",
+                self.seen,
+                self.said()
             );
             thread::sleep(Duration::from_millis(5));
         };

@@ -47,16 +47,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use self::sites::Site;
-use crate::support::{GODWIT, PATIENCE};
+use crate::support::{GODWIT, PATIENCE, whole_machine};
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 /// The most nodes that vote.
 const VOTERS: usize = 5;
 /// What a guest does that has nothing but memory.
 const CHECKS_MEMORY: &str = "heartbeat=20 check=8M,rate:2000,verify:20000";
-
-/// Held by a test whose guests take all of a small machine. Beside it, another cluster does not keep a leader.
-static CROWDED: Mutex<()> = Mutex::new(());
 
 /// What a command said.
 struct Said {
@@ -98,13 +95,13 @@ impl Cluster {
 
     /// One with a node at each site, of which as many vote as can.
     fn at(sites: Vec<Site>) -> Self {
-        drop(CROWDED.lock());
+        drop(whole_machine());
         Self::set_up(sites)
     }
 
     /// As [`Self::of`]. No other cluster begins while the guard exists.
     fn crowded(count: usize) -> (MutexGuard<'static, ()>, Self) {
-        let guard = CROWDED.lock().unwrap();
+        let guard = whole_machine();
         (
             guard,
             Self::set_up((0..count).map(|_| Site::shared()).collect()),
