@@ -1,11 +1,11 @@
 //! What guests get from a network: an address, names, and ways out and in.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_network::{Protocol, Publish, mac, prefix6};
 use socket2::{Domain, Socket, Type};
@@ -31,35 +31,50 @@ fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
     message
 }
 
+/// The next datagram and its sender; `None` if none comes within [`PATIENCE`].
+fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
+    let (mut datagram, deadline) = ([0; 1500], Instant::now() + PATIENCE);
+    loop {
+        let left = deadline.checked_duration_since(Instant::now())?;
+        socket.set_read_timeout(Some(left)).ok()?;
+        match socket.recv_from(&mut datagram) {
+            Ok((length, from)) => return Some((datagram[..length].to_vec(), from)),
+            // A process that another test has started has ended.
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(_) => return None,
+        }
+    }
+}
+
+/// The socket of a DHCP client. A test keeps one: after it is closed, its port stays taken while another test starts a
+/// process.
+fn dhcp_client(guest: &Namespace, address: Ipv4Addr) -> UdpSocket {
+    let socket = guest.run(|| Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap());
+    socket.bind_device(Some(b"eth0")).unwrap();
+    socket.set_broadcast(true).unwrap();
+    let address = SocketAddr::from((address, 68));
+    socket.bind(&address.into()).unwrap();
+    socket.into()
+}
+
 /// Sends a DHCP message from a card, and returns the address that the answer gives, and its options.
-fn dhcp(guest: &Namespace, card: [u8; 6], options: &[u8]) -> Option<(Ipv4Addr, Vec<u8>)> {
+fn dhcp(client: &UdpSocket, card: [u8; 6], options: &[u8]) -> Option<(Ipv4Addr, Vec<u8>)> {
     let message = message(card, options);
-    guest.run(|| {
-        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
-        socket.bind_device(Some(b"eth0")).unwrap();
-        socket.set_broadcast(true).unwrap();
-        let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 68));
-        socket.bind(&any.into()).unwrap();
-        let socket = UdpSocket::from(socket);
-        socket
-            .set_read_timeout(Some(Duration::from_secs(1)))
-            .unwrap();
-        socket.send_to(&message, (Ipv4Addr::BROADCAST, 67)).unwrap();
-        let mut answer = [0; 1500];
-        let (length, from) = socket.recv_from(&mut answer).ok()?;
-        assert_eq!(from, SocketAddr::from((GATEWAY, 67)));
-        assert_eq!(answer[4..8], *b"abcd");
-        let address: [u8; 4] = answer[16..20].try_into().unwrap();
-        Some((address.into(), answer[240..length].to_vec()))
-    })
+    client.send_to(&message, (Ipv4Addr::BROADCAST, 67)).unwrap();
+    let (answer, from) = receive(client)?;
+    assert_eq!(from, SocketAddr::from((GATEWAY, 67)));
+    assert_eq!(answer[4..8], *b"abcd");
+    let address: [u8; 4] = answer[16..20].try_into().unwrap();
+    Some((address.into(), answer[240..].to_vec()))
 }
 
 #[test]
 fn a_guest_gets_its_address_and_a_stranger_none() {
     let Some(world) = World::new() else { return };
     let _network = world.open();
+    let client = dhcp_client(&world.guest, Ipv4Addr::UNSPECIFIED);
     let discover = [53, 1, 1];
-    let (address, offer) = dhcp(&world.guest, mac(GUEST), &discover).unwrap();
+    let (address, offer) = dhcp(&client, mac(GUEST), &discover).unwrap();
     assert_eq!(address, guest_address());
     assert_eq!(offer[..3], [53, 1, 2]);
     let mtu = [26, 2, 0x05, 0xaa];
@@ -67,13 +82,13 @@ fn a_guest_gets_its_address_and_a_stranger_none() {
 
     let [a, b, c, d] = address.octets();
     let request = [53, 1, 3, 50, 4, a, b, c, d, 54, 4, 10, 86, 0, 1];
-    let (address, ack) = dhcp(&world.guest, mac(GUEST), &request).unwrap();
+    let (address, ack) = dhcp(&client, mac(GUEST), &request).unwrap();
     assert_eq!(address, guest_address());
     assert_eq!(ack[..3], [53, 1, 5]);
-    let (address, nak) = dhcp(&world.guest, mac(GUEST), &[53, 1, 3, 50, 4, a, b, c, 9]).unwrap();
+    let (address, nak) = dhcp(&client, mac(GUEST), &[53, 1, 3, 50, 4, a, b, c, 9]).unwrap();
     assert!(address.is_unspecified());
     assert_eq!(nak[..3], [53, 1, 6]);
-    assert_eq!(dhcp(&world.guest, mac(GUEST + 1), &discover), None);
+    assert_eq!(dhcp(&client, mac(GUEST + 1), &discover), None);
 }
 
 #[test]
@@ -120,18 +135,13 @@ fn a_guest_that_moves_renews_its_lease_at_the_new_host() {
     };
     let _here = world.open();
     world.configure_guest();
+    let client = dhcp_client(&world.guest, guest_address());
     let renew = || {
         let [a, b, c, d] = guest_address().octets();
         let mut message = message(mac(GUEST), &[53, 1, 3]);
         message[12..16].copy_from_slice(&[a, b, c, d]);
-        world.guest.run(|| {
-            let socket = UdpSocket::bind((guest_address(), 68)).unwrap();
-            socket.set_read_timeout(Some(PATIENCE)).unwrap();
-            socket.send_to(&message, (GATEWAY, 67)).unwrap();
-            let mut answer = [0; 1500];
-            let length = socket.recv(&mut answer).unwrap();
-            answer[..length].to_vec()
-        })
+        client.send_to(&message, (GATEWAY, 67)).unwrap();
+        receive(&client).unwrap().0
     };
     let before = renew();
     assert_eq!(before[240..243], [53, 1, 5]);
@@ -169,11 +179,8 @@ fn ask_udp(server: IpAddr, query: &[u8]) -> Option<Vec<u8>> {
         "[::]:0"
     };
     let socket = UdpSocket::bind(any).unwrap();
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
     socket.send_to(query, (server, 53)).unwrap();
-    let mut answer = [0; 1500];
-    let length = socket.recv(&mut answer).ok()?;
-    Some(answer[..length].to_vec())
+    receive(&socket).map(|(answer, _)| answer)
 }
 
 fn ask_tcp(server: IpAddr, query: &[u8]) -> Vec<u8> {
