@@ -214,7 +214,7 @@ fn a_picture_of_another_size_is_announced_and_the_end_of_the_guest_ends_the_stre
     assert_eq!(viewer.rectangle(), ([0, 0, 16, 4], RAW));
     viewer.take(16 * 4 * PIXEL);
     guest.end();
-    assert_eq!(viewer.stream.read(&mut [0]).unwrap(), 0);
+    assert_eq!(viewer.stream.read_to_end(&mut Vec::new()).unwrap(), 0);
     viewer.server.join().unwrap().unwrap();
 }
 

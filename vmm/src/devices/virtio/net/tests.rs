@@ -8,12 +8,12 @@ mod taps;
 
 use std::fs::File;
 use std::io;
-use std::net::UdpSocket;
+use std::net::{Shutdown, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use virtio_bindings::bindings::virtio_net::*;
@@ -379,7 +379,7 @@ fn what_is_no_frame_is_dropped_and_counted() {
     let error = far.recv(&mut [0; 100]).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
     // Frames that the tap refuses, because the other end is closed.
-    drop(far);
+    far.shutdown(Shutdown::Both).unwrap();
     rig.send(&packet(&frame(100, 0)));
     assert_eq!(rig.device.handle().counters().tx_dropped(), 6);
     assert_eq!(rig.device.handle().counters().tx_packets(), 0);
@@ -625,6 +625,9 @@ fn names_addresses_and_pairs_that_cannot_be_are_refused() {
 
 /// Runs `test` in a network namespace of its own, or reports that it was skipped.
 fn in_private_network(test: fn()) {
+    // One at a time: an `ip` that is being started holds the taps that other tests have just closed.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let thread = std::thread::spawn(move || {
         if let Err(error) = tap_ioctl::enter_private_network() {
             crate::skip::skipped!("no private network namespace: {error}");

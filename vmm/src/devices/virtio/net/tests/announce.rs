@@ -58,8 +58,11 @@ fn nobody_is_announced_who_would_not_answer() {
     // A card that was dropped sends no announcement, and its handle does not keep the tap open.
     drop(rig);
     handle.announce();
-    let error = far.send(&[0; 60]).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    nothing_comes(&far);
+    eventually("the tap is closed", || {
+        let sent = far.send(&[0; 60]);
+        sent.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    });
 }
 
 #[test]
