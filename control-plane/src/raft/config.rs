@@ -104,9 +104,8 @@ impl ReplicaConfig {
             max_in_snapshot_log_to_keep: self.limits.kept_entries,
             purge_batch_size: 256,
             removed_leader_step_down: StepDownPolicy::After(election_max),
-            // A leader without a quorum pauses its heartbeats at times, so that followers that
-            // still hear it can elect another leader.
-            quorum_loss_probe_interval: Some(election_max.saturating_mul(2)),
+            // `Silence` does this, with more patience.
+            quorum_loss_probe_interval: None,
             enable_pre_vote: Some(true),
             backoff: "20ms 40ms 80ms ...400ms".into(),
             allow_log_reversion: Some(false),

@@ -36,6 +36,7 @@ mod outgoing;
 mod replica;
 mod role;
 mod senders;
+mod silence;
 mod state_machine;
 #[cfg(test)]
 mod tests;

@@ -22,6 +22,7 @@ use openraft::raft::{
 
 use super::link::{self, LinkError, MessageError, PeerLink};
 use super::notices;
+use super::silence::Silence;
 use super::state_machine::Image;
 use super::types::{
     self, Address, Peer, Snapshot, TypeConfig, Vote, log_id, log_id_record,
@@ -41,6 +42,7 @@ pub(super) struct Network {
     pub(super) cluster: ClusterId,
     pub(super) me: NodeId,
     pub(super) stored: Stored,
+    pub(super) silence: Silence,
 }
 
 /// The last entry that each follower acknowledged as on disk, and to which leader.
@@ -125,6 +127,8 @@ pub(super) enum CallError {
     /// The node lacks entries that it had acknowledged.
     #[error("the node has lost its log")]
     Lost,
+    #[error("no majority answers this leader, and it lets the others elect")]
+    HeldBack,
 }
 
 impl CallError {
@@ -133,7 +137,9 @@ impl CallError {
             Self::Link(error @ LinkError::TimedOut(_)) => NetworkError::new(&error).into(),
             Self::Link(error) => Unreachable::new(&error).into(),
             Self::Message(error) => Unreachable::new(&error).into(),
-            error @ (Self::Mismatch | Self::Lost) => Unreachable::new(&error).into(),
+            error @ (Self::Mismatch | Self::Lost | Self::HeldBack) => {
+                Unreachable::new(&error).into()
+            }
         }
     }
 }
@@ -244,6 +250,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let within = match request.entries.is_empty() {
+            true if self.network.silence.holds_back() => return Err(CallError::HeldBack.into_rpc()),
             true => option.hard_ttl(),
             false => APPEND_WITHIN,
         };

@@ -33,6 +33,7 @@ use super::log::Log;
 use super::outgoing::{Network, Stored};
 use super::role::Role;
 use super::senders::Senders;
+use super::silence::Silence;
 use super::state_machine::{ReplicatedState, Shared};
 use super::types::{Address, Peer, TypeConfig};
 use crate::state::State;
@@ -130,6 +131,7 @@ impl Replica {
             cluster: config.cluster,
             me: config.node,
             stored: Stored::default(),
+            silence: Silence::new(role.subscribe(), config.timing),
         };
         let log = Log(store.clone());
         let me = Peer(config.node);

@@ -9,7 +9,7 @@ use super::super::hub::entry;
 use super::{Machines, on_virtual_time};
 
 const SEEDS: u64 = 4;
-/// The longest commit. A leader that hears from no follower for 180 ms steps back.
+/// The longest commit. A leader that hears from no follower for so long steps back.
 const BUSY: Duration = Duration::from_secs(1);
 /// The length of a run, in virtual time.
 const LENGTH: Duration = Duration::from_secs(20);

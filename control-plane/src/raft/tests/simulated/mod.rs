@@ -11,6 +11,7 @@ mod busy_disks;
 mod clients;
 mod histories;
 mod takeovers;
+mod unanswered;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
