@@ -1,22 +1,42 @@
-//! The scheduling priority of the daemon's threads (nice(2)).
+//! The scheduling priority of the daemon's threads (nice(2)) and of its session ("autogroup" in sched(7)).
 //!
 //! The daemon needs little CPU time, but needs it without delay: a leader whose messages stop for a third of a second
 //! is replaced, and a node whose heartbeats are late loses its guests.
 
-use rustix::process::{getpriority_process, setpriority_process};
+use std::{fs, io};
+
+use rustix::process::{getpid, getpriority_process, getsid, setpriority_process};
 
 const DAEMON: i32 = -10;
 const USUAL: i32 = 0;
+/// Reads like `/autogroup-57 nice 0`. Kernels that do not share processors by session have no such file.
+const SESSION: &str = "/proc/self/autogroup";
 
 /// Raises the priority of the calling thread, and of the threads that it starts, if this user may do that. A priority
 /// that the operator has chosen (`nice`, `Nice=` of systemd) stays.
 pub(crate) fn first() {
-    if getpriority_process(None).is_ok_and(|nice| nice != USUAL) {
-        return;
-    }
-    if let Err(error) = setpriority_process(None, DAEMON) {
+    if getpriority_process(None) == Ok(USUAL)
+        && let Err(error) = setpriority_process(None, DAEMON)
+    {
         tracing::debug!(%error, "cannot raise the daemon's priority; it runs at the usual one");
     }
+    if let Err(error) = raise_session() {
+        tracing::debug!(%error, "cannot raise the priority of the daemon's session");
+    }
+}
+
+/// Gives the daemon's session the priority of its threads. Linux shares the processors among sessions first, and each
+/// guest process has a session of its own: a thread's priority alone counts for nothing against guests. The session of a
+/// shell that started the daemon is left alone, since all of that shell's programs would come before the guests.
+fn raise_session() -> io::Result<()> {
+    let nice = getpriority_process(None)?;
+    if nice >= USUAL || getsid(None)? != getpid() {
+        return Ok(());
+    }
+    if fs::read_to_string(SESSION)?.trim_end().ends_with(" nice 0") {
+        fs::write(SESSION, nice.to_string())?;
+    }
+    Ok(())
 }
 
 /// Resets the priority that a guest process has inherited from the daemon.

@@ -26,6 +26,7 @@ mod moving;
 mod not_running;
 mod owned;
 mod peer;
+mod priority;
 mod private;
 mod protocol;
 mod reach;

@@ -9,15 +9,15 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Ended, PATIENCE, Running, godwit};
 
-const NODE: [&str; 5] = ["node", "--data-dir", "data", "--socket", "socket"];
+pub const NODE: [&str; 5] = ["node", "--data-dir", "data", "--socket", "socket"];
 
-fn make_node(dir: &Path, listen: &str) {
+pub fn make_node(dir: &Path, listen: &str) {
     let init = ["cluster", "init", "--data-dir", "data", "--name", "a"];
     let made = godwit(dir, &[&init[..], &["--listen", listen]].concat());
     assert_eq!(made.code, Some(0), "{}", made.stderr);
 }
 
-fn ask(dir: &Path) -> Ended {
+pub fn ask(dir: &Path) -> Ended {
     godwit(dir, &["vm", "list", "--socket", "socket"])
 }
 
