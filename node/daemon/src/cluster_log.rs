@@ -225,8 +225,7 @@ impl ClusterLog {
             )),
             Err(_) => {
                 let text = format!("this node's replica lags behind revision {wanted}");
-                Err(CodedError::new(ErrorCode::NoQuorum, text)
-                    .with_fix("try again, or read this node's copy of the state with `--stale`"))
+                Err(CodedError::new(ErrorCode::NoQuorum, text).with_fix("try again"))
             }
         }
     }

@@ -227,7 +227,6 @@ impl LeaderClient {
 
 fn no_leader(reason: &str) -> CodedError {
     let text = format!("this node can reach no leader of the cluster ({reason})");
-    CodedError::new(ErrorCode::NoQuorum, text).with_fix(
-        "start the voters, or check the network between them; `--stale` reads this node's copy of the state",
-    )
+    CodedError::new(ErrorCode::NoQuorum, text)
+        .with_fix("start the voters, or check the network between them")
 }
