@@ -21,7 +21,7 @@ pub fn say_skipped(why: &str) {
     let _ = writeln!(std::io::stderr(), "SKIPPED: {why}");
 }
 
-/// Held by a test whose guests take all of a small machine. Beside it, another cluster does not keep a leader.
+/// Held by a test whose guests take all of a small machine. Beside it, another cluster may lose its leader.
 pub fn whole_machine() -> MutexGuard<'static, ()> {
     static TAKEN: Mutex<()> = Mutex::new(());
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
