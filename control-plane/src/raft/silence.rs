@@ -38,16 +38,20 @@ impl Silence {
     /// Whether a heartbeat that is due now is held back.
     pub(super) fn holds_back(&self) -> bool {
         let now = tokio::time::Instant::now().into_std();
-        let role = self.role.borrow();
+        let glance = |role: &Role| {
+            // A single voter is its own majority, and gets no answers.
+            let awaits_answers = role.am_leader && role.voters.len() > 1;
+            (role.term, awaits_answers, role.confirmed_at)
+        };
+        let (term, awaits_answers, confirmed_at) = glance(&self.role.borrow());
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
         let since = match *heard {
-            // A single voter is its own majority, and gets no answers.
-            Some((term, at)) if term == role.term && role.am_leader && role.voters.len() > 1 => {
-                role.confirmed_at.map_or(at, |confirmed| confirmed.max(at))
+            Some((of, at)) if of == term && awaits_answers => {
+                confirmed_at.map_or(at, |confirmed| confirmed.max(at))
             }
             _ => now,
         };
-        *heard = Some((role.term, since));
+        *heard = Some((term, since));
         let unheard = now.saturating_duration_since(since).as_nanos();
         let step = unheard / self.election_max.as_nanos();
         step % u128::from(SENDING + SILENT) >= SENDING.into()
