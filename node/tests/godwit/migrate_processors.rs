@@ -76,8 +76,14 @@ fn a_host_without_kvm_says_so_before_it_offers_a_token() {
 
 #[test]
 fn a_guest_that_has_seen_more_than_the_software_processor_stays_on_kvm() {
-    if kvm().is_none() {
+    let Some(kvm) = kvm() else {
         return;
+    };
+    // What KVM offers differs from host to host: some offer not even XSAVE.
+    let offered = Baseline::of(&[&kvm.host_cpu().unwrap()]).unwrap();
+    let beyond = offered.missing_features(&HostCpu::in_software()).unwrap();
+    if beyond.is_empty() {
+        return say_skipped("this KVM offers no more than the software processor");
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -86,6 +92,8 @@ fn a_guest_that_has_seen_more_than_the_software_processor_stays_on_kvm() {
     let refused = migrate(dir, "0.sock", &address, &token);
     let code = ErrorCode::CpuIncompatible.exit_code();
     assert_eq!(refused.code, Some(code.into()), "{}", refused.stderr);
-    assert!(refused.stderr.contains("xsave"), "{}", refused.stderr);
+    let mut words = refused.stderr.split([' ', ',']);
+    let is_named = words.any(|word| beyond.iter().any(|feature| feature == word));
+    assert!(is_named, "{beyond:?}: {}", refused.stderr);
     assert_healthy(&mut guest);
 }
