@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::Value;
 
 use super::{Cluster, NAMES};
+use crate::reach::{in_own_namespaces, shell};
 
 /// What the firmware writes to the serial port.
 const LINE: &[u8] = b"firmware runs\n";
@@ -41,6 +42,13 @@ fn disks(guest: &Value) -> Vec<&str> {
 
 #[test]
 fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
+    // The guest gets the default network, whose bridge would stay on this machine.
+    let name =
+        "cluster::firmware::an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk";
+    if !in_own_namespaces(name) {
+        return;
+    }
+    shell("ip link set lo up");
     let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
     let dir = cluster._dir.path();
