@@ -5,7 +5,8 @@
 
 use std::{fs, io};
 
-use rustix::process::{getpid, getpriority_process, getsid, setpriority_process};
+use godwit_system::process_ids;
+use rustix::process::{getpid, getpriority_process, setpriority_process};
 
 const DAEMON: i32 = -10;
 const USUAL: i32 = 0;
@@ -30,7 +31,7 @@ pub(crate) fn first() {
 /// shell that started the daemon is left alone, since all of that shell's programs would come before the guests.
 fn raise_session() -> io::Result<()> {
     let nice = getpriority_process(None)?;
-    if nice >= USUAL || getsid(None)? != getpid() {
+    if nice >= USUAL || process_ids::session() != Some(getpid()) {
         return Ok(());
     }
     if fs::read_to_string(SESSION)?.trim_end().ends_with(" nice 0") {

@@ -9,10 +9,11 @@ use crate::{Violations, assert_none, tree};
 
 /// Where `unsafe` may be: system calls, guest memory, the kernel's names, and a guest that is on
 /// its own on a machine.
-const UNSAFE: [&str; 10] = [
+const UNSAFE: [&str; 11] = [
     "chaos-tests/src/bin/misbehaving.rs",
     "node/src/host_names.rs",
     "node/system/src/kernel_clock.rs",
+    "node/system/src/process_ids.rs",
     "vmm/src/jail/processes.rs",
     "vmm/src/kvm/",
     "vmm/src/memory/",

@@ -9,6 +9,7 @@ use std::io::{self, Stdin};
 use std::panic;
 use std::sync::{Mutex, Once, PoisonError};
 
+use godwit_system::process_ids;
 use rustix::termios::{OptionalActions, OutputModes, Termios, tcgetattr, tcgetpgrp, tcsetattr};
 
 /// The terminal's settings before it was made raw.
@@ -49,7 +50,7 @@ impl Drop for RawTerminal {
 /// stopped. True if `stdin` is not a terminal.
 #[must_use]
 pub fn is_ours(stdin: &Stdin) -> bool {
-    tcgetpgrp(stdin).map_or(true, |group| group == rustix::process::getpgrp())
+    tcgetpgrp(stdin).map_or(true, |group| Some(group) == process_ids::group())
 }
 
 fn restore() {

@@ -9,6 +9,7 @@ pub mod kernel_clock;
 pub mod log;
 pub mod open_files;
 pub mod own_user;
+pub mod process_ids;
 pub mod random;
 pub mod shell;
 pub mod signals;

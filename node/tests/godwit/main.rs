@@ -26,6 +26,7 @@ mod moving;
 mod not_running;
 mod owned;
 mod peer;
+mod pid_namespace;
 mod priority;
 mod private;
 mod protocol;

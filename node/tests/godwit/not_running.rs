@@ -17,8 +17,15 @@ pub fn make_node(dir: &Path, listen: &str) {
     assert_eq!(made.code, Some(0), "{}", made.stderr);
 }
 
-pub fn ask(dir: &Path) -> Ended {
+fn ask(dir: &Path) -> Ended {
     godwit(dir, &["vm", "list", "--socket", "socket"])
+}
+
+pub fn until_it_answers(dir: &Path, daemon: &Running) {
+    let deadline = Instant::now() + PATIENCE;
+    while ask(dir).code != Some(0) {
+        assert!(Instant::now() < deadline, "{}", daemon.said());
+    }
 }
 
 #[test]

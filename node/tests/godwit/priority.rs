@@ -2,10 +2,9 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Instant;
 
-use crate::not_running::{NODE, ask, make_node};
-use crate::support::{GODWIT, PATIENCE, Running, say_skipped};
+use crate::not_running::{NODE, make_node, until_it_answers};
+use crate::support::{GODWIT, Running, say_skipped};
 
 /// The priority of a process's session, on a kernel that shares the processors by session.
 fn nice_of_session(process: &str) -> Option<i32> {
@@ -20,10 +19,7 @@ fn started_by(starter: &[&str]) -> Option<i32> {
     make_node(dir, "127.0.0.1:0");
     let mut command = Command::new(starter[0]);
     let daemon = Running::spawn(dir, command.args(&starter[1..]).arg(GODWIT).args(NODE));
-    let deadline = Instant::now() + PATIENCE;
-    while ask(dir).code != Some(0) {
-        assert!(Instant::now() < deadline, "{}", daemon.said());
-    }
+    until_it_answers(dir, &daemon);
     nice_of_session(&daemon.pid().to_string())
 }
 

@@ -220,8 +220,7 @@ impl Nodes {
         let dirs = self.guests(index);
         let peer = |dir: &PathBuf| {
             let stream = UnixStream::connect(dir.join("guest.sock")).ok()?;
-            let peer = rustix::net::sockopt::socket_peercred(&stream).ok()?;
-            Some(peer.pid)
+            godwit_system::process_ids::peer(&stream).ok()
         };
         dirs.iter().filter_map(peer).collect()
     }

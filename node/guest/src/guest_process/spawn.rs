@@ -17,7 +17,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use super::assignment::Assignment;
 use super::client::{Client, ClientError};
 use godwit_system::log::shorten;
-use godwit_system::unix_path;
+use godwit_system::{process_ids, unix_path};
 
 /// How long a process may take from its start until it listens.
 const START_TIME: Duration = Duration::from_secs(10);
@@ -335,8 +335,7 @@ fn last_error(mut log: &File) -> Option<String> {
 
 /// The process that listens on `socket`.
 fn peer(socket: &Path) -> io::Result<Pid> {
-    let stream = unix_path::connect(socket)?;
-    Ok(rustix::net::sockopt::socket_peercred(&stream)?.pid)
+    process_ids::peer(&unix_path::connect(socket)?)
 }
 
 impl Drop for GuestProcess {

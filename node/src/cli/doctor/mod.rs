@@ -24,8 +24,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use godwit_proto::api::{Node, Usage};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_system::unix_path;
-use rustix::net::sockopt::socket_peercred;
+use godwit_system::{process_ids, unix_path};
 use serde_json::json;
 
 use self::finding::{Finding, lines};
@@ -166,10 +165,8 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
         Err(error) => (Err(error), None),
     };
     found.add(setup.look(host, &status));
-    found.add(limits::look(
-        host,
-        status.as_ref().ok().and_then(|_| daemon(&reach.path())),
-    ));
+    let daemon = status.as_ref().ok().and_then(|_| daemon(&reach.path()));
+    found.add(limits::look(host, daemon));
     found.add(reach.identity().map(|path| identity::look(&path)));
     let port = setup.port();
     // Other users may not see the rules.
@@ -200,8 +197,7 @@ fn fetch<T: serde::de::DeserializeOwned>(client: &mut Client, path: &str) -> Res
 /// The process that listens at a socket.
 fn daemon(socket: &Path) -> Option<i32> {
     let connection = unix_path::connect(socket).ok()?;
-    let peer = socket_peercred(&connection).ok()?;
-    Some(peer.pid.as_raw_nonzero().get())
+    Some(process_ids::peer(&connection).ok()?.as_raw_pid())
 }
 
 #[cfg(test)]
