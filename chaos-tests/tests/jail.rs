@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -60,7 +60,7 @@ impl Cluster {
                 .arg(&data)
                 .arg("--socket");
             daemon.arg(cluster.socket(node)).args(options);
-            daemon.stderr(Stdio::null());
+            daemon.stderr(File::create(cluster.daemon_log(node)).unwrap());
             cluster.daemons.push(daemon.spawn().unwrap());
             let is_ready = || {
                 let shown = cluster.asked(&["node", "show", &name]);
@@ -77,6 +77,10 @@ impl Cluster {
 
     fn socket(&self, node: usize) -> PathBuf {
         self.at(&format!("{node}.sock"))
+    }
+
+    fn daemon_log(&self, node: usize) -> PathBuf {
+        self.at(&format!("{node}.log"))
     }
 
     fn godwit(&self) -> Command {
@@ -120,6 +124,10 @@ impl Drop for Cluster {
             let _ = daemon.wait();
         }
         for node in 0..self.daemons.len() {
+            if thread::panicking() {
+                let log = fs::read_to_string(self.daemon_log(node)).unwrap_or_default();
+                eprintln!("the log of node {node}:\n{log}");
+            }
             let guests = fs::read_dir(self.at(&format!("node-{node}")).join("guests"));
             for guest in guests.into_iter().flatten().flatten() {
                 // Nobody listens where a guest has ended.
