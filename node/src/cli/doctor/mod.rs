@@ -13,6 +13,7 @@ mod members;
 mod memory;
 mod network;
 mod node;
+mod priority;
 mod processor;
 
 use std::path::{Path, PathBuf};
@@ -167,6 +168,7 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     found.add(setup.look(host, &status));
     let daemon = status.as_ref().ok().and_then(|_| daemon(&reach.path()));
     found.add(limits::look(host, daemon));
+    found.add(daemon.and_then(|daemon| priority::look(host, daemon)));
     found.add(reach.identity().map(|path| identity::look(&path)));
     let port = setup.port();
     // Other users may not see the rules.

@@ -44,6 +44,7 @@ fn a_node_and_the_other_members_are_looked_at_through_its_daemon() {
         "clock",
         "network",
         "open files",
+        "priority",
     ] {
         about(&findings, subject);
     }
