@@ -112,8 +112,15 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
     }
     let refused = cluster.ask(home, &["node", "cordon", NAMES[home]]);
     assert_eq!(refused.code, Some(71), "{}", refused.stderr);
+    assert!(!refused.stderr.contains("--stale"), "{}", refused.stderr);
     let refused = cluster.ask(home, &["vm", "list"]);
     assert_eq!(refused.code, Some(71), "{}", refused.stderr);
+    assert_eq!(
+        refused.stderr.matches("--stale").count(),
+        1,
+        "{}",
+        refused.stderr
+    );
     cluster.until("the node says so, and that it is not ready", |cluster| {
         let status = cluster.ask(home, &["cluster", "status"]).document;
         let ready = cluster.get(home, "/readyz")?;
