@@ -1,4 +1,6 @@
 // Uses the dashboard of a real cluster in headless Chromium, as people do: docs/TESTING.md says how to run it.
+import './own-network.mjs';
+
 import { readFileSync } from 'node:fs';
 
 import { browse, tools } from './browser.mjs';

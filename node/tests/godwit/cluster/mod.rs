@@ -329,6 +329,8 @@ impl Drop for Cluster {
             }
             end_guests(&node.dir);
             end_keepers(&node.dir);
+            // A small disk that a test has mounted there would keep the directory from being removed.
+            let _ = rustix::mount::unmount(&node.dir, rustix::mount::UnmountFlags::DETACH);
         }
     }
 }
