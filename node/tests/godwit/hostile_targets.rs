@@ -204,7 +204,7 @@ fn whatever_a_target_says_the_guest_stays_for_a_coded_reason_and_can_be_moved_la
         let peak = peak_bytes(source.pid()).unwrap();
         assert!(peak < MOST_BYTES, "{lie:?}: {peak} bytes");
         if let Lie::Floods = lie {
-            let more = peak - before;
+            let more = peak.saturating_sub(before);
             assert!(more < MOST_BY_FLOOD_BYTES, "{more} bytes by a flood");
         }
         assert_healthy(&mut source);

@@ -120,7 +120,8 @@ pub(crate) fn drain_bulk(link: &mut TargetLink) {
     }
 }
 
-/// The most memory that a process has had, bytes; `None` when it has ended.
+/// The most memory that a process has had, bytes; `None` when it has ended. A later reading can be a little lower:
+/// the kernel shows the exact size while it is the peak, and records an estimate when memory is freed.
 pub(crate) fn peak_bytes(pid: i32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status
