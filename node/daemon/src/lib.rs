@@ -112,8 +112,8 @@ pub struct Options {
 /// Runs the daemon until `stop` ends. Guests run on.
 ///
 /// # Errors
-/// The daemon cannot start: there is no identity, a file is damaged, an address is in use, or another
-/// daemon is running. Or its store had failed and can be opened again.
+/// The daemon cannot start: there is no identity, a file is damaged, an address is in use, a guest process
+/// cannot be taken over, or another daemon is running. Or its store had failed and can be opened again.
 pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(), CodedError> {
     let data = &options.data;
     let _lock = lock(data)?;
@@ -136,6 +136,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let roots = options.guest_files.as_ref().or(config.guest_files.as_ref());
     let files = Arc::new(GuestFiles::new(roots.map(Vec::as_slice), data)?);
     let presence = Arc::new(Presence::default());
+    guests::reachable::check(&data.guests())?;
     let guests = Guests::open(
         options.program.clone(),
         me,

@@ -10,6 +10,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
+
 /// The longest path that fits into a socket address, in bytes.
 const FITS: usize = 107;
 
@@ -64,6 +66,18 @@ impl ShortPath {
 /// As [`ShortPath::of`], or the error from connecting.
 pub fn connect(path: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(ShortPath::of(path)?.as_path())
+}
+
+/// As [`connect`], but does not wait for a listener that accepts no connections. The stream is non-blocking.
+///
+/// # Errors
+/// As [`connect`]; `WouldBlock` if the listener's queue is full.
+pub fn connect_at_once(path: &Path) -> io::Result<UnixStream> {
+    let short = ShortPath::of(path)?;
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::connect(&socket, &SocketAddrUnix::new(short.as_path())?)?;
+    Ok(socket.into())
 }
 
 #[cfg(test)]

@@ -6,13 +6,13 @@ use crate::not_running::{NODE, make_node, until_it_answers};
 use crate::support::{GODWIT, Running, say_skipped};
 
 /// Starts `program` in a new PID namespace, which ends with the returned command's process.
-fn inside(program: &str) -> Command {
+pub fn inside(program: &str) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--pid", "--mount-proc", "--kill-child", program]);
     command
 }
 
-fn is_possible() -> bool {
+pub fn is_possible() -> bool {
     let tried = inside("true").output();
     let works = tried.is_ok_and(|tried| tried.status.success());
     if !works {

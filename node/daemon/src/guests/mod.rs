@@ -7,6 +7,7 @@ mod forecast;
 mod jail_check;
 mod making;
 pub(super) mod net;
+pub(super) mod reachable;
 mod readings;
 mod revived;
 mod serial_log;

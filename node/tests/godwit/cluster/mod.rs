@@ -18,6 +18,7 @@ mod monitoring;
 mod moves;
 mod networks;
 mod partitions;
+mod pid_namespace;
 mod pools;
 mod private;
 mod processors;
