@@ -254,6 +254,8 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
             .flatten()
         {
             let said = std::fs::read_to_string(guest.path().join("serial.log")).unwrap_or_default();
+            // The guest may be in the middle of a line.
+            let (said, _) = said.rsplit_once('\n').unwrap_or_default();
             for report in said.lines().filter(|line| line.starts_with("blk writes=")) {
                 reports += 1;
                 for word in ["lost=0", "repeated=0", "foreign=0", "errors=0"] {
