@@ -1,8 +1,10 @@
-//! The Unix socket of a daemon or a guest process. Only its user can open it. It replaces a socket that no
-//! process listens on, and is removed at the end.
+//! The Unix socket of a daemon or a guest process. Only its user can open it, and can do so as soon as its file
+//! exists. It replaces a socket that no process listens on, and is removed at the end.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
@@ -19,6 +21,8 @@ use crate::unix_path::{self, ShortPath};
 const BIND_TURN: Duration = Duration::from_secs(5);
 /// The most connections that wait to be accepted, unless [`Socket::bind_with_backlog`] says otherwise.
 const BACKLOG: i32 = 16;
+/// How many bytes of a socket's name its first name has at most, so that it fits into an address in any directory.
+const NAME_START: usize = 64;
 
 /// Why a socket cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -92,34 +96,31 @@ impl Socket {
             path: path.into(),
             source,
         };
-        let too_long = || SocketError::TooLong { path: path.into() };
-        let short = ShortPath::of(path).map_err(|error| match error.kind() {
-            ErrorKind::InvalidFilename => too_long(),
-            _ => failed(error),
-        })?;
-        let address = SocketAddrUnix::new(short.as_path()).map_err(|_| too_long())?;
+        // Clients must be able to address the socket by its own name.
+        address_of(path)?;
+        // A bound socket refuses connections until it listens, so it gets its name only then.
+        let first_path = first_path_of(path);
+        let (address, _valid) = address_of(&first_path)?;
         // Two processes that find the same stale socket must not remove each other's new one.
         let _turn = take_turn(path).map_err(failed)?;
         remove_stale(path)?;
-        let socket = rustix::net::socket_with(
-            AddressFamily::UNIX,
-            SocketType::STREAM,
-            SocketFlags::CLOEXEC,
-            None,
-        )
-        .map_err(|error| failed(error.into()))?;
+        remove_stale(&first_path)?;
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+            .map_err(|error| failed(error.into()))?;
         // The kernel gives the file the mode of the unbound socket, so it is never open to others.
         rustix::fs::fchmod(&socket, Mode::RUSR | Mode::WUSR)
             .and_then(|()| rustix::net::bind(&socket, &address))
             .map_err(|error| failed(error.into()))?;
-        let identity = fs::symlink_metadata(path).map_err(failed)?;
-        let socket = Self {
+        let identity = fs::symlink_metadata(&first_path).map_err(failed)?;
+        let mut socket = Self {
             listener: socket.into(),
-            path: path.into(),
+            path: first_path,
             identity: (identity.dev(), identity.ino()),
         };
         rustix::net::listen(&socket.listener, backlog).map_err(|error| failed(error.into()))?;
-        socket.listener.set_nonblocking(true).map_err(failed)?;
+        fs::rename(&socket.path, path).map_err(failed)?;
+        socket.path = path.into();
         Ok(socket)
     }
 
@@ -138,6 +139,27 @@ impl Drop for Socket {
             tracing::warn!(%error, path = %self.path.display(), "cannot remove the socket");
         }
     }
+}
+
+/// The address of the socket at `path`. It is valid as long as the short path exists.
+fn address_of(path: &Path) -> Result<(SocketAddrUnix, ShortPath), SocketError> {
+    let too_long = || SocketError::TooLong { path: path.into() };
+    let short = ShortPath::of(path).map_err(|source| match source.kind() {
+        ErrorKind::InvalidFilename => too_long(),
+        _ => SocketError::Listen {
+            path: path.into(),
+            source,
+        },
+    })?;
+    let address = SocketAddrUnix::new(short.as_path()).map_err(|_| too_long())?;
+    Ok((address, short))
+}
+
+/// Where the socket of `path` is until it listens. `ss` keeps showing this path, so it starts with the socket's name.
+fn first_path_of(path: &Path) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    let name = [&name[..name.len().min(NAME_START)], b".bound"].concat();
+    path.with_file_name(OsStr::from_bytes(&name))
 }
 
 /// Locks the directory of `path` until the result is dropped.
@@ -188,7 +210,12 @@ fn remove_stale(path: &Path) -> Result<(), SocketError> {
 mod tests {
     use std::os::unix::net::UnixStream;
 
+    use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+    use rustix::fs::{CWD, FileType, mknodat};
+    use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
+
     use super::*;
+    use crate::wait::{self, Watched};
 
     #[test]
     fn a_socket_is_for_its_owner_and_goes_with_the_process() {
@@ -199,6 +226,36 @@ mod tests {
         UnixStream::connect(&path).unwrap();
         drop(socket);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_socket_listens_as_soon_as_its_file_exists() {
+        // On one processor, the thread that a new file wakes interrupts the one that creates the file.
+        let mut one = CpuSet::new();
+        one.set(sched_getcpu());
+        sched_setaffinity(None, &one).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("guest.sock");
+        for _ in 0..20 {
+            let changes = inotify::init(CreateFlags::CLOEXEC).unwrap();
+            let appears = WatchFlags::CREATE | WatchFlags::MOVED_TO;
+            inotify::add_watch(&changes, dir.path(), appears).unwrap();
+            thread::scope(|scope| {
+                let binding = scope.spawn(|| {
+                    rustix::process::nice(19).unwrap();
+                    Socket::bind(&path).unwrap()
+                });
+                let deadline = Some(Instant::now() + Duration::from_secs(60));
+                while !path.exists() {
+                    let changed = wait::ready([Watched::readable(&changes)], deadline);
+                    assert_eq!(changed.unwrap(), [true], "the file does not appear");
+                    rustix::io::read(&changes, &mut [0; 1024]).unwrap();
+                }
+                UnixStream::connect(&path).unwrap();
+                drop(binding.join().unwrap());
+            });
+        }
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
     }
 
     #[test]
@@ -215,8 +272,10 @@ mod tests {
     fn a_stale_socket_is_replaced_and_its_successor_not_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guest.sock");
-        drop(UnixListener::bind(&path).unwrap());
-        assert!(path.exists());
+        // The second is left by a process that is killed before it listens.
+        for stale in [path.clone(), first_path_of(&path)] {
+            mknodat(CWD, stale, FileType::Socket, Mode::RWXU, 0).unwrap();
+        }
         let first = Socket::bind(&path).unwrap();
         fs::remove_file(&path).unwrap();
         let second = Socket::bind(&path).unwrap();
