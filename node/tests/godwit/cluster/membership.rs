@@ -629,7 +629,7 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
 
 #[test]
 fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_any_other() {
-    let mut cluster = Cluster::of(NAMES.len());
+    let (_alone, mut cluster) = Cluster::crowded(NAMES.len());
     let status = cluster.done(0, &["cluster", "status"]);
     let members = ["voters", "learners"].iter().flat_map(|role| {
         let named = status[*role].as_array().into_iter().flatten();
