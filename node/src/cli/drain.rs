@@ -128,15 +128,21 @@ impl Drain {
         let begun = session.client.change(&Method::POST, &drain, Some(&request));
         let changed = match begun {
             // The drain may be that of a command that was interrupted: this one then goes on watching it.
-            Err(error) if error.code() == ErrorCode::InUse => {
-                let operation = drained_by(session, name).map_err(|_| error)?;
-                session
-                    .output
-                    .say(&format!("node {name} is being drained already"));
-                session
-                    .client
-                    .get(&format!("/v1/operations/{}", segment(&operation)))?
-            }
+            Err(error) if error.code() == ErrorCode::InUse => match drained_by(session, name) {
+                Ok(operation) => {
+                    let text = format!("node {name} is being drained already");
+                    session.output.say(&text);
+                    let operation = format!("/v1/operations/{}", segment(&operation));
+                    session.client.get(&operation)?
+                }
+                // That drain has ended since the refusal.
+                Err(since) if since.code() == ErrorCode::WrongState => {
+                    session
+                        .client
+                        .change(&Method::POST, &drain, Some(&request))?
+                }
+                Err(_) => return Err(error),
+            },
             begun => begun?,
         };
         match self.detach {

@@ -22,6 +22,7 @@ use crate::support::{GODWIT, PATIENCE, Running};
 use fake::Fake;
 
 mod doctor;
+mod draining;
 #[allow(dead_code, reason = "the API's own tests use all of it")]
 #[path = "../../api/src/tests/fake.rs"]
 mod fake;

@@ -48,6 +48,8 @@ pub(super) struct Fake {
     leaving: AtomicBool,
     /// How many more proposals are overtaken by a change of the guest.
     pub(super) overtaken: AtomicU32,
+    /// A command that is applied right after the next proposal that is refused.
+    pub(super) after_refusal: Mutex<Option<Command>>,
     /// How many proposals were made.
     pub(super) proposed: AtomicU32,
     /// Whether the sources of migrations keep their readings, as older builds do not.
@@ -123,6 +125,7 @@ impl Fake {
             quorum: AtomicBool::new(true),
             leaving: AtomicBool::new(false),
             overtaken: AtomicU32::new(0),
+            after_refusal: Mutex::default(),
             proposed: AtomicU32::new(0),
             keeps_readings: AtomicBool::new(true),
             asked_for_usage: AtomicU32::new(0),
@@ -361,6 +364,11 @@ impl Cluster for Fake {
             // As the leader does before an entry is in the log.
             check_room(&self.state(), &command)?;
             let applied = apply(&mut self.state(), command, Some((actor, request)));
+            if applied.is_err()
+                && let Some(command) = self.after_refusal.lock().unwrap().take()
+            {
+                self.apply(command).unwrap();
+            }
             self.tell();
             applied
         })
