@@ -11,6 +11,7 @@
 //! | [`ownership`] | the rule by which a guest process decides whether it may run |
 //! | [`controller`] | the controller on the leader: it manages the cluster and sends each node its desired state |
 //! | [`agent`] | a node's agent: it brings the node to its desired state, and records pledges |
+//! | [`volumes`] | which copy of a local volume counts, and when another may be deleted |
 //! | [`voters`] | the choice of voters, one change at a time |
 //! | [`invariants`] | the invariants of every state, one file each |
 //! | [`workload`] | generated clusters for tests and benchmarks |
@@ -41,5 +42,6 @@ pub mod scheduler;
 mod sim;
 pub mod state;
 pub mod store;
+pub mod volumes;
 pub mod voters;
 pub mod workload;

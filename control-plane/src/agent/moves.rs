@@ -5,7 +5,7 @@
 //! | the target is ready | start to send |
 //! | the process asks to switch | have the window opened; permit the switch once the target knows of it |
 //! | the process kept the guest | report `SourceKept` |
-//! | the process gave the guest up and lost contact to it, or is gone | report `SourceGone` |
+//! | the process gave the guest up and lost contact to it, or has ended with the window open | report `SourceGone` |
 //!
 //! | state of the target | action |
 //! |---|---|
@@ -57,13 +57,20 @@ impl Look<'_> {
             Some(Stage::Copying | Stage::WantsWindow | Stage::MaySwitch) | None => {}
         }
         if let Doing::Ended(_) = process.doing {
+            // The process may have handed the VM over before it ended, so only the target knows which copy is current.
+            let cause = match moving.window {
+                Window::Open => AbortCause::SourceGone,
+                Window::Closed => AbortCause::NotOpened,
+            };
             let error = CodedError::new(ErrorCode::WrongState, "the guest ended");
-            self.abort(moving, AbortCause::SourceKept, error);
+            self.abort(moving, cause, error);
             return;
         }
         if desired.intent == RunIntent::Stopped {
             match stage {
                 Some(_) => self.cancel(desired, moving),
+                // A restarted daemon has not heard yet whether the process has handed the VM over.
+                None if process.doing == Doing::Starting => {}
                 None => {
                     let error = CodedError::new(ErrorCode::Cancelled, "it is to be stopped");
                     self.abort(moving, AbortCause::SourceKept, error);

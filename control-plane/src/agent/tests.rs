@@ -416,7 +416,12 @@ fn a_source_says_what_became_of_its_guest() {
     for (window, process, cause) in [
         (Window::Closed, Some(sending(2, Stage::Kept(error()))), kept),
         (Window::Open, Some(sending(2, Stage::Kept(error()))), kept),
-        (Window::Open, Some(ended), kept),
+        (
+            Window::Closed,
+            Some(ended.clone()),
+            Some(AbortCause::NotOpened),
+        ),
+        (Window::Open, Some(ended), gone),
         (Window::Open, Some(sending(2, lost)), gone),
         (Window::Open, Some(sending(2, away)), None),
         (Window::Open, None, gone),

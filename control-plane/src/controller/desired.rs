@@ -36,7 +36,7 @@ fn desired_guest(state: &State, node: NodeId, guest: &Guest) -> Option<DesiredGu
         name: guest.meta.name.clone(),
         generation: guest.meta.generation,
         epoch,
-        revives: guest.ownership.revives,
+        revives: revivable(state, guest),
         role,
         intent: guest.intent,
         leased,
@@ -46,6 +46,16 @@ fn desired_guest(state: &State, node: NodeId, guest: &Guest) -> Option<DesiredGu
         observed_generation: guest.observed.generation,
         machine,
     })
+}
+
+/// The epoch of the memory that may continue. The log also records one when the target of an open handover is removed by
+/// force, but that target never said that it did not run the VM: the old memory may no longer match the disks.
+fn revivable(state: &State, guest: &Guest) -> Option<Epoch> {
+    let epoch = guest.ownership.revives?;
+    let from_epoch = state.migrations();
+    let from_epoch = from_epoch.filter(|found| found.guest == guest.id && found.epoch == epoch);
+    let last = from_epoch.max_by_key(|found| found.successor)?;
+    state.node(last.target).map(|_| epoch)
 }
 
 fn role(state: &State, node: NodeId, guest: &Guest) -> Option<(Epoch, Role)> {

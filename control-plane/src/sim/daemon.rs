@@ -83,8 +83,13 @@ impl World {
         if let Some(ledger) = daemon.writing.filter(|_| written) {
             found.disk.ledger = ledger;
         }
-        // Only the daemon knew how its processes ended.
-        found.processes.retain(|_, process| process.ended.is_none());
+        let ended = found
+            .processes
+            .iter()
+            .filter(|(_, process)| process.ended.is_some());
+        for key in ended.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.end_unseen(host, key);
+        }
     }
 
     fn poll_again(&mut self, host: usize) {
@@ -150,6 +155,9 @@ impl World {
         let due = self.hosts[host].daemon.as_ref();
         if due.is_some_and(|daemon| clock >= daemon.heartbeat_at) {
             self.beat(host);
+        }
+        if self.random.one_in(8) {
+            self.reconcile_pool(host);
         }
         self.act(host);
     }
@@ -307,6 +315,9 @@ impl World {
                 }
             }
             Action::Propose(command) => {
+                let Some(command) = self.amend(host, command) else {
+                    return;
+                };
                 let daemon = self.hosts[host].daemon.as_ref();
                 let leads = daemon.is_some_and(|daemon| matches!(daemon.role, Role::Leader(_)));
                 let leader = daemon.and_then(|daemon| daemon.leader);

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    Command, Desired, FailoverPolicy, Guest, GuestCommand, Labels, MigrationCommand,
+    AbortCause, Command, Desired, FailoverPolicy, Guest, GuestCommand, Labels, MigrationCommand,
     MigrationReason, NodeCommand, Owner, RunIntent, Scheduling,
 };
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, OperationId, RequestId};
 use godwit_proto::migrate::Terms;
 
@@ -23,6 +24,8 @@ pub(super) enum Fault {
     User,
     /// Cuts the link between two hosts for a while.
     Cut(usize, usize, Duration),
+    /// Cuts the power of a host for a while.
+    PowerCut(usize, Duration),
     /// Restores a cut link.
     Mend(usize, usize),
     /// Ends a period of lost messages.
@@ -47,7 +50,11 @@ impl World {
     pub(super) fn strike(&mut self, fault: Fault) {
         match fault {
             Fault::Cut(a, b, length) if !self.healing => self.cut_link(a, b, length),
-            Fault::Cut(..) => {}
+            Fault::PowerCut(host, length) if !self.healing => {
+                self.cut_power(host);
+                self.after(length, Event::StartDaemon { host });
+            }
+            Fault::Cut(..) | Fault::PowerCut(..) => {}
             Fault::Mend(a, b) => {
                 self.cut.remove(&(a, b));
             }
@@ -161,15 +168,7 @@ impl World {
                 self.after(length, Event::StartDaemon { host: victim });
                 self.count("daemons killed");
             }
-            11..13 => {
-                self.kill_daemon(victim);
-                let keys: Vec<Key> = self.hosts[victim].processes.keys().copied().collect();
-                for key in keys {
-                    self.crash(victim, key);
-                }
-                self.after(length, Event::StartDaemon { host: victim });
-                self.count("hosts killed");
-            }
+            11..13 => self.strike(Fault::PowerCut(victim, length)),
             13..15 => {
                 if let Some((host, key)) = self.a_process() {
                     self.crash(host, key);
@@ -207,13 +206,23 @@ impl World {
         let length = self.between(500, 40_000);
         let (host, key) = self.random.one_of(&[source, target]);
         self.note(|| format!("the handover of {} is struck", key.0));
-        match self.random.below(5) {
+        match self.random.below(8) {
             0 | 1 => {
                 let cut = Fault::Cut(source.0, target.0, length);
                 self.after(moment, Event::Fault(cut));
             }
             2 => self.after(moment, Event::Kill { host, key }),
             3 => self.stop(host, key, length),
+            4 => self.after(moment, Event::Fault(Fault::PowerCut(host, length))),
+            // The VM runs at the target, whose daemon cannot tell the log. Then one or both hosts lose power.
+            5 | 6 => {
+                self.kill_daemon(target.0);
+                self.after(length, Event::StartDaemon { host: target.0 });
+                for host in [host, target.0] {
+                    let (moment, length) = (self.between(0, 1_500), self.between(500, 10_000));
+                    self.after(moment, Event::Fault(Fault::PowerCut(host, length)));
+                }
+            }
             _ => {
                 self.kill_daemon(host);
                 self.after(length, Event::StartDaemon { host });
@@ -263,7 +272,7 @@ impl World {
         let guest = &guests[self.random.below(guests.len() as u64) as usize];
         let expected = None;
         let id = guest.id;
-        match self.random.below(12) {
+        match self.random.below(13) {
             0 => Some(Command::Guest(GuestCommand::Stop {
                 guest: id,
                 expected,
@@ -314,6 +323,15 @@ impl World {
                         expected,
                     },
                 ))
+            }
+            12 => {
+                let mut migrations = self.truth.migrations();
+                let migration = migrations.find(|found| !found.phase.is_finished())?.id;
+                Some(Command::Migration(MigrationCommand::Abort {
+                    migration,
+                    cause: AbortCause::NotOpened,
+                    error: CodedError::new(ErrorCode::Cancelled, "cancelled"),
+                }))
             }
             5..8 => {
                 let stopped = guests.iter().find(|guest| {

@@ -52,6 +52,7 @@ impl World {
     ) {
         let target = token.split(' ').next().and_then(|host| host.parse().ok());
         let target = target.expect("tokens here begin with the host");
+        self.prepare_departure(host, key.0, migration);
         let Some(process) = self.process(host, key) else {
             return;
         };
@@ -119,6 +120,9 @@ impl World {
         let signal = Signal::Switch {
             migration,
             from: key,
+            write: self
+                .open_file(host, key)
+                .map_or(0, |file| file.cached.write),
         };
         self.send(host, target, Message::ToProcess(to, signal));
         self.timer(host, key, SWITCH, Timer::SwitchOver);
@@ -236,11 +240,16 @@ impl World {
             return;
         }
         match signal {
-            Signal::Switch { migration, from } => {
+            Signal::Switch {
+                migration,
+                from,
+                write,
+            } => {
                 let Some(receiving) = process.receiving.as_mut() else {
                     return;
                 };
                 receiving.ready = true;
+                self.receive_volume(host, key, write);
                 if self.setup.broken == Broken::NoRelinquish {
                     self.handed_over(host, key, None, (from_host, from));
                 }
@@ -294,6 +303,7 @@ impl World {
             process.receiving = None;
             process.memory = memory.unwrap_or(hands);
         }
+        self.mark_handover(host, key);
         self.count("handovers");
         self.note(|| format!("host {host}: {} at {} is handed over", key.0, key.1));
         self.tell(host, key, RunEvent::HandedOver);

@@ -7,6 +7,7 @@ use godwit_proto::cluster::Ledger;
 use godwit_proto::id::{Epoch, GuestId, NodeId};
 
 use super::daemon::Daemon;
+use super::pool::Pool;
 use super::process::Process;
 use crate::state::State;
 
@@ -32,12 +33,15 @@ pub(super) struct Host {
     /// The state as of the last entry that this node applied as a leader.
     pub(super) replica: State,
     pub(super) applied: usize,
+    /// The state by which this node handles the files of volumes, and the number of entries applied to it.
+    pub(super) view: (State, usize),
 }
 
 /// The data that survives crashes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) ledger: Ledger,
+    pub(super) pool: Pool,
     /// The highest term in which this host voted or followed a leader.
     pub(super) promised: u64,
 }

@@ -10,6 +10,7 @@
 //! | `daemon` | a node's daemon: passes messages to the controller and the agent, and acts for them |
 //! | `disk` | leases on disks that several nodes share |
 //! | `process`, `handover` | guest processes: they run as long as their runner permits, and migrate |
+//! | `pool`, `volumes` | local volumes: their files, unsynced writes, and power cuts |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |
@@ -28,8 +29,10 @@ mod faults;
 mod handover;
 mod host;
 mod log;
+mod pool;
 mod process;
 mod tests;
+mod volumes;
 mod world;
 
 use std::time::Duration;
@@ -70,6 +73,10 @@ enum Broken {
     NoQuorum,
     /// A new owner does not wait for the guest's lease on the disk.
     NoDisk,
+    /// A target runs the VM without marking its copy of a local volume.
+    NoHandoverMark,
+    /// A target reports that it is ready without syncing its copy of a local volume.
+    NoTargetSync,
 }
 
 /// The parameters of a run.

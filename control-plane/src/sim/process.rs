@@ -39,6 +39,8 @@ pub(super) enum Timer {
     PatienceOver,
     /// The target has all memory.
     Served,
+    /// The VM writes to its local volume.
+    Write,
     /// An event of the lease on the disk.
     Disk(DiskEvent),
 }
@@ -64,6 +66,8 @@ pub(super) struct Process {
     pub(super) receiving: Option<Receiving>,
     pub(super) sending: Option<Move>,
     pub(super) disk: Option<DiskEnd>,
+    /// The inode of the local volume that the process has open.
+    pub(super) volume: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -191,6 +195,7 @@ impl World {
             (Broken::NoDisk, Origin::FailedOver { .. }) => Origin::Fresh,
             (_, origin) => origin,
         };
+        let volume = self.open_volume(host, launch, receiving.map(|receiving| receiving.migration));
         let process = Process {
             birth: self.births,
             runner: Runner::new(launch.epoch, launch.leased, origin),
@@ -199,12 +204,13 @@ impl World {
             fresh: receiving.is_none(),
             memory: 0,
             ran: false,
-            ended: None,
+            ended: volume.clone().err().map(End::Failed),
             stopped_until: None,
             inbox: Vec::new(),
             receiving,
             sending: None,
             disk: None,
+            volume: volume.ok().flatten(),
         };
         self.hosts[host].processes.insert(key, process);
         self.check_begun(host, key);
@@ -289,6 +295,10 @@ impl World {
                 self.release_disk(host, key);
                 self.end(host, key, Some(&End::Stopped));
             }
+            Timer::Write => {
+                self.write_volume(host, key);
+                return;
+            }
             Timer::Disk(event) => {
                 self.disk_event(host, key, event);
                 return;
@@ -306,8 +316,20 @@ impl World {
             process.ended = Some(end.cloned().unwrap_or(End::Stopped));
         }
         self.look(host, key);
-        if end.is_none() || !is_seen {
+        if end.is_none() {
             self.hosts[host].processes.remove(&key);
+        } else if !is_seen {
+            self.end_unseen(host, key);
+        }
+    }
+
+    /// The next daemon finds nothing of a process that has ended, or its end without the progress of its migration.
+    pub(super) fn end_unseen(&mut self, host: usize, key: Key) {
+        let processes = &mut self.hosts[host].processes;
+        if self.random.one_in(2) {
+            processes.remove(&key);
+        } else if let Some(process) = processes.get_mut(&key) {
+            process.sending = None;
         }
     }
 
@@ -407,7 +429,12 @@ impl World {
                 let memory = process.memory;
                 let fresh = std::mem::take(&mut process.fresh);
                 process.ran = true;
+                let writes = process.volume.is_some();
                 self.check_runs(host, key, fresh, memory, hands);
+                if writes {
+                    let delay = self.between(0, 10);
+                    self.timer(host, key, delay, Timer::Write);
+                }
             }
             (true, false) => {
                 process.ran = false;

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, GuestCommand, Labels, NodeCommand,
-    Owner,
+    Owner, PoolKind, ResourceCommand, VolumeContent,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
 use super::host::{Disk, Host};
+use super::volumes::POOL;
 use super::world::{Event, Failure, World};
 use super::{Broken, LEASE, Setup};
 use crate::scheduler::{Demand, Purpose, Scheduler};
@@ -41,6 +42,13 @@ impl World {
             expected: None,
         };
         workload.apply(Command::Cluster(configure)).unwrap();
+        let local = ResourceCommand::CreatePool {
+            id: POOL,
+            name: "local".into(),
+            kind: PoolKind::Local,
+            path: "/local".into(),
+        };
+        workload.apply(Command::Resource(local)).unwrap();
         let report = workload.node(0);
         let ids: Vec<NodeId> = (0..setup.nodes)
             .map(|number| NodeId::from_bytes([number as u8 + 1; 16]))
@@ -49,7 +57,10 @@ impl World {
             let mut report = report.clone();
             report.id = node;
             report.name = format!("n{number}");
-            report.pools = (0..4).map(|pool| PoolId::from_bytes([pool; 16])).collect();
+            report.pools = (0..4)
+                .map(|pool| PoolId::from_bytes([pool; 16]))
+                .chain([POOL])
+                .collect();
             let join = NodeCommand::Join {
                 report: Box::new(report),
                 lower_baseline: false,
@@ -63,7 +74,7 @@ impl World {
             new.id = GuestId::from_bytes([0xa0 + number; 16]);
             new.name = format!("g{number}");
             new.labels = Labels::none();
-            if number % 3 != 2 {
+            if number % 3 == 1 {
                 new.template.volumes.clear();
             }
             new.template.networks.clear();
@@ -76,7 +87,24 @@ impl World {
                 _ => FailoverPolicy::Restart { priority: number },
             };
             let guest = new.id;
-            workload.make(new);
+            if number % 3 == 0 {
+                let create = ResourceCommand::CreateVolume {
+                    id: new.template.volumes[0].volume,
+                    name: new.name.clone(),
+                    pool: POOL,
+                    node: Some(ids[usize::from(number) % ids.len()]),
+                    size_bytes: 1 << 30,
+                };
+                let create = Command::WithContent {
+                    command: Box::new(Command::Resource(create)),
+                    content: VolumeContent { is_blank: true },
+                };
+                workload.apply(create).unwrap();
+                let create = GuestCommand::Create(Box::new(new));
+                workload.apply(Command::Guest(create)).unwrap();
+            } else {
+                workload.make(new);
+            }
             let state = &workload.state;
             let found = state.guest(guest).unwrap();
             let demand = Demand::new(state, state.inventory(), found, Purpose::Start);
@@ -107,6 +135,7 @@ impl World {
             disks_out_until: Duration::ZERO,
             replica: workload.state.clone(),
             applied: 0,
+            view: (workload.state.clone(), 0),
         });
         let hosts = hosts.collect();
         let mut world = Self::empty(setup, hosts, workload.state);
@@ -166,6 +195,8 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
         for what in [
             "acknowledged",
             "daemons killed",
+            "dead targets that had not received the VM",
+            "dead targets that had received the VM",
             "elections",
             "entries lost with a leader",
             "entries taken over by a leader",
@@ -176,6 +207,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "moves that failed before the handover",
             "older desired states",
             "pauses for want of a proof",
+            "power cuts",
             "revivals",
             "targets that gave up",
         ] {
@@ -216,11 +248,16 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::StaleCopy,
         Broken::NoQuorum,
         Broken::NoDisk,
+        Broken::NoHandoverMark,
+        Broken::NoTargetSync,
     ] {
         let what = found(broken);
         let expected: &[&str] = match broken {
             Broken::NoLedger => &["begun once"],
             Broken::StaleCopy => &["memory fits the disks"],
+            Broken::NoHandoverMark | Broken::NoTargetSync => &["no lost write"],
+            // A second runner also leaves the other copy of a local volume behind.
+            Broken::NoRelinquish => &["one runner", "no lost write"],
             _ => &["one runner", "not taken while it runs"],
         };
         assert!(

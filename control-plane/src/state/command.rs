@@ -24,6 +24,9 @@ impl State {
             Command::Admit { by, machine } => self.admit(context, by, machine),
             Command::Planned { command, plan } => self.apply_planned(context, command, plan),
             Command::WithRoom { command, room } => self.apply_with_room(context, command, *room),
+            Command::WithContent { command, content } => {
+                self.apply_with_content(context, command, *content)
+            }
         }
     }
 }

@@ -330,6 +330,7 @@ impl State {
                 guest.observed.state = report.state.clone();
                 guest.observed.at = context.now;
                 guest.observed.failed_on.clear();
+                self.note_volumes_used(&guest);
                 if let Owner::Node { node, .. } = guest.ownership.owner {
                     self.settle_volumes(context, &guest, node);
                 }

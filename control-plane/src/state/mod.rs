@@ -35,6 +35,7 @@ mod snapshot;
 mod table;
 #[cfg(test)]
 pub(crate) mod tests;
+mod volume_content;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -63,6 +64,7 @@ pub(crate) use ownership::as_restarted;
 pub use refusal::{JOIN_ANEW, Refusal};
 pub use resource::check_volume_name;
 pub use snapshot::{Frozen, Restore, RestoreError};
+pub(crate) use volume_content::may_be_created_blank;
 
 /// The cluster's state.
 #[derive(Clone, Debug)]

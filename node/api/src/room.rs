@@ -88,6 +88,7 @@ mod tests {
                 size_bytes,
                 image: None,
                 seed: None,
+                content_follows: false,
             };
             fits(&request, "stick", room)
         };

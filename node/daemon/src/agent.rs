@@ -23,7 +23,7 @@ use super::joining::Joining;
 use super::lease_renewals::LeaseRenewals;
 use super::ledger::LedgerFile;
 use super::migrations;
-use super::moving_volumes::MovingVolumes;
+use super::volumes::Volumes;
 
 /// The pause between heartbeats while no leader answers.
 const UNHEARD: Duration = Duration::from_millis(200);
@@ -183,7 +183,7 @@ impl AgentLoop {
     }
 
     /// Carries out the agent's decisions as long as the daemon runs.
-    pub(super) async fn act(self: Arc<Self>, log: Arc<ClusterLog>, volumes: Arc<MovingVolumes>) {
+    pub(super) async fn act(self: Arc<Self>, log: Arc<ClusterLog>, volumes: Arc<Volumes>) {
         let changed = self.guests.changed();
         let mut next_replug = boot_time();
         loop {
@@ -205,13 +205,20 @@ impl AgentLoop {
     }
 
     /// Decides and acts once. Returns whether to decide again at once.
-    fn decide(self: &Arc<Self>, log: &Arc<ClusterLog>, volumes: &MovingVolumes) -> bool {
+    fn decide(self: &Arc<Self>, log: &Arc<ClusterLog>, volumes: &Arc<Volumes>) -> bool {
         // Take receipts first: a process and its receipt are forgotten once the process is destroyed.
         for (migration, receipt) in self.guests.take_receipts() {
             tokio::spawn(migrations::commit_receipt(log.clone(), migration, receipt));
         }
         let found = self.guests.found();
-        let actions = self.agent().decide(boot_time(), &found);
+        let (actions, revision) = {
+            let mut agent = self.agent();
+            let revision = agent.desired().map(|desired| desired.revision);
+            (
+                agent.decide(boot_time(), &found),
+                revision.unwrap_or_default(),
+            )
+        };
         let mut again = false;
         for action in actions {
             match action {
@@ -225,7 +232,7 @@ impl AgentLoop {
                     again = true;
                 }
                 action => {
-                    if let Err(error) = self.carry_out(log, volumes, action) {
+                    if let Err(error) = self.carry_out(log, volumes, revision, action) {
                         tracing::error!(%error, "the agent cannot carry out an action on a guest process");
                     }
                 }
@@ -237,10 +244,12 @@ impl AgentLoop {
         again
     }
 
+    /// Carries out an action that follows from the desired state of `revision`.
     fn carry_out(
         self: &Arc<Self>,
         log: &Arc<ClusterLog>,
-        volumes: &MovingVolumes,
+        volumes: &Arc<Volumes>,
+        revision: Revision,
         action: Action,
     ) -> std::io::Result<()> {
         tracing::debug!(?action, "the agent carries out an action");
@@ -248,7 +257,7 @@ impl AgentLoop {
         match action {
             Action::Record(_) => {}
             Action::Start(launch) => {
-                guests.start(launch)?;
+                guests.start(launch, volumes.preparation(revision, None))?;
                 self.prove();
             }
             Action::PrepareReceive {
@@ -257,7 +266,8 @@ impl AgentLoop {
                 launch,
             } => {
                 let moves = log.with_state(|state| migrations::of_guest(state, launch.guest));
-                guests.receive(launch, migration, source, moves)?;
+                let preparation = volumes.preparation(revision, Some(migration));
+                guests.receive(launch, migration, source, moves, preparation)?;
                 self.prove();
             }
             Action::Stop { guest, epoch } => guests.stop(guest, epoch),
@@ -279,7 +289,7 @@ impl AgentLoop {
                 ..
             } => match log.with_state(|state| migrations::request(state, migration)) {
                 Some(request) => {
-                    volumes.leave(migration);
+                    volumes.prepare_departure(migration);
                     guests.send(guest, epoch, migration, token, request);
                 }
                 // The terms of the migration are in the cluster's state, which may be behind on this node. The
@@ -290,7 +300,7 @@ impl AgentLoop {
             },
             Action::AllowSwitch { migration, guest } => guests.allow_switch(guest, migration),
             Action::CancelSend { migration, guest } => guests.cancel_send(guest, migration),
-            Action::Propose(command) => propose(log, command),
+            Action::Propose(command) => propose(log, volumes, revision, command),
         }
         Ok(())
     }
@@ -308,9 +318,12 @@ impl AgentLoop {
 }
 
 /// Proposes a command as this node. The next desired state shows whether it was committed.
-fn propose(log: &Arc<ClusterLog>, command: Command) {
-    let log = log.clone();
+fn propose(log: &Arc<ClusterLog>, volumes: &Arc<Volumes>, revision: Revision, command: Command) {
+    let (log, volumes) = (log.clone(), volumes.clone());
     tokio::spawn(async move {
+        let Some(command) = volumes.amend(command, revision).await else {
+            return;
+        };
         let shown = match &command {
             // The token admits to the guest's memory, and logs are read by others.
             Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {

@@ -56,9 +56,9 @@ pub(super) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             }
             AbortCause::NotOpened => Ok(()),
         },
-        Command::Planned { command, .. } | Command::WithRoom { command, .. } => {
-            check(from, command, state)
-        }
+        Command::Planned { command, .. }
+        | Command::WithRoom { command, .. }
+        | Command::WithContent { command, .. } => check(from, command, state),
         Command::Cluster(ClusterCommand::Lead { .. } | ClusterCommand::ReportBlockers { .. }) => {
             leader("a node leads")
         }

@@ -10,8 +10,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, Mode, OFlags, RenameFlags, fstatfs, fstatvfs, linkat, openat, renameat,
-    renameat_with, statat, unlinkat,
+    AtFlags, CWD, Dir, Mode, OFlags, RenameFlags, Stat, fstatfs, fstatvfs, linkat, openat,
+    renameat, renameat_with, statat, unlinkat,
 };
 use rustix::io::Errno;
 use rustix::rand::{GetRandomFlags, getrandom};
@@ -88,6 +88,14 @@ impl Directory {
         self.regular(name, OFlags::RDWR | OFlags::CREATE)
     }
 
+    /// Opens a file for reading and writing.
+    ///
+    /// # Errors
+    /// The file is missing, is not a regular one, or cannot be opened.
+    pub(super) fn open_existing(&self, name: &str) -> io::Result<File> {
+        self.regular(name, OFlags::RDWR)
+    }
+
     fn regular(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         // The file may be a volume, with a guest's data: only this user may read it.
@@ -136,41 +144,30 @@ impl Directory {
         Ok(names)
     }
 
-    /// Whether there is a file of this name, of whatever kind.
+    /// The status of a file of whatever kind, or of a link itself. `None` if there is no such name.
     ///
     /// # Errors
     /// The directory cannot be searched.
-    pub(super) fn has(&self, name: &str) -> io::Result<bool> {
+    pub(super) fn stat(&self, name: &str) -> io::Result<Option<Stat>> {
         match statat(&self.file, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(_) => Ok(true),
-            Err(Errno::NOENT) => Ok(false),
+            Ok(found) => Ok(Some(found)),
+            Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Gives a file a second name. Does nothing if it has that one already.
+    /// Gives a file a second name.
     ///
     /// # Errors
     /// There is no such file, another has the name, or the file system has no second names.
     pub(super) fn link(&self, name: &str, second: &str) -> io::Result<()> {
-        match linkat(&self.file, name, &self.file, second, AtFlags::empty()) {
-            Err(Errno::EXIST) if self.are_one_file(name, second)? => Ok(()),
-            linked => Ok(linked?),
-        }
-    }
-
-    /// Whether two names are those of the same file. `false` if one of them does not exist.
-    ///
-    /// # Errors
-    /// The directory cannot be searched.
-    pub(super) fn are_one_file(&self, name: &str, other: &str) -> io::Result<bool> {
-        let file = |name| match statat(&self.file, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(found) => Ok(Some((found.st_dev, found.st_ino))),
-            Err(Errno::NOENT) => Ok(None),
-            Err(error) => Err(io::Error::from(error)),
-        };
-        let (one, other) = (file(name)?, file(other)?);
-        Ok(one.is_some() && one == other)
+        Ok(linkat(
+            &self.file,
+            name,
+            &self.file,
+            second,
+            AtFlags::empty(),
+        )?)
     }
 
     /// Renames a file, if no other has the new name.

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Command, LeaseState, Node as Member, Pool, ResourceCommand, Volume};
+use godwit_proto::cluster::{Command, LeaseState, Node as Member, ResourceCommand, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Revision, VolumeId};
 
 use super::cluster_log::ClusterLog;
 use super::directory::Directory;
-use super::pools::Pools;
+use super::volumes::Volumes;
 
 /// How often to check for images to remove.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -21,7 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// Removes images as long as the daemon runs.
-pub(super) async fn keep(me: NodeId, log: Arc<ClusterLog>, pools: Arc<Pools>) {
+pub(super) async fn keep(me: NodeId, log: Arc<ClusterLog>, files: Arc<Volumes>) {
     let mut looked = Revision::new(0);
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -33,8 +33,8 @@ pub(super) async fn keep(me: NodeId, log: Arc<ClusterLog>, pools: Arc<Pools>) {
             continue;
         };
         looked = revision;
-        for (volume, pool) in volumes {
-            if let Err(error) = erase(&log, &pools, volume, pool).await {
+        for (volume, has_file) in volumes {
+            if let Err(error) = erase(&log, &files, volume, has_file).await {
                 tracing::warn!(%error, %volume, "cannot remove the image of a deleted volume; trying again");
                 looked = Revision::new(0);
             }
@@ -47,21 +47,15 @@ pub(super) async fn keep(me: NodeId, log: Arc<ClusterLog>, pools: Arc<Pools>) {
 
 async fn erase(
     log: &ClusterLog,
-    pools: &Arc<Pools>,
+    files: &Arc<Volumes>,
     volume: VolumeId,
-    pool: Pool,
+    has_file: bool,
 ) -> Result<(), CodedError> {
-    let pools = pools.clone();
-    let removed = tokio::task::spawn_blocking(move || match pools.open(&pool) {
-        Some(directory) => remove(&directory, volume),
-        // The file may be in a file system that is not mounted now.
-        None => Err(io::Error::other(format!(
-            "the pool {} is not mounted on this node",
-            pool.path
-        ))),
-    });
-    let removed = removed.await.unwrap_or_else(|error| Err(error.into()));
-    removed.map_err(|error| CodedError::from_error(ErrorCode::Disk, &error))?;
+    if has_file {
+        let files = files.clone();
+        let removed = tokio::task::spawn_blocking(move || files.erase(volume)).await;
+        removed.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;
+    }
     let forget = ResourceCommand::DeleteVolume { id: volume };
     match log.propose_as_node(Command::Resource(forget)).await {
         Err(error) if error.code() != ErrorCode::NotFound => Err(error),
@@ -69,23 +63,24 @@ async fn erase(
     }
 }
 
-/// The volumes whose images `me` must remove: those on this node, and those in a shared pool if `me` is the first node
-/// with a lease that reaches the pool.
-fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, Pool)> {
+/// The volumes that `me` must delete, and whether it has their files: those on this node, those in a shared pool if `me`
+/// is the first node with a lease that reaches the pool, and those of removed nodes if `me` is the leader.
+fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, bool)> {
     let reaches = |node: &&Member, volume: &Volume| {
         let lease = state.lease(node.id);
         node.pools.contains(&volume.pool)
             && lease.is_some_and(|lease| lease.state == LeaseState::Held)
     };
-    let eraser = |volume: &Volume| {
-        let first = || state.nodes().find(|node| reaches(node, volume));
-        volume.node.or_else(|| first().map(|node| node.id))
-    };
     let volumes = state.volumes().filter(|volume| volume.erasing);
-    let volumes = volumes.filter(|volume| eraser(volume) == Some(me));
-    volumes
-        .filter_map(|volume| Some((volume.id, state.pool(volume.pool)?.clone())))
-        .collect()
+    let own = volumes.filter_map(|volume| {
+        let (eraser, has_file) = match volume.node {
+            Some(node) if state.node(node).is_none() => (state.leader()?, false),
+            Some(node) => (node, true),
+            None => (state.nodes().find(|node| reaches(node, volume))?.id, true),
+        };
+        (eraser == me).then_some((volume.id, has_file))
+    });
+    own.collect()
 }
 
 pub(super) fn remove(pool: &Directory, volume: VolumeId) -> io::Result<()> {

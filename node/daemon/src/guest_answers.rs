@@ -148,6 +148,7 @@ impl GuestAnswers {
             node: NodeUsage {
                 jail_lacks: self.guests.jail_lacks(),
                 pools: self.pools.rooms(),
+                unexplained_files: self.pools.unexplained(),
                 version: Some(env!("CARGO_PKG_VERSION").into()),
                 clock: Some(now_millis().into()),
                 ..host::usage()?

@@ -43,7 +43,6 @@ pub mod membership_record;
 mod mesh;
 mod metrics;
 mod migrations;
-mod moving_volumes;
 mod nat;
 mod node;
 pub mod not_running;
@@ -56,6 +55,7 @@ mod presence;
 mod report;
 mod room_check;
 mod sleep;
+mod volumes;
 mod vouching;
 
 use std::fs::File;
@@ -212,11 +212,10 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     }
     tasks.spawn(godwit_api::serve(router, listener, stopped));
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
-    let moving_volumes = node.moving_volumes.clone();
-    tasks.spawn(moving_volumes.clone().keep());
-    tasks.spawn(agent.clone().act(node.log.clone(), moving_volumes));
+    tasks.spawn(node.volumes.clone().run());
+    tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().keep());
-    tasks.spawn(erasing::keep(me, node.log.clone(), node.pools.clone()));
+    tasks.spawn(erasing::keep(me, node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.images.clone().keep_clearing());
     tasks.spawn(node.images.clone().keep_copies());
     let cluster = credentials.cluster();

@@ -199,6 +199,12 @@ impl OfHost {
                 ConstGauge::new(blocks.saturating_mul(disk.f_frsize)).encode(metric)?;
             }
         }
+        let (name, help) = (
+            "unexplained_files",
+            "Files in this node's local pools that are not its volumes, counted up to 100",
+        );
+        let files = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        ConstGauge::new(self.pools.unexplained().len() as u64).encode(files)?;
         let rooms = self.pools.rooms();
         let names = self.replica.with_state(|state| {
             let name = |pool: PoolId| Some(state.pool(pool)?.meta.name.clone());

@@ -25,11 +25,11 @@ use super::leader_client::LeaderClient;
 use super::leaving::Leaving;
 use super::membership::Membership;
 use super::mesh::Links;
-use super::moving_volumes::MovingVolumes;
 use super::peer_clocks::PeerClocks;
 use super::pools::Pools;
 use super::presence::Presence;
 use super::report::Reporter;
+use super::volumes::Volumes;
 use super::vouching::Vouching;
 use godwit_peers::identity::{Authority, Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
@@ -73,7 +73,7 @@ pub(super) struct Node {
     pub(super) guest_answers: Arc<GuestAnswers>,
     pub(super) guest_requests: GuestRequests,
     pub(super) images: Arc<Images>,
-    pub(super) moving_volumes: Arc<MovingVolumes>,
+    pub(super) volumes: Arc<Volumes>,
     pub(super) answers: Arc<Answers>,
     /// The way to guests on other nodes.
     pub(super) mesh: Arc<Mesh>,
@@ -156,7 +156,7 @@ impl Node {
             peers.clone(),
             pools.clone(),
         );
-        let moving_volumes = MovingVolumes::new(id, log.clone(), pools.clone());
+        let volumes = Volumes::new(id, log.clone(), pools.clone());
         let links = Links::new(peers.clone(), replica.clone());
         let mesh = Mesh::new(links.clone());
         let guest_answers =
@@ -193,7 +193,7 @@ impl Node {
             guest_answers,
             guest_requests,
             images,
-            moving_volumes,
+            volumes,
             answers,
             mesh,
         })

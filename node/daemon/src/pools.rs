@@ -27,6 +27,8 @@ use super::guest_files::{GuestFiles, Refusal};
 pub(super) const MARK: &str = "godwit-pool.json";
 /// The size limit of a mark, in bytes.
 const MAX_MARK: u64 = 4096;
+/// The most unexplained files that a node reports.
+const MAX_UNEXPLAINED: usize = 100;
 
 /// The content of a mark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,6 +175,8 @@ pub(super) struct Pools {
     files: Arc<GuestFiles>,
     /// How much room there was in the pools when they were looked at last.
     rooms: Mutex<Vec<PoolRoom>>,
+    /// The files in local pools that the log does not explain, each as its path and a reason.
+    unexplained: Mutex<Vec<String>>,
 }
 
 impl Pools {
@@ -188,6 +192,7 @@ impl Pools {
             authority,
             files,
             rooms: Mutex::default(),
+            unexplained: Mutex::default(),
         })
     }
 
@@ -206,6 +211,49 @@ impl Pools {
     /// Opens the directory of a pool that has volumes, if this node has it.
     pub(super) fn open(&self, pool: &Pool) -> Option<Directory> {
         self.looker().reach(pool, true)
+    }
+
+    /// As [`Pools::open`], with the reason why this node does not have the directory.
+    pub(super) fn open_or_explain(&self, pool: &Pool) -> Result<Directory, CodedError> {
+        self.open(pool).ok_or_else(|| {
+            let (path, cause) = match self.files.pool(&pool.path) {
+                Ok(found) => (
+                    found.path().display().to_string(),
+                    format!("lacks this pool's {MARK}"),
+                ),
+                Err(Refusal::Absent { path }) => (path, "does not exist".into()),
+                Err(refusal) => return refusal.coded(ErrorCode::Disk),
+            };
+            let name = &pool.meta.name;
+            let text =
+                format!("pool {name} is not available on this node: the directory {path} {cause}");
+            CodedError::new(ErrorCode::Disk, text)
+                .with_fix("check whether its file system is mounted")
+        })
+    }
+
+    /// The files in local pools that the log does not explain.
+    pub(super) fn unexplained(&self) -> Vec<String> {
+        let files = self.unexplained.lock();
+        files.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the list of unexplained files, and logs the new ones.
+    pub(super) fn set_unexplained(&self, mut files: Vec<String>) {
+        files.truncate(MAX_UNEXPLAINED);
+        let mut known = self
+            .unexplained
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        for file in files.iter().filter(|file| !known.contains(file)) {
+            tracing::warn!(file, "a pool contains an unexplained file; it is kept");
+        }
+        *known = files;
+    }
+
+    /// Logs a warning that would otherwise repeat.
+    pub(super) fn warn_once(&self, text: String) {
+        self.files.tell_once(text);
     }
 
     /// Looks for the pools whose directories are here, and notes how much room they have.

@@ -156,6 +156,9 @@ impl NodeArgs {
                 confirm,
             } => {
                 let node = node.find(session, Purpose::End)?;
+                if *force {
+                    super::volume::warn_of_newer_copies(session, &node.name)?;
+                }
                 confirm.ask(&match force {
                     true => format!(
                         "Remove node {}, and start its guests elsewhere? The machine must be off, and stay off.",

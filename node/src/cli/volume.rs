@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use godwit_control_plane::state::check_volume_name;
-use godwit_proto::api::{ClusterStatus, CreateVolume, Named, Pool, PoolKind, Volume, Written};
+use godwit_proto::api::{
+    ClusterStatus, CreateVolume, Named, Page, Pool, PoolKind, Volume, Written,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use hyper::Method;
 use serde_json::Value;
@@ -107,6 +109,7 @@ impl VolumeArgs {
                     size_bytes: size.map_or(0, |size| size.0),
                     image: session.find_given(Kind::Image, image.as_deref())?,
                     seed: None,
+                    content_follows: from.is_some(),
                 };
                 if image.is_some() {
                     session.client.wait_for_answers(LONGEST_COPY);
@@ -140,7 +143,11 @@ fn list(session: &mut Session) -> Result<(), CodedError> {
         let name = named.as_ref().map(|named| named.name.clone());
         name.unwrap_or_default()
     };
+    let output = session.output;
     session.list("/v1/volumes", &columns, |volume: &Volume| {
+        if let Some(doubt) = &volume.in_doubt {
+            output.say(&format!("warning: {}", doubt.message));
+        }
         vec![
             volume.name.clone(),
             volume.pool.name.clone(),
@@ -153,6 +160,23 @@ fn list(session: &mut Session) -> Result<(), CodedError> {
             age(volume.created),
         ]
     })
+}
+
+/// Warns of each volume whose newest copy may be on `node`, which is about to be removed by force.
+pub(super) fn warn_of_newer_copies(session: &mut Session, node: &str) -> Result<(), CodedError> {
+    let volumes: Page<Value> = session.client.list("/v1/volumes")?;
+    for volume in volumes.items {
+        let volume: Volume = read(volume)?;
+        let holder = volume.in_doubt.map(|doubt| doubt.node);
+        if let Some(holder) = holder.filter(|holder| holder.name == node || holder.id == node) {
+            session.output.say(&format!(
+                "warning: node {} may have the newest copy of volume {}; without the node, its VM restarts from the \
+                 copy from before the migration",
+                holder.name, volume.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Creates a volume, on the node that answers if the pool is local and no node is named.
@@ -221,7 +245,15 @@ fn import(
     }
     let image = copied?;
     request.size_bytes = image.size();
-    let made: Written<Value> = read(session.change(&Method::POST, "/v1/volumes", &request)?)?;
+    let made = match session.change(&Method::POST, "/v1/volumes", &request) {
+        // The daemon of an earlier release rejects the field.
+        Err(error) if error.to_string().contains("content_follows") => {
+            request.content_follows = false;
+            session.change(&Method::POST, "/v1/volumes", &request)
+        }
+        made => made,
+    };
+    let made: Written<Value> = read(made?)?;
     if let Err(error) = image.become_volume(&made.id) {
         // The volume is deleted, because no guest may use it without its image.
         let path = format!("/v1/volumes/{}?keep_image=true", segment(&made.id));

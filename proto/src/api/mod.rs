@@ -67,7 +67,9 @@ pub use node::{
 pub use operation::{Blocker, Departure, Operation, OperationState};
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
-pub use resource::{CreateNetwork, CreatePool, CreateVolume, Network, Pool, PoolKind, Volume};
+pub use resource::{
+    CreateNetwork, CreatePool, CreateVolume, Network, Pool, PoolKind, Volume, VolumeDoubt,
+};
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use time::Time;
 pub use usage::{HostUsage, Usage};

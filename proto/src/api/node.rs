@@ -81,6 +81,10 @@ pub struct NodeUsage {
     /// How much room the pools have that it reaches.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolRoom>,
+    /// Files in its local pools that are none of its volumes, each as its path and a reason; at most 100. The node
+    /// never deletes them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unexplained_files: Vec<String>,
     /// The version of its program. Absent if it is of a build that does not tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,

@@ -95,6 +95,9 @@ pub struct CreateVolume {
     /// What cloud-init reads at the first start of a guest. The volume holds that alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<Seed>,
+    /// Whether the client puts the volume's file into the pool itself. No VM starts from the volume until it is there.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub content_follows: bool,
 }
 
 /// A volume: a raw disk image in a pool.
@@ -122,6 +125,19 @@ pub struct Volume {
     pub attached: Option<Named>,
     /// Whether the volume is being deleted: a node still has to remove its image.
     pub deleting: bool,
+    /// Present while another node may have a newer copy after an interrupted migration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_doubt: Option<VolumeDoubt>,
+}
+
+/// Why the cluster cannot tell which copy of a volume is current. Both copies are kept meanwhile.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeDoubt {
+    /// The node that may have a newer copy.
+    pub node: Named,
+    /// What happened, and how to choose a copy.
+    pub message: String,
 }
 
 /// `POST /v1/networks`.

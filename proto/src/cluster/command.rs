@@ -10,7 +10,7 @@ use super::version_1::NodeCpuV1;
 use super::{
     AdmittedMachine, Blocker, Capacity, DrainPlan, FailoverPolicy, GuestTemplate, ImageCommand,
     Labels, LeaseProfile, MigrationReason, NodeCpu, ObservedState, Overcommit, PoolKind,
-    RoomForNodeLoss, RuleKind, Strategy, Strength,
+    RoomForNodeLoss, RuleKind, Strategy, Strength, VolumeContent,
 };
 use crate::codes::CodedError;
 use crate::id::{
@@ -62,6 +62,13 @@ pub enum Command {
         /// The decision.
         room: RoomForNodeLoss,
     },
+    /// The creation of a volume, with what it contains in an optional record next to it.
+    WithContent {
+        /// [`ResourceCommand::CreateVolume`].
+        command: Box<Command>,
+        /// What the volume contains.
+        content: VolumeContent,
+    },
 }
 
 impl Command {
@@ -78,7 +85,9 @@ impl Command {
             Self::Cluster(command) => command.encode(),
             Self::Image(command) => command.encode(),
             Self::Admit { by, .. } => said_anew(by).encode(),
-            Self::Planned { command, .. } | Self::WithRoom { command, .. } => command.encode(),
+            Self::Planned { command, .. }
+            | Self::WithRoom { command, .. }
+            | Self::WithContent { command, .. } => command.encode(),
         }
     }
 

@@ -5,7 +5,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::command::said_anew;
 use super::{
-    AdmittedMachine, ClusterCommand, Command, DrainPlan, NodeCommand, RoomForNodeLoss, limits,
+    AdmittedMachine, ClusterCommand, Command, DrainPlan, NodeCommand, ResourceCommand,
+    RoomForNodeLoss, VolumeContent, limits,
 };
 use crate::id::{RequestId, Timestamp};
 use crate::record;
@@ -81,16 +82,18 @@ impl Entry {
         let admitted = reader.optional()?;
         let plan = reader.optional()?;
         let room = reader.optional()?;
+        let content = reader.optional()?;
         let mut commands = Vec::new();
         for record in reader.remaining() {
             commands.extend(command(record)?);
         }
         let count = commands.len();
         match commands.pop() {
-            Some(command) if count == 1 => Ok(Self {
-                header,
-                command: with_room(with_plan(with_admitted(command, admitted), plan), room),
-            }),
+            Some(command) if count == 1 => {
+                let command = with_plan(with_admitted(command, admitted), plan);
+                let command = with_content(with_room(command, room), content);
+                Ok(Self { header, command })
+            }
             _ => Err(EntryError::Commands { count }),
         }
     }
@@ -115,6 +118,10 @@ fn push(writer: &mut RecordWriter, command: &Command) -> Result<(), RecordError>
         Command::WithRoom { command, room } => {
             push(writer, command)?;
             writer.push_optional(room)
+        }
+        Command::WithContent { command, content } => {
+            push(writer, command)?;
+            writer.push_optional(content)
         }
     }
 }
@@ -177,6 +184,17 @@ fn with_room(command: Command, room: Option<RoomForNodeLoss>) -> Command {
     }
 }
 
+/// Combines a command with the content of a new volume. The record counts only next to the creation of a volume.
+fn with_content(command: Command, content: Option<VolumeContent>) -> Command {
+    match (&command, content) {
+        (Command::Resource(ResourceCommand::CreateVolume { .. }), Some(content)) => {
+            let command = Box::new(command);
+            Command::WithContent { command, content }
+        }
+        _ => command,
+    }
+}
+
 fn check_length(bytes: &[u8]) -> Result<(), EntryError> {
     const { assert!(limits::MAX_RECEIPT_BYTES * 2 < MAX_ENTRY_BYTES) };
     match bytes.len() {
@@ -200,6 +218,29 @@ mod tests {
             actor: "ann".into(),
             request: None,
         }
+    }
+
+    #[test]
+    fn the_content_of_a_new_volume_is_an_optional_record_next_to_its_creation() {
+        let create = Command::Resource(ResourceCommand::CreateVolume {
+            id: crate::id::VolumeId::from_bytes([1; 16]),
+            name: "root".into(),
+            pool: crate::id::PoolId::from_bytes([2; 16]),
+            node: None,
+            size_bytes: 512,
+        });
+        let entry = Entry {
+            header: header(),
+            command: Command::WithContent {
+                command: Box::new(create),
+                content: VolumeContent { is_blank: true },
+            },
+        };
+        let bytes = entry.encode().unwrap();
+        assert_eq!(Entry::decode(&bytes).unwrap(), entry);
+        let reader = RecordReader::new(&bytes).unwrap();
+        let mut records = reader.remaining().iter();
+        assert!(records.any(|record| record.kind == Kind::VolumeContent && !record.mandatory));
     }
 
     #[test]

@@ -85,7 +85,7 @@ pub use node_loss::RoomForNodeLoss;
 pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState};
 pub use ownership::{Handoff, Owner, Ownership, Window};
-pub use resource::{Network, Pool, PoolKind, Volume};
+pub use resource::{Network, Pool, PoolKind, Volume, VolumeContent};
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
 pub use settings::{Overcommit, Settings, Strategy};

@@ -58,6 +58,17 @@ pub struct Volume {
 }
 record!(Volume, Kind::Volume, version = 1);
 
+/// What a new volume contains.
+///
+/// Always written as an optional record next to [`CreateVolume`](super::ResourceCommand::CreateVolume). Releases that
+/// do not know it skip it.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeContent {
+    /// Whether it has no data, so that its file is created at the first start of a VM.
+    pub is_blank: bool,
+}
+record!(VolumeContent, Kind::VolumeContent, version = 1);
+
 /// A bridge that exists on several nodes.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Network {

@@ -134,6 +134,8 @@ kinds! {
     DrainPlan = 0x0124,
     /// [`crate::cluster::RoomForNodeLoss`].
     RoomForNodeLoss = 0x0125,
+    /// [`crate::cluster::VolumeContent`].
+    VolumeContent = 0x0128,
     /// [`crate::cluster::Heartbeat`].
     Heartbeat = 0x0130,
     /// [`crate::cluster::HeartbeatAnswer`].

@@ -89,6 +89,7 @@ pub fn check_payload(record: &RawRecord<'_>) -> Result<(), RecordError> {
         Kind::AdmittedMachine => record.decode::<cluster::AdmittedMachine>().map(drop),
         Kind::DrainPlan => record.decode::<cluster::DrainPlan>().map(drop),
         Kind::RoomForNodeLoss => record.decode::<cluster::RoomForNodeLoss>().map(drop),
+        Kind::VolumeContent => record.decode::<cluster::VolumeContent>().map(drop),
         Kind::Image => record.decode::<cluster::Image>().map(drop),
         Kind::Heartbeat => record.decode::<cluster::Heartbeat>().map(drop),
         Kind::HeartbeatAnswer => record.decode::<cluster::HeartbeatAnswer>().map(drop),

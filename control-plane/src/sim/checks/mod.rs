@@ -5,8 +5,13 @@ mod begun_once;
 mod healed;
 mod memory_fits_disks;
 mod never_stopped;
+mod no_lost_write;
 mod not_taken_while_it_runs;
 mod one_runner;
+
+use std::collections::BTreeMap;
+
+use godwit_proto::id::GuestId;
 
 pub(super) use begun_once::Begun;
 
@@ -14,4 +19,8 @@ pub(super) use begun_once::Begun;
 #[derive(Default)]
 pub(super) struct Checks {
     pub(super) begun: Begun,
+    /// The number of the last write to any local volume.
+    pub(super) writes: u64,
+    /// The number of the last write that each VM has flushed.
+    pub(super) flushed: BTreeMap<GuestId, u64>,
 }

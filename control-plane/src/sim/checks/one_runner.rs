@@ -29,5 +29,6 @@ impl World {
             ));
         }
         self.check_memory(host, key, fresh, memory, hands);
+        self.check_volume_is_current(host, key);
     }
 }

@@ -11,13 +11,13 @@ use super::ownership::{MIGRATION, World, join};
 use crate::scheduler::{Demand, Purpose, Scheduler};
 use crate::state::Refusal;
 
-const POOL: PoolId = PoolId::from_bytes([7; 16]);
-const VOLUME: VolumeId = VolumeId::from_bytes([8; 16]);
+pub(crate) const POOL: PoolId = PoolId::from_bytes([7; 16]);
+pub(crate) const VOLUME: VolumeId = VolumeId::from_bytes([8; 16]);
 
 impl World {
     /// A guest runs on the first node with a volume that only this node has. The second node reaches the pool as well,
     /// the third does not.
-    fn with_volume() -> Self {
+    pub(crate) fn with_volume() -> Self {
         let mut world = Self::new();
         let (name, kind, path) = ("disks".into(), PoolKind::Local, "/disks".into());
         let id = POOL;

@@ -35,10 +35,10 @@ pub(super) fn join(workload: &mut Workload, node: NodeId, pools: Vec<PoolId>) {
 }
 
 /// Three equal nodes, with a guest that runs on the first one.
-pub(super) struct World {
-    pub(super) workload: Workload,
-    pub(super) guest: GuestId,
-    pub(super) nodes: [NodeId; 3],
+pub(crate) struct World {
+    pub(crate) workload: Workload,
+    pub(crate) guest: GuestId,
+    pub(crate) nodes: [NodeId; 3],
 }
 
 impl World {
@@ -88,7 +88,7 @@ impl World {
         self.owner() == Owner::Node { node, epoch }
     }
 
-    pub(super) fn guest_command(&mut self, command: GuestCommand) -> Result<(), Refusal> {
+    pub(crate) fn guest_command(&mut self, command: GuestCommand) -> Result<(), Refusal> {
         self.workload.apply(Command::Guest(command)).map(drop)
     }
 
@@ -100,7 +100,7 @@ impl World {
         })
     }
 
-    pub(super) fn report(&mut self, state: ObservedState) -> Result<(), Refusal> {
+    pub(crate) fn report(&mut self, state: ObservedState) -> Result<(), Refusal> {
         self.workload.report(self.guest, state).map(drop)
     }
 

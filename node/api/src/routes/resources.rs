@@ -6,7 +6,7 @@ use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_network::BRIDGE;
 use godwit_proto::api::{CreateNetwork, CreatePool, CreateVolume, PoolKind};
-use godwit_proto::cluster::{Applied, Command, ObjectRef, Pool, ResourceCommand};
+use godwit_proto::cluster::{Applied, Command, ObjectRef, Pool, ResourceCommand, VolumeContent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NetworkId, PoolId, VolumeId};
 use schemars::JsonSchema;
@@ -212,7 +212,13 @@ pub(in super::super) async fn create_volume(
             node: node.transpose()?,
             size_bytes: request.size_bytes,
         };
-        Ok(Decision::again(Command::Resource(create)))
+        let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
+        Ok(Decision::again(Command::WithContent {
+            command: Box::new(Command::Resource(create)),
+            content: VolumeContent {
+                is_blank: !has_data,
+            },
+        }))
     });
     let applied = applied.await;
     if let Some(content) = &content {

@@ -470,6 +470,7 @@ impl Cluster for Fake {
                     free_bytes: 8 << 30,
                     largest_file_bytes: Some(16 << 40),
                 }],
+                unexplained_files: Vec::new(),
                 version: Some("0.1.0".into()),
                 clock: None,
             },

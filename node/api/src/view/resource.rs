@@ -1,6 +1,7 @@
 //! Pools, volumes, networks.
 
 use godwit_control_plane::state::State;
+use godwit_control_plane::volumes::doubt;
 use godwit_proto::api;
 use godwit_proto::cluster::{Image, Network, Node, Pool, Volume};
 
@@ -29,6 +30,10 @@ pub(in super::super) fn volume(state: &State, volume: &Volume) -> api::Volume {
         size_bytes: volume.size_bytes,
         attached: volume.attached.map(|guest| named_guest(state, guest)),
         deleting: volume.erasing,
+        in_doubt: doubt(state, volume).map(|(node, message)| api::VolumeDoubt {
+            node: named_node(state, node),
+            message,
+        }),
     }
 }
 

@@ -20,6 +20,7 @@ use super::spec::OwnVolumes;
 use super::supervisor::{Coming, GuestSupervisor};
 use super::{end, net, spec};
 use crate::directory::Directory;
+use crate::volumes::Preparation;
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
@@ -35,10 +36,12 @@ impl GuestSupervisor {
         &self,
         launch: &Launch,
         awaited: Option<(&Coming, IpAddr)>,
+        prepare_volumes: Preparation,
         process: &mut Option<GuestProcess>,
     ) -> Result<Client, CodedError> {
         let failed = |error: io::Error| CodedError::from_error(ErrorCode::Other, &error);
         fs::create_dir_all(&self.dir).map_err(failed)?;
+        prepare_volumes(launch)?;
         let lease = launch.lease_pool.as_ref().map(|pool| {
             let directory = self.files.pool(pool);
             let directory = directory.map_err(|refusal| refusal.coded(ErrorCode::Disk))?;

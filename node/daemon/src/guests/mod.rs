@@ -42,6 +42,7 @@ use self::supervisor::{Beginning, Coming, GuestSupervisor, Order, Shared};
 use self::usage::Usage;
 use super::guest_files::GuestFiles;
 use super::presence::Presence;
+use super::volumes::Preparation;
 use godwit_guest::guest_process::client::{Client, ConsoleStream};
 use godwit_guest::guest_process::spawn::GuestProgram;
 
@@ -198,10 +199,10 @@ impl Guests {
     }
 
     /// Creates a process and boots the guest in it.
-    pub(super) fn start(&self, launch: Box<Launch>) -> io::Result<()> {
+    pub(super) fn start(&self, launch: Box<Launch>, volumes: Preparation) -> io::Result<()> {
         let found = found(launch.guest, launch.epoch, launch.leased, Doing::Starting);
         let made_for = MadeFor(launch.guest, launch.epoch);
-        self.begin(made_for, found, Beginning::Boot(launch))
+        self.begin(made_for, found, Beginning::Boot(launch, volumes))
     }
 
     /// Creates a process that waits for the guest. `moves` are the guest's earlier migrations.
@@ -211,6 +212,7 @@ impl Guests {
         migration: MigrationId,
         source: DiskOwner,
         moves: Vec<MigrationId>,
+        volumes: Preparation,
     ) -> io::Result<()> {
         let token = None;
         let doing = Doing::Receiving { migration, token };
@@ -221,7 +223,7 @@ impl Guests {
             source,
             moves,
         };
-        let beginning = Beginning::Receive(launch, coming, self.address);
+        let beginning = Beginning::Receive(launch, coming, self.address, volumes);
         self.begin(made_for, found, beginning)
     }
 

@@ -1,10 +1,10 @@
 //! Resolves what a guest needs to files, taps and CPU features of this host.
 
 use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use godwit_control_plane::agent::Launch;
+use godwit_control_plane::volumes::{Direction, TransitName};
 use godwit_proto::cluster::{MachineCpu, MachineDisk};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -16,14 +16,13 @@ use godwit_vmm::cpu::{Baseline, CpuProfile};
 use super::{net, serial_log};
 use crate::directory::Directory;
 use crate::guest_files::{GuestFiles, Refusal};
-use crate::moving_volumes;
 use crate::pools::is_marked;
 use godwit_image::disk_format::Format;
 
 /// How the content of the volumes that only one node has comes to a guest's process.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OwnVolumes {
-    /// It is on this node, or the volumes were never used.
+    /// It is on this node.
     Here,
     /// It arrives by this migration.
     Arrive(MigrationId),
@@ -32,10 +31,10 @@ pub(super) enum OwnVolumes {
 }
 
 /// Returns the specification of the guest of `launch` for its process on `node`, with only `files` that guests may use.
-/// The process has the directory `dir`. Files of volumes are created where they are missing.
+/// The process has the directory `dir`. The files of its volumes must be [prepared](crate::volumes::Preparation).
 ///
 /// # Errors
-/// Guests may not use a file, this build does not know a CPU feature, or a volume cannot be created.
+/// Guests may not use a file, this build does not know a CPU feature, or a volume cannot be opened.
 pub(super) fn spec(
     launch: &Launch,
     dir: &Path,
@@ -47,10 +46,16 @@ pub(super) fn spec(
     let disks = machine.disks.iter().map(|disk| {
         let path = match own_volumes {
             OwnVolumes::Arrive(migration) if !disk.shared => {
-                arriving_volume(disk, files, migration, node)?
+                let copy = TransitName {
+                    volume: disk.volume,
+                    direction: Direction::Arriving,
+                    migration,
+                    node,
+                };
+                volume(disk, files, &copy.to_string())?
             }
             OwnVolumes::Sampled if !disk.shared => sampled_volume(disk, dir)?,
-            _ => volume(disk, files, node)?,
+            _ => volume(disk, files, &disk.volume.to_string())?,
         };
         Ok(DiskSpec {
             id: disk.id.clone(),
@@ -135,56 +140,26 @@ fn profile(cpu: &MachineCpu) -> Result<String, CodedError> {
     })
 }
 
-/// Returns the file of a volume, and creates or extends it to the volume's size.
-fn volume(disk: &MachineDisk, files: &GuestFiles, node: NodeId) -> Result<PathBuf, CodedError> {
+/// Returns the path of the file `name` in the pool of a disk, if that is a regular file.
+fn volume(disk: &MachineDisk, files: &GuestFiles, name: &str) -> Result<PathBuf, CodedError> {
     let pool = pool_of(disk, files)?;
-    let name = disk.volume.to_string();
-    let made = || -> io::Result<()> {
-        // A blank disk in its place would be the guest's.
-        if moving_volumes::has_arrived(&pool, disk.volume, node)? {
-            let text = "it has just come to this node, and is not in its place yet";
-            return Err(io::Error::other(text));
-        }
-        // Another process may create the file at the same time, with the same result.
-        let file = pool.open_or_make(&name)?;
-        if let Ok(Some(format)) = Format::of(&file)
-            && !format.may_be_on_a_disk()
-        {
-            let (volume, name) = (disk.volume, format.name);
-            tracing::warn!(%volume, "the volume has the format {name}, and guests need raw disks");
-        }
-        if file.metadata()?.len() < disk.size_bytes {
-            file.set_len(disk.size_bytes)?;
-            file.sync_all()?;
-            pool.sync()?;
-        }
-        Ok(())
-    };
-    made().map_err(|error| {
+    let path = pool.path().join(name);
+    let file = pool.open_existing(name).map_err(|error| {
         let text = format!(
-            "cannot open or create volume {} in {}: {error}",
-            disk.volume, disk.pool
+            "cannot open {}, the file of disk {}: {error}",
+            path.display(),
+            disk.id
         );
         CodedError::new(ErrorCode::Disk, text)
-            .with_fix("check that the pool's directory exists and can be written")
+            .with_fix("check that the pool is mounted, and that the file exists and is writable")
     })?;
-    Ok(pool.path().join(name))
-}
-
-/// Returns a file for a volume that arrives by a migration.
-fn arriving_volume(
-    disk: &MachineDisk,
-    files: &GuestFiles,
-    migration: MigrationId,
-    node: NodeId,
-) -> Result<PathBuf, CodedError> {
-    let pool = pool_of(disk, files)?;
-    let made = moving_volumes::make_arriving(&pool, disk, migration, node);
-    let name = made.map_err(|error| {
-        let text = format!("volume {} cannot come to this node: {error}", disk.volume);
-        CodedError::new(ErrorCode::Disk, text)
-    })?;
-    Ok(pool.path().join(name))
+    if let Ok(Some(format)) = Format::of(&file)
+        && !format.may_be_on_a_disk()
+    {
+        let (volume, name) = (disk.volume, format.name);
+        tracing::warn!(%volume, "the volume has the format {name}, and guests need raw disks");
+    }
+    Ok(path)
 }
 
 /// Returns a file in `dir` for samples of a volume.
@@ -205,8 +180,7 @@ fn pool_of(disk: &MachineDisk, files: &GuestFiles) -> Result<Directory, CodedErr
         Refusal::Absent { .. } => no_pool(),
         refusal => refusal.coded(ErrorCode::Disk),
     })?;
-    // Without the mark the pool's file system may not be mounted, and a blank disk would be created below its mount
-    // point.
+    // Without the mark the pool's file system may not be mounted.
     if !is_marked(&pool) {
         return Err(no_pool());
     }
@@ -250,6 +224,8 @@ mod tests {
     fn mark(pool: &Path) {
         let mark = r#"{"cluster":"","pool":""}"#;
         fs::write(pool.join("godwit-pool.json"), mark).unwrap();
+        let volume = machine(pool).disks[0].volume.to_string();
+        fs::write(pool.join(volume), "data").unwrap();
     }
 
     fn launch(pool: &Path) -> Launch {
@@ -294,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_made_once_and_a_shared_one_is_used_without_cache() {
+    fn a_missing_volume_is_not_created_and_a_shared_one_is_used_without_cache() {
         let dir = tempfile::tempdir().unwrap();
         let error = spec(&launch(dir.path()), dir.path()).unwrap_err();
         assert_eq!(
@@ -306,10 +282,10 @@ mod tests {
         let made = spec(&launch(dir.path()), dir.path()).unwrap();
         let disk = &made.disks[0];
         assert!(disk.direct);
-        assert_eq!(fs::metadata(&disk.path).unwrap().len(), 1 << 20);
-        fs::write(&disk.path, vec![7; 2 << 20]).unwrap();
-        spec(&launch(dir.path()), dir.path()).unwrap();
-        assert_eq!(fs::read(&disk.path).unwrap(), vec![7; 2 << 20]);
+        fs::remove_file(&disk.path).unwrap();
+        let error = spec(&launch(dir.path()), dir.path()).unwrap_err();
+        assert!(error.to_string().contains(&disk.path), "{error}");
+        assert!(!Path::new(&disk.path).exists());
         let error = spec(&launch(&dir.path().join("absent")), dir.path()).unwrap_err();
         assert_eq!(error.code(), ErrorCode::Disk);
     }
@@ -364,7 +340,7 @@ mod tests {
             assert_eq!(error.code(), code, "{error}");
             assert!(error.to_string().contains("--guest-files"), "{error}");
         }
-        assert_eq!(fs::read_dir(path.join("closed")).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(path.join("closed")).unwrap().count(), 3);
     }
 
     #[test]
@@ -375,6 +351,7 @@ mod tests {
         let other = dir.path().join("other");
         fs::write(&other, "text").unwrap();
         let volume = launch.machine.disks[0].volume.to_string();
+        fs::remove_file(dir.path().join(&volume)).unwrap();
         symlink(&other, dir.path().join(volume)).unwrap();
         let error = spec(&launch, dir.path()).unwrap_err();
         assert!(error.to_string().contains("is a link"), "{error}");

@@ -27,6 +27,7 @@ use super::usage::{Meter, Traffic, TrafficMeter, Usage, processor_time};
 use super::{end, revived};
 use crate::guest_files::GuestFiles;
 use crate::presence::Presence;
+use crate::volumes::Preparation;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::retained_memory;
 use godwit_guest::guest_process::spawn::{GuestProcess, GuestProgram};
@@ -67,9 +68,9 @@ pub(super) enum Order {
 /// How the supervisor gets its process.
 pub(super) enum Beginning {
     /// Create the process, and boot the guest in it.
-    Boot(Box<Launch>),
+    Boot(Box<Launch>, Preparation),
     /// Create the process, and have it wait for the guest at this address.
-    Receive(Box<Launch>, Coming, IpAddr),
+    Receive(Box<Launch>, Coming, IpAddr, Preparation),
     /// Take over the process that an earlier daemon created.
     Adopt,
 }
@@ -251,9 +252,9 @@ impl GuestSupervisor {
                 *process = Some(adopted);
                 return self.reach();
             }
-            Beginning::Boot(launch) => self.make(&launch, None, process),
-            Beginning::Receive(launch, coming, address) => {
-                self.make(&launch, Some((&coming, address)), process)
+            Beginning::Boot(launch, volumes) => self.make(&launch, None, volumes, process),
+            Beginning::Receive(launch, coming, address, volumes) => {
+                self.make(&launch, Some((&coming, address)), volumes, process)
             }
         };
         made.map_err(|error| {
@@ -609,6 +610,11 @@ fn stage(leaving: &Leaving, over: bool) -> Stage {
         Leaving::Copying => Stage::Copying,
         Leaving::AwaitsWindow => Stage::WantsWindow,
         Leaving::MaySwitch => Stage::MaySwitch,
+        // The cluster has revived the VM under a later epoch, and the process still reports its last migration.
+        Leaving::Ended {
+            parting: Parting::NeverRan(error) | Parting::Unconfirmed(error),
+            ..
+        } if !over => Stage::Kept(error.clone()),
         Leaving::Ended { parting, .. } => match parting {
             // If the guest never ran at the target, the target reports that.
             Parting::Moved | Parting::NeverRan(_) => relinquished(false, None),

@@ -333,7 +333,7 @@ impl GuestSlot {
                 Ok(())
             }
             Request::InjectFaults { faults } => self.inject_faults(&faults),
-            Request::Mandate(mandate) => self.cluster.holder().take(mandate),
+            Request::Mandate(mandate) => self.take_mandate(mandate),
             Request::Prove(proof) => {
                 self.cluster.holder().prove(proof);
                 Ok(())

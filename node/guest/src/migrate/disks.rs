@@ -143,6 +143,18 @@ impl Disks {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Gives each file the [handover mark](godwit_control_plane::volumes::FileFacts::has_handover_mark), by which the
+    /// node finds out after a crash that the VM may have written to these copies.
+    pub fn mark_handover(&self) -> Result<(), CodedError> {
+        let mut disks = self.disks.iter();
+        let marked = disks.try_for_each(|disk| disk.content.append_mark());
+        marked.map_err(|error| {
+            let text = format!("cannot write to the copy of a disk at the target: {error}");
+            CodedError::new(ErrorCode::Disk, text)
+                .with_fix("check the free space of the target's pool")
+        })
+    }
+
     /// Returns when everything that has arrived is on stable storage: the guest was told so of a part.
     pub fn settle(&self) -> Result<(), PortError> {
         let synced = self.sync_all();

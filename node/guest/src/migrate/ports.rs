@@ -160,7 +160,10 @@ impl ports::Pausable for GuestPort {
     fn resume(&self) -> Result<(), PortError> {
         let run = || self.guest.resume().map_err(|error| error.coded());
         let runs = match self.arrives {
-            true => self.holder.handed_over(run),
+            true => self.holder.handed_over(|| {
+                self.disks.as_deref().map_or(Ok(()), Disks::mark_handover)?;
+                run()
+            }),
             false => self.holder.goes_on(run),
         };
         Ok(runs?)

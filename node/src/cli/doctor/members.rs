@@ -32,6 +32,8 @@ pub(super) fn look(own: &str, nodes: &[Node], usage: &Usage) -> Vec<Finding> {
     {
         findings.push(jail(lacks));
     }
+    let own_files = usage.nodes.get(own).map(|usage| &usage.unexplained_files);
+    findings.extend(own_files.and_then(|files| unexplained(files)));
     if others.is_empty() {
         return findings;
     }
@@ -58,6 +60,15 @@ fn jail(lacks: &[String]) -> Finding {
             Finding::note("jail", text).with_fix("run the node as root, on Linux 6.7 or newer")
         }
     }
+}
+
+fn unexplained(files: &[String]) -> Option<Finding> {
+    let text = format!(
+        "files that are not volumes of this node: {}",
+        some(files.iter().map(String::as_str))
+    );
+    let fix = "delete them, or import one with `godwit volume create NAME --from FILE`";
+    (!files.is_empty()).then(|| Finding::note("pools", text).with_fix(fix))
 }
 
 fn reached(others: &[&Node], usage: &Usage) -> Finding {

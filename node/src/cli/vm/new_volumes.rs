@@ -59,6 +59,7 @@ impl Place {
             size_bytes,
             image: None,
             seed: None,
+            content_follows: false,
         }
     }
 }

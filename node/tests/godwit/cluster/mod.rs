@@ -30,6 +30,7 @@ mod sites;
 mod stamps;
 mod streams;
 mod upgrade;
+mod volume_safety;
 mod witness;
 
 use std::collections::BTreeSet;
@@ -109,7 +110,17 @@ impl Cluster {
         )
     }
 
+    /// As [`Self::of`], with leases of the default length, for tests that must act before one expires.
+    fn with_long_leases(count: usize) -> Self {
+        drop(whole_machine());
+        Self::initialized(&[], (0..count).map(|_| Site::shared()).collect())
+    }
+
     fn set_up(sites: Vec<Site>) -> Self {
+        Self::initialized(&["--fast-leases"], sites)
+    }
+
+    fn initialized(options: &[&str], sites: Vec<Site>) -> Self {
         let count = sites.len();
         let dir = tempfile::tempdir().unwrap();
         let nodes = NAMES.iter().zip(sites).map(|(name, site)| Node {
@@ -127,7 +138,7 @@ impl Cluster {
             let token = (index > 0).then(|| cluster.token());
             let mut command = site.godwit();
             match &token {
-                None => command.args(["cluster", "init", "--fast-leases"]),
+                None => command.args(["cluster", "init"]).args(options),
                 Some(token) => command.args(["cluster", "join", token]),
             };
             command.args(["--name", name, "--listen", &listen, "--data-dir"]);

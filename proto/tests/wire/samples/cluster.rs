@@ -9,7 +9,7 @@ use godwit_proto::cluster::{
     NodeProcessor, NodeState, ObjectRef, Observed, ObservedState, Operation, OperationKind,
     OperationState, Owner, Ownership, PlacementRule, PlannedMove, Pool, PoolKind, Reign, Response,
     RoomForNodeLoss, RuleKind, RunIntent, Scheduling, Scope, Settings, StateHeader, Strategy,
-    Strength, Volume, VolumeAttachment, Window, XsaveComponent,
+    Strength, Volume, VolumeAttachment, VolumeContent, Window, XsaveComponent,
 };
 use godwit_proto::guest::{BootSpec, HugePages, Kernel};
 use godwit_proto::id::{
@@ -470,6 +470,7 @@ fn objects() -> Vec<Sample> {
             },
         ),
         record("room-for-node-loss", RoomForNodeLoss { kept: true }),
+        record("volume-content", VolumeContent { is_blank: true }),
         record("response-applied", Response::Applied(applied())),
         record("response-refused", Response::Refused(coded_error())),
         record(

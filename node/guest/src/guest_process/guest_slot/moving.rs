@@ -13,7 +13,7 @@ use godwit_migration::transport::{Fingerprint, Token};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 use godwit_proto::migrate::Mode;
-use godwit_proto::process::{ExitReason, MigrateRequest};
+use godwit_proto::process::{ExitReason, Mandate, MandateState, MigrateRequest};
 use godwit_vmm::guest::{Guest, InheritedResources};
 use tokio::sync::watch;
 
@@ -118,6 +118,7 @@ impl GuestSlot {
             }
             _ => Migration::None,
         };
+        self.forget_handover_if_revived();
         // A guest of a cluster that was given away runs here again only under a later epoch.
         if let (Some(Outcome::NeverStarted(_)), Ok(receipt)) = (&outcome, &mut moved)
             && !owned
@@ -146,6 +147,24 @@ impl GuestSlot {
             self.end(ExitReason::Migrated);
         }
         moved
+    }
+
+    /// Takes a mandate: the first, or a later one that revives the VM.
+    pub(super) fn take_mandate(&self, mandate: Mandate) -> Result<(), CodedError> {
+        self.holder().take(mandate)?;
+        self.forget_handover_if_revived();
+        Ok(())
+    }
+
+    /// The cluster may revive the VM before or after its migration ends unconfirmed. It can then migrate again.
+    fn forget_handover_if_revived(&self) {
+        let standing = self.holder().standing();
+        if standing.is_some_and(|(_, state, _)| state != MandateState::Over) {
+            let mut migration = self.migration();
+            if let Migration::GivenAway { .. } = *migration {
+                *migration = Migration::None;
+            }
+        }
     }
 
     /// Forecasts the result of [`GuestSlot::migrate`]: watches the guest for about `watch` and sends samples of its

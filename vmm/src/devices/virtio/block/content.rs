@@ -145,6 +145,14 @@ impl DiskContent {
         self.disk.sync()
     }
 
+    /// Appends a byte to the file, past the end of the disk. The next flush makes the new length durable.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn append_mark(&self) -> io::Result<()> {
+        self.disk.file().write_all_at(&[0], self.disk.bytes())
+    }
+
     /// Starts to log writes.
     pub fn start_log(&self) {
         let words = self.written.words.get_or_init(|| {

@@ -1,0 +1,25 @@
+//! The rules for the files of volumes in local pools: which copy is the volume, and when another may be deleted.
+//!
+//! ```text
+//! source  VOLUME, and a hard link VOLUME.leaving.MIGRATION.NODE  --> deleted when the log names the target
+//! target  VOLUME.arriving.MIGRATION.NODE                         --> renamed to VOLUME when the log names the target
+//! ```
+//!
+//! A copy is identified by the migration that created it. The target syncs its copy before the source may hand the VM
+//! over, so once the log names the target, a durable copy exists that is at least as new as the source's. A copy that
+//! the log does not prove outdated is kept and reported.
+//!
+//! Everything here is pure: the cluster's state and a directory listing go in, [`FileOp`]s come out. The daemon and the
+//! simulation carry them out.
+
+mod files;
+mod handover;
+mod prepare;
+mod reconcile;
+#[cfg(test)]
+mod tests;
+
+pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
+pub use handover::{Handover, amend, deciding_volumes, doubt, may_need_amending};
+pub use prepare::{VolumeError, before_arrival, before_boot, before_departure};
+pub use reconcile::{Reconciliation, Unexplained, reconcile};

@@ -1,0 +1,155 @@
+//! Prepares the files of a volume for a start or a migration. The caller [reconciles](super::reconcile()) them first.
+
+use godwit_proto::cluster::{Migration, MigrationPhase, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, MigrationId, NodeId};
+
+use super::files::{Direction, FileOp, TransitName, VolumeFiles};
+use crate::state::{State, may_be_created_blank};
+
+/// Why a volume cannot be used on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VolumeError {
+    /// The volume has data, and its file is missing or empty.
+    Missing,
+    /// This file competes with another for being the volume.
+    Conflict(TransitName),
+    /// The log no longer says that the volume is here, or that it migrates here.
+    Outdated,
+    /// A process uses a file of the volume in the directory to which it should migrate.
+    InUse,
+}
+
+impl VolumeError {
+    /// The error for users. `directory` is the path of the pool on this node.
+    #[must_use]
+    pub fn coded(&self, volume: &Volume, directory: &str) -> CodedError {
+        let (name, path) = (&volume.meta.name, format!("{directory}/{}", volume.id));
+        let (text, fix) = match self {
+            Self::Missing => (
+                format!("the file of volume {name} is missing or empty: {path}"),
+                format!(
+                    "mount the pool's file system or restore the file; to start with a blank disk instead, run \
+                     `truncate -s {} FILE` on that path",
+                    volume.size_bytes
+                ),
+            ),
+            Self::Conflict(copy) => (
+                format!(
+                    "volume {name} has conflicting copies in {directory}, such as {copy}, and the cluster cannot tell \
+                     which is current"
+                ),
+                format!(
+                    "compare the files whose names begin with {}, give the one to use that name, and move the others \
+                     out of the directory",
+                    volume.id
+                ),
+            ),
+            Self::Outdated => (
+                format!("volume {name} is no longer assigned to this node"),
+                "try again".into(),
+            ),
+            Self::InUse => (
+                format!("volume {name} cannot migrate to this node: {path} exists and is in use"),
+                "if both nodes use the same directory, create a pool of kind shared for it".into(),
+            ),
+        };
+        CodedError::new(ErrorCode::Disk, text).with_fix(fix)
+    }
+}
+
+/// Decides whether a VM may boot on `me` under `epoch` from the `files` of a volume, local or shared.
+///
+/// # Errors
+/// The VM would boot from a blank disk in place of its data, or from one of several copies.
+pub fn before_boot(
+    volume: &Volume,
+    me: NodeId,
+    epoch: Epoch,
+    files: &VolumeFiles,
+) -> Result<Vec<FileOp>, VolumeError> {
+    if volume.node.is_some_and(|node| node != me) {
+        return Err(VolumeError::Outdated);
+    }
+    if let Some((copy, _)) = files.of(Direction::Arriving).next() {
+        return Err(VolumeError::Conflict(copy));
+    }
+    let found_bytes = files.main.map_or(0, |main| main.size_bytes);
+    if found_bytes == 0 && !may_be_created_blank(volume, epoch) {
+        return Err(VolumeError::Missing);
+    }
+    // An operator may have put a smaller image in the file's place.
+    let create = (found_bytes < volume.size_bytes).then(|| FileOp::Create {
+        name: volume.id.to_string(),
+        size_bytes: volume.size_bytes,
+    });
+    Ok(create.into_iter().collect())
+}
+
+/// Clears the way for the copy that `migration` brings to `me`, and creates its file. Afterwards it is this node's only
+/// arriving copy of the volume, so that an earlier attempt can never be mistaken for it.
+///
+/// `is_main_locked` says whether a process has locked the file that is named after the volume.
+///
+/// # Errors
+/// The migration has ended, or the source uses this very directory.
+pub fn before_arrival(
+    state: &State,
+    me: NodeId,
+    migration: MigrationId,
+    files: &VolumeFiles,
+    is_main_locked: bool,
+) -> Result<Vec<FileOp>, VolumeError> {
+    let is_pending =
+        |found: &&Migration| found.target == me && found.phase == MigrationPhase::Prepared;
+    let source = state.migration(migration).filter(is_pending);
+    let source = source.ok_or(VolumeError::Outdated)?.source;
+    // Only this makes every copy here outdated.
+    let volume = state.volume(files.volume);
+    let volume = volume.filter(|volume| volume.node == Some(source));
+    let volume = volume.ok_or(VolumeError::Outdated)?;
+
+    let mut ops = Vec::new();
+    let mut links = files.of(Direction::Leaving);
+    if links.any(|(_, link)| files.is_main(link)) {
+        ops.push(FileOp::remove(&volume.id));
+    } else if files.main.is_some() {
+        if is_main_locked {
+            return Err(VolumeError::InUse);
+        }
+        // Nothing says where this file came from, so it is kept for the operator.
+        let aside = format!("{}.stale.{migration}", volume.id);
+        ops.push(FileOp::rename(&volume.id, &aside));
+    }
+    ops.extend(files.transit.iter().map(|(name, _)| FileOp::remove(name)));
+    let copy = TransitName {
+        volume: volume.id,
+        direction: Direction::Arriving,
+        migration,
+        node: me,
+    };
+    ops.push(FileOp::Create {
+        name: copy.to_string(),
+        size_bytes: volume.size_bytes,
+    });
+    Ok(ops)
+}
+
+/// Records that the file of a volume leaves `me` by `migration`, which permits its deletion afterwards.
+#[must_use]
+pub fn before_departure(me: NodeId, migration: MigrationId, files: &VolumeFiles) -> Vec<FileOp> {
+    let link = TransitName {
+        volume: files.volume,
+        direction: Direction::Leaving,
+        migration,
+        node: me,
+    };
+    let is_linked = files.transit.iter().any(|(name, _)| *name == link);
+    // With conflicting copies, the VM may be using another file than the main one.
+    let is_certain = files.main.is_some() && files.of(Direction::Arriving).next().is_none();
+    let op = (is_certain && !is_linked).then(|| FileOp::Link {
+        name: files.volume.to_string(),
+        to: link.to_string(),
+    });
+    op.into_iter().collect()
+}

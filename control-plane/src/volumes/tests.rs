@@ -1,0 +1,278 @@
+//! What the simulation does not produce: directories left by earlier releases, removed nodes, deleted volumes, and
+//! files that an operator has touched.
+
+use godwit_proto::cluster::{
+    AbortCause, Command, GuestCommand, MigrationCommand, MigrationReason, NodeCommand,
+    ObservedState, ResourceCommand, VolumeContent,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, MigrationId, VolumeId};
+use godwit_proto::migrate::Terms;
+
+use super::*;
+use crate::controller::desired;
+use crate::state::tests::moved_volumes::{POOL, VOLUME};
+use crate::state::tests::ownership::World;
+use crate::state::tests::restored;
+
+const SIZE: u64 = 4096;
+
+fn id(number: u8) -> MigrationId {
+    MigrationId::from_bytes([number; 16])
+}
+
+impl World {
+    fn run(&mut self, command: MigrationCommand) {
+        self.workload.apply(Command::Migration(command)).unwrap();
+    }
+
+    /// Begins a migration to the second node.
+    fn begin(&mut self, number: u8) {
+        self.run(MigrationCommand::PrepareWithVolumes {
+            migration: id(number),
+            guest: self.guest,
+            target: self.nodes[1],
+            reason: MigrationReason::Asked,
+            terms: Terms::default(),
+            expected: None,
+        });
+    }
+
+    fn hand_over(&mut self, number: u8) {
+        self.begin(number);
+        let migration = id(number);
+        self.run(MigrationCommand::OpenWindow { migration });
+    }
+
+    fn migrate(&mut self, number: u8) {
+        self.hand_over(number);
+        let migration = id(number);
+        let epoch = self.workload.state.migration(migration).unwrap().successor;
+        self.run(MigrationCommand::Complete {
+            migration,
+            epoch,
+            receipt: None,
+        });
+    }
+
+    fn end(&mut self, number: u8, cause: AbortCause) {
+        self.run(MigrationCommand::Abort {
+            migration: id(number),
+            cause,
+            error: CodedError::new(ErrorCode::Other, "it failed"),
+        });
+    }
+
+    fn lose_target(&mut self) {
+        let (state, node) = (&self.workload.state, self.nodes[1]);
+        let lapse = NodeCommand::LapseLease {
+            node,
+            incarnation: state.lease(node).unwrap().incarnation,
+            reign: state.reign(),
+        };
+        self.workload.apply(Command::Node(lapse)).unwrap();
+    }
+
+    fn remove_target(&mut self) {
+        let (node, force) = (self.nodes[1], true);
+        let remove = Command::Node(NodeCommand::Remove { node, force });
+        self.workload.apply(remove).unwrap();
+    }
+
+    fn name(&self, node: usize, direction: Direction, number: u8) -> String {
+        let name = TransitName {
+            volume: VOLUME,
+            direction,
+            migration: id(number),
+            node: self.nodes[node],
+        };
+        name.to_string()
+    }
+
+    /// Files by name and inode.
+    fn files(&self, node: usize, files: &[(&str, u64)]) -> VolumeFiles {
+        let size_bytes = SIZE;
+        let facts = |(name, inode): &(&str, u64)| {
+            (
+                (*name).into(),
+                FileFacts {
+                    size_bytes,
+                    inode: *inode,
+                },
+            )
+        };
+        Listing::new(self.nodes[node], files.iter().map(facts)).into_files(VOLUME)
+    }
+
+    fn reconciled(&self, node: usize, files: &[(&str, u64)]) -> Reconciliation {
+        reconcile(
+            &self.workload.state,
+            self.nodes[node],
+            POOL,
+            &self.files(node, files),
+        )
+    }
+}
+
+#[test]
+fn only_the_copy_of_the_last_migration_becomes_the_volume() {
+    let mut world = World::with_volume();
+    world.begin(1);
+    world.end(1, AbortCause::NotOpened);
+    world.migrate(2);
+    let [partial, whole] = [1, 2].map(|number| world.name(1, Direction::Arriving, number));
+    let plan = world.reconciled(1, &[(&partial, 1), (&whole, 2)]);
+    assert_eq!(
+        plan.ops,
+        [FileOp::remove(&partial), FileOp::rename(&whole, &VOLUME)]
+    );
+
+    let plan = world.reconciled(1, &[(&partial, 1)]);
+    assert_eq!((plan.ops.len(), plan.unexplained.len()), (0, 1));
+}
+
+#[test]
+fn of_two_copies_that_could_be_the_volume_both_are_kept_and_neither_boots() {
+    let mut world = World::with_volume();
+    world.migrate(1);
+    let (main, copy) = (VOLUME.to_string(), world.name(1, Direction::Arriving, 1));
+    let files = [(&*main, 1), (&*copy, 2)];
+    let plan = world.reconciled(1, &files);
+    assert_eq!((plan.ops.len(), &plan.unexplained[0].name), (0, &copy));
+    let volume = world.workload.state.volume(VOLUME).unwrap();
+    let refused = before_boot(
+        volume,
+        world.nodes[1],
+        Epoch::new(3),
+        &world.files(1, &files),
+    );
+    let message = refused.unwrap_err().coded(volume, "/pool").message;
+    assert!(message.contains(&copy), "{message}");
+}
+
+#[test]
+fn the_source_deletes_only_its_own_file_and_only_while_a_member_has_the_volume() {
+    let mut world = World::with_volume();
+    world.migrate(1);
+    let (main, link) = (VOLUME.to_string(), world.name(0, Direction::Leaving, 1));
+    let own = [(&*main, 1), (&*link, 1)];
+    assert_eq!(
+        world.reconciled(0, &own).ops,
+        [FileOp::remove(&main), FileOp::remove(&link)]
+    );
+    let plan = world.reconciled(0, &[(&main, 2), (&link, 1)]);
+    assert_eq!(plan.ops, [FileOp::remove(&link)]);
+    assert_eq!(plan.unexplained[0].name, main);
+
+    world.lose_target();
+    world.remove_target();
+    let plan = world.reconciled(0, &own);
+    assert_eq!((plan.ops.len(), plan.unexplained.len()), (0, 1));
+}
+
+#[test]
+fn the_kept_image_of_a_deleted_volume_outlives_a_cancelled_migration() {
+    let mut world = World::with_volume();
+    world.begin(1);
+    world.end(1, AbortCause::NotOpened);
+    world.report(ObservedState::Stopped).unwrap();
+    let (guest, expected) = (world.guest, None);
+    world
+        .guest_command(GuestCommand::Delete { guest, expected })
+        .unwrap();
+    let delete = ResourceCommand::DeleteVolume { id: VOLUME };
+    world.workload.apply(Command::Resource(delete)).unwrap();
+    let (main, link) = (VOLUME.to_string(), world.name(0, Direction::Leaving, 1));
+    let plan = world.reconciled(0, &[(&main, 1), (&link, 1)]);
+    assert_eq!(plan.ops, [FileOp::remove(&link)]);
+}
+
+#[test]
+fn a_leftover_file_is_set_aside_for_an_arriving_volume_unless_it_is_in_use() {
+    let mut world = World::with_volume();
+    world.begin(1);
+    let main = VOLUME.to_string();
+    let files = world.files(1, &[(&main, 1)]);
+    let plan = |is_locked| {
+        before_arrival(
+            &world.workload.state,
+            world.nodes[1],
+            id(1),
+            &files,
+            is_locked,
+        )
+    };
+    assert_eq!(plan(true), Err(VolumeError::InUse));
+    let aside = format!("{VOLUME}.stale.{}", id(1));
+    assert_eq!(plan(false).unwrap()[0], FileOp::rename(&main, &aside));
+}
+
+#[test]
+fn a_target_that_cannot_find_its_copy_reports_nothing() {
+    let mut world = World::with_volume();
+    world.hand_over(1);
+    let gone = Command::Migration(MigrationCommand::Abort {
+        migration: id(1),
+        cause: AbortCause::TargetGone,
+        error: CodedError::new(ErrorCode::Other, "it died"),
+    });
+    let state = &world.workload.state;
+    assert_eq!(deciding_volumes(state, world.nodes[1], &gone).len(), 1);
+    for files in [None, Some(VolumeFiles::none(VOLUME))] {
+        assert_eq!(amend(state, gone.clone(), Handover::of([files])), None);
+    }
+}
+
+#[test]
+fn old_memory_is_not_revived_when_its_target_is_removed_by_force() {
+    let revives = |world: &World| desired(&world.workload.state, world.nodes[0]).guests[0].revives;
+    let mut world = World::with_volume();
+    world.hand_over(1);
+    world.end(1, AbortCause::TargetNeverRan);
+    assert_eq!(revives(&world), Some(Epoch::new(1)));
+
+    let mut world = World::with_volume();
+    world.hand_over(1);
+    world.lose_target();
+    let state = &world.workload.state;
+    let (node, advice) = doubt(state, state.volume(VOLUME).unwrap()).unwrap();
+    assert!(
+        node == world.nodes[1] && advice.contains("node remove n2 --force"),
+        "{advice}"
+    );
+    world.remove_target();
+    assert_eq!(revives(&world), None);
+}
+
+#[test]
+fn a_file_is_created_only_for_a_volume_that_never_had_data() {
+    let mut world = World::with_volume();
+    let home = world.nodes[0];
+    for (number, is_blank) in [(1, Some(true)), (2, Some(false)), (3, None)] {
+        let command = Command::Resource(ResourceCommand::CreateVolume {
+            id: VolumeId::from_bytes([number; 16]),
+            name: format!("v{number}"),
+            pool: POOL,
+            node: Some(home),
+            size_bytes: SIZE,
+        });
+        let command = match is_blank {
+            Some(is_blank) => Command::WithContent {
+                command: Box::new(command),
+                content: VolumeContent { is_blank },
+            },
+            None => command,
+        };
+        world.workload.apply(command).unwrap();
+    }
+    let state = restored(&world.workload.state);
+    let creates = |id: VolumeId, epoch| {
+        let volume = state.volume(id).unwrap();
+        before_boot(volume, home, Epoch::new(epoch), &VolumeFiles::none(id)).is_ok()
+    };
+    let [blank, imported, released] = [1, 2, 3].map(|number| VolumeId::from_bytes([number; 16]));
+    assert!(creates(blank, 1) && creates(blank, 5));
+    assert!(!creates(imported, 1));
+    assert!(creates(released, 1) && !creates(released, 2));
+    assert!(!creates(VOLUME, 1), "a VM has run on it");
+}

@@ -1,0 +1,285 @@
+//! No flushed write is lost, whatever happens to a migration, a node or a file.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+
+use godwit_guest::guest_process::client::Client;
+use godwit_proto::process::Leaving;
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::process::{Signal, kill_process};
+use serde_json::Value;
+
+use super::Cluster;
+use crate::support::field;
+
+const WRITES: &str = "heartbeat=20 every=200 blk=rate:100,size:1M,flush:1";
+const IDLE: &str = "heartbeat=20";
+/// A migration whose first round takes some seconds, and which then switches.
+const SLOWLY: &str = "vm migrate g --to b --detach --mode pre-copy --bandwidth 2M --compression off --downtime-limit 60000";
+
+impl Cluster {
+    fn with_default_pool(count: usize) -> Self {
+        let cluster = Self::of(count);
+        cluster.reached_by("default", count);
+        cluster
+    }
+
+    fn default_pool(&self, node: usize) -> PathBuf {
+        self.nodes[node].dir.join("guest-volumes")
+    }
+
+    /// The names of a node's files of a volume.
+    fn copies(&self, node: usize, volume: &str) -> Vec<String> {
+        let files = fs::read_dir(self.default_pool(node)).unwrap().flatten();
+        let names = files.map(|file| file.file_name().into_string().unwrap());
+        names.filter(|name| name.starts_with(volume)).collect()
+    }
+
+    /// Creates volume `v` on the first node from 4 MiB that do not compress. Returns its id and content.
+    fn import_volume(&self) -> (String, Vec<u8>) {
+        let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let content: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+        let image = self._dir.path().join("image");
+        fs::write(&image, &content).unwrap();
+        let created = self.done(
+            0,
+            &["volume", "create", "v", "--from", image.to_str().unwrap()],
+        );
+        (created["id"].as_str().unwrap().into(), content)
+    }
+
+    /// Runs VM `g` with volume `v` on the first node.
+    fn run_with_volume(&self, cmdline: &str) {
+        self.create_with(0, "g", "never", cmdline, &["--disk", "v", "--node", "a"]);
+        self.until("the VM runs", |cluster| cluster.runs_on(0, "g"));
+    }
+
+    fn volume_v(&self) -> Value {
+        self.done(0, &["volume", "list"])["items"][0].clone()
+    }
+
+    fn source_stage(&self) -> Option<Leaving> {
+        let mut client = Client::connect(self.sockets(0).first()?).ok()?;
+        Some(client.standing().ok()?.departure?.stage)
+    }
+
+    fn begin_slow_migration(&self) {
+        self.done(0, &SLOWLY.split(' ').collect::<Vec<_>>());
+        self.until("the source copies", |cluster| {
+            matches!(cluster.source_stage()?, Leaving::Copying).then_some(())
+        });
+    }
+
+    fn await_phase(&self, migration: &str, phase: &str) {
+        self.until(&format!("{migration} is {phase}"), |cluster| {
+            let all = cluster.done(0, &["migration", "list"]);
+            let mut all = all["items"].as_array()?.iter();
+            all.any(|found| found["name"] == migration && found["phase"] == phase)
+                .then_some(())
+        });
+    }
+
+    /// Hands `g` over to the second node while that node's daemon is dead, so that the log does not learn of it. Returns
+    /// the last write that the VM is known to have flushed there.
+    fn hand_over_unreported(&mut self) -> u64 {
+        self.until("the VM writes", |cluster| cluster.last_line(0, "blk "));
+        self.begin_slow_migration();
+        self.kill(1);
+        self.await_phase("g-2", "window-open");
+        // The source's daemon would do this once the target's has seen the open window.
+        Client::connect(&self.sockets(0)[0])
+            .unwrap()
+            .open_window()
+            .unwrap();
+        let durable = |cluster: &Self| Some(field(&cluster.last_line(1, "blk ")?, "durable"));
+        let first = self.until("the VM writes at the target", durable);
+        self.until("the VM flushes more", |cluster| {
+            durable(cluster).filter(|now| *now > first)
+        })
+    }
+
+    fn kill_vms(&self, node: usize) {
+        for process in self.process_ids(node) {
+            kill_process(process, Signal::KILL).unwrap();
+        }
+    }
+
+    /// Waits until `g` has booted again on a node. Returns the last write that it found on its disk.
+    fn found_after_boot(&self, node: usize) -> u64 {
+        self.until("the VM boots again", |cluster| {
+            let mut logs = cluster.sockets(node).into_iter();
+            logs.find_map(|socket| {
+                let log = fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
+                let mut lines = log
+                    .split_inclusive('\n')
+                    .filter(|line| line.ends_with('\n'));
+                let line = lines.find(|line| line.starts_with("blk-verify "))?;
+                (field(line, "run") > 0).then(|| field(line, "last"))
+            })
+        })
+    }
+
+    /// Waits until the only file of a volume is its own on `node`.
+    fn await_only_copy(&self, node: usize, volume: &str) {
+        self.until("one file of the volume is left", |cluster| {
+            let is_right = |index| match index == node {
+                true => cluster.copies(index, volume) == [volume],
+                false => cluster.copies(index, volume).is_empty(),
+            };
+            (0..cluster.nodes.len()).all(is_right).then_some(())
+        });
+    }
+
+    fn await_lost(&self, node: &str) {
+        self.until("the node is lost", |cluster| {
+            (cluster.done(0, &["node", "show", node])["state"] == "lost").then_some(())
+        });
+    }
+
+    /// Two nodes, and a VM that has flushed writes at the target of an unreported handover: the cluster, the volume's id
+    /// and the last of these writes.
+    fn after_unreported_handover() -> (Self, String, u64) {
+        let mut cluster = Self::with_long_leases(2);
+        cluster.reached_by("default", 2);
+        let (volume, _) = cluster.import_volume();
+        cluster.run_with_volume(WRITES);
+        let flushed = cluster.hand_over_unreported();
+        (cluster, volume, flushed)
+    }
+}
+
+#[test]
+fn the_partial_copy_of_a_cancelled_migration_never_becomes_the_volume() {
+    let cluster = Cluster::with_default_pool(2);
+    let (volume, content) = cluster.import_volume();
+    cluster.run_with_volume(IDLE);
+    cluster.begin_slow_migration();
+    let partial = cluster.default_pool(1).join(&cluster.copies(1, &volume)[0]);
+    cluster.done(0, &["migration", "cancel", "g-2"]);
+    cluster.await_phase("g-2", "aborted");
+    cluster.begin_slow_migration();
+    // As if the target had not got around to deleting it.
+    fs::write(partial, vec![0; content.len()]).unwrap();
+    cluster.await_phase("g-3", "completed");
+    cluster.await_only_copy(1, &volume);
+    cluster.until("the volume has its content", |cluster| {
+        (fs::read(cluster.default_pool(1).join(&volume)).unwrap() == content).then_some(())
+    });
+}
+
+#[test]
+fn a_vm_whose_target_restarts_before_the_commit_boots_there_with_every_flushed_write() {
+    let (mut cluster, volume, flushed) = Cluster::after_unreported_handover();
+    cluster.kill_vms(1);
+    cluster.start(1);
+    assert!(cluster.found_after_boot(1) >= flushed);
+    cluster.await_only_copy(1, &volume);
+}
+
+#[test]
+fn when_both_ends_of_a_handover_die_both_copies_are_kept_until_the_target_is_back() {
+    let (mut cluster, volume, flushed) = Cluster::after_unreported_handover();
+    cluster.kill(0);
+    cluster.kill_vms(0);
+    cluster.kill_vms(1);
+    cluster.start(0);
+    cluster.await_phase("g-2", "aborted");
+    let doubt = &cluster.volume_v()["in_doubt"];
+    assert_eq!(doubt["node"]["name"], "b", "{doubt}");
+    assert!(cluster.copies(0, &volume).contains(&volume));
+
+    cluster.start(1);
+    assert!(cluster.found_after_boot(1) >= flushed);
+    cluster.await_only_copy(1, &volume);
+}
+
+#[test]
+fn a_vm_boots_afresh_when_the_target_that_ran_it_is_removed_by_force() {
+    let (cluster, _, _) = Cluster::after_unreported_handover();
+    cluster.kill_vms(1);
+    let old_log = File::open(cluster.sockets(0)[0].with_file_name("serial.log")).unwrap();
+    let before = old_log.metadata().unwrap().len();
+    cluster.await_lost("b");
+    let listed = cluster.ask(0, &["volume", "list"]).document;
+    assert_eq!(listed["items"][0]["in_doubt"]["node"]["name"], "b");
+    cluster.done(0, &["node", "remove", "b", "--force"]);
+    cluster.found_after_boot(0);
+    assert_eq!(
+        old_log.metadata().unwrap().len(),
+        before,
+        "the old memory ran again"
+    );
+}
+
+#[test]
+fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
+    let cluster = Cluster::with_default_pool(2);
+    let (volume, _) = cluster.import_volume();
+    cluster.run_with_volume(IDLE);
+    let process = cluster.process_ids(0);
+    cluster.begin_slow_migration();
+    let copy = File::open(cluster.default_pool(1).join(&cluster.copies(1, &volume)[0])).unwrap();
+    fcntl_lock(&copy, FlockOperation::NonBlockingLockShared).unwrap();
+    cluster.await_phase("g-2", "aborted");
+    cluster.await_only_copy(0, &volume);
+    cluster.until("the VM runs", |cluster| cluster.runs_on(0, "g"));
+    assert_eq!(cluster.process_ids(0), process);
+    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    cluster.await_only_copy(1, &volume);
+}
+
+#[test]
+fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
+    let cluster = Cluster::with_default_pool(1);
+    let (imported, _) = cluster.import_volume();
+    let blank = cluster.done(0, &["volume", "create", "w", "--size", "1M"]);
+    cluster.create_with(0, "used", "never", IDLE, &["--disk", "w"]);
+    cluster.done(0, &["vm", "stop", "used", "--force"]);
+    cluster.create_with(0, "new", "never", IDLE, &["--disk", "v", "--no-start"]);
+    for (vm, volume) in [("used", blank["id"].as_str().unwrap()), ("new", &imported)] {
+        let (file, aside) = (
+            cluster.default_pool(0).join(volume),
+            cluster._dir.path().join(vm),
+        );
+        fs::rename(&file, &aside).unwrap();
+        let error = cluster.refused(0, &["vm", "start", vm], 13);
+        assert!(
+            error.contains(volume) && error.contains("missing"),
+            "{error}"
+        );
+        assert!(!file.exists());
+        fs::rename(&aside, &file).unwrap();
+        cluster.until("the VM is restarted", |cluster| cluster.runs_on(0, vm));
+    }
+}
+
+#[test]
+fn a_leftover_copy_is_reported_and_kept_and_does_not_block_a_migration() {
+    let cluster = Cluster::with_default_pool(2);
+    let (volume, _) = cluster.import_volume();
+    cluster.run_with_volume(IDLE);
+    fs::write(cluster.default_pool(1).join(&volume), "left over").unwrap();
+    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    let aside = cluster.until("doctor reports the file", |cluster| {
+        let mut copies = cluster.copies(1, &volume).into_iter();
+        let aside = copies.find(|name| name.contains(".stale."))?;
+        let data_dir = cluster.nodes[1].dir.to_str()?;
+        let findings = cluster.ask(1, &["doctor", "--data-dir", data_dir]).document;
+        findings.to_string().contains(&aside).then_some(aside)
+    });
+    assert_eq!(
+        fs::read(cluster.default_pool(1).join(aside)).unwrap(),
+        b"left over"
+    );
+}
+
+#[test]
+fn a_volume_of_a_removed_node_can_be_deleted() {
+    let mut cluster = Cluster::with_default_pool(2);
+    cluster.done(0, &["volume", "create", "v", "--size", "1M", "--node", "b"]);
+    cluster.kill(1);
+    cluster.await_lost("b");
+    cluster.done(0, &["node", "remove", "b", "--force"]);
+    cluster.done(0, &["volume", "delete", "v"]);
+    assert_eq!(cluster.volume_v(), Value::Null);
+}
