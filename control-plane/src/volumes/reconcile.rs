@@ -119,8 +119,10 @@ impl Pass<'_> {
             Location::Here(_) => false,
             Location::Nowhere => is_completed,
         };
-        if is_outdated && is_main {
-            self.result.ops.push(FileOp::remove(&name.volume));
+        // A retried migration leaves several links.
+        let remove_main = FileOp::remove(&name.volume);
+        if is_outdated && is_main && !self.result.ops.contains(&remove_main) {
+            self.result.ops.push(remove_main);
         }
         match is_outdated || is_main {
             true => self.result.ops.push(FileOp::remove(&name)),

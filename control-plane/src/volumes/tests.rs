@@ -225,7 +225,15 @@ fn a_target_that_cannot_find_its_copy_reports_nothing() {
 
 #[test]
 fn old_memory_is_not_revived_when_its_target_is_removed_by_force() {
-    let revives = |world: &World| desired(&world.workload.state, world.nodes[0]).guests[0].revives;
+    let revives = |world: &World| {
+        let mut guests = desired(&world.workload.state, world.nodes[0])
+            .guests
+            .into_iter();
+        guests
+            .find(|guest| guest.id == world.guest)
+            .unwrap()
+            .revives
+    };
     let mut world = World::with_volume();
     world.hand_over(1);
     world.end(1, AbortCause::TargetNeverRan);
