@@ -10,7 +10,7 @@ use crate::state::{State, may_be_created_blank};
 /// Why a volume cannot be used on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeError {
-    /// The volume has data, and its file is missing or empty.
+    /// The volume has data, and its file is missing or too short.
     Missing,
     /// This file competes with another for being the volume.
     Conflict(TransitName),
@@ -27,10 +27,10 @@ impl VolumeError {
         let (name, path) = (&volume.meta.name, format!("{directory}/{}", volume.id));
         let (text, fix) = match self {
             Self::Missing => (
-                format!("the file of volume {name} is missing or empty: {path}"),
+                format!("the file of volume {name} is missing or incomplete: {path}"),
                 format!(
-                    "mount the pool's file system or restore the file; to start with a blank disk instead, run \
-                     `truncate -s {} FILE` on that path",
+                    "mount the pool's file system, or restore the file under another name and then rename it; to fill \
+                     what is missing with zeros instead, run `truncate -s {} FILE` on that path",
                     volume.size_bytes
                 ),
             ),
@@ -40,8 +40,8 @@ impl VolumeError {
                      which is current"
                 ),
                 format!(
-                    "compare the files whose names begin with {}, give the one to use that name, and move the others \
-                     out of the directory",
+                    "compare the files whose names begin with {}, also below the pool's mount point; give the one to \
+                     use that name, and move the others out of the directory",
                     volume.id
                 ),
             ),
@@ -61,7 +61,7 @@ impl VolumeError {
 /// Decides whether a VM may boot on `me` under `epoch` from the `files` of a volume, local or shared.
 ///
 /// # Errors
-/// The VM would boot from a blank disk in place of its data, or from one of several copies.
+/// The VM would boot from zeros in place of its data, or from one of several copies.
 pub fn before_boot(
     volume: &Volume,
     me: NodeId,
@@ -71,14 +71,14 @@ pub fn before_boot(
     if volume.node.is_some_and(|node| node != me) {
         return Err(VolumeError::Outdated);
     }
-    if let Some((copy, _)) = files.of(Direction::Arriving).next() {
-        return Err(VolumeError::Conflict(copy));
+    if let Some((copy, _)) = files.transit.first() {
+        return Err(VolumeError::Conflict(*copy));
     }
     let found_bytes = files.main.map_or(0, |main| main.size_bytes);
-    if found_bytes == 0 && !may_be_created_blank(volume, epoch) {
+    if found_bytes < volume.size_bytes && !may_be_created_blank(volume, epoch) {
         return Err(VolumeError::Missing);
     }
-    // An operator may have put a smaller image in the file's place.
+    // An operator may have given a blank volume a smaller image.
     let create = (found_bytes < volume.size_bytes).then(|| FileOp::Create {
         name: volume.id.to_string(),
         size_bytes: volume.size_bytes,

@@ -102,7 +102,10 @@ impl Pass<'_> {
             Location::Here(volume) => self.remove_mark(volume, main),
             _ if is_leaving => {}
             Location::Member(volume) | Location::RemovedNode(volume) => {
-                let reason = format!("volume {} is on another node", volume.meta.name);
+                let reason = format!(
+                    "volume {} is on another node; if that node uses this directory too, this is its disk",
+                    volume.meta.name
+                );
                 self.report(&name, reason);
             }
             Location::Nowhere => self.report(&name, "no volume of this pool has this id".into()),
@@ -116,8 +119,20 @@ impl Pass<'_> {
             Location::Here(_) if self.hosts.iter().any(|host| *host != self.me) => return,
             Location::RemovedNode(volume) => return self.last_copy(name, volume),
             Location::Member(_) => true,
+            // The volume left this directory and never returned to it, which would have removed the link. Its current
+            // copy is in another one at the same path, such as the mount point below this file system.
+            Location::Here(volume) if is_completed => {
+                let reason = format!("an outdated copy of volume {}", volume.meta.name);
+                return self.report(&name, reason);
+            }
             Location::Here(_) => false,
-            Location::Nowhere => is_completed,
+            Location::Nowhere => {
+                let target = self
+                    .state
+                    .migration(name.migration)
+                    .map(|found| found.target);
+                is_completed && target.is_some_and(|target| self.state.node(target).is_some())
+            }
         };
         // A retried migration leaves several links.
         let remove_main = FileOp::remove(&name.volume);
@@ -188,7 +203,7 @@ impl Pass<'_> {
 
     fn last_copy(&mut self, name: TransitName, volume: &Volume) {
         let reason = format!(
-            "an older or partial copy of volume {}, whose node was removed",
+            "possibly the last copy of volume {}, whose node was removed; it may be older or partial",
             volume.meta.name
         );
         self.report(&name, reason);

@@ -79,6 +79,15 @@ impl World {
         self.workload.apply(remove).unwrap();
     }
 
+    /// Deletes the VM, which has no owner, and its volume with the image kept.
+    fn delete_volume(&mut self) {
+        let (guest, expected) = (self.guest, None);
+        self.guest_command(GuestCommand::Delete { guest, expected })
+            .unwrap();
+        let delete = ResourceCommand::DeleteVolume { id: VOLUME };
+        self.workload.apply(Command::Resource(delete)).unwrap();
+    }
+
     fn name(&self, node: usize, direction: Direction, number: u8) -> String {
         let name = TransitName {
             volume: VOLUME,
@@ -168,6 +177,42 @@ fn the_source_deletes_only_its_own_file_and_only_while_a_member_has_the_volume()
     world.remove_target();
     let plan = world.reconciled(0, &own);
     assert_eq!((plan.ops.len(), plan.unexplained.len()), (0, 1));
+
+    // The operator frees the volume's name, to import that copy.
+    world.delete_volume();
+    assert_eq!(world.reconciled(0, &own).ops, [FileOp::remove(&link)]);
+}
+
+#[test]
+fn a_file_that_the_volume_has_left_is_not_booted_when_the_volume_returns_to_the_node() {
+    let mut world = World::with_volume();
+    world.migrate(1);
+    world.nodes.swap(0, 1);
+    world.migrate(2);
+    let (main, link) = (VOLUME.to_string(), world.name(1, Direction::Leaving, 1));
+    let files = [(&*main, 1), (&*link, 1)];
+    assert_eq!(world.reconciled(1, &files).ops, []);
+    let volume = world.workload.state.volume(VOLUME).unwrap();
+    let booted = before_boot(
+        volume,
+        world.nodes[1],
+        Epoch::new(4),
+        &world.files(1, &files),
+    );
+    assert!(
+        matches!(booted, Err(VolumeError::Conflict(_))),
+        "{booted:?}"
+    );
+}
+
+#[test]
+fn a_partly_restored_file_is_not_filled_with_zeros() {
+    let world = World::with_volume();
+    let volume = world.workload.state.volume(VOLUME).unwrap();
+    let mut files = world.files(0, &[(&VOLUME.to_string(), 1)]);
+    files.main.as_mut().unwrap().size_bytes = SIZE / 2;
+    let booted = before_boot(volume, world.nodes[0], Epoch::new(2), &files);
+    assert_eq!(booted, Err(VolumeError::Missing));
 }
 
 #[test]
@@ -176,12 +221,7 @@ fn the_kept_image_of_a_deleted_volume_outlives_a_cancelled_migration() {
     world.begin(1);
     world.end(1, AbortCause::NotOpened);
     world.report(ObservedState::Stopped).unwrap();
-    let (guest, expected) = (world.guest, None);
-    world
-        .guest_command(GuestCommand::Delete { guest, expected })
-        .unwrap();
-    let delete = ResourceCommand::DeleteVolume { id: VOLUME };
-    world.workload.apply(Command::Resource(delete)).unwrap();
+    world.delete_volume();
     let (main, link) = (VOLUME.to_string(), world.name(0, Direction::Leaving, 1));
     let plan = world.reconciled(0, &[(&main, 1), (&link, 1)]);
     assert_eq!(plan.ops, [FileOp::remove(&link)]);

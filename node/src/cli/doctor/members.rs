@@ -67,7 +67,7 @@ fn unexplained(files: &[String]) -> Option<Finding> {
         "files that are not volumes of this node: {}",
         some(files.iter().map(String::as_str))
     );
-    let fix = "delete them, or import one with `godwit volume create NAME --from FILE`";
+    let fix = "check each before you delete it: it may be another node's disk, or the last copy of a volume, which `godwit volume create NAME --from FILE` imports";
     (!files.is_empty()).then(|| Finding::note("pools", text).with_fix(fix))
 }
 
