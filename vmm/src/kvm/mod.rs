@@ -11,6 +11,7 @@ pub(crate) mod disk_ioctl;
 mod error;
 mod irq;
 mod kick;
+mod power_on;
 mod tsc;
 mod vcpu;
 mod vcpu_attr;

@@ -312,7 +312,7 @@ impl Vcpu {
     }
 
     /// Reads those of the MSRs `indices` that this vCPU has. MSRs that KVM refuses are not part of its state.
-    fn save_msrs(&self, indices: &[u32]) -> Result<Vec<Msr>, KvmError> {
+    pub(super) fn save_msrs(&self, indices: &[u32]) -> Result<Vec<Msr>, KvmError> {
         let mut saved = Vec::with_capacity(indices.len());
         let mut rest = indices;
         while !rest.is_empty() {
@@ -340,7 +340,7 @@ impl Vcpu {
         Ok(saved)
     }
 
-    fn restore_msrs(&self, msrs: &[Msr]) -> Result<(), KvmError> {
+    pub(super) fn restore_msrs(&self, msrs: &[Msr]) -> Result<(), KvmError> {
         let mut rest = msrs;
         while !rest.is_empty() {
             let chunk = &rest[..rest.len().min(MSRS_PER_CALL)];

@@ -259,7 +259,9 @@ impl Vm {
                 )
             }
         };
-        Ok((Vcpu::new(index, fd, ring, self.xsave_bytes), kicker))
+        let vcpu = Vcpu::new(index, fd, ring, self.xsave_bytes);
+        vcpu.set_power_on_msrs()?;
+        Ok((vcpu, kicker))
     }
 
     /// The state of the interrupt controllers and the timer. vCPUs must not run.

@@ -1,0 +1,57 @@
+//! MSR values that a real CPU has at power-on and that KVM leaves to the VMM.
+
+use super::{KvmError, Vcpu};
+
+/// `IA32_MISC_ENABLE` (Intel SDM, volume 4).
+const MSR_MISC_ENABLE: u32 = 0x1a0;
+/// Its bit for fast string operations. Without it Linux disables ERMS but not FSRM, a combination for which the
+/// `memmove` of Linux 6.1 is broken: the guest crashes at boot on Ice Lake and newer.
+const FAST_STRINGS: u64 = 1;
+
+impl Vcpu {
+    /// Sets the MSRs of a new vCPU. A reset restores the state that is saved after this.
+    pub(super) fn set_power_on_msrs(&self) -> Result<(), KvmError> {
+        let mut msrs = self.save_msrs(&[MSR_MISC_ENABLE])?;
+        for msr in &mut msrs {
+            msr.value |= FAST_STRINGS;
+        }
+        self.restore_msrs(&msrs)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::state::vcpu::Msr;
+
+    use super::*;
+    use crate::kvm::Hypervisor;
+    use crate::memory::layout::Platform;
+    use crate::skip::skipped;
+
+    #[test]
+    fn fast_strings_are_enabled_at_power_on_and_after_a_reset() {
+        let Ok(hypervisor) = Hypervisor::open() else {
+            return skipped!("needs KVM");
+        };
+        let vm = hypervisor.create_vm().unwrap();
+        vm.create_irqchip(Platform::Direct.kvm_pages()).unwrap();
+        let (mut vcpu, _kicker) = vm.create_vcpu(0).unwrap();
+        let read = |vcpu: &Vcpu| vcpu.save_msrs(&[MSR_MISC_ENABLE]).unwrap()[0].value;
+        let initial = read(&vcpu);
+        assert_eq!(initial & FAST_STRINGS, FAST_STRINGS);
+        let cleared = [Msr {
+            index: MSR_MISC_ENABLE,
+            value: initial & !FAST_STRINGS,
+        }];
+
+        // Some kernels set the bit themselves; this is the state in which the others create a vCPU.
+        vcpu.restore_msrs(&cleared).unwrap();
+        vcpu.set_power_on_msrs().unwrap();
+        assert_eq!(read(&vcpu), initial);
+
+        let power_on = vcpu.save(&hypervisor.msr_indices().unwrap()).unwrap();
+        vcpu.restore_msrs(&cleared).unwrap();
+        vcpu.restore(&power_on).unwrap();
+        assert_eq!(read(&vcpu), initial);
+    }
+}
