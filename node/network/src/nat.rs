@@ -217,7 +217,7 @@ impl NatNetwork {
         // one while the first guest already asks for a router.
         Settings::of(Family::V6, bridge).set("accept_dad", false)?;
         // Neighbours forget a router that does not say in its answers that it is one.
-        Settings::of(Family::V6, bridge).set("forwarding", true)?;
+        Settings::of(Family::V6, bridge).become_router()?;
         for (family, outside) in Family::BOTH.into_iter().zip(&outside) {
             for interface in outside.iter().chain([bridge]) {
                 Settings::of(family, interface).forward(true)?;

@@ -54,8 +54,44 @@ impl<'a> Settings<'a> {
         self.set(self.own_forwarding(), on)
     }
 
+    /// Makes this interface identify itself as an IPv6 router, without changing the host's routes.
+    ///
+    /// Enabling `forwarding` on any interface deletes the routes that the kernel learned from router advertisements on
+    /// all interfaces, except those whose `accept_ra` is 2 (`rt6_purge_dflt_routers` in Linux). On an interface that
+    /// does not forward, 1 and 2 otherwise mean the same, so those get 2 for the duration of the change.
+    pub(crate) fn become_router(self) -> Result<(), NetworkError> {
+        if !self.exists() || self.is_on("forwarding") {
+            return Ok(());
+        }
+        let entries = fs::read_dir("/proc/sys/net/ipv6/conf");
+        let entries = entries.into_iter().flatten().flatten();
+        let names: Vec<_> = entries
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .filter(|name| !["all", "default", self.interface].contains(&name.as_str()))
+            .collect();
+        let autoconfigured: Vec<_> = names
+            .iter()
+            .map(|name| Settings::of(Family::V6, name))
+            .filter(|other| other.value("accept_ra").as_deref() == Some("1"))
+            .filter(|other| !other.is_on("forwarding"))
+            .collect();
+        let changed = autoconfigured
+            .iter()
+            .try_for_each(|other| other.write("accept_ra", "2"))
+            .and_then(|()| self.write("forwarding", "1"));
+        let restored = autoconfigured
+            .iter()
+            .map(|other| other.write("accept_ra", "1"));
+        restored.fold(changed, Result::and)
+    }
+
+    fn value(self, name: &str) -> Option<String> {
+        let text = fs::read_to_string(self.path(name)).ok()?;
+        Some(text.trim().to_owned())
+    }
+
     pub(crate) fn is_on(self, name: &str) -> bool {
-        fs::read_to_string(self.path(name)).is_ok_and(|value| value.trim() != "0")
+        self.value(name).is_some_and(|value| value != "0")
     }
 
     /// Changes a setting that has another value. One that this kernel does not have stays away.
@@ -63,7 +99,10 @@ impl<'a> Settings<'a> {
         if self.is_on(name) == on {
             return Ok(());
         }
-        let value = if on { "1" } else { "0" };
+        self.write(name, if on { "1" } else { "0" })
+    }
+
+    fn write(self, name: &str, value: &'static str) -> Result<(), NetworkError> {
         let path = self.path(name);
         match fs::write(&path, value) {
             Err(source) if source.kind() != ErrorKind::NotFound => Err(NetworkError::Setting {

@@ -1,9 +1,10 @@
 //! What the host has after a network is opened, opened again, refused and closed.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, SocketAddrV6, TcpListener, TcpStream};
 use std::time::Duration;
 
 use godwit_network::{NatNetwork, NetworkError, Protocol, Publish};
+use socket2::{Domain, Socket, Type};
 
 use crate::world::{GUEST, HOST, Known, OUTSIDE, World, guest_address};
 
@@ -41,6 +42,41 @@ fn a_network_is_opened_twice_and_leaves_nothing() {
         .host
         .run(|| NatNetwork::close(&world.config()).unwrap());
     assert_eq!(world.host.sh(STATE), before);
+}
+
+#[test]
+fn the_host_keeps_a_default_route_from_a_router_advertisement() {
+    let Some(world) = World::new() else { return };
+    let accept_ra = "/proc/sys/net/ipv6/conf/eth0/accept_ra";
+    world
+        .host
+        .sh(&format!("ip -6 route delete default; echo 1 > {accept_ra}"));
+    world.outside.sh("ip address add fe80::2/64 dev eth0 nodad");
+    let index = world.outside.sh("cat /sys/class/net/eth0/ifindex");
+    let all_nodes = "ff02::1".parse().unwrap();
+    let all_nodes = SocketAddrV6::new(all_nodes, 0, 0, index.trim().parse().unwrap());
+    // RFC 4861, section 4.2: a router with a lifetime of 2048 s. The kernel adds the checksum.
+    let advertisement = [134, 0, 0, 0, 64, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let router = world
+        .outside
+        .run(|| Socket::new(Domain::IPV6, Type::RAW, Some(socket2::Protocol::ICMPV6)).unwrap());
+    router.set_multicast_hops_v6(255).unwrap();
+    let has_route = || {
+        let routes = world.host.sh("ip -6 route show default");
+        routes.contains("proto ra")
+    };
+    let learned = (0..300).any(|_| {
+        // Sending fails until the link is up.
+        let _ = router.send_to(&advertisement, &all_nodes.into());
+        std::thread::sleep(Duration::from_millis(100));
+        has_route()
+    });
+    assert!(learned, "the host ignores router advertisements");
+
+    world.host.run(|| NatNetwork::open(world.config()).unwrap());
+    assert!(has_route());
+    let settings = format!("cat {accept_ra} /proc/sys/net/ipv6/conf/godwit0/forwarding");
+    assert_eq!(world.host.sh(&settings), "1\n1\n");
 }
 
 #[test]
