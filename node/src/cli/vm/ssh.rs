@@ -15,6 +15,9 @@ use super::Name;
 /// The label of a guest that names its image.
 pub(super) const IMAGE_LABEL: &str = "image";
 
+/// The options of ssh(1) that take a value.
+const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
+
 /// Log in to a guest over SSH
 ///
 /// The connection goes through the cluster's own links, so the guest needs no address that this machine reaches.
@@ -57,19 +60,42 @@ impl Ssh {
             // The name may belong to another guest later, the id never does.
             .args(["-o", &format!("HostKeyAlias=godwit-{}", guest.id)])
             .args(["-o", "StrictHostKeyChecking=accept-new"]);
-        if let Some(user) = guest
-            .labels
-            .get(IMAGE_LABEL)
-            .and_then(|image| user_of(image))
+        // ssh uses the first user that it is given, so the default must be left out for the caller's to apply.
+        if !names_user(&self.arguments)
+            && let Some(image) = guest.labels.get(IMAGE_LABEL)
+            && let Some(user) = user_of(image)
         {
             ssh.args(["-o", &format!("User={user}")]);
         }
-        // Options behind the host count too, and `-l` goes before `User`.
+        // ssh also accepts options after the host.
         ssh.arg(&guest.name).args(&self.arguments);
         let error = ssh.exec();
         let text = format!("cannot run ssh: {error}");
         Err(CodedError::new(ErrorCode::Other, text).with_fix("install the package openssh-client"))
     }
+}
+
+/// Whether ssh's `arguments` choose the user, with `-l` or `-o User`. Options end where the remote command begins.
+fn names_user(arguments: &[String]) -> bool {
+    let mut arguments = arguments.iter().map(String::as_str);
+    while let Some(flags) = arguments.next().and_then(|word| word.strip_prefix('-')) {
+        if flags.is_empty() || flags == "-" {
+            break;
+        }
+        let Some(at) = flags.find(|flag| SSH_OPTIONS_WITH_VALUE.contains(flag)) else {
+            continue;
+        };
+        let (option, value) = match flags[at..].split_at(1) {
+            (option, "") => (option, arguments.next().unwrap_or_default()),
+            attached => attached,
+        };
+        let keyword = value.trim_start().split(['=', ' ', '\t']).next();
+        let is_user = keyword.is_some_and(|keyword| keyword.eq_ignore_ascii_case("user"));
+        if option == "l" || option == "o" && is_user {
+            return true;
+        }
+    }
+    false
 }
 
 /// The user of a distribution's cloud image, from the name of the image.
@@ -86,6 +112,28 @@ fn user_of(image: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_user_among_the_options_wins_and_the_remote_command_names_none() {
+        for (arguments, expected) in [
+            ("-l root", true),
+            ("-lroot uptime", true),
+            ("-tvl root", true),
+            ("-i key -p 22 -l root", true),
+            ("-o User=root", true),
+            ("-ouser=root", true),
+            ("", false),
+            ("ls -l", false),
+            ("-t ls -l /", false),
+            ("-- -l", false),
+            ("-i -l", false),
+            ("-ilocal.key", false),
+            ("-o UserKnownHostsFile=/dev/null", false),
+        ] {
+            let words: Vec<_> = arguments.split_whitespace().map(String::from).collect();
+            assert_eq!(names_user(&words), expected, "{arguments}");
+        }
+    }
 
     #[test]
     fn images_of_distributions_name_their_users() {
