@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Puts a program and the files that belong to it below a directory such as /usr: unit, completions, manual pages.
+# Puts a program and the files that belong to it below a directory such as /usr: units, completions, manual pages.
 #   deploy/files.sh PROGRAM DIRECTORY
 set -euo pipefail
 umask 022
@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 
 install -D -m 755 "$program" "$root/bin/godwit"
 strip --remove-section=.comment --remove-section=.note "$root/bin/godwit"
-install -D -m 644 deploy/godwit.service "$root/lib/systemd/system/godwit.service"
+install -D -m 644 -t "$root/lib/systemd/system" deploy/godwit.service deploy/godwit-shutdown.service
 
 completions() {
     mkdir -p "$root/share/$2"

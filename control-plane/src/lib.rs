@@ -12,6 +12,7 @@
 //! | [`controller`] | the controller on the leader: it manages the cluster and sends each node its desired state |
 //! | [`agent`] | a node's agent: it brings the node to its desired state, and records pledges |
 //! | [`volumes`] | which copy of a local volume counts, and when another may be deleted |
+//! | [`grace`] | how long a VM may take to shut down before it is forced off |
 //! | [`voters`] | the choice of voters, one change at a time |
 //! | [`invariants`] | the invariants of every state, one file each |
 //! | [`workload`] | generated clusters for tests and benchmarks |
@@ -31,6 +32,7 @@
 pub mod advice;
 pub mod agent;
 pub mod controller;
+pub mod grace;
 pub mod history;
 pub mod invariants;
 pub mod lease;

@@ -34,7 +34,7 @@ tar --extract --file "$work/first.tar.gz" --directory "$work/here"
 cd "$work/here/godwit-0.0.0~test-x86_64-linux"
 strange=$(find . ! -type d ! -perm 644 ! -path ./bin/godwit -o -type d ! -perm 755)
 [[ -z $strange ]] || fail "modes are wrong: $strange"
-for file in README LICENSE-APACHE LICENSE-MIT LIBRARIES lib/systemd/system/godwit.service \
+for file in README LICENSE-APACHE LICENSE-MIT LIBRARIES lib/systemd/system/godwit{,-shutdown}.service \
     share/bash-completion/completions/godwit share/zsh/site-functions/_godwit \
     share/fish/vendor_completions.d/godwit.fish share/man/man1/godwit.1.gz share/man/man1/godwit-vm-create.1.gz; do
     [[ -s $file ]] || fail "the archive lacks $file"

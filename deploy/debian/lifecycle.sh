@@ -42,7 +42,7 @@ godwit cluster init --listen 127.0.0.1:7400 2>&1 | grep -q 'systemctl enable --n
 systemctl start godwit
 until_ "the node is ready" ready
 godwit volume create data --size 1M
-godwit vm create web --memory 64M --disk data
+godwit vm create web --memory 64M --disk data --stop-grace 1
 until_ "the guest runs" runs
 
 guest=$(guest_process) daemon=$(cat /run/godwit.pid)
@@ -51,6 +51,13 @@ apt install /packages/new.deb || fail "the package cannot be upgraded"
 until_ "the node is ready after the upgrade" ready
 until_ "the guest is known after the upgrade" runs
 [[ $(guest_process) == "$guest" ]] || fail "the guest was started again"
+
+systemctl stop godwit-shutdown.service
+[[ $(guest_process) == "$guest" ]] || fail "the VM was shut down although the host stays up"
+systemctl reboot >"$said" 2>&1 || fail "the host cannot shut down"
+told 'VM web did not shut down within 1 s'
+until_ "the VM runs after the reboot" runs
+[[ $(guest_process) != "$guest" ]] || fail "the VM was not shut down with the host"
 
 if apt remove godwit; then fail "the package was removed from below a guest"; fi
 told 'guests run on this machine: web'

@@ -1,5 +1,6 @@
 #!/bin/bash
-# Stands in for systemctl where systemd does not run: has one unit, and runs its ExecStart.
+# Stands in for systemctl where systemd does not run: runs the daemon's ExecStart, and the ExecStop of the unit
+# that shuts down VMs.
 unit=/usr/lib/systemd/system/godwit.service
 running=/run/godwit.pid
 
@@ -19,11 +20,22 @@ stop() {
     rm "$running"
 }
 
+stop_shutdown_unit() {
+    local unit=/usr/lib/systemd/system/godwit-shutdown.service
+    # shellcheck disable=SC2046
+    env $(sed -n 's/^Environment=//p' "$unit") sh -c "$(sed -n '/^ExecStop=/ { N; s/^ExecStop=//; s/\$\$/$/g; p }' "$unit")"
+}
+
 while [[ ${1:-} == --* ]]; do shift; done
 case $1 in
 daemon-reload) ;;
 start) start ;;
-stop) [[ ! -e $running ]] || stop ;;
+stop)
+    if [[ $* == *godwit-shutdown* ]]; then stop_shutdown_unit; fi
+    if [[ $* != "stop godwit-shutdown.service" && -e $running ]]; then stop; fi
+    ;;
+is-system-running) echo "${SYSTEM_STATE:-running}" ;;
+reboot) SYSTEM_STATE=stopping stop_shutdown_unit && stop && start ;;
 try-restart) [[ ! -e $running ]] || { stop && start; } ;;
 *) exit 1 ;;
 esac

@@ -43,7 +43,7 @@ cmp "$work/old.deb" "$work/again.deb" || fail "the same program gives another pa
 listed=$(dpkg-deb --contents "$work/old.deb")
 strange=$(awk '$2 != "root/root" || $1 !~ /^(drwxr-xr-x|-rw-r--r--)$/ && $6 != "./usr/bin/godwit"' <<<"$listed")
 [[ -z $strange ]] || fail "owners or modes are wrong: $strange"
-for file in bin/godwit lib/systemd/system/godwit.service share/bash-completion/completions/godwit \
+for file in bin/godwit lib/systemd/system/godwit{,-shutdown}.service share/bash-completion/completions/godwit \
     share/zsh/vendor-completions/_godwit share/fish/vendor_completions.d/godwit.fish share/man/man1/godwit.1.gz \
     share/man/man1/godwit-vm-create.1.gz share/doc/godwit/copyright share/doc/godwit/changelog.gz; do
     grep -q " ./usr/$file\$" <<<"$listed" || fail "the package lacks /usr/$file"

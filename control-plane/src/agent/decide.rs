@@ -111,6 +111,9 @@ impl Look<'_> {
                 false => self.unwanted(process),
             }
         }
+        if self.defers_for_shutdown(desired, own) {
+            return;
+        }
         match (&desired.role, own) {
             (Role::Owner, Some(process)) => self.owned(desired, process),
             (Role::Source(moving), Some(process)) => self.source(desired, moving, process),
@@ -167,7 +170,7 @@ impl Look<'_> {
             return;
         }
         match &process.doing {
-            Doing::Ended(end) => self.report(desired, Some(process), ended(end)),
+            Doing::Ended(end) => self.report(desired, Some(process), ended(desired, end)),
             // No source is left that could hand the guest over.
             Doing::Receiving { .. } => self.destroy(desired.id, desired.epoch),
             Doing::Starting | Doing::Running | Doing::Paused => {
@@ -326,10 +329,14 @@ fn real(desired: &DesiredGuest, process: Option<&Found>) -> godwit_proto::id::Ge
     }
 }
 
-fn ended(end: &End) -> ObservedState {
+/// A guest that is reported as stopped stays off; one that is reported as failed is started again.
+fn ended(desired: &DesiredGuest, end: &End) -> ObservedState {
     match end {
         End::Stopped => ObservedState::Stopped,
-        End::Failed(error) | End::NeverRan(error) => ObservedState::Failed(error.clone()),
+        End::Interrupted(_) if desired.intent == RunIntent::Stopped => ObservedState::Stopped,
+        End::Interrupted(error) | End::Failed(error) | End::NeverRan(error) => {
+            ObservedState::Failed(error.clone())
+        }
     }
 }
 

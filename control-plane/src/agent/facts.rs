@@ -49,6 +49,9 @@ pub enum Doing {
 pub enum End {
     /// The guest ran, and was stopped or powered itself off.
     Stopped,
+    /// The guest ran, and was shut down by its host: with the host itself, or by a signal. Unlike a
+    /// stopped guest it is started again.
+    Interrupted(CodedError),
     /// The guest crashed or could not be started, or its process died.
     Failed(CodedError),
     /// The guest was to arrive by migration, and its process reported that it never ran the guest

@@ -22,6 +22,7 @@ mod decide;
 mod facts;
 #[cfg(test)]
 mod handoff;
+mod host_shutdown;
 mod moves;
 mod proposals;
 #[cfg(test)]
@@ -58,6 +59,8 @@ pub struct Agent {
     /// Migrations that no process here serves memory for, and when to report that.
     served: BTreeMap<MigrationId, Duration>,
     proposals: Proposals,
+    /// Whether the host is shutting down its guests.
+    shutting_down: bool,
 }
 
 /// Why a desired state is ignored.
@@ -106,6 +109,7 @@ impl Agent {
             informed: BTreeSet::new(),
             served: BTreeMap::new(),
             proposals: Proposals::default(),
+            shutting_down: false,
         }
     }
 

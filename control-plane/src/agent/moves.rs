@@ -173,7 +173,7 @@ impl Look<'_> {
             Doing::Ended(end) if moving.window == Window::Closed => {
                 let error = match end {
                     End::NeverRan(error) => error.clone(),
-                    End::Failed(error) => at_target(error.clone()),
+                    End::Failed(error) | End::Interrupted(error) => at_target(error.clone()),
                     End::Stopped => at_target(process_gone()),
                 };
                 self.abort(moving, AbortCause::NotOpened, error);
@@ -190,7 +190,7 @@ impl Look<'_> {
             }
             // The guest was handed over. If it has stopped since, that is reported once this node
             // owns it.
-            Doing::Running | Doing::Paused | Doing::Ended(End::Stopped) => {
+            Doing::Running | Doing::Paused | Doing::Ended(End::Stopped | End::Interrupted(_)) => {
                 if moving.window == Window::Open {
                     let complete = MigrationCommand::Complete {
                         migration: moving.migration,

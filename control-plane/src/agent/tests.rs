@@ -281,6 +281,33 @@ fn a_guest_that_is_to_stop_is_stopped_and_one_that_never_began_is_not_begun() {
 }
 
 #[test]
+fn during_a_host_shutdown_nothing_starts_or_migrates_and_only_ha_vms_are_released() {
+    let during = |vm: DesiredGuest, found: &[Found]| {
+        let mut agent = agent(&Ledger::default());
+        agent.set_shutting_down(true);
+        decide(&mut agent, &state(5, vec![vm]), found)
+    };
+    let off = [found(2, Doing::Ended(End::Interrupted(error())))];
+    let mut vm = guest(2, Role::Owner);
+    assert_eq!(during(vm.clone(), &[]), []);
+    let failed = Some(ObservedState::Failed(error()));
+    assert_eq!(reported(&during(vm.clone(), &off)), failed);
+    vm.leased = false;
+    assert_eq!(during(vm.clone(), &off), []);
+    vm.intent = RunIntent::Stopped;
+    assert_eq!(reported(&during(vm, &off)), Some(ObservedState::Stopped));
+
+    let source = guest(2, Role::Source(moving(Window::Closed, Some("token"))));
+    let actions = during(source, &[sending(2, Stage::WantsWindow)]);
+    assert!(matches!(
+        actions.as_slice(),
+        [Action::Propose(Command::Migration(
+            MigrationCommand::Abort { .. }
+        ))]
+    ));
+}
+
+#[test]
 fn a_policy_is_real_when_the_process_has_it() {
     let mut agent = agent(&Ledger::default());
     let mut desired = guest(2, Role::Owner);

@@ -7,9 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Action, Agent};
+use godwit_control_plane::grace;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Command, LeaseAnswer, MigrationCommand, Role, Window};
+use godwit_proto::cluster::{Command, GuestCommand, LeaseAnswer, MigrationCommand, Role, Window};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{MigrationId, NodeId, Revision};
 use tokio::sync::Notify;
@@ -211,6 +212,9 @@ impl AgentLoop {
             tokio::spawn(migrations::commit_receipt(log.clone(), migration, receipt));
         }
         let found = self.guests.found();
+        // Checked after the processes: a guest that was found shut down with the host implies that this is true.
+        let shutting_down = self.guests.host_is_shutting_down();
+        self.agent().set_shutting_down(shutting_down);
         let (actions, revision) = {
             let mut agent = self.agent();
             let revision = agent.desired().map(|desired| desired.revision);
@@ -270,7 +274,10 @@ impl AgentLoop {
                 guests.receive(launch, migration, source, moves, preparation)?;
                 self.prove();
             }
-            Action::Stop { guest, epoch } => guests.stop(guest, epoch),
+            Action::Stop { guest, epoch } => {
+                let grace = log.with_state(|state| grace::of_stop(state, guest));
+                guests.stop(guest, epoch, grace);
+            }
             Action::Destroy { guest, epoch } => guests.destroy(guest, epoch),
             Action::SetLeased {
                 guest,
@@ -300,7 +307,7 @@ impl AgentLoop {
             },
             Action::AllowSwitch { migration, guest } => guests.allow_switch(guest, migration),
             Action::CancelSend { migration, guest } => guests.cancel_send(guest, migration),
-            Action::Propose(command) => propose(log, volumes, revision, command),
+            Action::Propose(command) => propose(log, guests, volumes, revision, command),
         }
         Ok(())
     }
@@ -318,7 +325,18 @@ impl AgentLoop {
 }
 
 /// Proposes a command as this node. The next desired state shows whether it was committed.
-fn propose(log: &Arc<ClusterLog>, volumes: &Arc<Volumes>, revision: Revision, command: Command) {
+fn propose(
+    log: &Arc<ClusterLog>,
+    guests: &Guests,
+    volumes: &Arc<Volumes>,
+    revision: Revision,
+    command: Command,
+) {
+    let forced = match &command {
+        Command::Guest(GuestCommand::Report(report)) => guests.forced(report.guest, report.epoch),
+        _ => None,
+    };
+    let actor = forced.map_or_else(|| log.actor().into(), |forced| forced.note(log.actor()));
     let (log, volumes) = (log.clone(), volumes.clone());
     tokio::spawn(async move {
         let Some(command) = volumes.amend(command, revision).await else {
@@ -331,7 +349,7 @@ fn propose(log: &Arc<ClusterLog>, volumes: &Arc<Volumes>, revision: Revision, co
             }
             command => format!("{command:?}"),
         };
-        if let Err(error) = log.propose_as_node(command).await {
+        if let Err(error) = log.propose_once(command, actor).await {
             tracing::info!(%error, command = shown, "a command of the agent was not committed");
         }
     });

@@ -112,10 +112,24 @@ impl ClusterLog {
 
     /// Commits a command about this node or its guests through the leader.
     pub(super) async fn propose_as_node(&self, command: Command) -> Result<Applied, CodedError> {
+        self.propose_once(command, self.actor.clone()).await
+    }
+
+    /// The actor of this node's own commands.
+    pub(super) fn actor(&self) -> &str {
+        &self.actor
+    }
+
+    /// As [`ClusterLog::propose_as_node`], with another actor.
+    pub(super) async fn propose_once(
+        &self,
+        command: Command,
+        actor: String,
+    ) -> Result<Applied, CodedError> {
         let entry = Entry {
             header: EntryHeader {
                 now: now_millis(),
-                actor: self.actor.clone(),
+                actor,
                 request: None,
             },
             command,

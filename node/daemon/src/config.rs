@@ -13,7 +13,7 @@ use godwit_vmm::processor::ProcessorChoice;
 use serde::{Deserialize, Serialize};
 
 use super::membership_record::MembershipRecord;
-use super::pools;
+use super::{host_shutdown, pools};
 use godwit_system::{address, encoding};
 
 const CONFIG: &str = "config.json";
@@ -46,6 +46,9 @@ pub struct NodeConfig {
     /// allowed, as in builds that do not know this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_files: Option<Vec<PathBuf>>,
+    /// What happens to the node's VMs when the host shuts down. Omitted by default, as older versions reject it.
+    #[serde(default, skip_serializing_if = "host_shutdown::Settings::is_default")]
+    pub host_shutdown: host_shutdown::Settings,
     /// The cluster to create. Only set on its first node.
     #[serde(default)]
     pub makes_cluster: Option<NewCluster>,
@@ -228,6 +231,7 @@ impl DataDir {
         is_gone(fs::remove_dir(&guests)).map_err(|error| failed(&guests, &error))?;
         for dir in [
             self.images(),
+            self.shutdown(),
             self.replica(),
             self.tokens(),
             self.identity(),
@@ -251,6 +255,7 @@ impl DataDir {
             self.replica(),
             self.guests(),
             self.forecasts(),
+            self.shutdown(),
             self.ledger(),
             self.membership(),
             self.lock(),
@@ -293,6 +298,12 @@ impl DataDir {
     #[must_use]
     pub fn forecasts(&self) -> PathBuf {
         self.0.join("forecasts")
+    }
+
+    /// The directory with the records of a [host shutdown](host_shutdown).
+    #[must_use]
+    pub fn shutdown(&self) -> PathBuf {
+        self.0.join("shutdown")
     }
 
     /// The file of the agent's ledger.
@@ -372,6 +383,7 @@ mod tests {
             failure_domain: "rack-1".into(),
             labels: [("zone".into(), "north".into())].into(),
             guest_files: Some(vec!["/srv".into()]),
+            host_shutdown: host_shutdown::Settings::default(),
             makes_cluster: Some(NewCluster {
                 name: "lab".into(),
                 fast_leases: true,
@@ -438,6 +450,7 @@ mod tests {
             ("listen", "node1:7400", "listen: "),
             ("failure_domain", "rack\n1", "failure domain"),
             ("labels", "", "labels: "),
+            ("host_shutdown", "migrate", "host_shutdown: "),
         ] {
             let mut told = serde_json::to_value(config()).unwrap();
             told[field] = value.into();
@@ -482,6 +495,7 @@ mod tests {
         };
         let text = serde_json::to_string(&config).unwrap();
         assert!(!text.contains("guest_files"), "{text}");
+        assert!(!text.contains("host_shutdown"), "{text}");
     }
 
     #[test]

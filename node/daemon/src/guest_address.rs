@@ -52,6 +52,7 @@ mod tests {
                 failure_domain: String::new(),
                 labels: Default::default(),
                 guest_files: None,
+                host_shutdown: Default::default(),
                 makes_cluster: None,
                 processor: ProcessorChoice::default(),
             };

@@ -165,6 +165,11 @@ impl GuestFiles {
         self.data.path()
     }
 
+    /// The same, with the paths of the node's files.
+    pub(super) fn data(&self) -> &DataDir {
+        &self.data
+    }
+
     /// Resolves the links in `path`, and returns the result if guests may use it. The file need not exist yet.
     ///
     /// # Errors

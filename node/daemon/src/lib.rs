@@ -28,6 +28,7 @@ mod guest_files;
 mod guest_requests;
 mod guests;
 pub mod host;
+pub mod host_shutdown;
 mod images;
 mod joining;
 mod key_holder;
@@ -137,6 +138,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let files = Arc::new(GuestFiles::new(roots.map(Vec::as_slice), data)?);
     let presence = Arc::new(Presence::default());
     guests::reachable::check(&data.guests())?;
+    host_shutdown::end(data);
     let guests = Guests::open(
         options.program.clone(),
         me,
@@ -231,6 +233,11 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         replica.clone(),
         node.mesh.clone(),
         presence,
+    ));
+    tasks.spawn(host_shutdown::restore_node(
+        me,
+        data.clone(),
+        node.log.clone(),
     ));
     tasks.spawn(members::keep(me, replica.clone()));
     tasks.spawn(node.admission.clone().keep(replica.clone()));

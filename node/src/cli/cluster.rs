@@ -113,6 +113,7 @@ impl NodeArgs {
                 .map(|label| (label.id.clone(), label.value.clone()))
                 .collect(),
             guest_files: None,
+            host_shutdown: Default::default(),
             makes_cluster,
             processor: ProcessorChoice::default(),
         })

@@ -35,6 +35,7 @@ mod migrate;
 mod migration;
 mod node;
 pub mod output;
+mod prepare_shutdown;
 mod private;
 mod processor;
 mod receipt;

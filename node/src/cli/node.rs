@@ -13,6 +13,7 @@ use super::daemon::Daemon;
 use super::drain::{BringBack, Drain, held_up_by};
 use super::find::{Kind, Purpose};
 use super::guest_args::{Assignment, merged};
+use super::prepare_shutdown::PrepareShutdown;
 use super::session::{Reach, Session};
 use super::table::Facts;
 use super::text::{age, labels, names};
@@ -70,6 +71,7 @@ enum Command {
     Drain(Drain),
     /// Place guests on a node again, and bring back those that its latest drain moved away
     Restore(BringBack),
+    PrepareShutdown(PrepareShutdown),
     /// Remove a node from the cluster
     ///
     /// With --force, a node that has guests is removed too, and those that other nodes can start are started there.
@@ -150,6 +152,7 @@ impl NodeArgs {
             }
             Command::Drain(drain) => drain.execute(session),
             Command::Restore(restore) => restore.execute(session),
+            Command::PrepareShutdown(prepare) => prepare.run(session, &self.reach),
             Command::Remove {
                 node,
                 force,

@@ -10,6 +10,7 @@ mod new_volumes;
 mod screen;
 mod set;
 mod ssh;
+mod stop;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -32,6 +33,7 @@ use self::migrate::{Forecast, Migrate};
 use self::screen::Screen;
 use self::set::Set;
 use self::ssh::Ssh;
+use self::stop::Stop;
 use super::client::{read, segment};
 use super::cluster_status::without_kvm;
 use super::find::{Kind, Purpose};
@@ -43,6 +45,7 @@ use godwit_system::size::bytes;
 
 pub(super) use self::create::{absolute, map};
 pub(super) use self::migrate::follow;
+pub(super) use self::stop::{grace_of, parse_grace};
 
 /// The time after which a command reports what it waits for.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -86,18 +89,7 @@ enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Stop a guest, and wait until it has stopped
-    ///
-    /// Presses the guest's power button. If the guest still runs 30 s later, it is ended.
-    Stop {
-        #[command(flatten)]
-        guest: Name,
-        /// End the guest at once, as a power failure would, even if it is being stopped already
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    Stop(Stop),
     Set(Set),
     Eject(Eject),
     #[command(visible_alias = "rm")]
@@ -166,7 +158,7 @@ impl Vm {
                 let started = read(session.change(&Method::POST, &path, &request)?)?;
                 tell_started(session, &started, *wait)
             }
-            Command::Stop { guest, force, wait } => stop(session, guest, *force, *wait),
+            Command::Stop(stop) => stop.run(session),
             Command::Set(set) => set.run(session),
             Command::Eject(eject) => eject.run(session),
             Command::Delete(delete) => delete.run(session),
@@ -376,7 +368,7 @@ pub(super) fn tell_started(
     };
     let guest = match wait.is_detached() {
         true => read_guest(session, started)?,
-        false => wait_for(session, &started.id, wait, is_settled)?,
+        false => wait_for(session, &started.id, wait.limit(LONGEST), None, is_settled)?,
     };
     if let Some(failure) = &guest.failure {
         return Err(failed_to_start(&guest, failure.clone().into()));
@@ -398,22 +390,6 @@ fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     error
 }
 
-fn stop(session: &mut Session, guest: &Name, force: bool, wait: Wait) -> Result<(), CodedError> {
-    let guest = guest.find(session, Purpose::End)?;
-    let path = guest.path(if force { "/stop?force=true" } else { "/stop" });
-    let stopping = session.client.write::<()>(&Method::POST, &path, None)?;
-    let has_stopped = |guest: &Guest| guest.node.is_none();
-    let stopped = match wait.is_detached() {
-        true => read_guest(session, &stopping)?,
-        false => wait_for(session, &stopping.id, wait, has_stopped)?,
-    };
-    let line = match has_stopped(&stopped) {
-        true => format!("guest {} has stopped", stopped.name),
-        false => format!("guest {} is being stopped", stopped.name),
-    };
-    session.done(&stopped, &line)
-}
-
 /// The guest as it is after a change.
 pub(super) fn read_guest(
     session: &mut Session,
@@ -425,14 +401,14 @@ pub(super) fn read_guest(
     }
 }
 
-/// Waits until `wanted` accepts the guest.
+/// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.
 fn wait_for(
     session: &mut Session,
     id: &str,
-    wait: Wait,
+    patience: Duration,
+    hint: Option<&str>,
     mut wanted: impl FnMut(&Guest) -> bool,
 ) -> Result<Guest, CodedError> {
-    let patience = wait.limit(LONGEST);
     let (began, mut told) = (Instant::now(), false);
     let how = format!(
         "`godwit vm show {id}` shows how far it is, and `godwit vm stop --force {id}` ends the guest"
@@ -449,10 +425,8 @@ fn wait_for(
             session
                 .output
                 .say(&format!("guest {} is {}", guest.name, state(&guest)));
-            if guest.intent == Intent::Stopped {
-                session
-                    .output
-                    .say("its power button was pressed; it is ended if it still runs after 30 s, or at once with --force");
+            if let Some(hint) = hint {
+                session.output.say(hint);
             }
         }
         if began.elapsed() >= patience {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use godwit_control_plane::grace;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::{ExitReason, Response, VERSIONS};
 use godwit_vmm::jail;
@@ -148,6 +149,9 @@ impl Vmm {
             let look = Some(Instant::now() + look);
             let [ended, signalled] = wait::ready(watched, look).map_err(failed)?;
             log.shorten();
+            if signalled && self.assignment.is_some() {
+                shut_down_guest(&machine);
+            }
             if ended || signalled {
                 break;
             }
@@ -171,6 +175,27 @@ impl Vmm {
         }
         drop(server);
         Ok(reason)
+    }
+}
+
+/// Gives the running guest of a cluster time to shut down, because a signal asks its process to exit. This is the last
+/// resort on a host that shuts down without `godwit node prepare-shutdown`.
+fn shut_down_guest(machine: &GuestSlot) {
+    if machine.is_running() != Ok(true) {
+        return;
+    }
+    machine.holder().set_terminating();
+    machine.cancel_migration();
+    let seconds = grace::DEFAULT.as_secs();
+    tracing::info!("received a signal to exit; the guest has {seconds} s to shut down");
+    let deadline = Instant::now() + grace::DEFAULT;
+    // A guest that is still booting misses the first press.
+    while Instant::now() < deadline && machine.press_power_button().is_ok() {
+        let ended = machine.ended();
+        let ready = wait::ready([Watched::readable(&ended)], Some(Instant::now() + LOOK));
+        if !matches!(ready, Ok([false])) {
+            return;
+        }
     }
 }
 

@@ -31,7 +31,8 @@ impl Detach {
 pub(super) struct Wait {
     #[command(flatten)]
     detach: Detach,
-    /// Give up waiting after so many seconds; the work goes on [default: 120 for a guest to start or stop]
+    /// Give up waiting after so many seconds; the work goes on [default: 120 for a VM to start or stop, more
+    /// with a long grace period]
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
 }

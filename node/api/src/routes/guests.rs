@@ -3,11 +3,11 @@
 use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::advice;
 use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, explain};
 use godwit_control_plane::state::{State, check_new_guest};
-use godwit_proto::api::{CreateGuest, SetPolicy, SetSize, StartGuest, labels};
+use godwit_control_plane::{advice, grace};
+use godwit_proto::api::{CreateGuest, LabelMap, SetPolicy, SetSize, StartGuest, labels};
 use godwit_proto::cluster::{Applied, Command, GuestCommand, ObjectRef, RunIntent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
@@ -70,6 +70,7 @@ pub(in super::super) async fn create(
             "a node can be chosen only with start=true: a stopped guest is on no node",
         ));
     }
+    check_grace(&request.labels)?;
     let asked = requester.request(&request);
     if api.look(|state| asked.done(CREATE, state))?.is_none() {
         placing::boot(&api, &request).await?;
@@ -102,6 +103,12 @@ pub(in super::super) async fn create(
         _ => made,
     };
     Ok(written_with_advice(&api, StatusCode::CREATED, applied).await)
+}
+
+/// Rejects an invalid grace period, for which the default would silently be used.
+fn check_grace(labels: &LabelMap) -> Result<(), CodedError> {
+    let value = labels.get(grace::LABEL);
+    value.map_or(Ok(()), |value| grace::parse(value).map(drop))
 }
 
 /// The error when a guest was created but could not be started.
@@ -158,6 +165,9 @@ pub(in super::super) struct StopQuery {
     /// End the guest without waiting until it powers itself off.
     #[serde(default)]
     force: bool,
+    /// Seconds that the guest may take to power off before it is forced off, at most 86400. The default is its label
+    /// `stop-grace`, or 30.
+    grace: Option<u32>,
 }
 
 pub(in super::super) async fn stop(
@@ -168,7 +178,14 @@ pub(in super::super) async fn stop(
     _: NoBody,
 ) -> Result<Response, ApiError> {
     let stop = |guest, expected| GuestCommand::Stop { guest, expected };
-    let stopped = change(&api, &requester.request(&()), &name, stop).await;
+    let mut asked = requester.request(&());
+    if let Some(seconds) = query.grace {
+        if query.force {
+            return Err(ApiError::invalid("use either force or grace"));
+        }
+        asked.actor = grace::note_requested(&asked.actor, grace::parse(&seconds.to_string())?);
+    }
+    let stopped = change(&api, &asked, &name, stop).await;
     if !query.force {
         return Ok(written(&api, StatusCode::OK, stopped?).await);
     }
@@ -199,6 +216,7 @@ pub(in super::super) async fn set_policy(
     _: NoQuery,
     Json(request): Json<SetPolicy>,
 ) -> Result<Response, ApiError> {
+    request.labels.as_ref().map_or(Ok(()), check_grace)?;
     let decide = |state: &State| {
         let guest = find::guest(state, &name)?;
         let read = request.revision.map(Revision::new);
@@ -339,6 +357,7 @@ pub(in super::super) async fn explain_new(
     Query(query): Query<ReadQuery>,
     Json(request): Json<CreateGuest>,
 ) -> Result<Response, ApiError> {
+    check_grace(&request.labels)?;
     placing::boot(&api, &request).await?;
     let id = GuestId::from_bytes(random::id()?);
     api.show(query, |state| {

@@ -79,6 +79,7 @@ impl TestNode {
             labels: BTreeMap::new(),
             makes_cluster: None,
             guest_files: None,
+            host_shutdown: Default::default(),
             processor: Default::default(),
         };
         let data = DataDir::open(dir.path()).unwrap();

@@ -3,7 +3,8 @@
 //! Only the process itself can say that its guest never ran here, because the migration's source may resume the guest
 //! then. If the process died without a word, the guest may have run.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::Duration;
@@ -20,17 +21,36 @@ use godwit_guest::guest_process::spawn::GuestProcess;
 /// The file in a process's directory in which the process records how its guest ended.
 pub(super) const FILE: &str = "end";
 
+/// An empty file in a process's directory: the guest's power button was pressed because the host shuts down.
+const HOST_SHUTDOWN: &str = "host-shutdown";
+
 /// The last lines of a dead process's log that the daemon repeats in its own.
 const LAST_LINES: usize = 10;
 /// How long the kernel may take to report the exit status of a dead process.
 const STATUS_TIME: Duration = Duration::from_secs(1);
 
-/// The end of a guest whose process reports `reason`.
-pub(super) fn of(reason: ExitReason) -> End {
+/// Records on disk that the guest of the process in `dir` is about to be shut down with its host.
+pub(super) fn note_host_shutdown(dir: &Path) -> io::Result<()> {
+    // The process can write to its directory, so an existing name is never opened: it could be a link.
+    match File::create_new(dir.join(HOST_SHUTDOWN)) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => File::open(dir)?.sync_all(),
+    }
+}
+
+/// The end of a guest whose process, in `dir`, reports `reason` although the daemon has not stopped it.
+pub(super) fn of(dir: &Path, reason: ExitReason) -> End {
+    let with_host = fs::symlink_metadata(dir.join(HOST_SHUTDOWN)).is_ok();
+    let interrupted = |text| End::Interrupted(CodedError::new(ErrorCode::NodeNotReady, text));
     match reason {
-        ExitReason::PowerOff | ExitReason::Reset | ExitReason::Stopped | ExitReason::Migrated => {
-            End::Stopped
+        ExitReason::PowerOff | ExitReason::Reset if with_host => {
+            interrupted("it was shut down with its host")
         }
+        ExitReason::Stopped if with_host => {
+            interrupted("it was forced off at host shutdown, as it did not shut down in time")
+        }
+        ExitReason::Stopped => interrupted("its process was terminated on the host"),
+        ExitReason::PowerOff | ExitReason::Reset | ExitReason::Migrated => End::Stopped,
         ExitReason::NeverRan(error) => End::NeverRan(error),
         ExitReason::Failed(error) => End::Failed(error),
         ExitReason::TripleFault { vcpu, .. } => {
@@ -48,7 +68,7 @@ pub(super) fn of(reason: ExitReason) -> End {
 /// considered dead, in case it recorded no end.
 pub(super) fn of_dead(dir: &Path, error: impl FnOnce() -> CodedError) -> End {
     match written(dir) {
-        Some(reason) => of(reason),
+        Some(reason) => of(dir, reason),
         None => End::Failed(error()),
     }
 }

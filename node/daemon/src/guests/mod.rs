@@ -7,6 +7,7 @@ mod forecast;
 mod jail_check;
 mod making;
 pub(super) mod net;
+pub(super) mod power_off;
 pub(super) mod reachable;
 mod readings;
 mod revived;
@@ -26,6 +27,7 @@ use std::thread;
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Doing, Found, Launch};
+use godwit_control_plane::grace::Forced;
 use godwit_proto::cluster::DesiredState;
 use godwit_proto::cluster::DiskOwner;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -41,6 +43,7 @@ use self::readings::Readings;
 use self::supervisor::{Beginning, Coming, GuestSupervisor, Order, Shared};
 use self::usage::Usage;
 use super::guest_files::GuestFiles;
+use super::host_shutdown;
 use super::presence::Presence;
 use super::volumes::Preparation;
 use godwit_guest::guest_process::client::{Client, ConsoleStream};
@@ -294,8 +297,24 @@ impl Guests {
         self.order(guest, from, Order::Revive(epoch));
     }
 
-    pub(super) fn stop(&self, guest: GuestId, epoch: Epoch) {
-        self.order(guest, epoch, Order::Stop);
+    pub(super) fn stop(&self, guest: GuestId, epoch: Epoch, grace: Duration) {
+        self.order(guest, epoch, Order::Stop(grace));
+    }
+
+    /// Why this daemon forced the guest off, if it did.
+    pub(super) fn forced(&self, guest: GuestId, epoch: Epoch) -> Option<Forced> {
+        let mut forced = None;
+        self.each(guest, |found, process| {
+            if found == epoch {
+                forced = process.shared.known().forced;
+            }
+        });
+        forced
+    }
+
+    /// Whether the guests are being shut down with the host.
+    pub(super) fn host_is_shutting_down(&self) -> bool {
+        host_shutdown::is_stopping(self.files.data())
     }
 
     /// Ends a guest without asking it to power off.

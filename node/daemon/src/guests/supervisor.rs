@@ -11,13 +11,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::{Doing, End, Found, Launch, Sending, Stage};
+use godwit_control_plane::grace::Forced;
 use godwit_migration::transport::Token;
 use godwit_proto::cluster::DiskOwner;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, NodeId, PAGE_BYTES};
 use godwit_proto::process::{
-    self, Departure, DiskTerms, GuestState, Leaving, Mandate, MandateState, MigrateRequest,
-    Parting, Proof,
+    self, Departure, DiskTerms, ExitReason, GuestState, Leaving, Mandate, MandateState,
+    MigrateRequest, Parting, Proof,
 };
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
@@ -37,8 +38,6 @@ use godwit_system::wait::{self, Watched};
 const LOOK: Duration = Duration::from_millis(250);
 /// The same, while a migration or a start waits for the process.
 const LOOK_SOON: Duration = Duration::from_millis(10);
-/// How long a guest may take to power itself off.
-const POWER_OFF: Duration = Duration::from_secs(30);
 /// How long a process may take to end after it closed its connection, or reported the end of its guest.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 /// The pause between attempts to reach a live process that does not answer.
@@ -58,8 +57,8 @@ pub(super) enum Order {
     },
     AllowSwitch,
     CancelSend,
-    /// Ask the guest to power off, and end it if it does not do so in time.
-    Stop,
+    /// Ask the guest to power off, and force it off after this grace period, which counts from the first such order.
+    Stop(Duration),
     /// End the guest at once.
     End,
     Destroy,
@@ -109,6 +108,8 @@ pub(super) struct Known {
     retain: Option<(MigrationId, Duration)>,
     /// Whether the process has given its guest's memory away, and ends by itself.
     gave_memory: bool,
+    /// Why the daemon forced the guest off, if it did.
+    pub(super) forced: Option<Forced>,
     /// Whether the process has ended and its directory is removed.
     gone: bool,
 }
@@ -135,6 +136,7 @@ impl Shared {
                 receipted: None,
                 retain: None,
                 gave_memory: false,
+                forced: None,
                 gone: false,
             }),
             changed,
@@ -289,11 +291,11 @@ impl GuestSupervisor {
 
     /// Passes orders to the process and reads its state, until it ends or must end.
     fn steer(&self, mut client: Client) -> Over {
-        let mut stopping: Option<Instant> = None;
+        let mut stopping: Option<(Instant, Duration)> = None;
         loop {
             match self.look(&mut client) {
                 Ok(()) => {}
-                Err(ClientError::Exited(reason)) => return Over::Ended(end::of(reason)),
+                Err(ClientError::Exited(reason)) => return Over::Ended(end::of(&self.dir, reason)),
                 Err(error) => match self.lost(&error) {
                     Ok(again) => client = again,
                     Err(over) => return over,
@@ -305,13 +307,14 @@ impl GuestSupervisor {
             };
             match self.orders.recv_timeout(pause) {
                 Ok(Order::Destroy) => return Over::Destroyed,
-                Ok(Order::Stop) => {
-                    stopping.get_or_insert_with(|| Instant::now() + POWER_OFF);
+                Ok(Order::Stop(grace)) => {
+                    let since = stopping.map_or_else(Instant::now, |(since, _)| since);
+                    stopping = Some((since, grace));
                     if let Err(error) = client.press_power_button() {
                         tracing::debug!(%error, "cannot ask the guest to power off; it will be ended instead");
                     }
                 }
-                Ok(Order::End) => stopping = Some(Instant::now()),
+                Ok(Order::End) => return self.force_off(client, Forced::OnRequest),
                 Ok(order) => {
                     if let Err(error) = self.carry_out(&mut client, order)
                         && !self.shared.known().gave_memory
@@ -325,12 +328,22 @@ impl GuestSupervisor {
                     std::thread::park();
                 },
             }
-            if stopping.is_some_and(|at| Instant::now() >= at) {
-                return match client.stop() {
-                    Ok(reason) => Over::Ended(end::of(reason)),
-                    Err(error) => self.ended(|| end::gone(&self.dir, &error)),
-                };
+            if let Some((since, grace)) = stopping
+                && since.elapsed() >= grace
+            {
+                return self.force_off(client, Forced::After(grace));
             }
+        }
+    }
+
+    fn force_off(&self, client: Client, why: Forced) -> Over {
+        match client.stop() {
+            Ok(ExitReason::Stopped) => {
+                self.shared.known().forced = Some(why);
+                Over::Ended(End::Stopped)
+            }
+            Ok(reason) => Over::Ended(end::of(&self.dir, reason)),
+            Err(error) => self.ended(|| end::gone(&self.dir, &error)),
         }
     }
 
@@ -461,7 +474,7 @@ impl GuestSupervisor {
             }
             Order::AllowSwitch => client.open_window(),
             Order::CancelSend => client.cancel_migration(),
-            Order::Stop | Order::End | Order::Destroy => Ok(()),
+            Order::Stop(_) | Order::End | Order::Destroy => Ok(()),
         }
     }
 

@@ -63,6 +63,8 @@ pub struct Holder {
 struct Inner {
     held: Option<Held>,
     guarded: bool,
+    /// Whether the guest was asked to power off because this process got a signal.
+    terminating: bool,
 }
 
 struct Held {
@@ -111,6 +113,7 @@ impl Holder {
             inner: Mutex::new(Inner {
                 held: None,
                 guarded: false,
+                terminating: false,
             }),
             changed: Condvar::new(),
             me: me.clone(),
@@ -230,11 +233,21 @@ impl Holder {
         }
     }
 
+    /// Has a power-off from now on reported as [`ExitReason::Stopped`]. It is the response to a signal, and the
+    /// cluster must not take it for the guest's own decision to stay off.
+    pub fn set_terminating(&self) {
+        self.inner().terminating = true;
+    }
+
     /// Returns the reason of the guest's end, which is `reason` unless the guest was to be moved here and
     /// never ran. Such a guest can never run from here on, so the reason is [`ExitReason::NeverRan`],
     /// after which the source may resume the guest.
     pub(super) fn at_end(&self, reason: ExitReason) -> ExitReason {
         let mut inner = self.inner();
+        let reason = match reason {
+            ExitReason::PowerOff if inner.terminating => ExitReason::Stopped,
+            reason => reason,
+        };
         let Some(held) = &mut inner.held else {
             return reason;
         };

@@ -3,6 +3,7 @@
 use std::num::NonZeroU16;
 use std::path::Path;
 use std::str::FromStr;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use godwit_network::{Protocol, publish_label};
@@ -19,6 +20,7 @@ use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::from_image::{self, FromImage};
 use super::new_volumes;
+use super::stop::{grace_label, parse_grace};
 use super::{explained, read_guest, tell_started};
 use godwit_system::size::Size;
 
@@ -95,6 +97,10 @@ pub(super) struct Create {
     /// node; PRIORITY is 0 to 255, higher ones first
     #[arg(long, value_name = "POLICY", default_value = "never")]
     failover: FailoverArg,
+    /// Time for the VM to shut down before it is forced off, by `vm stop` or at host shutdown; stored as the label
+    /// stop-grace [default: 30]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_grace)]
+    stop_grace: Option<Duration>,
     /// Node to start the guest on, by name or id [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", conflicts_with = "no_start")]
     node: Option<String>,
@@ -153,6 +159,7 @@ impl Create {
             labels: {
                 let mut labels = map(&self.labels);
                 labels.extend(self.published.iter().map(|port| port.0.clone()));
+                labels.extend(self.stop_grace.map(grace_label));
                 labels
             },
             vcpus: self.vcpus,

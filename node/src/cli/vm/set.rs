@@ -1,5 +1,7 @@
 //! `godwit vm set`.
 
+use std::time::Duration;
+
 use clap::Args;
 use godwit_proto::api::{Guest, SetPolicy, SetSize};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -11,12 +13,13 @@ use super::super::guest_args::{Assignment, merged};
 use super::super::session::Session;
 use super::Name;
 use super::create::FailoverArg;
+use super::stop::{grace_label, parse_grace};
 use godwit_system::size::Size;
 
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
 
-/// Change a guest: its labels and failover policy at any time, its vCPUs and memory while it is stopped
+/// Change a guest: its labels, failover policy and grace period at any time, its vCPUs and memory while it is stopped
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
@@ -31,6 +34,10 @@ pub(super) struct Set {
     /// node; PRIORITY is 0 to 255, higher ones first
     #[arg(long, value_name = "POLICY")]
     failover: Option<FailoverArg>,
+    /// Time for the VM to shut down before it is forced off, by `vm stop` or at host shutdown; stored as the label
+    /// stop-grace
+    #[arg(long, value_name = "SECONDS", value_parser = parse_grace)]
+    stop_grace: Option<Duration>,
     /// Label to add or change; may be repeated
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<Assignment>,
@@ -41,12 +48,13 @@ pub(super) struct Set {
 
 impl Set {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let changes_labels = !self.labels.is_empty() || !self.no_labels.is_empty();
+        let changes_labels =
+            !self.labels.is_empty() || !self.no_labels.is_empty() || self.stop_grace.is_some();
         let changes_size = self.vcpus.is_some() || self.memory.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
         if !changes_size && !changes_policy {
             let error = CodedError::new(ErrorCode::Usage, "no change is given");
-            let fix = "use --vcpus, --memory, --failover, --label or --no-label";
+            let fix = "use --vcpus, --memory, --failover, --stop-grace, --label or --no-label";
             return Err(error.with_fix(fix));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
@@ -102,7 +110,9 @@ impl Set {
         request: &mut SetPolicy,
     ) -> Result<(), CodedError> {
         let guest: Guest = session.fetch(&guest.path(""))?;
-        request.labels = Some(merged(guest.labels, &self.labels, &self.no_labels));
+        let mut labels = merged(guest.labels, &self.labels, &self.no_labels);
+        labels.extend(self.stop_grace.map(grace_label));
+        request.labels = Some(labels);
         request.revision = Some(guest.revision);
         Ok(())
     }

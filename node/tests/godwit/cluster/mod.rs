@@ -10,6 +10,7 @@ mod failing;
 mod firmware;
 mod full_disks;
 mod histories;
+mod host_shutdown;
 mod images;
 mod ipv6;
 mod membership;

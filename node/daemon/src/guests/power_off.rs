@@ -1,0 +1,157 @@
+//! Shuts down all VMs of a host. This talks to their processes directly, so it needs neither a quorum nor the daemon.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::GuestId;
+use godwit_proto::process::{ExitReason, Leaving, MandateState};
+
+use super::{MadeFor, end};
+use crate::config::DataDir;
+use godwit_guest::guest_process::client::{Client, ClientError};
+use godwit_guest::guest_process::spawn::GuestProcess;
+
+/// The time between two presses of the power button. A guest that is still booting misses the first.
+const PRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two checks of an outgoing migration.
+const MIGRATION_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a post-copy migration may take to send its remaining memory.
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a process may take to exit after its guest.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Processes that do not respond for this long are left to the host's final SIGKILL.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How a VM was shut down.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// It shut down within its grace period.
+    ShutDown,
+    /// It was forced off after this grace period.
+    Forced(Duration),
+    /// Its process could not be controlled, and may still run.
+    Failed(CodedError),
+}
+
+enum Message {
+    /// A process has responded.
+    Progress,
+    /// There is no outcome if the process had no VM any more.
+    Finished(MadeFor, Option<Outcome>),
+}
+
+/// Presses the power button of all VMs of the node in `data` concurrently, and forces each off after its `grace` period.
+/// Calls `report` as each finishes. The daemon reports these VMs as interrupted, so the cluster starts them again.
+///
+/// # Errors
+/// The node's VMs cannot be listed, or a thread cannot be started.
+pub fn shut_down_vms(
+    data: &DataDir,
+    grace: impl Fn(GuestId) -> Duration,
+    mut report: impl FnMut(GuestId, Outcome),
+) -> io::Result<()> {
+    let mut seen = BTreeSet::new();
+    // A further pass finds processes that the daemon was creating during the one before.
+    loop {
+        let (sender, messages) = mpsc::channel();
+        let mut pending = BTreeSet::new();
+        let entries = match fs::read_dir(data.guests()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for dir in entries.flatten().map(|entry| entry.path()) {
+            let Some(vm) = MadeFor::parse(&dir).filter(|vm| !seen.contains(vm)) else {
+                continue;
+            };
+            if !dir.join("guest.sock").exists() {
+                continue;
+            }
+            let (sender, grace) = (sender.clone(), grace(vm.0));
+            thread::Builder::new().spawn(move || {
+                let progress = || drop(sender.send(Message::Progress));
+                let outcome = shut_down(&dir, grace, progress);
+                let _ = sender.send(Message::Finished(vm, outcome));
+            })?;
+            seen.insert(vm);
+            pending.insert(vm);
+        }
+        if pending.is_empty() {
+            return Ok(());
+        }
+        drop(sender);
+        while let Ok(message) = messages.recv_timeout(RESPONSE_TIMEOUT) {
+            if let Message::Finished(vm, outcome) = message {
+                pending.remove(&vm);
+                if let Some(outcome) = outcome {
+                    report(vm.0, outcome);
+                }
+            }
+        }
+        for vm in pending {
+            let error = CodedError::new(ErrorCode::TimedOut, "its process does not respond");
+            report(vm.0, Outcome::Failed(error));
+        }
+    }
+}
+
+/// Shuts down the VM of the process in `dir`, if there is one.
+fn shut_down(dir: &Path, grace: Duration, progress: impl Fn()) -> Option<Outcome> {
+    let mut process = GuestProcess::adopt(&dir.join("guest.sock")).ok()?;
+    let mut has_exited = |timeout| process.wait(timeout).is_ok_and(|exit| exit.is_some());
+    let connected = Client::connect(&dir.join("guest.sock"))
+        .and_then(|mut client| Ok((stays_here(&mut client, &progress)?, client)));
+    let mut client = match connected {
+        Ok((true, client)) => client,
+        Ok((false, _)) => return None,
+        Err(error) => return (!has_exited(EXIT_TIMEOUT)).then(|| Outcome::Failed(error.coded())),
+    };
+    if let Err(error) = end::note_host_shutdown(dir) {
+        // A clean shutdown matters more than the restart.
+        tracing::warn!(%error, dir = %dir.display(), "cannot record that a VM is shut down with its host; it may need `godwit vm start` after the boot");
+    }
+    let deadline = Instant::now() + grace;
+    let forced = loop {
+        progress();
+        match client.press_power_button() {
+            // The process may not have built its guest yet.
+            Ok(()) | Err(ClientError::Refused(_)) => {}
+            Err(error) => break Err(error),
+        }
+        let left = deadline.saturating_duration_since(Instant::now());
+        if has_exited(left.min(PRESS_INTERVAL)) {
+            return Some(Outcome::ShutDown);
+        }
+        if Instant::now() >= deadline {
+            break client.stop().map(|reason| reason == ExitReason::Stopped);
+        }
+    };
+    Some(match (forced, has_exited(EXIT_TIMEOUT)) {
+        (Ok(true), _) => Outcome::Forced(grace),
+        (Ok(false), _) | (Err(_), true) => Outcome::ShutDown,
+        (Err(error), false) => Outcome::Failed(error.coded()),
+    })
+}
+
+/// Cancels an outgoing migration, or waits for it if the VM was already handed over. Returns whether the process still has
+/// its VM.
+fn stays_here(client: &mut Client, progress: impl Fn()) -> Result<bool, ClientError> {
+    let deadline = Instant::now() + MIGRATION_TIMEOUT;
+    loop {
+        progress();
+        let status = client.standing()?;
+        let stage = status.departure.map(|departure| departure.stage);
+        let is_migrating = !matches!(stage, None | Some(Leaving::Ended { .. }));
+        match status.state {
+            MandateState::Ended(_) => return Ok(false),
+            _ if is_migrating && Instant::now() < deadline => client.cancel_migration()?,
+            state => return Ok(state != MandateState::Over),
+        }
+        thread::sleep(MIGRATION_INTERVAL);
+    }
+}

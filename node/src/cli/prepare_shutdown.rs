@@ -1,0 +1,210 @@
+//! `godwit node prepare-shutdown`: migrates or shuts down this host's VMs before the host goes down.
+
+mod evacuate;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use godwit_proto::api::{ClusterStatus, Failover, Guest};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::GuestId;
+use serde_json::json;
+use tracing::level_filters::LevelFilter;
+
+use super::client::{Client, read, segment};
+use super::confirm::Confirm;
+use super::daemon::DATA_DIR;
+use super::output::{Output, log_to};
+use super::session::{LOOK_EVERY, Reach, Session};
+use super::vm::{grace_of, parse_grace};
+use godwit_daemon::config::{DataDir, NodeConfig};
+use godwit_daemon::host_shutdown::{Outcome, Settings, Shutdown, Step, shut_down_vms};
+
+/// The grace period of a VM whose own is unknown because the daemon does not run. It is long, as it may replace a long one.
+const UNKNOWN_GRACE: Duration = Duration::from_secs(300);
+/// How long the daemon may take to respond. One that hangs must not use up the time that the VMs have.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long requests are retried during an election.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the daemon gets to release VMs with failover. Otherwise they wait for the node's lease to expire.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Migrate or shut down this host's VMs, because the host is about to shut down
+///
+/// systemd runs this by itself, through godwit-shutdown.service. `host_shutdown` in the node's config.json chooses whether
+/// VMs migrate. Shutting them down needs neither a quorum nor the daemon. The node then runs no VMs until its daemon is
+/// next started, and they start again at that time.
+#[derive(Args, Debug)]
+pub(super) struct PrepareShutdown {
+    /// Directory of the node
+    #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
+    data_dir: PathBuf,
+    /// Force VMs off if they have not shut down after this time [default: each VM's --stop-grace]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_grace)]
+    grace: Option<Duration>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+impl PrepareShutdown {
+    pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
+        log_to(LevelFilter::WARN, None);
+        let output = session.output;
+        let data = DataDir::existing(&self.data_dir)?;
+        session.client.wait_for_answers(RESPONSE_TIMEOUT);
+        let status = local_status(session, &data)?;
+        self.confirm
+            .ask("Migrate or shut down all VMs of this host?")?;
+
+        // From here on, no failure may keep the VMs from being shut down.
+        let shutdown = Shutdown::begin(&data);
+        let record = |step| {
+            let recorded = match &shutdown {
+                Ok(shutdown) => shutdown.record(step).map_err(|error| error.to_string()),
+                Err(error) => Err(error.to_string()),
+            };
+            recorded.map_err(|error| {
+                let text = format!("cannot write to {}: {error}", data.shutdown().display());
+                CodedError::new(ErrorCode::Other, text)
+            })
+        };
+        let mut vms = BTreeMap::new();
+        let mut has_quorum = false;
+        if let Some(status) = &status {
+            let settings = NodeConfig::load(&data).map(|config| config.host_shutdown);
+            let settings = or_warn(output, "using the default policy", settings);
+            let settings: Settings = settings.unwrap_or_default();
+            let retry_for = match status.quorum {
+                true => ELECTION_TIMEOUT,
+                false => Duration::ZERO,
+            };
+            let evacuated = reach.client().and_then(|client| {
+                let mut client = client.patient(retry_for);
+                client.wait_for_answers(RESPONSE_TIMEOUT);
+                evacuate::run(&mut client, output, &status.node.id, settings, record)
+            });
+            has_quorum = or_warn(output, "cannot cordon or drain the node", evacuated).is_some();
+            let listed = list_vms(&mut session.client, &status.node.id);
+            let listed = or_warn(output, "cannot read the VMs' grace periods", listed);
+            vms.extend(listed.into_iter().flatten().map(|vm| (vm.id.clone(), vm)));
+        }
+        or_warn(output, "the daemon may start VMs again", record(Step::Stop));
+        let outcomes = self.shut_down(output, &data, &vms);
+        let outcomes = outcomes.map_err(|error| {
+            CodedError::from_error(ErrorCode::Other, &error).causing("cannot shut down the VMs")
+        })?;
+        if let Some(status) = status.filter(|_| has_quorum) {
+            await_release(&mut session.client, &status.node.id);
+        }
+        summarize(session, &outcomes)
+    }
+
+    /// Shuts down the VMs that are left, and returns the outcome for each by name.
+    fn shut_down(
+        &self,
+        output: Output,
+        data: &DataDir,
+        vms: &BTreeMap<String, Guest>,
+    ) -> io::Result<Vec<(String, Outcome)>> {
+        let name = |id: GuestId| {
+            let vm = vms.get(&id.to_string());
+            vm.map_or_else(|| id.to_string(), |vm| vm.name.clone())
+        };
+        let grace = |id: GuestId| {
+            let own = vms.get(&id.to_string()).map(grace_of);
+            let grace = self.grace.or(own).unwrap_or(UNKNOWN_GRACE);
+            let (name, seconds) = (name(id), grace.as_secs());
+            output.say(&format!("VM {name} has {seconds} s to shut down"));
+            grace
+        };
+        let mut outcomes = Vec::new();
+        shut_down_vms(data, grace, |id, outcome| {
+            let name = name(id);
+            output.say(&match &outcome {
+                Outcome::ShutDown => format!("VM {name} has shut down"),
+                Outcome::Forced(grace) => format!(
+                    "warning: VM {name} did not shut down within {} s and was forced off",
+                    grace.as_secs()
+                ),
+                Outcome::Failed(error) => format!("warning: cannot shut down VM {name}: {error}"),
+            });
+            outcomes.push((name, outcome));
+        })?;
+        Ok(outcomes)
+    }
+}
+
+/// The status of the node in `data`; `None` if its daemon does not respond.
+///
+/// # Errors
+/// The session is with another node.
+fn local_status(
+    session: &mut Session,
+    data: &DataDir,
+) -> Result<Option<ClusterStatus>, CodedError> {
+    let other_node = || {
+        let text = format!(
+            "this command works only with the local daemon of {}",
+            data.path().display()
+        );
+        CodedError::new(ErrorCode::Usage, text)
+            .with_fix("run it on the host that shuts down, with its node's --data-dir and --socket")
+    };
+    if !session.client.is_on_this_machine() {
+        return Err(other_node());
+    }
+    let status = session.client.get("/v1/cluster").and_then(read);
+    let status: Option<ClusterStatus> =
+        or_warn(session.output, "continuing without the daemon", status);
+    match status.as_ref().and_then(|status| status.data_dir.as_ref()) {
+        Some(dir) if *dir != data.path().display().to_string() => Err(other_node()),
+        _ => Ok(status),
+    }
+}
+
+/// The VMs of a node according to its own replica, which needs no quorum.
+fn list_vms(client: &mut Client, node: &str) -> Result<Vec<Guest>, CodedError> {
+    let page = client.list(&format!("/v1/guests?node={}&stale=true", segment(node)))?;
+    page.items.into_iter().map(read).collect()
+}
+
+fn await_release(client: &mut Client, node: &str) {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let has_failover = |vms: Vec<Guest>| vms.iter().any(|vm| vm.failover != Failover::Never);
+    while Instant::now() < deadline && list_vms(client, node).is_ok_and(has_failover) {
+        thread::sleep(LOOK_EVERY);
+    }
+}
+
+fn summarize(session: &Session, outcomes: &[(String, Outcome)]) -> Result<(), CodedError> {
+    let (mut shut_down, mut forced, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, outcome) in outcomes {
+        match outcome {
+            Outcome::ShutDown => shut_down.push(name.as_str()),
+            Outcome::Forced(_) => forced.push(name.as_str()),
+            Outcome::Failed(_) => failed.push(name.as_str()),
+        }
+    }
+    if !failed.is_empty() {
+        let text = format!("these VMs may still be running: {}", failed.join(", "));
+        return Err(CodedError::new(ErrorCode::Other, text)
+            .with_fix("see guest.log in their directories below the node's `guests`"));
+    }
+    let line = format!(
+        "the host can shut down; VMs shut down: {}, forced off: {}",
+        shut_down.len(),
+        forced.len()
+    );
+    session.done(&json!({"shut_down": shut_down, "forced": forced}), &line)
+}
+
+fn or_warn<T>(output: Output, consequence: &str, result: Result<T, CodedError>) -> Option<T> {
+    let warn = |error: &CodedError| {
+        output.say(&format!("warning: {consequence}: {}", error.message));
+    };
+    result.inspect_err(warn).ok()
+}

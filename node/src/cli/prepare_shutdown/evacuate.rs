@@ -1,0 +1,104 @@
+//! The part of a host shutdown that needs a quorum: cordon the node, and drain it if its policy says so.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_proto::api::{Cordon, Node, Operation, OperationState, Scheduling, StartDrain};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use hyper::Method;
+
+use super::super::client::{Client, read, segment};
+use super::super::drain::held_up_by;
+use super::super::output::Output;
+use super::super::session::LOOK_EVERY;
+use godwit_daemon::host_shutdown::{CORDON_REASON, Policy, Settings, Step};
+
+/// How long all remaining VMs may be blocked before the drain is given up. It is enough for one retry of a failed migration.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
+/// The same if no node can take any of them, which only a node that returns could change.
+const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Cordons the node, and drains it as far as possible if `settings` say so. Calls `record` before each step that the next
+/// daemon must undo.
+pub(super) fn run(
+    client: &mut Client,
+    output: Output,
+    node: &str,
+    settings: Settings,
+    record: impl Fn(Step) -> Result<(), CodedError>,
+) -> Result<(), CodedError> {
+    let path = format!("/v1/nodes/{}", segment(node));
+    let node: Node = read(client.get(&path)?)?;
+    // An operator's cordon or drain outlasts the reboot.
+    let is_ours = match &node.scheduling {
+        Scheduling::Enabled => true,
+        Scheduling::Cordoned { reason } => reason == CORDON_REASON,
+        Scheduling::Draining { .. } => false,
+    };
+    // The host goes down whether or not failover capacity is left, hence `force`.
+    if is_ours {
+        record(Step::Cordon)?;
+        let reason = CORDON_REASON.into();
+        let cordon = format!("{path}/cordon?force=true");
+        client.change(&Method::POST, &cordon, Some(&Cordon { reason }))?;
+    }
+    if settings.policy == Policy::Shutdown || node.guests + node.serves == 0 {
+        return Ok(());
+    }
+    let timeout = Duration::from_secs(settings.migration_timeout_seconds.into());
+    output.say(&format!(
+        "migrating the VMs of node {} for up to {} s",
+        node.name,
+        timeout.as_secs()
+    ));
+    if let Scheduling::Draining { .. } = node.scheduling {
+        return follow(client, output, &path, timeout).map(drop);
+    }
+    if is_ours {
+        record(Step::Drain)?;
+    }
+    let drain = format!("{path}/drain?force=true");
+    client.change(&Method::POST, &drain, Some(&StartDrain::default()))?;
+    if let Some(unfinished) = follow(client, output, &path, timeout)? {
+        client.change::<()>(&Method::POST, &format!("{unfinished}/abort"), None)?;
+    }
+    Ok(())
+}
+
+/// Waits until the drain of the node at `path` is over, is blocked or times out. Returns the path of its operation unless it
+/// is over.
+fn follow(
+    client: &mut Client,
+    output: Output,
+    path: &str,
+    timeout: Duration,
+) -> Result<Option<String>, CodedError> {
+    let began = Instant::now();
+    let mut unblocked_at = began;
+    loop {
+        let node: Node = read(client.get(path)?)?;
+        let Scheduling::Draining { operation } = &node.scheduling else {
+            return Ok(None);
+        };
+        let operation = format!("/v1/operations/{}", segment(operation));
+        let drain: Operation = read(client.get(&operation)?)?;
+        let is_blocked = node.guests > 0 && drain.blockers.len() as u64 >= node.guests;
+        if !is_blocked {
+            unblocked_at = Instant::now();
+        }
+        let no_target = ErrorCode::Unschedulable.exit_code();
+        let blocked_timeout = match drain.blockers.iter().all(|vm| vm.failure.code == no_target) {
+            true => NO_TARGET_TIMEOUT,
+            false => BLOCKED_TIMEOUT,
+        };
+        if unblocked_at.elapsed() >= blocked_timeout
+            || drain.state == OperationState::Paused
+            || began.elapsed() >= timeout
+        {
+            output.say(&format!("VMs that did not migrate: {}", node.guests));
+            held_up_by(Some(&drain)).for_each(|reason| output.say(&reason));
+            return Ok(Some(operation));
+        }
+        thread::sleep(LOOK_EVERY);
+    }
+}

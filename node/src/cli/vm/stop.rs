@@ -1,0 +1,100 @@
+//! `godwit vm stop`.
+
+use std::time::Duration;
+
+use clap::Args;
+use godwit_control_plane::grace::{self, Forced};
+use godwit_proto::api::{Event, EventName, Guest, Page};
+use godwit_proto::codes::CodedError;
+use hyper::Method;
+
+use super::super::client::segment;
+use super::super::find::Purpose;
+use super::super::session::Session;
+use super::super::waiting::Wait;
+use super::{LONGEST, Name, read_guest, wait_for};
+
+/// How long the command waits beyond the grace period, unless `--timeout` is given.
+const AFTER_GRACE: Duration = Duration::from_secs(90);
+
+/// Stop a VM, and wait until it has stopped
+///
+/// Presses the VM's power button. If the VM still runs after its grace period, it is forced off.
+#[derive(Args, Debug)]
+pub(super) struct Stop {
+    #[command(flatten)]
+    guest: Name,
+    /// Force the VM off immediately, like a power failure, even if it is already being stopped
+    #[arg(long)]
+    force: bool,
+    /// Force the VM off if it has not shut down after this time [default: its --stop-grace, or 30]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_grace, conflicts_with = "force")]
+    grace: Option<Duration>,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl Stop {
+    pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        let path = self.guest.find(session, Purpose::End)?.path("/stop");
+        let path = match (self.force, self.grace) {
+            (true, _) => format!("{path}?force=true"),
+            (false, Some(grace)) => format!("{path}?grace={}", grace.as_secs()),
+            (false, None) => path,
+        };
+        let stopping = session.client.write::<()>(&Method::POST, &path, None)?;
+        let has_stopped = |guest: &Guest| guest.node.is_none();
+        let mut guest = read_guest(session, &stopping)?;
+        if !self.wait.is_detached() {
+            let grace = self.grace.unwrap_or_else(|| grace_of(&guest));
+            let hint = format!(
+                "its power button was pressed; it is forced off if it still runs after {} s, or immediately with --force",
+                grace.as_secs()
+            );
+            let hint = (!self.force).then_some(hint.as_str());
+            let timeout = self.wait.limit(LONGEST.max(grace + AFTER_GRACE));
+            guest = wait_for(session, &stopping.id, timeout, hint, has_stopped)?;
+            if let Some(Forced::After(grace)) = forced(session, &guest, stopping.revision) {
+                let (name, seconds) = (&guest.name, grace.as_secs());
+                session.output.say(&format!(
+                    "warning: VM {name} did not shut down within {seconds} s and was forced off; allow more time with \
+                     --grace, or with `godwit vm set {name} --stop-grace SECONDS`"
+                ));
+            }
+        }
+        let line = match has_stopped(&guest) {
+            true => format!("guest {} has stopped", guest.name),
+            false => format!("guest {} is being stopped", guest.name),
+        };
+        session.done(&guest, &line)
+    }
+}
+
+/// Whether the VM was forced off since `revision`, according to its events.
+fn forced(session: &mut Session, guest: &Guest, revision: u64) -> Option<Forced> {
+    // The node has just shown the VM as stopped, so its replica has the event.
+    let id = segment(&guest.id);
+    let path = format!("/v1/events?object={id}&from={revision}&stale=true");
+    let events: Page<Event> = serde_json::from_value(session.client.get(&path).ok()?).ok()?;
+    let mut events = events.items.iter();
+    Forced::noted_in(
+        &events
+            .find(|event| event.event == EventName::Stopped)?
+            .actor,
+    )
+}
+
+/// The grace period of a VM.
+pub(in super::super) fn grace_of(guest: &Guest) -> Duration {
+    grace::of_label(guest.labels.get(grace::LABEL).map(String::as_str))
+}
+
+/// Parses an option with a grace period.
+pub(in super::super) fn parse_grace(seconds: &str) -> Result<Duration, String> {
+    grace::parse(seconds).map_err(|_| format!("use 0 to {} seconds", grace::MAX_SECONDS))
+}
+
+/// The label that sets a VM's grace period.
+pub(super) fn grace_label(grace: Duration) -> (String, String) {
+    (grace::LABEL.into(), grace.as_secs().to_string())
+}

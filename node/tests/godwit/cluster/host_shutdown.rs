@@ -1,0 +1,226 @@
+//! Hosts that shut down and boot again, and the time that VMs get to shut down.
+
+use std::path::PathBuf;
+
+use rustix::process::{Signal, kill_process};
+use serde_json::{Value, json};
+
+use super::{Cluster, NAMES};
+
+/// A command line with which the built-in guest does little. It ignores its power button.
+const IDLE: &str = "heartbeat=1000 tick=100000";
+
+/// A kernel that waits for the power button and then powers off.
+fn obedient_kernel() -> Vec<u8> {
+    const LOAD_ADDRESS: u64 = 2 << 20;
+    const HEADER_BYTES: u64 = 64 + 56;
+    let code: &[&[u8]] = &[
+        &[0x66, 0xba, 0x03, 0x06], // mov dx, 0x603: pending ACPI events
+        &[0xec],                   // wait: in al, dx
+        &[0xa8, 0x01],             // test al, 1: the power button
+        &[0x74, 0xfb],             // jz wait
+        &[0x66, 0xba, 0x00, 0x06], // mov dx, 0x600: ACPI sleep control
+        &[0xb0, 0x34],             // mov al, SLP_EN | S5
+        &[0xee],                   // out dx, al
+        &[0xf4],                   // hlt
+    ];
+    let code = code.concat();
+    let size = (HEADER_BYTES + code.len() as u64).to_le_bytes();
+    let address = LOAD_ADDRESS.to_le_bytes();
+    let parts: &[&[u8]] = &[
+        // The ELF header of an x86-64 executable with one program header.
+        b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0",
+        &[2, 0, 62, 0, 1, 0, 0, 0],
+        &(LOAD_ADDRESS + HEADER_BYTES).to_le_bytes(),
+        &64_u64.to_le_bytes(),
+        &[0; 12],
+        &[64, 0, 56, 0, 1, 0, 0, 0, 0, 0, 0, 0],
+        // PT_LOAD of the whole file.
+        &[1, 0, 0, 0, 5, 0, 0, 0],
+        &[0; 8],
+        &address,
+        &address,
+        &size,
+        &size,
+        &4096_u64.to_le_bytes(),
+        &code,
+    ];
+    parts.concat()
+}
+
+impl Cluster {
+    /// Creates a VM that powers off when its power button is pressed.
+    fn create_obedient(&self, name: &str, more: &[&str]) {
+        let kernel = self._dir.path().join("obedient");
+        std::fs::write(&kernel, obedient_kernel()).unwrap();
+        let options = ["--kernel", kernel.to_str().unwrap(), "--stop-grace", "600"];
+        self.create_with(0, name, "never", "none", &[&options, more].concat());
+    }
+
+    /// Creates a VM that ignores its power button, and is forced off immediately.
+    fn create_stubborn(&self, name: &str, failover: &str, more: &[&str]) {
+        let options = [&["--stop-grace", "0"], more].concat();
+        self.create_with(0, name, failover, IDLE, &options);
+    }
+
+    /// Does what systemd does when the host shuts down, and returns the result of `prepare-shutdown`.
+    fn shut_down_host(&mut self, index: usize, options: &[&str]) -> Value {
+        let data = self.nodes[index].dir.to_str().unwrap();
+        let command = ["node", "prepare-shutdown", "--data-dir", data];
+        let said = self.ask(index, &[&command, options].concat());
+        assert_eq!(said.code, Some(0), "{}", said.stderr);
+        if self.nodes[index].daemon.is_some() {
+            self.signal(index, Signal::TERM);
+            assert_eq!(self.ended(index), Some(0));
+        }
+        assert_eq!(self.processes(index), [], "{}", said.stderr);
+        said.document
+    }
+
+    fn epoch_of(&self, vm: &str) -> u64 {
+        self.done(0, &["vm", "show", vm])["epoch"].as_u64().unwrap()
+    }
+
+    /// Waits until a VM runs under a later epoch than `epoch`.
+    fn await_restart(&self, vm: &str, epoch: u64) {
+        self.until(&format!("{vm} runs again"), |cluster| {
+            let vm = cluster.answered(0, &["vm", "show", vm]).document;
+            (vm["state"] == "running" && vm["epoch"].as_u64() > Some(epoch)).then_some(())
+        });
+    }
+
+    /// The events of a VM, as JSON text.
+    fn events_of(&self, vm: &str) -> String {
+        let path = format!("/v1/events?object=guest/{vm}&stale=true");
+        self.get(0, &path).unwrap()
+    }
+
+    fn config_of(&self, index: usize) -> PathBuf {
+        self.nodes[index].dir.join("config.json")
+    }
+}
+
+#[test]
+fn vms_shut_down_with_their_host_and_start_at_boot_unless_they_were_off() {
+    let mut cluster = Cluster::of(1);
+    cluster.create_stubborn("stubborn", "restart", &[]);
+    cluster.create_stubborn("stopped", "never", &[]);
+    cluster.done(0, &["vm", "stop", "stopped"]);
+    cluster.create_with(0, "finished", "never", "for=1 end=poweroff", &[]);
+    cluster.until("it has powered itself off", |cluster| {
+        let vm = cluster.answered(0, &["vm", "show", "finished"]).document;
+        (vm["state"] == "stopped").then_some(())
+    });
+    cluster.create_obedient("obedient", &[]);
+    let epochs = ["obedient", "stubborn"].map(|vm| (vm, cluster.epoch_of(vm)));
+
+    let result = cluster.shut_down_host(0, &[]);
+    assert_eq!(
+        result,
+        json!({"shut_down": ["obedient"], "forced": ["stubborn"]})
+    );
+    cluster.start(0);
+    for (vm, epoch) in epochs {
+        cluster.await_restart(vm, epoch);
+    }
+    for vm in ["stopped", "finished"] {
+        assert_eq!(cluster.done(0, &["vm", "show", vm])["intent"], "stopped");
+    }
+    assert!(cluster.events_of("obedient").contains("with its host"));
+    assert!(cluster.events_of("stubborn").contains("forced off"));
+
+    // Without the daemon.
+    cluster.done(0, &["vm", "stop", "obedient"]);
+    let epoch = cluster.epoch_of("stubborn");
+    cluster.kill(0);
+    let result = cluster.shut_down_host(0, &["--grace", "0"]);
+    assert_eq!(result["forced"].as_array().unwrap().len(), 1);
+    cluster.start(0);
+    cluster.await_restart("stubborn", epoch);
+
+    // An operator's cordon outlasts the reboot.
+    cluster.done(0, &["node", "cordon", "a", "--reason", "bad RAM"]);
+    cluster.shut_down_host(0, &[]);
+    cluster.start(0);
+    let node = cluster.done(0, &["node", "show", "a"]);
+    assert_eq!(node["scheduling"]["cordoned"]["reason"], "bad RAM");
+}
+
+#[test]
+fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
+    let mut cluster = Cluster::of(3);
+    let config = std::fs::read(cluster.config_of(2)).unwrap();
+    let mut config: Value = serde_json::from_slice(&config).unwrap();
+    config["host_shutdown"] = json!({"policy": "migrate"});
+    std::fs::write(cluster.config_of(2), config.to_string()).unwrap();
+    cluster.done(0, &["node", "set", NAMES[2], "--label", "only=here"]);
+    cluster.create_stubborn("mobile", "never", &["--node", NAMES[2]]);
+    cluster.create_stubborn("pinned", "never", &["--node-selector", "only=here"]);
+    let epoch = cluster.epoch_of("pinned");
+
+    let result = cluster.shut_down_host(2, &[]);
+    assert_eq!(result, json!({"shut_down": [], "forced": ["pinned"]}));
+    let away = cluster.until("it runs", |cluster| cluster.runs_on(0, "mobile"));
+    assert_ne!(away, 2);
+    cluster.start(2);
+    cluster.await_restart("pinned", epoch);
+    cluster.until("it is back", |cluster| {
+        (cluster.runs_on(2, "mobile") == Some(2)).then_some(())
+    });
+    assert!(!cluster.events_of("mobile").contains("forced off"));
+
+    // The last host of a cluster that is being shut down.
+    let epochs = ["mobile", "pinned"].map(|vm| (vm, cluster.epoch_of(vm)));
+    cluster.kill(0);
+    cluster.kill(1);
+    let result = cluster.shut_down_host(2, &[]);
+    assert_eq!(result["forced"].as_array().unwrap().len(), 2);
+    (0..3).for_each(|node| cluster.start(node));
+    for (vm, epoch) in epochs {
+        cluster.await_restart(vm, epoch);
+    }
+}
+
+#[test]
+fn a_vm_whose_process_gets_sigterm_is_shut_down_and_started_again() {
+    let cluster = Cluster::of(1);
+    cluster.create_obedient("db", &[]);
+    let epoch = cluster.epoch_of("db");
+    let log = cluster.sockets(0)[0].with_file_name("guest.log");
+    // The file is deleted with the process's directory.
+    let log = std::fs::File::open(log).unwrap();
+    kill_process(cluster.process_ids(0)[0], Signal::TERM).unwrap();
+    cluster.await_restart("db", epoch);
+    let log = std::io::read_to_string(log).unwrap();
+    assert!(log.contains("to shut down"), "{log}");
+    assert!(cluster.events_of("db").contains("terminated on the host"));
+
+    let said = cluster.answered(0, &["vm", "stop", "db"]);
+    assert_eq!(said.document["state"], "stopped", "{}", said.stderr);
+    assert!(!said.stderr.contains("was forced off"), "{}", said.stderr);
+    assert!(!cluster.events_of("db").contains("forced off"));
+}
+
+#[test]
+fn the_grace_period_is_that_of_the_command_or_the_vm_and_a_forced_stop_is_reported() {
+    let cluster = Cluster::of(1);
+    cluster.create_stubborn("db", "never", &[]);
+    let is_forced = |options: &[&str], seconds: u32| {
+        let said = cluster.answered(0, &[&["vm", "stop", "db"], options].concat());
+        assert_eq!(said.document["state"], "stopped", "{}", said.stderr);
+        let warning = format!("within {seconds} s and was forced off");
+        assert!(said.stderr.contains(&warning), "{}", said.stderr);
+        let event = format!("forced off after {seconds} s");
+        assert!(cluster.events_of("db").contains(&event));
+        cluster.done(0, &["vm", "start", "db"]);
+    };
+    is_forced(&["--grace", "1"], 1);
+    is_forced(&[], 0);
+    cluster.done(0, &["vm", "set", "db", "--stop-grace", "2"]);
+    is_forced(&[], 2);
+    cluster.done(0, &["vm", "stop", "db", "--force"]);
+    assert!(cluster.events_of("db").contains("forced off on request"));
+
+    let error = cluster.refused(0, &["vm", "set", "db", "--label", "stop-grace=5m"], 65);
+    assert!(error.contains("0 to 86400 seconds"), "{error}");
+}
