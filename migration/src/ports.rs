@@ -6,11 +6,18 @@
 
 use std::error::Error;
 
+use godwit_proto::codes::CodedError;
+
 /// Guest page size, bytes.
 pub const PAGE_BYTES: usize = 4096;
 
 /// Why a port's method failed; the text is for people.
 pub type PortError = Box<dyn Error + Send + Sync>;
+
+/// A [`PortError`] of the storage that holds a VM's disks. The user gets its code and fix unchanged, whichever step failed.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct StorageError(pub CodedError);
 
 /// The memory of a guest. Callable from several threads at once.
 pub trait GuestMemory: Send + Sync {
@@ -42,6 +49,18 @@ pub trait GuestMemory: Send + Sync {
     /// Whether `count` pages from `first` on have never been touched and so are zero. `false` is a
     /// valid answer for any pages.
     fn is_untouched(&self, first: u64, count: u64) -> bool;
+    /// All pages of RAM, and the other pages that may hold data (MIG-24). A page that is left out was zero at some time
+    /// during the call. May block for some seconds.
+    fn populated(&self) -> crate::PageSet {
+        crate::PageSet::full(self.pages())
+    }
+    /// Waits until little of what was written to pages outside RAM remains to be made durable (MIG-25).
+    ///
+    /// # Errors
+    /// When the storage fails.
+    fn flush_backlog(&self) -> Result<(), PortError> {
+        Ok(())
+    }
 }
 
 /// The log of pages that the guest and its devices write.

@@ -31,6 +31,8 @@ pub(super) enum Happening {
     FromLink(u64, Event),
     /// [`Command::Prepare`] is done; the destination is where the guest's pages go.
     Prepared(Prepared, Destination),
+    /// The disks have caught up with this round, which can now be acknowledged.
+    Flushed(u32),
     /// The source closed the link of this number, because it needs nothing more from the target.
     Closed(u64),
     /// The source has connected again.

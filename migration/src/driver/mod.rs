@@ -27,6 +27,7 @@ mod rounds;
 mod sender;
 mod source;
 mod target;
+mod untouched;
 mod verify;
 mod workplace;
 
@@ -40,6 +41,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Offer;
 
 use crate::page::DigestSeed;
+use crate::ports::StorageError;
 
 /// The most messages and batches of a peer that wait for the machine. Beyond that, QUIC's flow control
 /// holds the peer back.
@@ -65,5 +67,27 @@ fn digest_seed(offer: &Offer) -> DigestSeed {
 
 /// Converts an error of a port, for the peer and for people.
 fn coded(code: ErrorCode, error: &(dyn Error + 'static)) -> CodedError {
-    CodedError::from_error(code, error)
+    let mut chain = std::iter::successors(Some(error), |&error| error.source());
+    match chain.find_map(|error| error.downcast_ref::<StorageError>()) {
+        Some(StorageError(error)) => error.clone(),
+        None => CodedError::from_error(code, error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::page::ApplyError;
+
+    #[test]
+    fn a_storage_error_keeps_its_code_and_fix_through_the_decoder() {
+        let full = CodedError::new(ErrorCode::Disk, "the pool is full").with_fix("free space");
+        let error = ApplyError::Memory {
+            verb: "write",
+            first: 0,
+            count: 1,
+            source: StorageError(full.clone()).into(),
+        };
+        assert_eq!(coded(error.code(), &error), full);
+    }
 }

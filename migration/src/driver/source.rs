@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame::FrameKind;
-use godwit_proto::migrate::{FromSource, FromTarget, Offer, PageRun, VERSIONS};
+use godwit_proto::migrate::{DigestMode, FromSource, FromTarget, Offer, PageRun, VERSIONS};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant as TokioInstant, sleep_until, timeout};
@@ -16,6 +16,7 @@ use super::fault_stream::FaultStream;
 use super::hello::settle;
 use super::measuring::MeasuredLog;
 use super::rounds::Rounds;
+use super::untouched::leave_out_untouched;
 use super::{MAX_HEARD, UNHURRIED_ROUND, coded, digest_seed, first_frame, verify};
 use crate::PageSet;
 use crate::fault::Faults;
@@ -90,9 +91,6 @@ pub struct Reconnect {
     pub addresses: Addresses,
 }
 
-/// Pages that are checked together for whether they were ever touched.
-const UNTOUCHED_PAGES: u64 = 64;
-
 /// Pause between two attempts to reach the target.
 const REDIAL_PAUSE: Duration = Duration::from_millis(250);
 
@@ -127,20 +125,6 @@ pub async fn forecast(
         None => {
             let outcome = machine.receipt().outcome;
             Err(outcome.map_or_else(Vec::new, |outcome| outcome.errors().to_vec()))
-        }
-    }
-}
-
-/// Removes pages that were never touched, and so are zero, from `pages`: reading them would
-/// allocate memory.
-fn leave_out_untouched(pages: &mut PageSet, memory: &dyn GuestMemory) {
-    let runs: Vec<_> = pages.runs().collect();
-    for (first, count) in runs {
-        for piece in (first..first + count).step_by(UNTOUCHED_PAGES as usize) {
-            let count = UNTOUCHED_PAGES.min(first + count - piece);
-            if memory.is_untouched(piece, count) {
-                pages.remove_run(piece, count);
-            }
         }
     }
 }
@@ -219,6 +203,8 @@ struct Driver {
     shares: Shares,
     pages: u64,
     sent: Arc<SentPages>,
+    /// The pages of all rounds so far; `None` unless both ends compare their pages at the switch.
+    copied: Option<PageSet>,
     compression: Compression,
     reconnect: Reconnect,
     sender: mpsc::UnboundedSender<Happening>,
@@ -249,10 +235,9 @@ impl Driver {
     ) -> Self {
         let (sender, inbox) = mpsc::unbounded_channel();
         let (said, heard) = mpsc::channel(MAX_HEARD);
-        let digests = guest
-            .had
-            .clone()
-            .unwrap_or_else(|| Arc::new(DigestTable::new(offer.pages, digest_seed(offer))));
+        // Digests of disk pages would take 2 GiB for each TiB (MIG-24).
+        let of_ram = || DigestTable::new(guest.memory.ram_pages(), digest_seed(offer));
+        let digests = guest.had.clone().unwrap_or_else(|| Arc::new(of_ram()));
         let sent = Arc::new(SentPages::new(digests, DEFAULT_COPIES_BYTES));
         let (memory, known) = (guest.memory.clone(), sent.clone());
         let estimate = Box::new(move |pages: &PageSet| known.go_whole_again(&*memory, pages));
@@ -260,6 +245,7 @@ impl Driver {
             pages: offer.pages,
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
+            copied: (offer.digests == DigestMode::Switch).then(|| PageSet::empty(offer.pages)),
             compression: match options.compression {
                 options::Compression::Auto => Compression::Auto,
                 options::Compression::Off => Compression::Off,
@@ -458,12 +444,15 @@ impl Driver {
                 Command::SendControl(message) => self.say(&message).await,
                 Command::StartDirtyLog => {
                     let (log, over) = (self.guest.log.clone(), self.log_over.clone());
+                    let memory = self.guest.memory.clone();
                     self.work(Step::StartDirtyLog, move || {
                         let over = over.lock().unwrap_or_else(PoisonError::into_inner);
                         if !*over {
                             log.start()?;
                         }
-                        Ok(Event::DirtyLogStarted)
+                        drop(over);
+                        // In this order: the log has every write that the search for data misses.
+                        Ok(Event::DirtyLogStarted(memory.populated()))
                     });
                 }
                 Command::CollectDirty => {
@@ -511,9 +500,14 @@ impl Driver {
                         }
                     });
                 }
-                Command::DigestMemory(pages) => {
-                    let memory = self.guest.memory.clone();
+                Command::DigestMemory(mut pages) => {
+                    let (memory, copied) = (self.guest.memory.clone(), self.copied.take());
                     self.work(Step::DigestMemory, move || {
+                        if let Some(mut used) = copied {
+                            // A hole that was never sent is zero at both ends.
+                            used.union(&memory.populated());
+                            pages.intersect(&used);
+                        }
                         Ok(Event::Digests(verify::digests(&*memory, &pages)?))
                     });
                 }
@@ -577,13 +571,16 @@ impl Driver {
     }
 
     fn send_round(
-        &self,
+        &mut self,
         round: u32,
         mut pages: PageSet,
         kind: RoundKind,
         within: Option<Duration>,
     ) {
         let Some(live) = &self.live else { return };
+        if let Some(copied) = &mut self.copied {
+            copied.union(&pages);
+        }
         let armed = match kind {
             RoundKind::Copy => self.guest.log.arm(&pages),
             RoundKind::FirstSample => self.guest.log.arm(&PageSet::full(self.pages)),

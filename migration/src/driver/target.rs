@@ -246,6 +246,8 @@ impl Driver {
                 self.read_pages();
                 Event::Prepared(accept)
             }
+            Happening::Flushed(_) if self.outcome.is_some() => return,
+            Happening::Flushed(round) => return self.say(&FromTarget::RoundAck { round }).await,
             Happening::Link(_) if !self.ready => {
                 return tracing::warn!("the source came again although it has the guest");
             }
@@ -287,6 +289,9 @@ impl Driver {
                 continue;
             };
             match command {
+                Command::SendControl(FromTarget::RoundAck { round }) => {
+                    self.acknowledge(round).await;
+                }
                 Command::SendControl(message) => self.say(&message).await,
                 Command::Prepare(offer) => self.prepare(offer),
                 Command::RestoreState(state) => {
@@ -428,6 +433,22 @@ impl Driver {
         send(&mut live.control, &live.events, message).await;
     }
 
+    /// Acknowledges a round once the disks have caught up. Otherwise the source could pause the VM right away, and the
+    /// downtime would include the whole backlog (MIG-25).
+    async fn acknowledge(&mut self, round: u32) {
+        let memory = self.prepared.as_ref().map(|(of, _)| of.memory.clone());
+        let Some(memory) = memory.filter(|memory| memory.pages() > memory.ram_pages()) else {
+            return self.say(&FromTarget::RoundAck { round }).await;
+        };
+        let sender = self.sender.clone();
+        spawn_blocking(move || {
+            let _ = sender.send(match memory.flush_backlog() {
+                Ok(()) => Happening::Flushed(round),
+                Err(error) => Happening::Event(done(Step::ApplyBatch, Err(error))),
+            });
+        });
+    }
+
     /// Requests pages that a vCPU or device waits for.
     async fn request(&mut self, run: PageRun) {
         let Some(live) = &mut self.live else { return };
@@ -444,7 +465,8 @@ impl Driver {
         spawn_blocking(move || {
             let happening = match host.prepare(&offer) {
                 Ok(prepared) if prepared.memory.pages() == offer.pages => {
-                    let digests = DigestTable::new(offer.pages, digest_seed(&offer));
+                    let ram_pages = prepared.memory.ram_pages();
+                    let digests = DigestTable::new(ram_pages, digest_seed(&offer));
                     if prepared.retained
                         && let Err(error) = verify::note(&*prepared.memory, &digests)
                     {

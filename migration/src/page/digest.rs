@@ -1,5 +1,7 @@
 //! Digests of the content that the other side has of each page.
 //!
+//! A table covers RAM only: pages of disks lie beyond its end and always count as unknown.
+//!
 //! They take 8 bytes a page, 0.2 % of the guest's memory, and only for parts of memory that were
 //! ever sent as something else than zeros. The same table serves when the guest returns: the
 //! digests of what arrived with it describe what the former source still has.

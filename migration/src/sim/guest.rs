@@ -21,6 +21,8 @@ pub(crate) struct Memory {
     pub(crate) pages: Vec<u64>,
     /// Pages on which an access must wait.
     pub(crate) missing: PageSet,
+    /// The pages from here on are those of a local disk, on which a zero page is a hole.
+    pub(crate) ram_pages: u64,
     logging: bool,
     armed: PageSet,
     dirty: PageSet,
@@ -32,17 +34,30 @@ impl Memory {
         Self {
             pages,
             missing: none.clone(),
+            ram_pages: PAGES,
             logging: false,
             armed: none.clone(),
             dirty: none,
         }
     }
 
-    /// As the kernel does with `KVM_DIRTY_LOG_INITIALLY_SET`: all pages are dirty, none is armed.
+    /// As the kernel does with `KVM_DIRTY_LOG_INITIALLY_SET`: all pages of RAM are dirty, none is armed. The log
+    /// of a disk starts out empty.
     pub(crate) fn start_log(&mut self) {
         self.logging = true;
         self.armed.clear();
-        self.dirty = PageSet::full(PAGES);
+        self.dirty.clear();
+        self.dirty.insert_run(0, self.ram_pages);
+    }
+
+    /// RAM, and the disk without its holes.
+    pub(crate) fn populated(&self) -> PageSet {
+        let mut populated = PageSet::empty(PAGES);
+        populated.insert_run(0, self.ram_pages);
+        for page in (self.ram_pages..PAGES).filter(|page| self.pages[*page as usize] != 0) {
+            populated.insert(page);
+        }
+        populated
     }
 
     pub(crate) fn collect(&mut self) -> PageSet {
@@ -68,7 +83,7 @@ impl Memory {
 
     fn write(&mut self, page: u64, value: u64) {
         self.pages[page as usize] = value;
-        if self.logging && self.armed.contains(page) {
+        if self.logging && (page >= self.ram_pages || self.armed.contains(page)) {
             self.armed.remove_run(page, 1);
             self.dirty.insert(page);
         }
@@ -98,8 +113,10 @@ impl Guest {
                 "the guest finds page {page} wrong"
             );
             self.writes += 1;
-            self.truth[page as usize] = self.writes;
-            memory.write(page, self.writes);
+            let is_discard = page >= memory.ram_pages && self.writes.is_multiple_of(2);
+            let value = if is_discard { 0 } else { self.writes };
+            self.truth[page as usize] = value;
+            memory.write(page, value);
         }
         None
     }

@@ -46,6 +46,8 @@ pub(crate) struct Setup {
     pub(crate) compare_memory: bool,
     /// Pages a second that the guest writes.
     pub(crate) write_rate: u64,
+    /// How many of the guest's pages are those of a sparse local disk, which it writes to and discards.
+    pub(crate) disk_pages: u64,
     /// The bandwidth of the link, bytes a second.
     pub(crate) bandwidth: u64,
     pub(crate) delay: Duration,
@@ -103,6 +105,7 @@ impl Setup {
             mode,
             compare_memory: false,
             write_rate: 5_000,
+            disk_pages: 0,
             bandwidth: 100 << 20,
             delay: Duration::from_millis(1),
             timeout: Duration::from_secs(30),
@@ -115,6 +118,15 @@ impl Setup {
         }
     }
 
+    /// A guest of which half of the pages are a disk with three quarters of holes.
+    pub(crate) fn with_disk(seed: u64) -> Self {
+        Self {
+            disk_pages: guest::PAGES / 2,
+            post_copy: false,
+            ..Self::new(Mode::PreCopy, seed)
+        }
+    }
+
     pub(crate) fn with_fault(&self, step: usize, kind: FaultKind) -> Self {
         Self {
             fault: Some(Fault { step, kind }),
@@ -123,7 +135,10 @@ impl Setup {
     }
 
     pub(crate) fn run(&self) -> World {
-        let mut world = World::new(self.clone(), Guest::new(self.seed));
+        let mut guest = Guest::new(self.seed);
+        let on_disk = guest.truth.iter_mut().rev().take(self.disk_pages as usize);
+        on_disk.step_by(4).for_each(|page| *page = u64::MAX / 2);
+        let mut world = World::new(self.clone(), guest);
         world.run();
         world
     }

@@ -160,7 +160,7 @@ fn source_answer(command: &source::Command, random: &mut Random) -> Vec<source::
             last: true,
         })],
         C::SendControl(FromSource::PushDone) => vec![E::Control(FromTarget::Complete)],
-        C::StartDirtyLog => vec![E::DirtyLogStarted],
+        C::StartDirtyLog => vec![E::DirtyLogStarted(PageSet::full(PAGES))],
         C::CollectDirty => vec![E::Dirty(random.pages())],
         C::SendRound { round, pages, .. } => vec![E::RoundSent(RoundSent {
             round: *round,

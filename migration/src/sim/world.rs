@@ -177,6 +177,7 @@ impl World {
             sending: None,
             tokens: 0,
         };
+        world.source_memory.ram_pages = PAGES - world.setup.disk_pages;
         world.source_commands(commands);
         world
     }

@@ -16,8 +16,9 @@ use crate::report::{BytesByKind, Outcome};
 pub enum Event {
     /// A message of the target, on the control or fault stream.
     Control(FromTarget),
-    /// [`Command::StartDirtyLog`] is done.
-    DirtyLogStarted,
+    /// [`Command::StartDirtyLog`] is done: the pages that may hold data. Every other page is zero, or will be reported
+    /// by the log (MIG-24).
+    DirtyLogStarted(PageSet),
     /// [`Command::CollectDirty`] is done: pages written since they were last armed.
     Dirty(PageSet),
     /// [`Command::SendRound`] is done: all batches were given to the link.
@@ -143,7 +144,7 @@ pub enum RoundKind {
 pub enum Command {
     /// Send on the control stream. Dropped when the link is down.
     SendControl(FromSource),
-    /// Start the dirty log: [`Event::DirtyLogStarted`].
+    /// Start the dirty log, then find the pages that may hold data: [`Event::DirtyLogStarted`].
     StartDirtyLog,
     /// Collect the dirty pages: [`Event::Dirty`].
     CollectDirty,

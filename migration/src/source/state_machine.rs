@@ -345,8 +345,11 @@ impl Copying {
 
     fn handle(self, event: Event, core: &mut Core) -> Phase {
         match (self.step, event) {
-            (CopyStep::StartingLog, Event::DirtyLogStarted) => {
-                Self::begin(PageSet::full(core.offer.pages), core)
+            (CopyStep::StartingLog, Event::DirtyLogStarted(populated)) => {
+                if populated.capacity() != core.offer.pages {
+                    return core.protocol("a dirty log of another guest");
+                }
+                Self::begin(populated, core)
             }
             (CopyStep::CatchingUp { mut pending }, Event::Dirty(dirty)) => {
                 if dirty.capacity() != core.offer.pages {

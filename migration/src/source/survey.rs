@@ -101,7 +101,7 @@ impl Survey {
             watch,
             began: core.now,
             sending: Sending::NotYet,
-            places: Places::of(pages),
+            places: Places::of(&PageSet::empty(pages)),
             sampled: PageSet::empty(pages),
             samples: Vec::new(),
             again: None,
@@ -128,7 +128,8 @@ impl Survey {
 
     pub(super) fn handle(mut self: Box<Self>, event: Event, core: &mut Core) -> Phase {
         match event {
-            Event::DirtyLogStarted if matches!(self.sending, Sending::NotYet) => {
+            Event::DirtyLogStarted(populated) if matches!(self.sending, Sending::NotYet) => {
+                self.places = Places::of(&populated);
                 self.began = core.now;
                 self.look = Some(core.now + FIRST_LOOK);
                 self.sample(core);
@@ -200,10 +201,9 @@ impl Survey {
         let mut pages = PageSet::empty(all);
         let mut room = self.sample_pages();
         while room > 0 && core.now < self.end() {
-            let Some((first, count)) = self.places.next() else {
+            let Some(count) = self.places.add_next(&mut pages) else {
                 break;
             };
-            pages.insert_run(first, count);
             room = room.saturating_sub(count);
         }
         if pages.is_empty() {
@@ -286,12 +286,14 @@ impl Survey {
     fn over(self, core: &mut Core) -> Phase {
         let switch_cost = core.switch_cost();
         let round_trip = core.round_trip;
-        let pages = core.offer.pages;
+        let pages = self.places.pages;
         let measured = Measured::from_samples(&self.samples, self.again, pages, round_trip);
         let Some(measured) = measured else {
             return core.timed_out("not one sample of memory got to the target in time");
         };
         let measured = Measured {
+            // The guest can write to holes as well.
+            pages: core.offer.pages,
             dirty: self.curve,
             switch_cost,
             ..measured
@@ -304,10 +306,12 @@ impl Survey {
     }
 }
 
-/// Pieces of memory, in an order in which any number of them is spread evenly: it steps by about
-/// the golden section.
+/// Pieces of the pages that may hold data, in an order in which any number of them is spread evenly: it steps by about
+/// the golden section. Holes are left out, because samples of a large sparse disk would hardly ever hit its data.
 #[derive(Debug)]
 struct Places {
+    /// The runs of these pages, as (pages in earlier runs, first page).
+    runs: Vec<(u64, u64)>,
     pages: u64,
     pieces: u64,
     step: u64,
@@ -316,7 +320,12 @@ struct Places {
 }
 
 impl Places {
-    fn of(pages: u64) -> Self {
+    fn of(populated: &PageSet) -> Self {
+        let (mut runs, mut pages) = (Vec::new(), 0);
+        for (first, count) in populated.runs() {
+            runs.push((pages, first));
+            pages += count;
+        }
         let pieces = pages.div_ceil(PIECE_PAGES);
         let mut step = ((pieces as f64 * 0.618) as u64).max(1);
         // The steps visit each piece once if the step has no common divisor with the number of
@@ -325,6 +334,7 @@ impl Places {
             step += 1;
         }
         Self {
+            runs,
             pages,
             pieces,
             step,
@@ -332,16 +342,22 @@ impl Places {
             left: pieces,
         }
     }
-}
 
-impl Iterator for Places {
-    type Item = (u64, u64);
-
-    fn next(&mut self) -> Option<(u64, u64)> {
+    /// Adds the next piece to `set`, and returns its number of pages.
+    fn add_next(&mut self, set: &mut PageSet) -> Option<u64> {
         self.left = self.left.checked_sub(1)?;
-        let first = self.at * PIECE_PAGES;
+        let begin = self.at * PIECE_PAGES;
+        let end = self.pages.min(begin + PIECE_PAGES);
         self.at = (self.at + self.step) % self.pieces;
-        Some((first, PIECE_PAGES.min(self.pages - first)))
+        let mut next = begin;
+        while next < end {
+            let behind = self.runs.partition_point(|(before, _)| *before <= next);
+            let (before, first) = self.runs[behind - 1];
+            let until = self.runs.get(behind).map_or(end, |run| end.min(run.0));
+            set.insert_run(first + next - before, until - next);
+            next = until;
+        }
+        Some(end - begin)
     }
 }
 
@@ -359,19 +375,34 @@ mod tests {
     #[test]
     fn pieces_cover_memory_once_whatever_its_size() {
         for pages in [1, 63, 64, 65, 1000, 4096, 64 * 997, 262_144] {
-            let mut covered = PageSet::empty(pages);
-            let mut total = 0;
-            for (first, count) in Places::of(pages) {
-                covered.insert_run(first, count);
-                total += count;
-            }
-            assert_eq!((total, covered.count()), (pages, pages));
+            assert_covered_once(&PageSet::full(pages));
         }
     }
 
     #[test]
+    fn pieces_cover_the_data_of_a_sparse_disk_and_no_hole() {
+        let mut populated = PageSet::empty(1 << 32);
+        for extent in 0..200 {
+            populated.insert_run(extent << 24, 1 + extent);
+        }
+        assert_covered_once(&populated);
+    }
+
+    fn assert_covered_once(populated: &PageSet) {
+        let mut covered = PageSet::empty(populated.capacity());
+        let mut places = Places::of(populated);
+        let total: u64 = std::iter::from_fn(|| places.add_next(&mut covered)).sum();
+        assert_eq!((total, &covered), (populated.count(), populated));
+    }
+
+    #[test]
     fn any_number_of_pieces_is_spread_over_memory() {
-        let places: Vec<_> = Places::of(64 * 1000).take(20).collect();
+        let mut all = Places::of(&PageSet::full(64 * 1000));
+        let mut taken = PageSet::empty(64 * 1000);
+        for _ in 0..20 {
+            all.add_next(&mut taken);
+        }
+        let places: Vec<_> = taken.runs().collect();
         for quarter in 0..4 {
             let within = places
                 .iter()

@@ -115,8 +115,9 @@ impl Running {
         }
         let mut received = PageSet::full(self.offer.pages);
         received.subtract(self.absent.missing());
-        let pieces = received.words().len().div_ceil(MAX_BITMAP_WORDS);
-        for (index, words) in received.words().chunks(MAX_BITMAP_WORDS).enumerate() {
+        let bitmap = received.words(0, self.offer.pages);
+        let pieces = bitmap.len().div_ceil(MAX_BITMAP_WORDS);
+        for (index, words) in bitmap.chunks(MAX_BITMAP_WORDS).enumerate() {
             core.send(FromTarget::Received {
                 first: (index * MAX_BITMAP_WORDS * 64) as u64,
                 words: words.to_vec(),

@@ -201,8 +201,7 @@ fn arm_slot(
     let all = slot.len / PAGE_SIZE;
     for first in (0..all).step_by(ARM_CHUNK_PAGES as usize) {
         let pages = (all - first).min(ARM_CHUNK_PAGES);
-        let (begin, end) = (slot.first_page + first, slot.first_page + first + pages);
-        let words = &set.words()[(begin / 64) as usize..end.div_ceil(64) as usize];
+        let words = &set.words(slot.first_page + first, pages);
         let count: u64 = words.iter().map(|word| u64::from(word.count_ones())).sum();
         if count == 0 {
             continue;

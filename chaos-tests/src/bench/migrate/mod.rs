@@ -10,6 +10,7 @@ mod bytes;
 mod compression;
 mod corpus;
 mod cost;
+mod disks;
 mod follow;
 mod godwit;
 mod heartbeat;
@@ -26,7 +27,7 @@ use qemu::Tuning;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 13] = [
+const PARTS: [Part; 14] = [
     ("idle blackout", blackout::idle),
     ("devices", blackout::with_devices),
     ("busy blackout", blackout::half_the_link),
@@ -40,6 +41,7 @@ const PARTS: [Part; 13] = [
     ("loops", loops::scaling),
     ("throughput", cost::throughput),
     ("memory", cost::memory),
+    ("disks", disks::sizes),
 ];
 
 /// The names of the parts.

@@ -95,7 +95,13 @@ impl World {
                 if !self.log_over {
                     self.source_memory.start_log();
                 }
-                source::Event::DirtyLogStarted
+                let started = source::Event::DirtyLogStarted(self.source_memory.populated());
+                if self.setup.disk_pages > 0 {
+                    // The guest writes and discards while the rest of the disk is searched.
+                    let at = self.now + Duration::from_millis(10);
+                    return self.at(at, Happening::Source(started));
+                }
+                started
             }
             C::CollectDirty => source::Event::Dirty(self.source_memory.collect()),
             C::PauseGuest => {

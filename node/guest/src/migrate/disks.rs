@@ -4,24 +4,20 @@
 //! moves both, in the same rounds (MIG-23). Disks in shared pools stay where they are.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::thread;
-use std::time::Duration;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use godwit_migration::ports::{self, PAGE_BYTES, PortError};
 use godwit_proto::PageSet;
-use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
 use godwit_vmm::guest::{DiskContent, Guest};
 
+use super::disk_extents::{Extents, SentExtents};
+use super::disk_sync::{DiskSync, storage_error};
 use super::ports::{LogPort, MemoryPort};
 
 /// Each disk begins at a multiple of so many pages. Those between the parts do not exist, and read as zeros.
 const ALIGNMENT: u64 = 512;
-
-/// How often what has arrived is written to stable storage, so that little is left to write while the guest stands
-/// still.
-const SYNC_EVERY: Duration = Duration::from_millis(300);
 
 /// Whether only its node has this disk of a cluster's guest. Those that other nodes reach as well are used past the page
 /// cache.
@@ -34,8 +30,10 @@ pub struct Disks {
     /// How many pages of memory the guest has.
     ram_pages: u64,
     disks: Vec<Disk>,
-    /// Why data that has arrived could not be written to stable storage. The kernel tells that once.
-    failed: Mutex<Option<io::Error>>,
+    /// At the source: the pages that may have been sent.
+    sent: Mutex<SentExtents>,
+    /// At the target: what has arrived and is not durable yet.
+    sync: Arc<DiskSync>,
 }
 
 struct Disk {
@@ -75,10 +73,12 @@ impl Disks {
             })
             .collect();
         (!disks.is_empty()).then(|| {
+            let files: Vec<_> = disks.iter().map(|disk| disk.content.clone()).collect();
             Arc::new(Self {
                 ram_pages,
                 disks,
-                failed: Mutex::default(),
+                sent: Mutex::new(SentExtents::new(end)),
+                sync: DiskSync::new(move || files.iter().try_for_each(DiskContent::sync)),
             })
         })
     }
@@ -116,31 +116,9 @@ impl Disks {
         Ok(())
     }
 
-    /// Writes what arrives to stable storage from time to time, until these disks are dropped.
-    pub fn keep_synced(self: &Arc<Self>) -> io::Result<()> {
-        let known = Arc::downgrade(self);
-        let keep = move || {
-            while let Some(disks) = Weak::upgrade(&known) {
-                if let Err(error) = disks.sync_all() {
-                    disks.failure().get_or_insert(error);
-                    return;
-                }
-                drop(disks);
-                thread::sleep(SYNC_EVERY);
-            }
-        };
-        thread::Builder::new()
-            .name("disk-sync".into())
-            .spawn(keep)?;
-        Ok(())
-    }
-
-    fn sync_all(&self) -> io::Result<()> {
-        self.disks.iter().try_for_each(|disk| disk.content.sync())
-    }
-
-    fn failure(&self) -> std::sync::MutexGuard<'_, Option<io::Error>> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Syncs what arrives in the background, until these disks are dropped.
+    pub fn keep_synced(&self) -> io::Result<()> {
+        self.sync.run_in_background()
     }
 
     /// Gives each file the [handover mark](godwit_control_plane::volumes::FileFacts::has_handover_mark), by which the
@@ -157,11 +135,31 @@ impl Disks {
 
     /// Returns when everything that has arrived is on stable storage: the guest was told so of a part.
     pub fn settle(&self) -> Result<(), PortError> {
-        let synced = self.sync_all();
-        let failed = self.failure().take();
-        failed.map_or(synced, Err).map_err(|error| {
-            let text = format!("the content of a disk cannot be stored here: {error}");
-            CodedError::new(ErrorCode::Disk, text).into()
+        self.sync.sync_all()
+    }
+
+    /// Whether a disk visibly has content. The source does not send holes, so a disk that arrives must be blank.
+    pub(super) fn have_content(&self) -> bool {
+        self.disks.iter().any(|disk| {
+            // Some file systems report holes as data.
+            let mut page = [0; PAGE_BYTES];
+            disk.content.next_data(0).is_some_and(|(first, _)| {
+                disk.content.read(first, &mut page).is_ok() && page != [0; PAGE_BYTES]
+            })
+        })
+    }
+
+    fn sent(&self) -> MutexGuard<'_, SentExtents> {
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Extents for Disks {
+    fn next_data(&self, from: u64) -> Option<Range<u64>> {
+        let mut disks = self.disks.iter().filter(|disk| from < disk.end());
+        disks.find_map(|disk| {
+            let (first, count) = disk.content.next_data(from.saturating_sub(disk.first))?;
+            Some(disk.first + first..disk.first + first + count)
         })
     }
 }
@@ -175,7 +173,7 @@ pub(super) struct MemoryAndDisks {
 }
 
 /// The bytes of `count` pages behind `before` others.
-fn bytes(before: u64, count: u64) -> std::ops::Range<usize> {
+fn bytes(before: u64, count: u64) -> Range<usize> {
     let at = before as usize * PAGE_BYTES;
     at..at + count as usize * PAGE_BYTES
 }
@@ -209,11 +207,11 @@ impl ports::GuestMemory for MemoryAndDisks {
             match place {
                 Place::Ram(first) => self.memory.write(first, part)?,
                 Place::Nowhere => {}
-                Place::Disk(content, first) => content.write(first, part).map_err(|error| {
-                    format!(
-                        "the content of a disk that comes with the guest cannot be stored: {error}"
-                    )
-                })?,
+                Place::Disk(content, first) => {
+                    let written = content.write(first, part);
+                    written.map_err(|error| storage_error("write", &error))?;
+                    self.disks.sync.note_written(part.len() as u64)?;
+                }
             }
             Ok(())
         })
@@ -224,7 +222,12 @@ impl ports::GuestMemory for MemoryAndDisks {
             match place {
                 Place::Ram(first) => self.memory.write_zeros(first, count)?,
                 Place::Nowhere => {}
-                Place::Disk(content, first) => content.write_zeros(first, count)?,
+                Place::Disk(content, first) => {
+                    let zeroed = content.write_zeros(first, count);
+                    zeroed.map_err(|error| storage_error("write", &error))?;
+                    // Punching a hole only changes metadata, whatever its size.
+                    self.disks.sync.note_written(PAGE_BYTES as u64)?;
+                }
             }
             Ok(())
         })
@@ -241,6 +244,17 @@ impl ports::GuestMemory for MemoryAndDisks {
             Ok(())
         });
         looked.is_ok() && is_untouched
+    }
+
+    fn populated(&self) -> PageSet {
+        let disks = &*self.disks;
+        let mut pages = disks.sent().find_data(disks, disks.ram_pages);
+        pages.insert_run(0, disks.ram_pages);
+        pages
+    }
+
+    fn flush_backlog(&self) -> Result<(), PortError> {
+        self.disks.sync.flush_backlog()
     }
 }
 
@@ -261,28 +275,26 @@ impl ports::DirtyLog for LogWithDisks {
 
     fn collect(&self, pages: &mut PageSet) -> Result<(), PortError> {
         let mut ram = PageSet::empty(self.disks.ram_pages);
-        self.memory.collect(&mut ram)?;
-        pages.insert_words(0, ram.words());
-        for disk in &self.disks.disks {
-            pages.insert_words(disk.first, &disk.content.written());
+        // A log reports a page only once, so what it reported before a failure must be kept.
+        let collected = self.memory.collect(&mut ram);
+        for (first, count) in ram.runs() {
+            pages.insert_run(first, count);
         }
-        Ok(())
-    }
-
-    fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
-        let mut ram = PageSet::empty(self.disks.ram_pages);
-        let words = ram.words().len();
-        ram.insert_words(0, &pages.words()[..words]);
-        self.memory.arm(&ram)?;
+        let mut written = PageSet::empty(self.disks.pages());
         for disk in &self.disks.disks {
-            let mut from = disk.first;
-            while let Some((first, count)) = pages.next_run(from).filter(|run| run.0 < disk.end()) {
-                from = first + count;
-                disk.content
-                    .arm(first - disk.first, from.min(disk.end()) - first);
+            for (first, count) in disk.content.take_written().runs() {
+                written.insert_run(disk.first + first, count);
             }
         }
-        Ok(())
+        pages.union(&self.disks.sent().select(&*self.disks, written));
+        collected
+    }
+
+    /// Only RAM needs this: the log of a disk reports every write after it was collected.
+    fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
+        let mut ram = PageSet::empty(self.disks.ram_pages);
+        ram.insert_words(0, &pages.words(0, self.disks.ram_pages));
+        self.memory.arm(&ram)
     }
 
     fn written_by_vcpu(&self) -> Option<Vec<u64>> {

@@ -2,6 +2,8 @@
 
 mod arrived;
 mod described;
+mod disk_extents;
+mod disk_sync;
 pub(crate) mod disks;
 pub mod fault;
 mod fit;

@@ -9,6 +9,7 @@ use godwit_migration::driver::{self, Controls, Reconnect, SourceGuest};
 use godwit_migration::fault::Faults;
 use godwit_migration::forecast::Forecast;
 use godwit_migration::options::Options;
+use godwit_migration::page::wire::MAX_PAGES;
 use godwit_migration::ports::{DirtyLog, GuestMemory};
 use godwit_migration::report::Receipt;
 use godwit_migration::source::Request;
@@ -187,6 +188,11 @@ impl Plan {
                 (Arc::new(MemoryAndDisks { memory, disks }), Arc::new(log))
             }
         };
+        if memory.pages() > MAX_PAGES {
+            let text = "the VM's memory and local disks add up to 16 TiB or more, the limit of a live migration";
+            let fix = "put its large volumes in a shared pool, from which they are not copied";
+            return Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix));
+        }
         let offer = Offer {
             local: request.local.clone(),
             retained: arrived.as_ref().map(Arrived::retained),

@@ -482,6 +482,11 @@ impl TargetHost for Host {
         let holder = self.machine.holder().clone();
         let memory = MemoryPort::new(&guest);
         if let Some(disks) = Disks::of(&guest).filter(|_| self.takes_disks()) {
+            if disks.have_content() {
+                let text = "the file that is to receive a disk of the VM is not empty";
+                let error = CodedError::new(ErrorCode::Disk, text);
+                return Err(vec![error.with_fix("migrate the VM again")]);
+            }
             let kept = disks.keep_synced();
             kept.map_err(|error| vec![CodedError::from_error(ErrorCode::Other, &error)])?;
             return Ok(Prepared {

@@ -28,6 +28,7 @@ mod remote;
 mod room;
 mod service;
 mod sites;
+mod sparse_disks;
 mod stamps;
 mod streams;
 mod upgrade;

@@ -6,9 +6,9 @@
 
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use godwit_proto::PageSet;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
@@ -17,43 +17,21 @@ use super::disk::{AlignedBuffer, Disk};
 /// The unit of the log, bytes.
 const PAGE: u64 = 4096;
 
-/// The pages of a disk that were written.
+/// The pages of a disk that were written; `None` while writes are not logged.
 #[derive(Debug, Default)]
-pub(super) struct Written {
-    is_on: AtomicBool,
-    /// A bit for each page, from the first time on that a log is wanted.
-    words: OnceLock<Box<[AtomicU64]>>,
-}
+pub(super) struct Written(Mutex<Option<PageSet>>);
 
 impl Written {
     /// Notes that bytes from `offset` on were written, zeroed or discarded, or may have been.
     pub(super) fn mark(&self, offset: u64, len: u64) {
-        let Some(words) = self.words.get().filter(|_| self.is_on()) else {
-            return;
-        };
-        let end = offset.saturating_add(len).div_ceil(PAGE);
-        for_words(words, offset / PAGE, end, |word, mask| {
-            word.fetch_or(mask, Ordering::SeqCst);
-        });
+        if let Some(pages) = &mut *self.pages() {
+            let (first, end) = (offset / PAGE, offset.saturating_add(len).div_ceil(PAGE));
+            pages.insert_run(first, end - first);
+        }
     }
 
-    fn is_on(&self) -> bool {
-        self.is_on.load(Ordering::SeqCst)
-    }
-}
-
-/// Calls `change` for each of `words` that has bits from `first` to `end`, with these bits.
-fn for_words(words: &[AtomicU64], first: u64, end: u64, change: impl Fn(&AtomicU64, u64)) {
-    let end = end.min(words.len() as u64 * 64);
-    let mut at = first;
-    while at < end {
-        let low = at % 64;
-        let count = (64 - low).min(end - at);
-        change(
-            &words[(at / 64) as usize],
-            (u64::MAX >> (64 - count)) << low,
-        );
-        at += count;
+    fn pages(&self) -> MutexGuard<'_, Option<PageSet>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -137,6 +115,23 @@ impl DiskContent {
         }
     }
 
+    /// The first extent of data at or after page `from`, as (first page, pages); the pages before it are holes. If the
+    /// file system does not report holes, everything is data.
+    #[must_use]
+    pub fn next_data(&self, from: u64) -> Option<(u64, u64)> {
+        let (file, offset) = (self.disk.file(), from.saturating_mul(PAGE));
+        let data = match seek(file, SeekFrom::Data(offset)) {
+            Ok(data) => data.max(offset),
+            Err(Errno::NXIO) => return None,
+            Err(_) => offset,
+        };
+        let hole = seek(file, SeekFrom::Hole(data)).unwrap_or(u64::MAX);
+        let first = data / PAGE;
+        // The guest may have discarded the data between the two calls.
+        let end = hole.div_ceil(PAGE).max(first + 1).min(self.pages());
+        (first < end).then(|| (first, end - first))
+    }
+
     /// Returns when everything that was written is on stable storage.
     ///
     /// # Errors
@@ -155,37 +150,22 @@ impl DiskContent {
 
     /// Starts to log writes.
     pub fn start_log(&self) {
-        let words = self.written.words.get_or_init(|| {
-            let words = self.pages().div_ceil(64);
-            (0..words).map(|_| AtomicU64::new(0)).collect()
-        });
-        for word in words {
-            word.store(0, Ordering::SeqCst);
-        }
-        self.written.is_on.store(true, Ordering::SeqCst);
+        *self.written.pages() = Some(PageSet::empty(self.pages()));
     }
 
     /// Stops logging.
     pub fn stop_log(&self) {
-        self.written.is_on.store(false, Ordering::SeqCst);
+        *self.written.pages() = None;
     }
 
-    /// The pages that were written since they were last [armed](Self::arm), as a bitmap.
+    /// Returns the pages that were written since the last call, or since the log was started, and clears the log.
     #[must_use]
-    pub fn written(&self) -> Vec<u64> {
-        let words = self.written.words.get();
-        let words = words.into_iter().flat_map(|words| words.iter());
-        words.map(|word| word.load(Ordering::SeqCst)).collect()
-    }
-
-    /// Logs the next write to each of `count` pages from `first` on again. Call this before they are read.
-    pub fn arm(&self, first: u64, count: u64) {
-        let Some(words) = self.written.words.get() else {
-            return;
-        };
-        for_words(words, first, first.saturating_add(count), |word, mask| {
-            word.fetch_and(!mask, Ordering::SeqCst);
-        });
+    pub fn take_written(&self) -> PageSet {
+        let mut taken = PageSet::empty(self.pages());
+        if let Some(pages) = &mut *self.written.pages() {
+            std::mem::swap(pages, &mut taken);
+        }
+        taken
     }
 
     /// The offset of page `first`, and how many of `len` bytes from there on are part of the disk.
@@ -235,26 +215,38 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_in_the_log_until_its_page_is_armed_again() {
+    fn a_write_is_in_the_log_until_it_is_taken() {
         let dir = tempfile::tempdir().unwrap();
         let content = content(&dir, 200 * PAGE);
         let written = &content.written;
+        let take = || content.take_written().runs().collect::<Vec<_>>();
         written.mark(0, PAGE);
-        assert!(content.written().is_empty(), "nobody wants a log");
+        assert!(take().is_empty(), "nobody wants a log");
         content.start_log();
         written.mark(PAGE - 1, 2);
         written.mark(62 * PAGE, 4 * PAGE);
         written.mark(199 * PAGE, u64::MAX);
-        let all = [0b11 | 0b11 << 62, 0b11, 0, 1 << 7];
-        assert_eq!(content.written()[..3], all[..3]);
-        assert_eq!(content.written()[3] & 0xff, all[3]);
-        content.arm(1, 63);
+        assert_eq!(take(), [(0, 2), (62, 4), (199, 1)]);
         written.mark(3 * PAGE, 1);
-        assert_eq!(content.written()[..2], [0b1001, 0b11]);
+        assert_eq!(take(), [(3, 1)]);
+        written.mark(5 * PAGE, 1);
         content.stop_log();
         written.mark(8 * PAGE, 1);
-        assert_eq!(content.written()[0], 0b1001);
         content.start_log();
-        assert_eq!(content.written(), [0; 4]);
+        assert!(take().is_empty());
+    }
+
+    #[test]
+    fn data_is_found_between_holes_before_it_is_synced() {
+        let dir = tempfile::tempdir().unwrap();
+        let content = content(&dir, 4096 * PAGE + 512);
+        assert_eq!(content.next_data(0), None);
+        content.write(1024, &[7; PAGE as usize]).unwrap();
+        content.write(4096, &[7; PAGE as usize]).unwrap();
+        let (first, count) = content.next_data(0).unwrap();
+        // File systems allocate in units of up to 2 MiB.
+        assert!(first == 1024 && count <= 512, "{first}+{count}");
+        assert_eq!(content.next_data(first + count), Some((4096, 1)));
+        assert_eq!(content.next_data(4097), None);
     }
 }

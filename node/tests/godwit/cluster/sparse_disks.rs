@@ -1,0 +1,109 @@
+//! Migrations of VMs whose local disks are large and mostly holes.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use rustix::fs::{SeekFrom, seek};
+
+use super::{Cluster, NAMES};
+use crate::support::field;
+
+const TIB: u64 = 1 << 40;
+const DISK_BYTES: u64 = 8 * TIB;
+/// The guest writes to the first 4 MiB. These extents, as (offset, bytes), are written from outside.
+const EXTENTS: [(u64, usize); 4] = [
+    (1 << 30, 4096),
+    (TIB - 8192, 1 << 20),
+    (5 * TIB + 512, 5 << 20),
+    (DISK_BYTES - 512, 512),
+];
+
+fn content(offset: u64, bytes: usize) -> Vec<u8> {
+    let offsets = offset..offset + bytes as u64;
+    offsets.map(|at| (at % 251 + 1) as u8).collect()
+}
+
+impl Cluster {
+    /// The file of the large disk on a node.
+    fn large_disk(&self, node: usize) -> File {
+        self.until("the node has the disk", |cluster| {
+            let entries = fs::read_dir(cluster.nodes[node].dir.join("guest-volumes")).ok()?;
+            let is_large =
+                |entry: &fs::DirEntry| entry.metadata().is_ok_and(|of| of.len() == DISK_BYTES);
+            let path = entries.flatten().find(is_large)?.path();
+            File::options().read(true).write(true).open(path).ok()
+        })
+    }
+
+    /// Waits until the guest on `node` has made more than `writes` disk writes, and checks that it lost none.
+    fn disk_writes_beyond(&self, node: usize, writes: u64) -> u64 {
+        self.until("the guest writes", |cluster| {
+            let line = cluster.last_line(node, "blk ")?;
+            for wrong in ["lost", "repeated", "foreign", "errors"] {
+                assert_eq!(field(&line, wrong), 0, "{line}");
+            }
+            Some(field(&line, "writes")).filter(|now| *now > writes)
+        })
+    }
+}
+
+#[test]
+fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
+    let probe = tempfile::tempfile().unwrap();
+    if probe.set_len(DISK_BYTES).is_err() || seek(&probe, SeekFrom::Data(0)).is_ok() {
+        return eprintln!(
+            "SKIPPED: the temporary directory does not support sparse files of 8 TiB"
+        );
+    }
+    let cluster = Cluster::of(2);
+    cluster.reached_by("default", 2);
+    let size = format!("{}G", DISK_BYTES >> 30);
+    cluster.done(
+        0,
+        &["volume", "create", "data", "--node", "a", "--size", &size],
+    );
+    let writes = "heartbeat=20 blk=rate:500,size:4M,flush:16";
+    cluster.create_with(0, "db", "never", writes, &["--disk", "data"]);
+    let written = cluster.disk_writes_beyond(0, 0);
+    let source = cluster.large_disk(0);
+    for (offset, bytes) in EXTENTS {
+        source
+            .write_all_at(&content(offset, bytes), offset)
+            .unwrap();
+    }
+
+    let forecast = cluster.done(0, &["vm", "forecast", "db", "--target", NAMES[1]]);
+    let content_pages = forecast["content_pages"].as_u64().unwrap();
+    assert!(content_pages < 1 << 16, "{forecast:#}");
+
+    // With `--verify` both ends also compare what the guest wrote meanwhile.
+    cluster.done(
+        0,
+        &["vm", "migrate", "db", "--target", NAMES[1], "--verify"],
+    );
+    assert_eq!(cluster.runs_on(1, "db"), Some(1));
+    cluster.disk_writes_beyond(1, written);
+    let receipt = cluster.until("there is a report", |cluster| {
+        let list = cluster.ask(0, &["migration", "list"]).document;
+        let completed = list["items"]
+            .as_array()?
+            .iter()
+            .find(|one| one["phase"] == "completed")?;
+        let found = cluster.ask(0, &["migration", "receipt", completed["name"].as_str()?]);
+        (found.code == Some(0)).then_some(found.document)
+    });
+    for round in receipt["rounds"].as_array().unwrap() {
+        // 64 MiB of memory and 10 MiB of data, in the file system's units.
+        assert!(round["pages"].as_u64().unwrap() < 1 << 15, "{receipt:#}");
+    }
+
+    let target = cluster.large_disk(1);
+    for (offset, bytes) in EXTENTS {
+        let mut found = vec![1; 4096 + bytes];
+        target.read_exact_at(&mut found, offset - 4096).unwrap();
+        let expected = [vec![0; 4096], content(offset, bytes)].concat();
+        assert!(found == expected, "the extent at {offset} differs");
+    }
+    let allocated = target.metadata().unwrap().blocks() * 512;
+    assert!(allocated < 64 << 20, "holes were filled: {allocated} bytes");
+}

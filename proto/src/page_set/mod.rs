@@ -1,0 +1,343 @@
+//! A set of guest pages, as a sparse bitmap.
+//!
+//! The pages of a VM include those of its local disks, which may be terabytes of holes. So the memory of a set, and the
+//! time of every operation, depend on how fragmented the set is and not on its capacity.
+
+mod node;
+
+use std::fmt;
+
+use node::{FANOUT, LEAF_PAGES, LEAF_WORDS, Node, Operation};
+
+/// The largest capacity: the span of the highest tree that a `u64` can number.
+const MAX_PAGES: u64 = 1 << 61;
+
+/// Pages of a guest. They are numbered from the start of RAM, without the PCI hole, as in the memory file.
+/// Cloning takes constant time.
+#[derive(Clone, PartialEq, Eq)]
+pub struct PageSet {
+    root: Node,
+    /// The pages that `root` covers; at least `pages`.
+    span: u64,
+    pages: u64,
+}
+
+impl PageSet {
+    /// Aligned groups of this many pages take no memory if all or none of their pages are in the set.
+    pub const GROUP_PAGES: u64 = LEAF_PAGES;
+
+    /// The empty set, for a guest with `pages` pages.
+    pub fn empty(pages: u64) -> Self {
+        let pages = pages.min(MAX_PAGES);
+        let mut span = LEAF_PAGES;
+        while span < pages {
+            span *= FANOUT;
+        }
+        Self {
+            root: Node::Empty,
+            span,
+            pages,
+        }
+    }
+
+    /// The set of all pages, for a guest with `pages` pages.
+    pub fn full(pages: u64) -> Self {
+        let mut set = Self::empty(pages);
+        set.insert_run(0, pages);
+        set
+    }
+
+    /// How many pages the guest has.
+    pub fn capacity(&self) -> u64 {
+        self.pages
+    }
+
+    /// How many pages are in the set.
+    pub fn count(&self) -> u64 {
+        self.root.count(self.span)
+    }
+
+    /// Whether no page is in the set.
+    pub fn is_empty(&self) -> bool {
+        matches!(self.root, Node::Empty)
+    }
+
+    /// Whether `page` is in the set; `false` if the guest has no such page.
+    pub fn contains(&self, page: u64) -> bool {
+        page < self.pages && self.root.word(self.span, page) >> (page % 64) & 1 == 1
+    }
+
+    /// Bytes that the set has allocated, including those that it shares with clones.
+    pub fn memory_bytes(&self) -> u64 {
+        self.root.memory_bytes() as u64
+    }
+
+    /// The bitmap of `count` pages from `first` on, a multiple of 64, in whole words: page `first` is the lowest bit of
+    /// the first word. It ends with the guest's last page at the latest.
+    pub fn words(&self, first: u64, count: u64) -> Vec<u64> {
+        let end = first.saturating_add(count).min(self.pages);
+        let mut words = vec![0; end.saturating_sub(first).div_ceil(64) as usize];
+        if !words.is_empty() {
+            self.root.copy_words(self.span, first / 64 * 64, &mut words);
+        }
+        words
+    }
+
+    /// Adds the pages of a bitmap that begins with page `first`, a multiple of 64; ignores those that the
+    /// guest does not have.
+    pub fn insert_words(&mut self, first: u64, mut words: &[u64]) {
+        let mut page = first / 64 * 64;
+        while !words.is_empty() && page < self.pages {
+            let in_leaf = ((LEAF_PAGES - page % LEAF_PAGES) / 64) as usize;
+            let (now, later) = words.split_at(in_leaf.min(words.len()));
+            if *now != [0; LEAF_WORDS][..now.len()] {
+                self.root.insert_words(self.span, page, now);
+            }
+            (page, words) = (page + now.len() as u64 * 64, later);
+        }
+        let end = page.min(self.span);
+        self.root.set(self.span, self.pages, end, false);
+    }
+
+    /// Adds `page` and returns whether it is new in the set; does nothing if the guest has no such page.
+    pub fn insert(&mut self, page: u64) -> bool {
+        let is_new = page < self.pages && !self.contains(page);
+        if is_new {
+            self.insert_run(page, 1);
+        }
+        is_new
+    }
+
+    /// Adds `count` pages from `first` on; ignores those that the guest does not have.
+    pub fn insert_run(&mut self, first: u64, count: u64) {
+        let end = first.saturating_add(count).min(self.pages);
+        self.root.set(self.span, first, end, true);
+    }
+
+    /// Removes `count` pages from `first` on.
+    pub fn remove_run(&mut self, first: u64, count: u64) {
+        let end = first.saturating_add(count).min(self.pages);
+        self.root.set(self.span, first, end, false);
+    }
+
+    /// Widens the set to whole units: aligned groups of `unit` pages of which at least one is in
+    /// the set.
+    pub fn widen(&mut self, unit: u64) {
+        if unit <= 1 {
+            return;
+        }
+        let mut from = 0;
+        while let Some((first, count)) = self.next_run(from) {
+            let start = first / unit * unit;
+            let end = (first + count).div_ceil(unit) * unit;
+            self.insert_run(start, end - start);
+            from = end;
+        }
+    }
+
+    /// Removes all pages.
+    pub fn clear(&mut self) {
+        self.root = Node::Empty;
+    }
+
+    /// Adds all pages of `other`, a set over the same guest.
+    pub fn union(&mut self, other: &Self) {
+        self.combine(other, Operation::Union);
+    }
+
+    /// Removes all pages of `other`, a set over the same guest.
+    pub fn subtract(&mut self, other: &Self) {
+        self.combine(other, Operation::Subtract);
+    }
+
+    /// Removes the pages that are not in `other`, a set over the same guest.
+    pub fn intersect(&mut self, other: &Self) {
+        self.combine(other, Operation::Intersect);
+    }
+
+    /// Whether all pages of `other`, a set over the same guest, are in this one.
+    pub fn contains_all(&self, other: &Self) -> bool {
+        let mut rest = other.clone();
+        rest.subtract(self);
+        rest.is_empty()
+    }
+
+    /// The first run at or after `from`, as (first page, pages).
+    pub fn next_run(&self, from: u64) -> Option<(u64, u64)> {
+        let first = self.next(from, true)?;
+        let end = self.next(first, false).unwrap_or(self.pages);
+        Some((first, end - first))
+    }
+
+    /// All runs, rising, as (first page, pages).
+    pub fn runs(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let mut from = 0;
+        std::iter::from_fn(move || {
+            let run = self.next_run(from)?;
+            from = run.0 + run.1;
+            Some(run)
+        })
+    }
+
+    fn combine(&mut self, other: &Self, operation: Operation) {
+        assert_eq!(self.pages, other.pages, "sets of one guest");
+        self.root.combine(&other.root, operation);
+    }
+
+    fn next(&self, from: u64, value: bool) -> Option<u64> {
+        if from >= self.pages {
+            return None;
+        }
+        let found = self.root.next(self.span, from, value);
+        found.filter(|page| *page < self.pages)
+    }
+}
+
+impl fmt::Debug for PageSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let runs = self.runs().map(|(first, count)| first..first + count);
+        f.debug_list().entries(runs).finish()?;
+        write!(f, " of {} pages", self.pages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn a_set_behaves_like_one(
+            pages in 1u64..300,
+            changes in proptest::collection::vec((any::<bool>(), 0u64..320, 0u64..80), 0..40),
+        ) {
+            let mut set = PageSet::empty(pages);
+            let mut model = vec![false; pages as usize];
+            for (insert, first, count) in changes {
+                if insert { set.insert_run(first, count) } else { set.remove_run(first, count) }
+                for page in first..first + count {
+                    if let Some(bit) = model.get_mut(page as usize) {
+                        *bit = insert;
+                    }
+                }
+            }
+            let members: Vec<u64> = (0..pages).filter(|&p| model[p as usize]).collect();
+            prop_assert_eq!(set.count(), members.len() as u64);
+            prop_assert_eq!(set.is_empty(), members.is_empty());
+            let by_runs: Vec<u64> = set.runs().flat_map(|(first, count)| first..first + count).collect();
+            prop_assert_eq!(by_runs, members);
+            let runs: Vec<_> = set.runs().collect();
+            prop_assert!(runs.windows(2).all(|w| w[0].0 + w[0].1 < w[1].0), "runs do not touch");
+        }
+    }
+
+    /// Three levels, and a last leaf that is only partly used.
+    const DEEP: u64 = 2 * LEAF_PAGES * FANOUT + LEAF_PAGES + 77;
+
+    /// Insertions and removals that begin and end near the boundaries of leaves and branches.
+    fn changes() -> impl Strategy<Value = Vec<(bool, u64, u64)>> {
+        let leaf = prop_oneof![0..3u64, 31..34u64, 63..67u64];
+        let page = (leaf, prop_oneof![Just(0), 0..3u64, 0..LEAF_PAGES]);
+        let page = page.prop_map(|(leaf, within)| leaf * LEAF_PAGES + within);
+        proptest::collection::vec((any::<bool>(), page.clone(), page), 0..8)
+    }
+
+    /// The set after `changes`, and the same as a plain bitmap.
+    fn built(changes: &[(bool, u64, u64)]) -> (PageSet, Vec<u64>) {
+        let (mut set, mut model) = (PageSet::empty(DEEP), vec![0; DEEP.div_ceil(64) as usize]);
+        for &(insert, one, other) in changes {
+            let (first, end) = (one.min(other), one.max(other));
+            match insert {
+                true => set.insert_run(first, end - first),
+                false => set.remove_run(first, end - first),
+            }
+            for (base, word) in (0..).step_by(64).zip(&mut model) {
+                let below = |page: u64| (1u128 << page.min(DEEP).saturating_sub(base).min(64)) - 1;
+                let mask = (below(end) & !below(first)) as u64;
+                *word = if insert { *word | mask } else { *word & !mask };
+            }
+        }
+        (set, model)
+    }
+
+    proptest! {
+        #[test]
+        fn a_deep_set_equals_a_plain_bitmap(one in changes(), other in changes(), operation in 0..3) {
+            let ((mut set, mine), (other, theirs)) = (built(&one), built(&other));
+            let before = set.clone();
+            let on_words: fn((&u64, &u64)) -> u64 = match operation {
+                0 => { set.union(&other); |(a, b)| a | b }
+                1 => { set.subtract(&other); |(a, b)| a & !b }
+                _ => { set.intersect(&other); |(a, b)| a & b }
+            };
+            let model: Vec<u64> = mine.iter().zip(&theirs).map(on_words).collect();
+            prop_assert_eq!(&set.words(0, DEEP), &model);
+            prop_assert_eq!(&set.words(1000 * 64, 70 * 64)[..], &model[1000..1070]);
+            prop_assert_eq!(before.words(0, DEEP), mine, "a clone does not change");
+            prop_assert_eq!(set.count(), model.iter().map(|word| u64::from(word.count_ones())).sum::<u64>());
+            let (mut by_words, mut by_runs) = (PageSet::empty(DEEP), PageSet::empty(DEEP));
+            by_words.insert_words(5 * 64, &model[5..]);
+            by_words.insert_words(0, &model[..5]);
+            set.runs().for_each(|(first, count)| by_runs.insert_run(first, count));
+            prop_assert_eq!(&by_words, &set);
+            prop_assert_eq!(&by_runs, &set);
+        }
+    }
+
+    #[test]
+    fn memory_does_not_depend_on_the_capacity() {
+        const PAGES: u64 = (1 << 40) - 3;
+        let mut set = PageSet::full(PAGES);
+        set.remove_run(1000, PAGES / 2);
+        set.insert(PAGES / 4);
+        assert_eq!(
+            (set.runs().count(), set.count()),
+            (3, PAGES - PAGES / 2 + 1)
+        );
+        assert!(set.memory_bytes() < 16 << 10, "{}", set.memory_bytes());
+        set.subtract(&PageSet::full(PAGES));
+        assert_eq!(set.memory_bytes(), 0);
+    }
+
+    #[test]
+    fn a_widened_set_holds_whole_units() {
+        let mut set = PageSet::empty(1000);
+        set.insert_run(3, 2);
+        set.insert_run(510, 4);
+        set.insert(990);
+        set.widen(8);
+        let runs: Vec<_> = set.runs().collect();
+        assert_eq!(runs, [(0, 8), (504, 16), (984, 8)]);
+        let narrow = set.clone();
+        set.widen(512);
+        assert_eq!(set, PageSet::full(1000));
+        assert!(set.contains_all(&narrow) && !narrow.contains_all(&set));
+    }
+
+    #[test]
+    fn a_page_is_new_to_a_set_once() {
+        let mut set = PageSet::empty(70);
+        assert!(set.insert(69) && !set.insert(69) && !set.insert(70));
+        assert_eq!(set.count(), 1);
+    }
+
+    #[test]
+    fn bits_past_the_end_of_a_bitmap_are_not_pages() {
+        let mut set = PageSet::empty(70);
+        set.insert_words(64, &[u64::MAX, u64::MAX]);
+        assert_eq!(set.runs().collect::<Vec<_>>(), [(64, 6)]);
+        set.insert_words(0, &[u64::MAX]);
+        assert_eq!(set, PageSet::full(70));
+        set.insert_words(u64::MAX, &[u64::MAX]);
+        let mut rest = set.clone();
+        rest.subtract(&set);
+        assert!(rest.is_empty() && rest.words(0, 1000) == [0, 0]);
+    }
+
+    #[test]
+    fn a_full_set_is_one_run() {
+        assert_eq!(PageSet::full(130).runs().collect::<Vec<_>>(), [(0, 130)]);
+        assert!(!PageSet::full(130).contains(130));
+    }
+}
