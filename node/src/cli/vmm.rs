@@ -123,6 +123,7 @@ impl Vmm {
             options.files = open(&assignment.described.spec, assignment.lease.as_deref());
             options.described = Some(assignment.described);
             options.has_lease = assignment.lease.is_some();
+            options.marks_handover = assignment.marks_handover;
             options.mtus = assignment.mtus;
             if let (Some(jail), Some(dir)) = (assignment.jail, self.socket.parent()) {
                 // A missing processor is reported when the guest is built.

@@ -9,7 +9,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::time::Duration;
 
-use godwit_control_plane::agent::End;
+use godwit_control_plane::agent::{End, Found, Stage};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::frame;
 use godwit_proto::process::{ExitReason, RESPONSE_LIMITS, Response};
@@ -73,6 +73,14 @@ pub(super) fn of_dead(dir: &Path, error: impl FnOnce() -> CodedError) -> End {
     }
 }
 
+/// Records in `found` that its migration ended at the source, if the guest powered itself off. A VM that was handed over
+/// cannot do that, while after any other end only the target can tell.
+pub(super) fn keep_if_powered_off(dir: &Path, found: &mut Found) {
+    if let (Some(ExitReason::PowerOff), Some(sending)) = (written(dir), &mut found.sending) {
+        sending.stage = Stage::Kept(CodedError::new(ErrorCode::WrongState, "the VM powered off"));
+    }
+}
+
 /// The reason that the process recorded when it ended.
 fn written(dir: &Path) -> Option<ExitReason> {
     let bytes = fs::read(dir.join(FILE)).ok()?;
@@ -110,10 +118,31 @@ pub(super) fn forbidden(process: &mut GuestProcess) -> Option<CodedError> {
 
 #[cfg(test)]
 mod tests {
+    use godwit_control_plane::agent::{Doing, Sending};
+    use godwit_proto::id::{Epoch, GuestId, MigrationId};
+
     use super::*;
 
     fn error() -> CodedError {
         CodedError::new(ErrorCode::Other, "it is gone")
+    }
+
+    #[test]
+    fn only_a_power_off_proves_that_the_source_kept_its_vm() {
+        let dir = tempfile::tempdir().unwrap();
+        for (reason, is_kept) in [(ExitReason::PowerOff, true), (ExitReason::Stopped, false)] {
+            let version = godwit_proto::process::VERSIONS.newest();
+            let frame = Response::Exited(reason).to_frame(version).unwrap();
+            fs::write(dir.path().join(FILE), frame).unwrap();
+            let guest = GuestId::from_bytes([1; 16]);
+            let mut found = crate::guests::found(guest, Epoch::new(1), false, Doing::Running);
+            found.sending = Some(Sending {
+                migration: MigrationId::from_bytes([2; 16]),
+                stage: Stage::MaySwitch,
+            });
+            keep_if_powered_off(dir.path(), &mut found);
+            assert_eq!(found.may_have_switched().is_none(), is_kept);
+        }
     }
 
     #[test]

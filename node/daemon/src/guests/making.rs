@@ -66,6 +66,7 @@ impl GuestSupervisor {
         let assignment = Assignment {
             mtus: net::mtus(&launch.machine.nets),
             disks_arrive: coming.is_some(),
+            marks_handover: true,
             ..Assignment::new(launch.guest, described, lease, self.program.jail)
         };
         let end_file: OsString = self.dir.join(end::FILE).into();

@@ -214,8 +214,10 @@ impl GuestSupervisor {
                 tracing::error!(%error, dir = %self.dir.display(), "a guest process tried to break out of its jail and was killed");
                 end = End::Failed(error);
             }
-            self.shared
-                .update(|known| known.found.doing = Doing::Ended(end));
+            self.shared.update(|known| {
+                end::keep_if_powered_off(&self.dir, &mut known.found);
+                known.found.doing = Doing::Ended(end);
+            });
             // Report the end until the agent destroys the process. If the daemon ends first, the next one reports it.
             loop {
                 match self.orders.recv() {

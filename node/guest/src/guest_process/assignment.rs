@@ -39,6 +39,9 @@ pub struct Assignment {
     pub mtus: BTreeMap<String, u16>,
     /// Whether the guest arrives by a migration, with the content of the disks that only its source has.
     pub disks_arrive: bool,
+    /// Whether to mark those disks at the handover. The daemon of an earlier release does not ask for that, and would
+    /// not remove the mark.
+    pub marks_handover: bool,
     /// The jail that the process enters; `None`: no jail.
     pub jail: Option<Jail>,
 }
@@ -58,6 +61,7 @@ impl Assignment {
             lease,
             mtus: BTreeMap::new(),
             disks_arrive: false,
+            marks_handover: false,
         }
     }
 }
@@ -109,6 +113,8 @@ struct Written {
     lease: Option<PathBuf>,
     mtus: BTreeMap<String, u16>,
     disks_arrive: bool,
+    #[serde(default)]
+    marks_handover: bool,
     jail: Option<Jail>,
 }
 
@@ -130,6 +136,7 @@ impl Assignment {
             lease: self.lease.clone(),
             mtus: self.mtus.clone(),
             disks_arrive: self.disks_arrive,
+            marks_handover: self.marks_handover,
             jail: self.jail.clone(),
         };
         let path = dir.join(FILE);
@@ -160,6 +167,7 @@ impl Assignment {
             lease: written.lease,
             mtus: written.mtus,
             disks_arrive: written.disks_arrive,
+            marks_handover: written.marks_handover,
             jail: written.jail,
         })
     }

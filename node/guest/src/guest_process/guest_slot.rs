@@ -76,6 +76,8 @@ pub struct GuestSlotOptions {
     pub in_jail: bool,
     /// Whether a lease keeps other guests away from the guest's disks.
     pub has_lease: bool,
+    /// Whether disks that arrive with the guest get the handover mark.
+    pub marks_handover: bool,
     /// The MTU of each network in bytes, by the id of the guest's network card.
     pub mtus: BTreeMap<String, u16>,
 }

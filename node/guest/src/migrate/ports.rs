@@ -115,6 +115,8 @@ pub struct GuestPort {
     guest: Arc<Guest>,
     holder: Arc<Holder>,
     arrives: bool,
+    /// Whether its disks get the handover mark before it runs.
+    marks_handover: bool,
     /// The disks whose content arrives with the guest.
     disks: Option<Arc<Disks>>,
 }
@@ -126,6 +128,7 @@ impl GuestPort {
             guest,
             holder,
             arrives: false,
+            marks_handover: false,
             disks: None,
         }
     }
@@ -136,7 +139,17 @@ impl GuestPort {
             guest,
             holder,
             arrives: true,
+            marks_handover: false,
             disks,
+        }
+    }
+
+    /// The same port, which gives the disks the handover mark if `marks_handover`.
+    #[must_use]
+    pub fn with_handover_mark(self, marks_handover: bool) -> Self {
+        Self {
+            marks_handover,
+            ..self
         }
     }
 }
@@ -161,7 +174,8 @@ impl ports::Pausable for GuestPort {
         let run = || self.guest.resume().map_err(|error| error.coded());
         let runs = match self.arrives {
             true => self.holder.handed_over(|| {
-                self.disks.as_deref().map_or(Ok(()), Disks::mark_handover)?;
+                let disks = self.disks.as_deref().filter(|_| self.marks_handover);
+                disks.map_or(Ok(()), Disks::mark_handover)?;
                 run()
             }),
             false => self.holder.goes_on(run),

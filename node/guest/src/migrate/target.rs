@@ -498,7 +498,10 @@ impl TargetHost for Host {
                 restores_at_once: false,
                 // The guest cannot wait for a part of a disk.
                 following: None,
-                guest: Arc::new(GuestPort::arriving(guest, holder, Some(disks))),
+                guest: Arc::new(
+                    GuestPort::arriving(guest, holder, Some(disks))
+                        .with_handover_mark(self.machine.marks_handover()),
+                ),
             });
         }
         let following = post_copy::check().map(|()| {

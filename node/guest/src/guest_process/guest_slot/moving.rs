@@ -149,6 +149,12 @@ impl GuestSlot {
         moved
     }
 
+    /// Whether disks that arrive with the VM get the handover mark.
+    #[must_use]
+    pub fn marks_handover(&self) -> bool {
+        self.options.marks_handover
+    }
+
     /// Takes a mandate: the first, or a later one that revives the VM.
     pub(super) fn take_mandate(&self, mandate: Mandate) -> Result<(), CodedError> {
         self.holder().take(mandate)?;
