@@ -42,6 +42,7 @@ pub mod raft;
 pub mod scheduler;
 #[cfg(test)]
 mod sim;
+pub mod stall;
 pub mod state;
 pub mod store;
 pub mod volumes;

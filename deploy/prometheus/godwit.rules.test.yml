@@ -20,6 +20,8 @@ tests:
       - {series: 'godwit_pool_capacity_bytes{instance="alpha", pool="default"}', values: '900e9x60'}
       - {series: 'godwit_node_loss_unplaced_guests{instance="alpha"}', values: '0x60'}
       - {series: 'godwit_guests_not_running{instance="alpha"}', values: '0x60'}
+      - {series: 'godwit_guest_stalled{instance="alpha", guest="db", reason="no-space"}', values: '0x60'}
+      - {series: 'godwit_guest_stalled{instance="alpha", guest="db", reason="post-copy"}', values: '0x60'}
       - {series: 'godwit_migrations_ended_total{instance="alpha", result="completed"}', values: '0+1x60'}
       - {series: 'godwit_migrations_ended_total{instance="alpha", result="failed"}', values: '3x60'}
       - {series: 'godwit_migration_data_remaining_bytes{instance="alpha", guest="web"}', values: '1e9x60'}
@@ -49,6 +51,8 @@ tests:
       - {series: 'godwit_pool_capacity_bytes{instance="alpha", pool="default"}', values: '900e9x60'}
       - {series: 'godwit_node_loss_unplaced_guests{instance="alpha"}', values: '2x60'}
       - {series: 'godwit_guests_not_running{instance="alpha"}', values: '4x60'}
+      - {series: 'godwit_guest_stalled{instance="alpha", guest="db", reason="no-space"}', values: '1x60'}
+      - {series: 'godwit_guest_stalled{instance="alpha", guest="cache", reason="post-copy"}', values: '1x60'}
       - {series: 'godwit_migrations_ended_total{instance="alpha", result="failed"}', values: '3x40 4x20'}
       - {series: 'godwit_migration_data_remaining_bytes{instance="alpha", guest="web"}', values: '1e9x60'}
       - {series: 'godwit_migration_dirty_bytes_per_second{instance="alpha", guest="web"}', values: '2e8x60'}
@@ -68,6 +72,8 @@ tests:
           - {labels: '{alertname="GodwitStoreFailed", severity="critical", instance="alpha"}', value: 1}
           - {labels: '{alertname="GodwitDataDirNearlyFull", severity="warning", instance="alpha"}', value: 1}
           - {labels: '{alertname="GodwitPoolNearlyFull", severity="warning", instance="alpha", pool="default"}', value: 1}
+          - {labels: '{alertname="GodwitGuestOutOfSpace", severity="critical", instance="alpha", guest="db"}', value: 1}
+          - {labels: '{alertname="GodwitPostCopyStalled", severity="critical", instance="alpha", guest="cache"}', value: 1}
           - {labels: '{alertname="GodwitNoRoomForNodeLoss", severity="warning"}', value: 1}
           - {labels: '{alertname="GodwitGuestsNotRunning", severity="critical"}', value: 1}
           - {labels: '{alertname="GodwitMoveFailed", severity="warning"}', value: 1}

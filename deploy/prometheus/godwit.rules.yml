@@ -86,7 +86,24 @@ groups:
           severity: warning
         annotations:
           summary: Pool {{ $labels.pool }} is nearly full on node {{ $labels.instance }}.
-          description: '{{ $value | humanizePercentage }} is free. When it is full, writes of guests fail.'
+          description: '{{ $value | humanizePercentage }} is free. When it is full, VMs that write to it are paused.'
+
+      - alert: GodwitGuestOutOfSpace
+        expr: godwit_guest_stalled{reason="no-space"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: VM {{ $labels.guest }} is paused because its pool on node {{ $labels.instance }} is full.
+          description: Free space in the pool or migrate the VM; it resumes automatically. `godwit vm show {{ $labels.guest }}` names the pool.
+
+      - alert: GodwitPostCopyStalled
+        expr: godwit_guest_stalled{reason="post-copy"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: VM {{ $labels.guest }} waits for memory from the source of its migration.
+          description: Restore the link to the source node, which `godwit vm show {{ $labels.guest }}` names. If that node is gone for good, `godwit node remove --force` restarts the VM.
 
       - alert: GodwitNoRoomForNodeLoss
         expr: |

@@ -5,8 +5,12 @@
 //! deadline and would run the guest until it checks the clock. So vCPUs check the deadline before each entry
 //! into the guest, and disks before each request. An entry or a request that began before the deadline may
 //! end after it.
+//!
+//! A device that cannot continue can also keep the vCPUs out of the guest, with a [`Stall`].
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::fmt;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
@@ -16,13 +20,41 @@ pub(crate) const LOOK: Duration = Duration::from_millis(5);
 const NEVER: u64 = u64::MAX;
 
 /// The deadline in `CLOCK_BOOTTIME`, which also counts while the host sleeps; or none.
+pub struct Fence {
+    until: AtomicU64,
+    /// The number of [`Stall`]s.
+    stalls: AtomicU32,
+    /// Interrupts the vCPUs: one that is in the guest does not check the fence.
+    kick: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+/// Keeps the vCPUs out of the guest until it is dropped. Devices keep running.
 #[derive(Debug)]
-pub struct Fence(AtomicU64);
+pub(crate) struct Stall(Arc<Fence>);
+
+impl Drop for Stall {
+    fn drop(&mut self) {
+        self.0.stalls.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl fmt::Debug for Fence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Fence")
+            .field("until", &self.until)
+            .field("stalls", &self.stalls)
+            .finish_non_exhaustive()
+    }
+}
 
 impl Default for Fence {
     /// A fence without a deadline.
     fn default() -> Self {
-        Self(AtomicU64::new(NEVER))
+        Self {
+            until: AtomicU64::new(NEVER),
+            stalls: AtomicU32::new(0),
+            kick: OnceLock::new(),
+        }
     }
 }
 
@@ -32,12 +64,31 @@ impl Fence {
         let until = until.map_or(NEVER, |until| {
             u64::try_from(until.as_nanos()).unwrap_or(NEVER)
         });
-        self.0.store(until, Ordering::Release);
+        self.until.store(until, Ordering::Release);
+    }
+
+    /// Sets how the vCPUs are interrupted when a stall begins. Only the first call counts.
+    pub(crate) fn kick_with(&self, kick: impl Fn() + Send + Sync + 'static) {
+        self.kick.get_or_init(|| Box::new(kick));
+    }
+
+    /// Stops the vCPUs until the result is dropped. Does not wait for them.
+    pub(crate) fn stall(self: &Arc<Self>) -> Stall {
+        self.stalls.fetch_add(1, Ordering::AcqRel);
+        if let Some(kick) = self.kick.get() {
+            kick();
+        }
+        Stall(self.clone())
+    }
+
+    /// Whether a device keeps the vCPUs out of the guest.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.stalls.load(Ordering::Acquire) > 0
     }
 
     /// Whether the deadline has passed.
     pub(crate) fn is_closed(&self) -> bool {
-        let until = self.0.load(Ordering::Acquire);
+        let until = self.until.load(Ordering::Acquire);
         // Most guests have no deadline: spare them the clock.
         until != NEVER && now_ns() >= until
     }

@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::Controller;
 use super::in_flight::Subject;
 use crate::plan::{self, Plan, Step};
+use crate::scheduler::{Space, has_local_volumes};
 use crate::state::State;
 
 /// The wait before another migration of a guest whose migration failed. It doubles with each
@@ -36,7 +37,42 @@ struct Failures<'a> {
 /// A drain, the way out or home, and a guest.
 type Attempt = (OperationId, DrainWay, GuestId);
 
+/// Whether a drain or a restore has yet to migrate a VM with local volumes, and so needs [`Controller::set_space`].
+#[must_use]
+pub fn needs_space(state: &State) -> bool {
+    let running = state
+        .operations()
+        .filter(|one| one.state == OperationState::Running);
+    let leaving = running.flat_map(|drain| {
+        let OperationKind::Drain { node } = drain.kind;
+        state.guests_on(node)
+    });
+    let restores = state
+        .drain_plans()
+        .filter(|(_, plan)| plan.way == DrainWay::Home);
+    let returning = restores
+        .flat_map(|(_, plan)| &plan.moves)
+        .filter_map(|one| {
+            let guest = state.guest(one.guest)?;
+            let mut runners = guest.ownership.runners();
+            runners
+                .any(|(_, epoch)| Some(epoch) == one.epoch)
+                .then_some(guest)
+        });
+    leaving
+        .chain(returning)
+        .any(|guest| has_local_volumes(state, guest))
+}
+
 impl Controller {
+    /// Sets the measured space in local pools. With `None`, drains and restores migrate no VM with local volumes.
+    pub fn set_space(&mut self, space: Option<Space>) {
+        if self.space != space {
+            self.space = space;
+            self.acted_on = None;
+        }
+    }
+
     pub(super) fn drain(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
         self.tell_at = None;
         let running = |operation: &&Operation| operation.state == OperationState::Running;
@@ -82,7 +118,15 @@ impl Controller {
             }
         }
         let planned = state.plan_of(drain.id);
-        let round = plan::drain_round(state, node, planned, &later);
+        if self.space.is_none() {
+            let copying = state
+                .guests_on(node)
+                .filter(|guest| has_local_volumes(state, guest));
+            later.extend(copying.map(|guest| guest.id));
+        }
+        let unmeasured = Space::default();
+        let space = self.space.as_ref().unwrap_or(&unmeasured);
+        let round = plan::drain_round(state, space, node, planned, &later);
         let terms = planned.map_or_else(Terms::default, |plan| plan.terms.clone());
         self.start_moves(now, state, drain.id, &round.plan, &terms, commands);
         let mut blockers = round.plan.blocked;
@@ -126,7 +170,16 @@ impl Controller {
         failures: &BTreeMap<Attempt, Failures<'_>>,
         commands: &mut Vec<Command>,
     ) {
-        let round = plan::return_home(state, plan, |guest| {
+        let unmeasured = Space::default();
+        let space = self.space.as_ref().unwrap_or(&unmeasured);
+        let round = plan::return_home(state, space, plan, |guest| {
+            if self.space.is_none()
+                && state
+                    .guest(guest)
+                    .is_some_and(|guest| has_local_volumes(state, guest))
+            {
+                return false;
+            }
             let failed = failures.get(&(plan.operation, DrainWay::Home, guest));
             failed.is_none_or(|failed| self.moves.is_due(guest, failed.count, now))
         });

@@ -40,11 +40,13 @@ use godwit_proto::id::{GuestId, Incarnation, MigrationId, NodeId, OperationId, R
 
 use crate::lease::{ClockBound, LeaseTable, RenewError};
 use crate::plan;
+use crate::scheduler::Space;
 use crate::state::State;
 use in_flight::{InFlight, Subject};
 use patience::Patience;
 
 pub use desired::{desired, machine};
+pub use drains::needs_space;
 
 /// The maximum number of commands that one [`Controller::tick`] returns.
 pub const MAX_COMMANDS: usize = 256;
@@ -73,6 +75,8 @@ pub struct Controller {
     blockers_told: BTreeMap<OperationId, Duration>,
     /// When blockers can be reported that had to wait.
     tell_at: Option<Duration>,
+    /// The space in local pools; `None` while it is being measured.
+    space: Option<Space>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -102,6 +106,7 @@ impl Controller {
             unready: BTreeMap::new(),
             blockers_told: BTreeMap::new(),
             tell_at: None,
+            space: Some(Space::default()),
         }
     }
 

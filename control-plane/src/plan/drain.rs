@@ -11,7 +11,7 @@ use godwit_proto::id::{GuestId, MigrationId, NodeId};
 use godwit_proto::migrate::Terms;
 
 use super::{Draft, Plan, Step};
-use crate::scheduler::{Purpose, Rejection};
+use crate::scheduler::{Purpose, Rejection, Space};
 use crate::state::State;
 
 /// The migrations away from `node` that can start now within the limits on migrations, the largest
@@ -19,7 +19,7 @@ use crate::state::State;
 /// stopped for a drain.
 #[must_use]
 pub fn drain(state: &State, node: NodeId) -> Plan {
-    drain_round(state, node, None, &BTreeSet::new()).plan
+    drain_round(state, &Space::default(), node, None, &BTreeSet::new()).plan
 }
 
 /// One round of a drain.
@@ -37,11 +37,12 @@ pub struct Round {
 #[must_use]
 pub fn drain_round(
     state: &State,
+    space: &Space,
     node: NodeId,
     planned: Option<&DrainPlan>,
     later: &BTreeSet<GuestId>,
 ) -> Round {
-    let mut draft = Draft::new(state);
+    let mut draft = Draft::with_space(state, space);
     let parallel = planned.and_then(|plan| plan.parallel).unwrap_or(u32::MAX);
     let mut changes = Changes::new(planned);
     for guest in of_node(state, node) {

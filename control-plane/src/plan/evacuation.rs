@@ -9,7 +9,7 @@ use godwit_proto::id::{GuestId, NodeId};
 use super::Draft;
 use super::drain::{moves, not_running, of_node};
 use super::survival::{Survival, survival_with};
-use crate::scheduler::{Purpose, explain};
+use crate::scheduler::{Purpose, Space, explain};
 use crate::state::State;
 
 /// What the drain of a node would do.
@@ -37,8 +37,8 @@ pub struct Evacuated {
 /// Plans the drain of a node: the largest guests first, as long as there is room. With `reasons` the choice of each node is
 /// explained, which takes much longer.
 #[must_use]
-pub fn evacuate(state: &State, node: NodeId, reasons: bool) -> Evacuation {
-    let mut draft = Draft::new(state);
+pub fn evacuate(state: &State, space: &Space, node: NodeId, reasons: bool) -> Evacuation {
+    let mut draft = Draft::with_space(state, space);
     draft.inventory.close(node);
     draft.inventory.unlimited();
     let mut planned = Vec::new();
@@ -72,6 +72,7 @@ pub fn evacuate(state: &State, node: NodeId, reasons: bool) -> Evacuation {
             true => explain(state, &draft.inventory, guest, Purpose::Move).why_chosen(),
             false => String::new(),
         };
+        draft.take_space(guest, target);
         moved.insert(guest.id, draft.settle(guest, target));
         planned.push(Evacuated {
             guest: guest.id,

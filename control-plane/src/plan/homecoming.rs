@@ -6,7 +6,7 @@ use godwit_proto::migrate::Terms;
 
 use super::drain::{is_only_busy, moves};
 use super::{Draft, Plan};
-use crate::scheduler::Rejection;
+use crate::scheduler::{Rejection, Space};
 use crate::state::State;
 
 /// The plan that calls those guests home that left `node` in its latest drain and are still where the drain put them.
@@ -66,8 +66,8 @@ pub enum Return {
 
 /// How each guest stands that `plan` calls home, in the order of the plan.
 #[must_use]
-pub fn returns(state: &State, plan: &DrainPlan) -> Vec<(GuestId, Return)> {
-    let draft = Draft::new(state);
+pub fn returns(state: &State, space: &Space, plan: &DrainPlan) -> Vec<(GuestId, Return)> {
+    let draft = Draft::with_space(state, space);
     let all = plan.moves.iter().map(|one| {
         let standing = state.guest(one.guest).map_or(Return::Elsewhere, |guest| {
             standing(&draft, plan, one, guest)
@@ -95,10 +95,11 @@ fn standing(draft: &Draft<'_>, plan: &DrainPlan, one: &PlannedMove, guest: &Gues
 /// The migrations towards home that can start now. `is_due` tells whether a guest may be tried again.
 pub fn return_home(
     state: &State,
+    space: &Space,
     plan: &DrainPlan,
     mut is_due: impl FnMut(GuestId) -> bool,
 ) -> Plan {
-    let mut draft = Draft::new(state);
+    let mut draft = Draft::with_space(state, space);
     let parallel = plan.parallel.unwrap_or(u32::MAX);
     for one in &plan.moves {
         let Some(guest) = state.guest(one.guest) else {

@@ -19,7 +19,9 @@ mod tests;
 use godwit_proto::cluster::{Blocker, Guest, Handoff, NodeState, Owner, Window};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, Revision};
 
-use crate::scheduler::{Demand, Inventory, Purpose, Rejection, Scheduler, check, explain};
+use crate::scheduler::{
+    Demand, Inventory, Purpose, Rejection, Scheduler, Space, check, explain, local_volumes,
+};
 use crate::state::State;
 
 pub use drain::{Round, drain, drain_round};
@@ -70,9 +72,14 @@ struct Draft<'a> {
 
 impl<'a> Draft<'a> {
     fn new(state: &'a State) -> Self {
+        Self::with_space(state, &Space::default())
+    }
+
+    /// A plan whose migrations must fit into the measured `space`.
+    fn with_space(state: &'a State, space: &Space) -> Self {
         Self {
             state,
-            inventory: state.inventory().clone(),
+            inventory: space.inventory(state),
             scheduler: Scheduler::new(),
             plan: Plan {
                 revision: state.revision(),
@@ -145,7 +152,14 @@ impl<'a> Draft<'a> {
             window: Window::Closed,
         });
         self.inventory.add_guest(&moving);
+        self.take_space(guest, target);
         self.step(guest, target);
+    }
+
+    /// Counts the volumes that a migration copies to `target`.
+    fn take_space(&mut self, guest: &Guest, target: NodeId) {
+        let volumes: Vec<_> = local_volumes(self.state, guest).collect();
+        self.inventory.space.plan(&volumes, target);
     }
 
     fn step(&mut self, guest: &Guest, node: NodeId) {

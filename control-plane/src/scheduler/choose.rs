@@ -144,6 +144,17 @@ impl Scheduler {
                 candidates.remove(*slot);
             }
         }
+        if !demand.copied.is_empty() && inventory.space.is_measured() {
+            self.scratch.copy_from(candidates);
+            for slot in self.scratch.iter() {
+                let shortages = inventory
+                    .space
+                    .shortages(&demand.copied, inventory.id(slot));
+                if !shortages.is_empty() {
+                    candidates.remove(slot);
+                }
+            }
+        }
     }
 
     /// Adds up, for each candidate, the weights of the preferred rules that the guest would meet

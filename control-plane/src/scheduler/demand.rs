@@ -6,6 +6,7 @@ use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId, V
 use super::host::Amount;
 use super::inventory::Inventory;
 use super::set::Slot;
+use super::space::{LocalVolume, local_volumes};
 use crate::state::State;
 
 /// The reason for placing a guest.
@@ -40,6 +41,8 @@ pub struct Demand<'a> {
     pub(super) pools: Vec<PoolId>,
     /// The local volume that binds the guest to a node, and that node.
     pub(super) bound: Option<(VolumeId, NodeId)>,
+    /// The volumes that its migration copies.
+    pub(super) copied: Vec<LocalVolume>,
     pub(super) networks: Vec<NetworkId>,
     /// The placement rules that apply to the guest, by id.
     pub(super) rules: Vec<RuleId>,
@@ -111,6 +114,10 @@ impl<'a> Demand<'a> {
             selector: &template.node_selector,
             pools,
             bound,
+            copied: match purpose {
+                Purpose::Move => local_volumes(state, guest).collect(),
+                Purpose::Start | Purpose::MoveWithoutVolumes => Vec::new(),
+            },
             networks,
             rules: inventory.rules.of_guest(&guest.meta.labels),
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),

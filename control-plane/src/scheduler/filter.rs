@@ -11,6 +11,7 @@ use super::choose::{neighbours_at, others, required};
 use super::demand::{CpuNeed, Demand};
 use super::inventory::Inventory;
 use super::rules::IndexedRule;
+use super::space::{self, Shortage};
 use crate::state::State;
 
 /// A reason why a node cannot take a guest.
@@ -74,6 +75,13 @@ pub enum Rejection {
     PoolUnreachable {
         /// The pool's name.
         pool: String,
+    },
+    /// A local pool has too little free space for the volumes that a migration would copy to it.
+    PoolSpace {
+        /// The pool's name.
+        pool: String,
+        /// The figures.
+        shortage: Shortage,
     },
     /// A volume of the guest is on the local disks of another node.
     VolumeElsewhere {
@@ -166,6 +174,9 @@ impl fmt::Display for Rejection {
                 None => write!(f, "it has no label {key}={wanted}"),
             },
             Self::PoolUnreachable { pool } => write!(f, "it does not reach pool {pool}"),
+            Self::PoolSpace { pool, shortage } => {
+                write!(f, "pool {pool} has too little free space ({shortage})")
+            }
             Self::VolumeElsewhere { volume, node } => {
                 write!(f, "volume {volume} is on the disks of node {node}")
             }
@@ -228,6 +239,12 @@ impl Rejection {
             }
             Self::Label { key, wanted, .. } => format!("label node {node} with {key}={wanted}"),
             Self::PoolUnreachable { pool } => format!("mount pool {pool} on node {node}"),
+            Self::PoolSpace { pool, shortage } => {
+                format!(
+                    "free {} MiB in pool {pool} on node {node}",
+                    shortage.missing_mib()
+                )
+            }
             Self::VolumeElsewhere { node: home, .. } => {
                 format!(
                     "start the guest on node {home}; while it runs it can move, with its volumes"
@@ -265,6 +282,7 @@ impl Rejection {
             Self::SoftwareVcpus { .. } => "without KVM, for a guest with so many vCPUs",
             Self::Label { .. } => "without a wanted label",
             Self::PoolUnreachable { .. } => "without a pool",
+            Self::PoolSpace { .. } => "without enough free space in a pool",
             Self::VolumeElsewhere { .. } => "without a volume that is on one node only",
             Self::NoNetwork { .. } => "without a network",
             Self::NodeAffinity { .. } => "ruled out by node affinity",
@@ -320,6 +338,12 @@ pub fn check(
         }
     }
     found.extend(check_resources(state, demand, node));
+    let shortages = inventory.space.shortages(&demand.copied, node.id);
+    found.extend(
+        shortages
+            .into_iter()
+            .map(|one| space::rejection(state, one)),
+    );
     for rule in required(inventory, demand) {
         found.extend(check_rule(state, inventory, demand, rule, node));
     }

@@ -19,6 +19,7 @@ use super::bands::Bands;
 use super::host::{Amount, Host};
 use super::rules::{Domain, IndexedRule, Rules};
 use super::set::{NodeSet, Slot};
+use super::space::Space;
 
 /// The index of the cluster's nodes for placement.
 #[derive(Clone, Debug)]
@@ -46,6 +47,8 @@ pub struct Inventory {
     in_software: BTreeMap<u32, NodeSet>,
     pub(super) rules: Rules,
     migrations: u32,
+    /// Empty in the state's own inventory; see [`Space::inventory`].
+    pub(crate) space: Space,
 }
 
 /// The name of a failure domain: a configured name, or a node on its own.
@@ -79,6 +82,7 @@ impl Inventory {
             in_software: BTreeMap::new(),
             rules: Rules::default(),
             migrations: 0,
+            space: Space::default(),
         }
     }
 

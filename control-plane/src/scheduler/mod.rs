@@ -23,6 +23,7 @@ mod host;
 mod inventory;
 mod rules;
 mod set;
+mod space;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -34,3 +35,4 @@ pub(crate) use filter::{Selector, scope_name};
 pub use host::{Amount, WHOLE};
 pub use inventory::Inventory;
 pub use set::{NodeSet, Slot};
+pub use space::{LocalVolume, Shortage, Space, has_local_volumes, local_volumes};

@@ -23,6 +23,7 @@ impl State {
             Command::Image(command) => self.apply_image(context, command),
             Command::Admit { by, machine } => self.admit(context, by, machine),
             Command::Planned { command, plan } => self.apply_planned(context, command, plan),
+            Command::Noted { report, note } => self.apply_noted(context, report, note),
             Command::WithRoom { command, room } => self.apply_with_room(context, command, *room),
             Command::WithContent { command, content } => {
                 self.apply_with_content(context, command, *content)

@@ -23,6 +23,7 @@ mod cluster;
 mod command;
 mod drain_plan;
 mod guest;
+mod guest_note;
 mod image;
 mod journal;
 mod migration;

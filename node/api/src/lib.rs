@@ -41,6 +41,7 @@ mod router;
 mod routes;
 mod serve;
 mod service;
+mod space;
 mod survival;
 #[cfg(test)]
 mod tests;

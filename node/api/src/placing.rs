@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::scheduler::{Demand, Purpose, Scheduler, explain};
+use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Space, explain};
 use godwit_control_plane::state::State;
 use godwit_network::Range;
 use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, NewNetworkCard, labels};
@@ -66,7 +66,30 @@ pub(super) fn node(
     if let Some(name) = named {
         return find::node(state, name).map(|node| node.id);
     }
-    let inventory = state.inventory();
+    best(state, state.inventory(), guest, purpose)
+}
+
+/// As [`node`], for a migration: the node must also have `space` for the volumes that are copied.
+pub(super) fn target(
+    state: &State,
+    space: &Space,
+    guest: &Guest,
+    named: Option<&str>,
+) -> Result<NodeId, CodedError> {
+    let Some(name) = named else {
+        return best(state, &space.inventory(state), guest, Purpose::Move);
+    };
+    let target = find::node(state, name)?.id;
+    space.check(state, guest, target)?;
+    Ok(target)
+}
+
+fn best(
+    state: &State,
+    inventory: &Inventory,
+    guest: &Guest,
+    purpose: Purpose,
+) -> Result<NodeId, CodedError> {
     let demand = Demand::new(state, inventory, guest, purpose);
     let chosen = Scheduler::new().choose(inventory, &demand);
     chosen.ok_or_else(|| {

@@ -65,8 +65,8 @@ fn fits(request: &CreateVolume, pool: &str, room: &PoolRoom) -> Result<Option<St
     // Some file systems do not tell how large they are.
     Ok((size > room.free_bytes && room.total_bytes > 0).then(|| {
         format!(
-            "volume {name} may grow to {}, and pool {pool} has {} free of {}: when that is used up, guests get errors \
-             where they write",
+            "volume {name} may grow to {}, and pool {pool} has {} free of {}: when that is used up, VMs that write \
+             to it are paused",
             bytes(size),
             bytes(room.free_bytes),
             bytes(room.total_bytes)

@@ -70,8 +70,8 @@ pub(super) async fn latest(api: &Api) -> (Instant, Bytes) {
     (reading.began, reading.line().await)
 }
 
-async fn ask_all(cluster: Arc<dyn Cluster>) -> Usage {
-    let at = now().into();
+/// Asks all nodes concurrently, and returns the usage of those that respond.
+pub(super) async fn ask_nodes(cluster: &Arc<dyn Cluster>) -> BTreeMap<NodeId, HostUsage> {
     let mut nodes = Vec::new();
     cluster.read(&mut |state| nodes = state.nodes().map(|node| node.id).collect());
     let mut asked = JoinSet::new();
@@ -85,6 +85,12 @@ async fn ask_all(cluster: Arc<dyn Cluster>) -> Usage {
             hosts.insert(node, usage);
         }
     }
+    hosts
+}
+
+async fn ask_all(cluster: Arc<dyn Cluster>) -> Usage {
+    let at = now().into();
+    let hosts = ask_nodes(&cluster).await;
     let mut guests = BTreeMap::new();
     cluster.read(&mut |state| guests = usage_of_guests(state, &hosts));
     let nodes = hosts.into_iter();

@@ -3,7 +3,7 @@
 //! Two tasks share the [`Agent`](agent::Agent): one sends heartbeats to the leader and receives the desired
 //! state, the other acts on it. Guest processes get new proofs as soon as the lease is renewed.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use godwit_control_plane::agent::{Action, Agent};
@@ -24,6 +24,7 @@ use super::joining::Joining;
 use super::lease_renewals::LeaseRenewals;
 use super::ledger::LedgerFile;
 use super::migrations;
+use super::space_guard::SpaceGuard;
 use super::volumes::Volumes;
 
 /// The pause between heartbeats while no leader answers.
@@ -55,6 +56,8 @@ pub(super) struct AgentLoop {
     /// The agent has something new to act on.
     learned: Notify,
     renewals: LeaseRenewals,
+    /// Checks free space before a migration is admitted. Set before the agent acts.
+    pub(super) space: OnceLock<Arc<SpaceGuard>>,
 }
 
 impl AgentLoop {
@@ -75,6 +78,7 @@ impl AgentLoop {
             woken: Notify::new(),
             learned: Notify::new(),
             renewals: LeaseRenewals::default(),
+            space: OnceLock::new(),
         }))
     }
 
@@ -307,7 +311,7 @@ impl AgentLoop {
             },
             Action::AllowSwitch { migration, guest } => guests.allow_switch(guest, migration),
             Action::CancelSend { migration, guest } => guests.cancel_send(guest, migration),
-            Action::Propose(command) => propose(log, guests, volumes, revision, command),
+            Action::Propose(command) => self.propose(log, volumes, revision, command),
         }
         Ok(())
     }
@@ -319,38 +323,45 @@ impl AgentLoop {
         self.learned.notify_one();
     }
 
+    /// Proposes a command as this node. The next desired state shows whether it was committed.
+    fn propose(
+        &self,
+        log: &Arc<ClusterLog>,
+        volumes: &Arc<Volumes>,
+        revision: Revision,
+        command: Command,
+    ) {
+        let forced = match &command {
+            Command::Guest(GuestCommand::Report(report)) => {
+                self.guests.forced(report.guest, report.epoch)
+            }
+            _ => None,
+        };
+        let actor = forced.map_or_else(|| log.actor().into(), |forced| forced.note(log.actor()));
+        let (log, volumes) = (log.clone(), volumes.clone());
+        let space = self.space.get().cloned();
+        tokio::spawn(async move {
+            let Some(command) = volumes.amend(command, revision).await else {
+                return;
+            };
+            let command = match space {
+                Some(space) => space.screen(command).await,
+                None => command,
+            };
+            let shown = match &command {
+                // The token admits to the guest's memory, and logs are read by others.
+                Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
+                    format!("TargetReady {{ migration: {migration} }}")
+                }
+                command => format!("{command:?}"),
+            };
+            if let Err(error) = log.propose_once(command, actor).await {
+                tracing::info!(%error, command = shown, "a command of the agent was not committed");
+            }
+        });
+    }
+
     fn agent(&self) -> MutexGuard<'_, Agent> {
         self.agent.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Proposes a command as this node. The next desired state shows whether it was committed.
-fn propose(
-    log: &Arc<ClusterLog>,
-    guests: &Guests,
-    volumes: &Arc<Volumes>,
-    revision: Revision,
-    command: Command,
-) {
-    let forced = match &command {
-        Command::Guest(GuestCommand::Report(report)) => guests.forced(report.guest, report.epoch),
-        _ => None,
-    };
-    let actor = forced.map_or_else(|| log.actor().into(), |forced| forced.note(log.actor()));
-    let (log, volumes) = (log.clone(), volumes.clone());
-    tokio::spawn(async move {
-        let Some(command) = volumes.amend(command, revision).await else {
-            return;
-        };
-        let shown = match &command {
-            // The token admits to the guest's memory, and logs are read by others.
-            Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
-                format!("TargetReady {{ migration: {migration} }}")
-            }
-            command => format!("{command:?}"),
-        };
-        if let Err(error) = log.propose_once(command, actor).await {
-            tracing::info!(%error, command = shown, "a command of the agent was not committed");
-        }
-    });
 }

@@ -32,7 +32,9 @@ pub(super) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Admit { by, .. } => itself(by.id, "admit a machine"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("a lease is granted"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("a lease has lapsed"),
-        Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
+        Command::Guest(GuestCommand::Report(report)) | Command::Noted { report, .. } => {
+            itself(report.node, "report")
+        }
         Command::Guest(GuestCommand::FailOver { .. }) => leader("a guest is failed over"),
         Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
             end(target(*migration), "report a migration as ready")

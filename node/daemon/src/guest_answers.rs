@@ -9,7 +9,7 @@ use godwit_control_plane::controller;
 use godwit_control_plane::ownership::Origin;
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage};
+use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, StallReason};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
@@ -25,6 +25,7 @@ use super::host;
 use super::migrations;
 use super::nat;
 use super::peer::{ask, peer_of, wrong_answer};
+use super::pool_space::SpaceMeter;
 use super::pools::Pools;
 use godwit_peers::peers::{Duplex, Peers, Reply};
 
@@ -37,6 +38,7 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 pub(super) struct GuestAnswers {
     guests: Arc<Guests>,
     pools: Arc<Pools>,
+    space: SpaceMeter,
     replica: Replica,
     peers: Peers,
 }
@@ -50,6 +52,7 @@ impl GuestAnswers {
     ) -> Arc<Self> {
         Arc::new(Self {
             guests,
+            space: SpaceMeter::new(replica.clone(), pools.clone()),
             pools,
             replica,
             peers,
@@ -88,7 +91,7 @@ impl GuestAnswers {
                 waits.map(|(address, token)| PeerResponse::Awaiting { address, token })
             }
             PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest))),
-            PeerRequest::NodeUsage => Ok(text(self.host_usage())),
+            PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
             PeerRequest::Console { guest, which } => match self.console(guest, which).await {
                 Ok(stream) => return Reply::Stream(stream),
                 Err(error) => Err(error),
@@ -112,6 +115,18 @@ impl GuestAnswers {
             let named = usage.filter_map(|(id, usage)| {
                 let guest = state.guest(id)?;
                 Some((guest.meta.name.clone(), usage))
+            });
+            named.collect()
+        })
+    }
+
+    /// Returns the VMs of this node by name, each with the reason of its stall if it has one.
+    pub(super) fn stalls_by_name(&self) -> BTreeMap<String, Option<StallReason>> {
+        let statuses = self.guests.statuses().into_iter();
+        self.replica.with_state(|state| {
+            let named = statuses.filter_map(|status| {
+                let name = state.guest(status.guest)?.meta.name.clone();
+                Some((name, status.stalled.map(|stalled| stalled.reason())))
             });
             named.collect()
         })
@@ -142,7 +157,8 @@ impl GuestAnswers {
         Some(usage.into())
     }
 
-    fn host_usage(&self) -> Option<HostUsage> {
+    async fn host_usage(&self) -> Option<HostUsage> {
+        let space = self.space.measure().await;
         let used = self.guests.usage().into_iter();
         Some(HostUsage {
             node: NodeUsage {
@@ -156,6 +172,7 @@ impl GuestAnswers {
             guests: used
                 .map(|(guest, usage)| (guest.to_string(), usage.into()))
                 .collect(),
+            space,
         })
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::controller::Controller;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::raft::{Committed, ProposeError, Replica, Role};
+use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     ClusterCommand, Command, Desired, Entry, EntryHeader, Heartbeat, HeartbeatAnswer, LeaseAnswer,
@@ -80,6 +81,17 @@ impl Leadership {
             self.looked.notify_one();
         }
         Some(answer)
+    }
+
+    /// Gives the controller the measured space in local pools, if this node leads.
+    pub(super) fn set_space(&self, space: Option<Space>) {
+        let is_measured = space.is_some();
+        if let Some(reign) = self.reign().as_mut() {
+            reign.controller.set_space(space);
+        }
+        if is_measured {
+            self.looked.notify_one();
+        }
     }
 
     /// Nodes that have not seen their newest desired state, and were not woken for it a moment ago.
@@ -196,7 +208,8 @@ impl Leadership {
             }
         }
         let elected = |state: &_| Controller::elected(boot_time(), ClockBound::DEFAULT, state);
-        let controller = self.replica.with_state(elected);
+        let mut controller = self.replica.with_state(elected);
+        controller.set_space(None);
         tracing::info!(term, "this node leads the cluster");
         *self.reign() = Some(Reign {
             term,

@@ -50,12 +50,15 @@ pub mod not_running;
 mod notify;
 mod peer;
 mod peer_clocks;
+mod pool_space;
 mod pools;
 mod port;
 mod presence;
 mod report;
 mod room_check;
 mod sleep;
+mod space_guard;
+mod stalls;
 mod volumes;
 mod vouching;
 
@@ -83,6 +86,7 @@ use self::membership_record::MembershipRecord;
 use self::node::{Node, Opened};
 use self::port::Port;
 use self::presence::Presence;
+use self::space_guard::SpaceGuard;
 use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_peers::identity::{Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
@@ -162,7 +166,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         tokens,
         membership,
         files,
-        guests,
+        guests: guests.clone(),
         agent: agent.clone(),
         peers: peers.clone(),
         replica: replica.clone(),
@@ -213,6 +217,11 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         tasks.spawn(godwit_api::serve(router, monitoring, stopped.clone()));
     }
     tasks.spawn(godwit_api::serve(router, listener, stopped));
+    let space = SpaceGuard::new(me, node.log.clone(), node.guest_requests.clone());
+    agent.space.get_or_init(|| space.clone());
+    tasks.spawn(space.clone().watch_arrivals());
+    tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
+    tasks.spawn(stalls::run(me, node.log.clone(), guests));
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
     tasks.spawn(node.volumes.clone().run());
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use godwit_control_plane::raft::Replica;
+use godwit_proto::api::StallReason;
 use godwit_proto::id::PoolId;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -99,6 +100,18 @@ impl Collector for OfGuests {
             &mut encoder,
             usage.iter().filter_map(|(guest, usage)| Some((guest.as_str(), usage.dirty_bytes_per_second?))),
         )?;
+        let (name, help) = (
+            "guest_stalled",
+            "1 while a VM on this node waits for disk space (no-space) or for memory from its migration's source (post-copy)",
+        );
+        let mut stalled = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (guest, found) in self.0.stalls_by_name() {
+            for reason in StallReason::ALL {
+                let labels = [("guest", guest.as_str()), ("reason", reason.name())];
+                let value = u64::from(found == Some(reason));
+                ConstGauge::new(value).encode(stalled.encode_family(&labels)?)?;
+            }
+        }
 
         let departures = self.0.departures_by_name();
         let departures = || {

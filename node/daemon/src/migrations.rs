@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use godwit_control_plane::scheduler::has_local_volumes;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, MigrationCommand, MigrationReason};
 use godwit_proto::id::{GuestId, MigrationId};
@@ -23,6 +24,14 @@ pub(super) fn of_guest(state: &State, guest: GuestId) -> Vec<MigrationId> {
 /// The request for the source's process to carry out a migration. `None` if the state does not have the migration.
 pub(super) fn request(state: &State, migration: MigrationId) -> Option<MigrateRequest> {
     let found = state.migration(migration)?;
+    let mut terms = found.terms.clone();
+    if state
+        .guest(found.guest)
+        .is_some_and(|guest| has_local_volumes(state, guest))
+    {
+        // A migration that copies disks never uses retained memory (MIG-23), so the return would not either.
+        terms.retain_ms = None;
+    }
     Some(MigrateRequest {
         asked_by: found.asked_by.clone(),
         why: match found.reason {
@@ -30,7 +39,7 @@ pub(super) fn request(state: &State, migration: MigrationId) -> Option<MigrateRe
             MigrationReason::Drain(_) => "its node is emptied".into(),
             MigrationReason::Rebalance => "load is evened out".into(),
         },
-        terms: found.terms.clone(),
+        terms,
         ..MigrateRequest::default()
     })
 }

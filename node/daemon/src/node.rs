@@ -71,7 +71,7 @@ pub(super) struct Node {
     pub(super) admission: Arc<Admission>,
     pub(super) leaving: Arc<Leaving>,
     pub(super) guest_answers: Arc<GuestAnswers>,
-    pub(super) guest_requests: GuestRequests,
+    pub(super) guest_requests: Arc<GuestRequests>,
     pub(super) images: Arc<Images>,
     pub(super) volumes: Arc<Volumes>,
     pub(super) answers: Arc<Answers>,
@@ -161,7 +161,12 @@ impl Node {
         let mesh = Mesh::new(links.clone());
         let guest_answers =
             GuestAnswers::new(opened.guests, pools.clone(), replica.clone(), peers.clone());
-        let guest_requests = GuestRequests::new(id, replica.clone(), peers, guest_answers.clone());
+        let guest_requests = Arc::new(GuestRequests::new(
+            id,
+            replica.clone(),
+            peers,
+            guest_answers.clone(),
+        ));
         let answers = Arc::new(Answers {
             me: id,
             replica: replica.clone(),

@@ -62,7 +62,7 @@ pub(super) struct Drain {
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
     /// How long the node keeps the guests' memory, so that `godwit node restore` sends only what changed. It gives the
-    /// memory up earlier when it runs short
+    /// memory up earlier when it runs short. VMs with local disks are not retained
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
     retain: u64,
 }

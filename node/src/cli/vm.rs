@@ -224,7 +224,12 @@ fn tell_of_slow_nodes(session: &mut Session) {
 
 /// The state of a guest, and its intended state if that differs.
 fn state(guest: &Guest) -> String {
-    let state = guest.state.name();
+    use godwit_proto::api::StallReason;
+    let state = match guest.stall.as_ref().map(|stall| stall.reason) {
+        Some(StallReason::NoSpace) => "paused (no disk space)",
+        Some(StallReason::PostCopy) => "stalled (waiting for memory)",
+        None => guest.state.name(),
+    };
     match guest.intent {
         Intent::Stopped if guest.node.is_some() => format!("{state}, to be stopped"),
         _ if guest.moving.is_some() => format!("{state}, moving"),
@@ -236,6 +241,9 @@ fn place(guest: &Guest) -> String {
     let node = guest.node.as_ref().map_or("", |node| &node.name);
     match (&guest.moving, &guest.memory_from) {
         (Some(moving), _) => format!("{node} -> {}", moving.target.name),
+        (None, Some(from)) if guest.stall.is_some() => {
+            format!("{node}, memory still on {}", from.name)
+        }
         (None, Some(from)) => format!("{node}, memory still arriving from {}", from.name),
         (None, None) => node.into(),
     }
@@ -275,6 +283,10 @@ fn facts(guest: &Guest) -> String {
         .add("name", &guest.name)
         .add("id", &guest.id)
         .add("state", state(guest))
+        .add(
+            "cause",
+            guest.stall.as_ref().map_or("", |stall| &stall.message),
+        )
         .add(
             "failure",
             failure.map_or_else(String::new, |error| error.to_string()),

@@ -259,6 +259,9 @@ pub struct Guest {
     /// The error, if the guest failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
+    /// Why the VM is `paused`, if it waits for disk space or for memory from the source of its migration.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stall: Option<super::Stall>,
     /// Nodes on which the guest failed since it last ran, the latest last.
     pub failed_on: Vec<Named>,
     /// When the guest's node last reported its state.

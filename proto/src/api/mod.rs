@@ -35,6 +35,7 @@ mod resource;
 mod rule;
 #[cfg(feature = "schema")]
 mod schema;
+mod stall;
 mod time;
 mod usage;
 
@@ -71,8 +72,9 @@ pub use resource::{
     CreateNetwork, CreatePool, CreateVolume, Network, Pool, PoolKind, Volume, VolumeDoubt,
 };
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
+pub use stall::{Stall, StallReason};
 pub use time::Time;
-pub use usage::{HostUsage, Usage};
+pub use usage::{HostSpace, HostUsage, PoolSpace, Usage};
 
 /// The header with an idempotency key, by which a request that is sent twice is carried out once: 1
 /// to 255 printable characters.

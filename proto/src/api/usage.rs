@@ -29,4 +29,27 @@ pub struct HostUsage {
     /// What its guests use, by their ids. A node of an older build tells only its own load.
     #[serde(default)]
     pub guests: BTreeMap<String, GuestUsage>,
+    /// The space in its local pools. Absent from older releases, and if measuring takes too long.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space: Option<HostSpace>,
+}
+
+/// The space in the local pools of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostSpace {
+    /// The pools whose file systems report a size, by id.
+    pub pools: BTreeMap<String, PoolSpace>,
+    /// The bytes allocated to each volume that is on the node or is being copied to it, by id.
+    pub volumes: BTreeMap<String, u64>,
+}
+
+/// The space in a local pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolSpace {
+    /// Equal for pools of a node that share a file system.
+    pub file_system: u64,
+    /// Free bytes.
+    pub free_bytes: u64,
+    /// The part of the free bytes that migrations must not use.
+    pub reserve_bytes: u64,
 }

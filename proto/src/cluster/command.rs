@@ -69,6 +69,13 @@ pub enum Command {
         /// What the volume contains.
         content: VolumeContent,
     },
+    /// A [`GuestCommand::Report`] that raises an event, whose message is in an optional record next to it.
+    Noted {
+        /// The report.
+        report: GuestReport,
+        /// The event.
+        note: super::GuestNote,
+    },
 }
 
 impl Command {
@@ -84,6 +91,7 @@ impl Command {
             Self::Resource(command) => command.encode(),
             Self::Cluster(command) => command.encode(),
             Self::Image(command) => command.encode(),
+            Self::Noted { report, .. } => GuestCommand::Report(report.clone()).encode(),
             Self::Admit { by, .. } => said_anew(by).encode(),
             Self::Planned { command, .. }
             | Self::WithRoom { command, .. }

@@ -5,8 +5,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::command::said_anew;
 use super::{
-    AdmittedMachine, ClusterCommand, Command, DrainPlan, NodeCommand, ResourceCommand,
-    RoomForNodeLoss, VolumeContent, limits,
+    AdmittedMachine, ClusterCommand, Command, DrainPlan, GuestCommand, GuestNote, NodeCommand,
+    ResourceCommand, RoomForNodeLoss, VolumeContent, limits,
 };
 use crate::id::{RequestId, Timestamp};
 use crate::record;
@@ -83,12 +83,13 @@ impl Entry {
         let plan = reader.optional()?;
         let room = reader.optional()?;
         let content = reader.optional()?;
+        let note = reader.optional()?;
         let mut commands = Vec::new();
         for record in reader.remaining() {
             commands.extend(command(record)?);
         }
         let count = commands.len();
-        match commands.pop() {
+        match commands.pop().map(|command| with_note(command, note)) {
             Some(command) if count == 1 => {
                 let command = with_plan(with_admitted(command, admitted), plan);
                 let command = with_content(with_room(command, room), content);
@@ -122,6 +123,10 @@ fn push(writer: &mut RecordWriter, command: &Command) -> Result<(), RecordError>
         Command::WithContent { command, content } => {
             push(writer, command)?;
             writer.push_optional(content)
+        }
+        Command::Noted { report, note } => {
+            writer.push(&GuestCommand::Report(report.clone()))?;
+            writer.push_optional(note)
         }
     }
 }
@@ -192,6 +197,16 @@ fn with_content(command: Command, content: Option<VolumeContent>) -> Command {
             Command::WithContent { command, content }
         }
         _ => command,
+    }
+}
+
+/// Combines a command with a note. The record counts only next to a report.
+fn with_note(command: Command, note: Option<GuestNote>) -> Command {
+    match (command, note) {
+        (Command::Guest(GuestCommand::Report(report)), Some(note)) => {
+            Command::Noted { report, note }
+        }
+        (command, _) => command,
     }
 }
 

@@ -19,6 +19,7 @@
 //! | `rule` | rules for the placement of guests, relative to nodes and to one another |
 //! | `lease` | a node's right to run guests; the record of a disk lease |
 //! | `settings` | settings of the whole cluster |
+//! | `guest_note` | an event that a node raises about a VM |
 //! | `node_loss` | whether room for the loss of a node is kept |
 //! | `agent` | messages between a node and the leader; a node's ledger |
 //! | `command`, `entry` | commands, and their entries in the log |
@@ -42,6 +43,7 @@ mod drain_plan;
 mod entry;
 mod event;
 mod guest;
+mod guest_note;
 mod image;
 mod lease;
 pub mod limits;
@@ -76,6 +78,7 @@ pub use guest::{
     CpuChoice, FailoverPolicy, Guest, GuestTemplate, NetworkAttachment, Observed, ObservedState,
     RunIntent, VolumeAttachment,
 };
+pub use guest_note::GuestNote;
 pub use image::{Image, ImageCommand};
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};

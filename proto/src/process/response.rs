@@ -123,10 +123,28 @@ pub struct VcpuStats {
 /// Counters of a device.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DeviceStats {
-    /// The device: an id from the spec, or `serial`, `rng`, `console`.
+    /// The device: an id from the spec, or `serial`, `rng`, `console`, `post-copy`.
     pub id: String,
     /// Its counters.
     pub counters: Vec<NamedCounter>,
+}
+
+impl DeviceStats {
+    /// Counter of a disk: how often it stopped the vCPUs to wait for free space on the host.
+    pub const SPACE_WAITS: &str = "space_waits";
+    /// Counter of a disk: how many of those waits have ended.
+    pub const SPACE_WAITS_ENDED: &str = "space_waits_ended";
+    /// Counter during post-copy: all pages of guest memory.
+    pub const PAGES: &str = "memory_pages";
+    /// Counter during post-copy: the pages that the source does not have to send any more.
+    pub const PRESENT_PAGES: &str = "present_pages";
+
+    /// The value of a counter; 0 if the device has none of this name.
+    #[must_use]
+    pub fn counter(&self, name: &str) -> u64 {
+        let found = self.counters.iter().find(|counter| counter.name == name);
+        found.map_or(0, |counter| counter.value)
+    }
 }
 
 /// A counter that never falls while the process lives.

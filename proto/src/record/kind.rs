@@ -136,6 +136,8 @@ kinds! {
     RoomForNodeLoss = 0x0125,
     /// [`crate::cluster::VolumeContent`].
     VolumeContent = 0x0128,
+    /// [`crate::cluster::GuestNote`].
+    GuestNote = 0x012c,
     /// [`crate::cluster::Heartbeat`].
     Heartbeat = 0x0130,
     /// [`crate::cluster::HeartbeatAnswer`].

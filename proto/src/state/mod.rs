@@ -90,6 +90,7 @@ pub fn check_payload(record: &RawRecord<'_>) -> Result<(), RecordError> {
         Kind::DrainPlan => record.decode::<cluster::DrainPlan>().map(drop),
         Kind::RoomForNodeLoss => record.decode::<cluster::RoomForNodeLoss>().map(drop),
         Kind::VolumeContent => record.decode::<cluster::VolumeContent>().map(drop),
+        Kind::GuestNote => record.decode::<cluster::GuestNote>().map(drop),
         Kind::Image => record.decode::<cluster::Image>().map(drop),
         Kind::Heartbeat => record.decode::<cluster::Heartbeat>().map(drop),
         Kind::HeartbeatAnswer => record.decode::<cluster::HeartbeatAnswer>().map(drop),

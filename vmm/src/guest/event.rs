@@ -30,6 +30,8 @@ pub(super) enum Signal {
     Power(PowerEvent),
     Vcpu(VcpuEvent),
     Memory(Failure),
+    /// A device has stalled the vCPUs.
+    Stalled,
     Interrupt,
 }
 
@@ -53,8 +55,8 @@ impl Inbox {
         (Signals(sender), Self(Mutex::new(receiver)))
     }
 
-    /// The next event; `None` at the deadline or when interrupted.
-    pub(super) fn wait(&self, deadline: Option<Instant>) -> Option<GuestEvent> {
+    /// The next event; `None` at the deadline or when interrupted. Calls `stalled` for each stall meanwhile.
+    pub(super) fn wait(&self, deadline: Option<Instant>, stalled: impl Fn()) -> Option<GuestEvent> {
         let receiver = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let signal = match deadline {
@@ -82,6 +84,7 @@ impl Inbox {
                         cause: chain(&failure),
                     });
                 }
+                Signal::Stalled => stalled(),
                 Signal::Interrupt => return None,
             }
         }

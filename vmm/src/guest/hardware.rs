@@ -173,6 +173,8 @@ impl Hardware {
         serial.register(&mut pio)?;
         let pci = PciRoot::new(platform);
         let fence = Arc::<Fence>::default();
+        let report = signals.clone();
+        fence.kick_with(move || report.send(Signal::Stalled));
         let access = Access {
             claiming,
             fence: fence.clone(),
@@ -354,6 +356,8 @@ impl Hardware {
                 counter("rejected", c.rejected()),
                 counter("io_errors", c.io_errors()),
                 counter("no_space", c.no_space()),
+                counter(DeviceStats::SPACE_WAITS, c.space_waits()),
+                counter(DeviceStats::SPACE_WAITS_ENDED, c.space_waits_ended()),
             ],
         });
         let nets = self.counters.nets.iter().map(|(id, handle)| {

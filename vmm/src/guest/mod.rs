@@ -24,6 +24,7 @@ mod restore;
 mod save;
 mod screen;
 mod snapshot;
+mod stats;
 mod time;
 
 use std::collections::BTreeMap;
@@ -507,7 +508,8 @@ impl Guest {
     /// Waits for an event; returns `None` at the deadline, or after [`Guest::interrupt`]. After an event the guest is
     /// paused.
     pub fn wait(&self, deadline: Option<Instant>) -> Option<GuestEvent> {
-        let event = self.inbox.wait(deadline)?;
+        let kick = || self.machine.vcpus.iter().for_each(|vcpu| vcpu.kick());
+        let event = self.inbox.wait(deadline, kick)?;
         if let GuestEvent::MemoryLost { .. } = event {
             // Do not take the turn: the thread that holds it may wait for that memory.
             *self.phase() = Phase::Lost;
@@ -623,7 +625,7 @@ impl Guest {
                     exits: vcpu.exits(),
                 })
                 .collect(),
-            devices: self.machine.device_stats(),
+            devices: self.device_stats(),
         }
     }
 

@@ -278,7 +278,7 @@ fn await_vcpus(guest: &Guest, vcpus: Vec<Restoring>) -> Result<(), GuestError> {
         .try_for_each(|vcpu| vcpu.wait_done_unless(&hopeless));
     match result
         .is_err()
-        .then(|| guest.inbox.wait(Some(Instant::now())))
+        .then(|| guest.inbox.wait(Some(Instant::now()), || ()))
     {
         Some(Some(GuestEvent::MemoryLost { cause })) => Err(GuestError::MemoryLost { cause }),
         _ => Ok(result?),

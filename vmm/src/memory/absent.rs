@@ -54,6 +54,12 @@ impl AbsentPages {
             .is_some_and(|end| end <= self.pages)
     }
 
+    /// The number of pages that have not arrived.
+    pub(super) fn count(&self) -> u64 {
+        let words = self.words.iter().map(|word| word.load(Ordering::Relaxed));
+        words.map(|word| u64::from(word.count_ones())).sum()
+    }
+
     pub(super) fn contains(&self, page: u64) -> bool {
         page < self.pages && self.word(page / 64) >> (page % 64) & 1 == 1
     }

@@ -231,6 +231,12 @@ impl PostCopy {
         self.shared.arrive(first, pages, None, arrived)
     }
 
+    /// The number of pages that have not arrived.
+    #[must_use]
+    pub fn absent_pages(&self) -> u64 {
+        self.shared.absent.count()
+    }
+
     /// Ends the post-copy: pages that have not arrived are zero from now on. Further calls do nothing.
     pub fn finish(&self) {
         if self.finished.swap(true, Ordering::AcqRel) {

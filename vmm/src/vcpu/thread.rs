@@ -242,7 +242,8 @@ impl VcpuHandle {
             })
     }
 
-    fn kick(&self) {
+    /// Makes the vCPU leave the guest, and check its requests and the fence.
+    pub(crate) fn kick(&self) {
         self.kicker.raise();
         if let Some(thread) = &self.thread
             && let Err(error) = thread.kill(SIGRTMIN() + KICK_SIGNAL)
@@ -425,6 +426,12 @@ impl Runner {
     /// Runs the guest until there may be a request (`None`) or the guest cannot continue.
     fn run_until_kicked(&mut self) -> Option<VcpuEvent> {
         loop {
+            if self.shared.outside.fence.is_stalled() {
+                // Otherwise the guest's watchdog would report the lost time as a lockup.
+                self.vcpu.mark_paused();
+                self.asleep_until = Some(Instant::now() + fence::LOOK);
+                return None;
+            }
             if self.shared.outside.fence.is_closed() {
                 // The request to pause is late and will come soon.
                 self.asleep_until = Some(Instant::now() + fence::LOOK);

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use godwit_control_plane::plan::evacuate;
+use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::workload::{Size, Workload};
 
 use super::super::{Aim, Bench, BenchError, Row, Samples};
@@ -24,7 +25,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let (mut times, mut leaving) = (Samples::new(), 0);
     for _ in 0..bench.repeats(50, 500) {
         let began = Instant::now();
-        let plan = evacuate(&state, node, true);
+        let plan = evacuate(&state, &Space::default(), node, true);
         times.push_ms(began.elapsed());
         leaving = plan.moves.len();
     }

@@ -14,6 +14,7 @@ use super::{SMALL, busiest, lapse};
 use crate::invariants;
 use crate::plan::{Evacuation, Return, Step, drain_round, survival};
 use crate::plan::{call_home, evacuate, fail_over, return_home, returns};
+use crate::scheduler::Space;
 use crate::state::State;
 use crate::workload::Workload;
 
@@ -87,7 +88,13 @@ fn drain_all(workload: &mut Workload, node: NodeId) -> BTreeMap<GuestId, NodeId>
     let (mut went, mut number) = (BTreeMap::new(), 0);
     loop {
         let planned = workload.state.plan_of(DRAIN);
-        let round = drain_round(&workload.state, node, planned, &BTreeSet::new());
+        let round = drain_round(
+            &workload.state,
+            &Space::default(),
+            node,
+            planned,
+            &BTreeSet::new(),
+        );
         let is_over = round.plan.steps.is_empty() && round.changed.is_none();
         if let Some(plan) = round.changed {
             change_plan(workload, plan);
@@ -120,7 +127,7 @@ proptest! {
     fn what_a_drain_does_is_what_its_plan_says(seed in any::<u64>()) {
         let mut workload = Workload::full(SMALL, seed);
         let node = busiest(&workload.state);
-        let planned = evacuate(&workload.state, node, true);
+        let planned = evacuate(&workload.state, &Space::default(), node, true);
         prop_assert!(planned.moves.iter().all(|one| !one.reason.is_empty()));
         begin(&mut workload, node, &planned);
         let went = drain_all(&mut workload, node);
@@ -149,7 +156,7 @@ proptest! {
     fn what_the_cluster_could_lose_after_a_drain_is_foretold_too(seed in any::<u64>()) {
         let mut workload = Workload::full(SMALL, seed);
         let node = busiest(&workload.state);
-        let planned = evacuate(&workload.state, node, false);
+        let planned = evacuate(&workload.state, &Space::default(), node, false);
         begin(&mut workload, node, &planned);
         drain_all(&mut workload, node);
         // A node that could not be emptied can still be lost.
@@ -164,7 +171,7 @@ proptest! {
     fn guests_of_a_drained_node_come_home(seed in any::<u64>()) {
         let mut workload = Workload::full(SMALL, seed);
         let node = busiest(&workload.state);
-        let planned = evacuate(&workload.state, node, false);
+        let planned = evacuate(&workload.state, &Space::default(), node, false);
         begin(&mut workload, node, &planned);
         let went = drain_all(&mut workload, node);
         prop_assume!(went.len() > 1);
@@ -180,7 +187,7 @@ proptest! {
         workload.apply(uncordon).unwrap();
         let mut number = 500;
         loop {
-            let round = return_home(&workload.state, &plan, |_| true);
+            let round = return_home(&workload.state, &Space::default(), &plan, |_| true);
             if round.steps.is_empty() {
                 break;
             }
@@ -188,7 +195,7 @@ proptest! {
                 carry_out(&mut workload, step, &mut number);
             }
         }
-        for (guest, standing) in returns(&workload.state, &plan) {
+        for (guest, standing) in returns(&workload.state, &Space::default(), &plan) {
             match standing {
                 Return::Home => prop_assert_eq!(owner(&workload.state, guest), Some(node)),
                 Return::Held(reasons) => prop_assert!(!reasons.is_empty()),
@@ -203,7 +210,7 @@ proptest! {
 fn a_guest_that_its_planned_node_refuses_gets_another_with_the_reason() {
     let mut workload = Workload::full(SMALL, 4);
     let node = busiest(&workload.state);
-    let planned = evacuate(&workload.state, node, false);
+    let planned = evacuate(&workload.state, &Space::default(), node, false);
     begin(&mut workload, node, &planned);
     let refusing = planned.moves[0].target;
     let cordon = NodeCommand::Cordon {
@@ -225,7 +232,7 @@ fn a_guest_that_its_planned_node_refuses_gets_another_with_the_reason() {
 fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     let mut workload = Workload::full(SMALL, 4);
     let node = busiest(&workload.state);
-    let planned = evacuate(&workload.state, node, false);
+    let planned = evacuate(&workload.state, &Space::default(), node, false);
     begin(&mut workload, node, &planned);
     drain_all(&mut workload, node);
     let restored = crate::state::tests::restored(&workload.state);

@@ -3,5 +3,6 @@
 mod agreement;
 mod explanations;
 mod rules;
+mod space;
 pub(crate) mod speed;
 pub(crate) mod world;

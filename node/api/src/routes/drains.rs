@@ -5,7 +5,9 @@ use std::hash::Hasher;
 use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
+use godwit_control_plane::controller::needs_space;
 use godwit_control_plane::plan::{Evacuation, call_home, evacuate};
+use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{StartDrain, StartRestore};
 use godwit_proto::cluster::{
@@ -20,7 +22,7 @@ use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
-use super::super::{find, view};
+use super::super::{find, space, view};
 use super::migrations::check_terms;
 use godwit_system::random;
 
@@ -32,13 +34,13 @@ pub(in super::super) async fn plan(
     let node = |state: &State| find::node(state, &name).map(|node| node.id);
     let (_, node) = api.read(query, node).await?;
     // A read of old data must not wait for other nodes.
-    let usage = match query.stale {
-        true => None,
-        false => api.cluster.host_usage(node).await,
+    let (usage, space) = match query.stale {
+        true => (None, Space::default()),
+        false => tokio::join!(api.cluster.host_usage(node), space::for_drain(&api, &name)),
     };
     let guests = usage.map(|usage| usage.guests).unwrap_or_default();
     let plan = |state: &State| {
-        let planned = evacuate(state, node, true);
+        let planned = evacuate(state, &space, node, true);
         Ok(view::drain_plan(
             state,
             node,
@@ -76,9 +78,10 @@ pub(in super::super) async fn begin(
         return Err(ApiError::invalid("parallel must be at least 1"));
     }
     let operation = OperationId::from_bytes(random::id()?);
+    let space = space::for_drain(&api, &name).await;
     let decide = |state: &State| {
         let node = find::node(state, &name)?.id;
-        let planned = evacuate(state, node, false);
+        let planned = evacuate(state, &space, node, false);
         if request
             .plan
             .as_ref()
@@ -205,8 +208,9 @@ pub(in super::super) async fn restore(
         Ok(Decision::again(planned_as(uncordon, plan)))
     };
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
+    let space = space::measure(&api, needs_space).await;
     let view = |state: &State| match applied.object {
-        ObjectRef::Node(id) => returning(state, id),
+        ObjectRef::Node(id) => returning(state, &space, id),
         _ => None,
     };
     Ok(api.written(StatusCode::ACCEPTED, applied, view).await)
@@ -217,9 +221,10 @@ pub(in super::super) async fn returns(
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
+    let space = space::measure(&api, |state| !query.stale && needs_space(state)).await;
     api.show(query, |state| {
         let node = find::node(state, &name)?.id;
-        returning(state, node).ok_or_else(|| {
+        returning(state, &space, node).ok_or_else(|| {
             let text = format!("no guests are called back to node {name}");
             CodedError::new(ErrorCode::NotFound, text)
         })
@@ -227,7 +232,7 @@ pub(in super::super) async fn returns(
     .await
 }
 
-fn returning(state: &State, node: NodeId) -> Option<godwit_proto::api::Restore> {
+fn returning(state: &State, space: &Space, node: NodeId) -> Option<godwit_proto::api::Restore> {
     let plan = state.drain_plan(node)?;
-    (plan.way == DrainWay::Home).then(|| view::returns(state, plan))
+    (plan.way == DrainWay::Home).then(|| view::returns(state, space, plan))
 }

@@ -4,7 +4,7 @@ use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::plan::check_room_to_start;
-use godwit_control_plane::scheduler::{Purpose, explain};
+use godwit_control_plane::scheduler::{Purpose, Space, explain};
 use godwit_control_plane::state::{State, check_new_guest};
 use godwit_control_plane::{advice, grace};
 use godwit_proto::api::{CreateGuest, LabelMap, SetPolicy, SetSize, StartGuest, labels};
@@ -19,7 +19,7 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
-use super::super::{find, placing, view};
+use super::super::{find, placing, space, view};
 use godwit_system::random;
 
 /// The numbers of the commands of a request that creates a guest.
@@ -343,9 +343,19 @@ pub(in super::super) async fn explain_guest(
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
+    // A read of old data must not wait for other nodes.
+    let space = match query.stale {
+        true => Space::default(),
+        false => space::for_guest(&api, &name).await,
+    };
     api.show(query, |state| {
         let guest = find::guest(state, &name)?;
-        let explanation = explain(state, state.inventory(), guest, placing::purpose(guest));
+        let explanation = explain(
+            state,
+            &space.inventory(state),
+            guest,
+            placing::purpose(guest),
+        );
         Ok(view::explanation(state, &explanation))
     })
     .await

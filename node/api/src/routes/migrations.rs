@@ -3,7 +3,6 @@
 use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::State;
 use godwit_migration::options::Options;
 use godwit_proto::api::MigrateGuest;
@@ -25,7 +24,7 @@ use super::super::lines::respond;
 use super::super::list::ListQuery;
 use super::super::progress::ProgressWatch;
 use super::super::service::{Api, Decision, ReadQuery};
-use super::super::{find, openapi, placing, view};
+use super::super::{find, openapi, placing, space, view};
 use godwit_system::random;
 
 pub(in super::super) async fn list(
@@ -67,6 +66,7 @@ pub(in super::super) async fn begin(
     let asked = requester.request(&request);
     let id = MigrationId::from_bytes(random::id()?);
     let target = request.target.as_deref();
+    let space = space::for_guest(&api, &name).await;
     let turn = api.turns.wait(target).await;
     let applied = api.commit(&asked, 0, |state| {
         let guest = find::guest(state, &name)?;
@@ -74,7 +74,7 @@ pub(in super::super) async fn begin(
         let prepare = MigrationCommand::Prepare {
             migration: id,
             guest: guest.id,
-            target: placing::node(state, guest, Purpose::Move, target)?,
+            target: placing::target(state, &space, guest, target)?,
             reason: MigrationReason::Asked,
             terms: request.terms.clone(),
             expected: Some(guest.meta.revision),
@@ -216,10 +216,11 @@ pub(in super::super) async fn forecast(
     Name(name): Name,
 ) -> Result<Response, ApiError> {
     api.refresh(false).await?;
+    let space = space::for_guest(&api, &name).await;
     let (guest, target) = api.look(|state| {
         let guest = find::guest(state, &name)?;
         movable(guest)?;
-        let target = placing::node(state, guest, Purpose::Move, query.target.as_deref())?;
+        let target = placing::target(state, &space, guest, query.target.as_deref())?;
         Ok::<_, CodedError>((guest.id, target))
     })?;
     let forecast = api.cluster.forecast(guest, target).await?;

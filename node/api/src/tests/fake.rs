@@ -475,6 +475,7 @@ impl Cluster for Fake {
                 clock: None,
             },
             guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
+            space: None,
         };
         let usage = state.holds_lease(node).then_some(usage);
         Box::pin(async move { usage })

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use godwit_control_plane::plan::{self, Evacuation, Return};
+use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
     Blocker, DrainPlan, DrainStep, GuestUsage, Restore, ReturnState, Returning, Survival,
@@ -78,8 +79,12 @@ pub(in super::super) fn survival(state: &State, survival: &plan::Survival) -> Su
 }
 
 /// How the guests stand that `plan` calls back.
-pub(in super::super) fn returns(state: &State, plan: &cluster::DrainPlan) -> Restore {
-    let guests = plan::returns(state, plan)
+pub(in super::super) fn returns(
+    state: &State,
+    space: &Space,
+    plan: &cluster::DrainPlan,
+) -> Restore {
+    let guests = plan::returns(state, space, plan)
         .into_iter()
         .map(|(guest, standing)| {
             let guest = named_guest(state, guest);

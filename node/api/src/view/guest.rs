@@ -1,5 +1,8 @@
 //! Guests.
 
+use std::cell::LazyCell;
+
+use godwit_control_plane::stall;
 use godwit_control_plane::state::State;
 use godwit_network::Range;
 use godwit_proto::api;
@@ -17,13 +20,23 @@ pub(in super::super) fn guest(state: &State, guest: &Guest) -> api::Guest {
 /// Shows any number of guests, for which it looks at the events only once.
 pub(in super::super) fn guests(state: &State) -> impl Fn(&Guest) -> api::Guest {
     let placements = Placements::of(state);
+    let stalls = LazyCell::new(|| stall::recorded(state));
     move |guest| {
         let placed = placements.placed(guest);
-        view(state, guest, placed)
+        let stall = match guest.observed.state {
+            ObservedState::Paused => (*stalls).get(&guest.id).cloned(),
+            _ => None,
+        };
+        view(state, guest, placed, stall)
     }
 }
 
-fn view(state: &State, guest: &Guest, placed: Option<api::Placed>) -> api::Guest {
+fn view(
+    state: &State,
+    guest: &Guest,
+    placed: Option<api::Placed>,
+    stall: Option<api::Stall>,
+) -> api::Guest {
     let template = &guest.template;
     let (node, epoch, moving) = match guest.ownership.owner {
         Owner::Nobody => (None, None, None),
@@ -67,6 +80,7 @@ fn view(state: &State, guest: &Guest, placed: Option<api::Placed>) -> api::Guest
             ObservedState::Failed(error) => Some(error.into()),
             _ => None,
         },
+        stall,
         failed_on: guest
             .observed
             .failed_on
@@ -80,6 +94,8 @@ fn view(state: &State, guest: &Guest, placed: Option<api::Placed>) -> api::Guest
         moving,
         memory_from: state
             .follows(guest.id)
+            // A VM that has restarted since needs nothing from there.
+            .filter(|migration| Some(migration.successor) == epoch)
             .map(|migration| named_node(state, migration.source)),
         processor: node
             .and_then(|node| state.node(node))

@@ -13,6 +13,7 @@ mod readings;
 mod revived;
 mod serial_log;
 mod spec;
+pub(super) mod stall;
 mod supervisor;
 pub(super) mod usage;
 

@@ -24,6 +24,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::control_group::ControlGroups;
 use super::readings::Readings;
+use super::stall::StallWatch;
 use super::usage::{Meter, Traffic, TrafficMeter, Usage, processor_time};
 use super::{end, revived};
 use crate::guest_files::GuestFiles;
@@ -92,6 +93,8 @@ pub(super) struct Known {
     pid: Option<i32>,
     /// The resources that the guest uses, once it runs.
     pub(super) usage: Option<Usage>,
+    /// Whether the VM waits for disk space or for memory.
+    pub(super) stall: StallWatch,
     /// Computes the CPU load.
     meter: Meter,
     /// Computes the use of disks and networks.
@@ -128,6 +131,7 @@ impl Shared {
                 process: None,
                 pid: None,
                 usage: None,
+                stall: StallWatch::default(),
                 meter: Meter::default(),
                 traffic_meter: TrafficMeter::default(),
                 proved: None,
@@ -394,6 +398,9 @@ impl GuestSupervisor {
         if self.shared.known().gave_memory {
             return Over::Ended(End::Stopped);
         }
+        if let Some(failure) = self.shared.known().stall.failure.clone() {
+            return Over::Ended(End::Failed(failure));
+        }
         Over::Ended(end::of_dead(&self.dir, error))
     }
 
@@ -554,6 +561,10 @@ impl GuestSupervisor {
         let processor_time = pid.and_then(processor_time).unwrap_or_default();
         self.shared.update(|known| {
             known.progress = progress;
+            let is_stalled =
+                known
+                    .stall
+                    .update(Instant::now(), stats.as_ref(), status.mandate.as_ref());
             known.usage = stats.map(|stats| Usage {
                 resident_bytes: stats.resident_bytes,
                 processor_time,
@@ -588,7 +599,7 @@ impl GuestSupervisor {
                     ErrorCode::NoLease,
                     "the guest was handed over to this node, but no lease allowed it to run here",
                 ))),
-                (_, _, Some(GuestState::Running)) => Doing::Running,
+                (_, _, Some(GuestState::Running)) if !is_stalled => Doing::Running,
                 (MandateState::Waiting, _, _) | (_, _, None) => Doing::Starting,
                 _ => Doing::Paused,
             };

@@ -142,6 +142,7 @@ export default function guest([name, tab = 'placement']) {
             running && one.intent === 'stopped' ? button('Force off', force) : null,
             one.intent === 'stopped' && !one.node ? [button('Delete', remove), button('Start', () => act('POST', `${path}/start`, {}, `${name} is started`), { class: 'primary' })] : null)),
         one.failure ? failed(one.failure) : null,
+        one.stall ? failed(one.stall) : null,
         h('nav', { class: 'tabs', 'aria-label': one.name }, tabs.map(([id, text]) =>
           h('a', { href: `${to.guest(one)}${id === 'placement' ? '' : `/${id}`}`, 'aria-current': tab === id ? 'page' : null }, text))),
         tab === 'console'

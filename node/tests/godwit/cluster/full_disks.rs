@@ -50,7 +50,7 @@ fn take_back_room(log: &Path) {
 }
 
 /// Leaves no byte free.
-fn fill(path: &Path) {
+pub(super) fn fill(path: &Path) {
     let mut file = File::create(path).unwrap();
     for size in [1 << 20, 4096, 1] {
         while file.write_all(&vec![1; size]).is_ok() {}

@@ -18,7 +18,7 @@ impl Cluster {
     }
 
     /// The value of a metric of a node, by its name and labels.
-    fn metric(&self, index: usize, name: &str) -> Option<f64> {
+    pub(super) fn metric(&self, index: usize, name: &str) -> Option<f64> {
         let text = self.get(index, "/metrics")?;
         let value = text.lines().find_map(|line| line.strip_prefix(name))?;
         value.trim().parse().ok()

@@ -471,6 +471,12 @@ fn objects() -> Vec<Sample> {
         ),
         record("room-for-node-loss", RoomForNodeLoss { kept: true }),
         record("volume-content", VolumeContent { is_blank: true }),
+        record(
+            "guest-note",
+            godwit_proto::cluster::GuestNote {
+                message: "VM web is no longer stalled".into(),
+            },
+        ),
         record("response-applied", Response::Applied(applied())),
         record("response-refused", Response::Refused(coded_error())),
         record(

@@ -15,6 +15,8 @@ pub(crate) struct BlockCounters {
     pub(super) rejected: AtomicU64,
     pub(super) io_errors: AtomicU64,
     pub(super) no_space: AtomicU64,
+    pub(super) space_waits: AtomicU64,
+    pub(super) space_waits_ended: AtomicU64,
 }
 
 macro_rules! readers {
@@ -47,6 +49,10 @@ readers! {
     io_errors,
     /// The part of `io_errors` that failed because the host had no space left.
     no_space,
+    /// How often the disk began to wait for free space on the host.
+    space_waits,
+    /// How many of those waits have ended.
+    space_waits_ended,
 }
 
 /// Adds to a counter.

@@ -8,7 +8,8 @@
 //! Guarantees to the driver: a flush is an `fdatasync`; without `VIRTIO_BLK_F_FLUSH`, or with the
 //! write cache disabled, a write is on stable storage before it is completed. Requests that were
 //! completed before a pause are in the saved ring, because a pause waits for all requests in
-//! flight.
+//! flight. A write for which the host has no space is not completed: the vCPUs stop, and it is
+//! retried until it succeeds (`space_wait`).
 //!
 //! The device does not open a disk that another guest writes to. A request that is out of range,
 //! unaligned or forbidden is completed with an error status; a chain that cannot even hold a status
@@ -23,6 +24,7 @@ mod engine;
 mod persist;
 mod reader;
 mod request;
+mod space_wait;
 mod worker;
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use virtio_bindings::bindings::virtio_blk::{
     VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_WRITE_ZEROES,
@@ -25,11 +25,12 @@ use super::counters::{BlockCounters, add};
 use super::disk::Disk;
 use super::engine::{Engine, Progress};
 use super::request::{Action, Limits, Request, Status};
+use super::space_wait::{SpaceWait, is_full};
 use crate::devices::virtio::chain::{self, Chain, ChainError};
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
-use crate::fence::Fence;
+use crate::fence::{self, Fence};
 use crate::memory::GuestMemory;
 
 const KICK: u64 = 0;
@@ -43,6 +44,9 @@ const SIGNAL_BYTES: u64 = 4 << 20;
 /// After this many requests in a row that come one at a time, the worker expects the next ones to do
 /// so too.
 const LONELY_REQUESTS: u32 = 32;
+
+/// The pause before a request is retried for which the host had no space.
+const SPACE_RETRY: Duration = Duration::from_millis(100);
 
 /// The type of a finished request, for the counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +62,8 @@ enum Kind {
 /// A request that the engine is processing.
 #[derive(Debug)]
 pub(super) struct Pending {
+    /// Its position in the order in which requests were taken.
+    sequence: u64,
     head: u16,
     status: GuestAddress,
     kind: Kind,
@@ -97,6 +103,10 @@ pub(super) struct BlockWorker {
     crowd: u32,
     /// Number of requests taken since the worker woke up.
     taken: u32,
+    /// The sequence number of the last request.
+    sequence: u64,
+    /// Present from a request that found no space until its retry is completed.
+    space_wait: Option<SpaceWait>,
 }
 
 impl BlockWorker {
@@ -130,11 +140,21 @@ impl BlockWorker {
             unsignalled_bytes: 0,
             crowd: LONELY_REQUESTS,
             taken: 0,
+            sequence: 0,
+            space_wait: None,
         }
     }
 
-    /// Completes all requests in flight and returns the queue.
+    /// Completes all requests in flight and returns the queue. Requests that wait for space stay in it.
     pub(super) fn finish(mut self) -> ActiveQueue {
+        if let Err(error) = self.settle() {
+            tracing::error!(disk = self.shared.id, %error, "cannot requeue requests that wait for space");
+        }
+        self.queue
+    }
+
+    /// Waits for all requests in flight, and requeues those that found no space.
+    fn settle(&mut self) -> io::Result<()> {
         while self.engine.in_flight() > 0 {
             let step = self.engine.submit().and_then(|()| self.answer_finished());
             let step = step.and_then(|()| match self.engine.in_flight() {
@@ -148,7 +168,26 @@ impl BlockWorker {
             }
         }
         self.signal();
-        self.queue
+        match &mut self.space_wait {
+            Some(wait) => wait.requeue(&mut self.queue.queue, &self.memory),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether a request has just found no space. No later one may be started before its retry.
+    fn lacks_space(&self) -> bool {
+        self.space_wait.as_ref().is_some_and(SpaceWait::has_failed)
+    }
+
+    /// Requeues the requests that found no space, and retries them after a pause.
+    fn retry_later(&mut self, poller: &mut Poller) -> io::Result<()> {
+        self.settle()?;
+        let until = Instant::now() + SPACE_RETRY;
+        while !poller.stop_requested() && Instant::now() < until {
+            std::thread::sleep(fence::LOOK);
+        }
+        poller.again(KICK);
+        Ok(())
     }
 
     /// Takes requests and completes finished ones, until there are none left of either.
@@ -158,7 +197,9 @@ impl BlockWorker {
         let mut budget = usize::from(self.queue.queue.size());
         loop {
             self.queue.queue.disable_notification(&self.memory)?;
-            while self.shared.fence.wait_open(|| poller.stop_requested()) && self.engine.has_room()
+            while !self.lacks_space()
+                && self.shared.fence.wait_open(|| poller.stop_requested())
+                && self.engine.has_room()
             {
                 if budget == 0 {
                     poller.again(KICK);
@@ -177,6 +218,9 @@ impl BlockWorker {
                 poller.again(KICK);
             }
             self.answer_finished()?;
+            if self.lacks_space() {
+                return Ok(self.retry_later(poller)?);
+            }
             // While the engine is full, notifications stay disabled: finished requests wake the
             // worker.
             if budget == 0
@@ -192,7 +236,9 @@ impl BlockWorker {
     /// Starts the request in `self.chain`.
     fn begin(&mut self) -> Result<(), ServeError> {
         let request = Request::parse(&mut self.chain, &self.memory, &self.limits)?;
+        self.sequence += 1;
         let mut pending = Pending {
+            sequence: self.sequence,
             head: self.chain.head,
             status: request.status,
             kind: Kind::Identify,
@@ -222,7 +268,8 @@ impl BlockWorker {
                 pending.offset = offset;
                 pending.bytes = chain::total_len(&self.chain.readable);
                 let durable = self.durable();
-                let alone = self.alone();
+                // A retry is synchronous, so that nothing overtakes it.
+                let alone = self.alone() || self.space_wait.is_some();
                 self.engine
                     .write(offset, &self.chain.readable, durable, alone, pending)
             }
@@ -302,15 +349,23 @@ impl BlockWorker {
         }
         let counters = &self.shared.counters;
         if let Err(error) = result {
+            let full = is_full(&error);
+            // A flush is never retried: after a failed `fdatasync` the kernel has dropped the data
+            // that it could not write, and the next one would succeed without it.
+            if full
+                && matches!(
+                    pending.kind,
+                    Kind::Write | Kind::WriteZeroes | Kind::Discard
+                )
+            {
+                self.postpone(pending, &error);
+                return Ok(());
+            }
             let status = match (pending.kind, error.raw_os_error()) {
                 (Kind::Discard | Kind::WriteZeroes, Some(libc::EOPNOTSUPP)) => Status::Unsupported,
                 _ => Status::IoError,
             };
             add(&counters.io_errors, 1);
-            let full = matches!(
-                error.kind(),
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-            );
             if full {
                 add(&counters.no_space, 1);
             }
@@ -338,6 +393,18 @@ impl BlockWorker {
         self.answer(pending, Status::Ok, written)
     }
 
+    fn postpone(&mut self, pending: &Pending, error: &io::Error) {
+        let shared = &self.shared;
+        let wait = self.space_wait.get_or_insert_with(|| {
+            tracing::warn!(
+                disk = shared.id, %error,
+                "the VM is paused because the host has no free space for this disk; it resumes when there is space"
+            );
+            SpaceWait::begin(&shared.fence, shared.counters.clone())
+        });
+        wait.postpone(pending.sequence, pending.head);
+    }
+
     fn log_failure(&self, pending: &Pending, error: &io::Error, full: bool) {
         let disk = &self.shared.id;
         let (kind, offset, bytes) = (pending.kind, pending.offset, pending.bytes);
@@ -354,6 +421,10 @@ impl BlockWorker {
     /// Writes the status and puts the chain into the used ring. `written` is the number of data
     /// bytes that were written to guest memory, without the status byte.
     fn answer(&mut self, pending: &Pending, status: Status, written: u32) -> io::Result<()> {
+        // After requeueing, the first request to be completed is the one that had no space.
+        if self.space_wait.take_if(|wait| !wait.has_failed()).is_some() {
+            tracing::info!(disk = self.shared.id, "the disk no longer waits for space");
+        }
         self.memory
             .write_obj(status as u8, pending.status)
             .map_err(io::Error::other)?;
@@ -415,6 +486,8 @@ impl Handler for BlockWorker {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 tracing::warn!(disk = self.shared.id, %error, "the disk's driver must reset it");
+                // The driver can only do that while the vCPUs run.
+                self.space_wait = None;
                 self.interrupt.needs_reset(&error.to_string());
                 ControlFlow::Break(())
             }
@@ -426,7 +499,7 @@ impl Handler for BlockWorker {
 mod tests {
     use super::*;
     use crate::devices::virtio::block::config::BlockConfig;
-    use crate::devices::virtio::testing::{Recorder, TestRing};
+    use crate::devices::virtio::testing::{Recorder, TestRing, writable};
     use crate::opened::OpenedFiles;
 
     fn worker(dir: &tempfile::TempDir, features: u64) -> (BlockWorker, GuestMemory) {
@@ -449,19 +522,21 @@ mod tests {
     }
 
     #[test]
-    fn a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_discard_is_none() {
+    fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_discard_is_none()
+    {
         let dir = tempfile::tempdir().unwrap();
         let (mut worker, memory) = worker(&dir, 0);
         let counters = worker.shared.counters.clone();
         let status = GuestAddress(0x8000);
         for (kind, errno, expected, io_errors, no_space) in [
-            (Kind::Write, libc::ENOSPC, Status::IoError, 1, 1),
-            (Kind::Write, libc::EDQUOT, Status::IoError, 2, 2),
+            (Kind::Flush, libc::ENOSPC, Status::IoError, 1, 1),
+            (Kind::Flush, libc::EDQUOT, Status::IoError, 2, 2),
             (Kind::Read, libc::EIO, Status::IoError, 3, 2),
             (Kind::Discard, libc::EOPNOTSUPP, Status::Unsupported, 4, 2),
             (Kind::Read, libc::EOPNOTSUPP, Status::IoError, 5, 2),
         ] {
             let pending = Pending {
+                sequence: 0,
                 head: 0,
                 status,
                 kind,
@@ -475,6 +550,47 @@ mod tests {
             assert_eq!(counters.no_space(), no_space);
         }
         assert_eq!(worker.finish().queue.next_used(), 5);
+    }
+
+    #[test]
+    fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut worker, memory) = worker(&dir, 0);
+        let (fence, counters) = (worker.shared.fence.clone(), worker.shared.counters.clone());
+        let mut ring = TestRing::new(&memory, 0, 16);
+        let heads: Vec<u16> = (0..5).map(|_| ring.post(&[writable(0x8000, 1)])).collect();
+        for _ in 0..4 {
+            assert!(worker.chain.pop(&mut worker.queue.queue, &memory).unwrap());
+        }
+        // As with io_uring: out of order, and some of them succeed.
+        for (index, errno) in [(2, libc::EDQUOT), (1, 0), (0, libc::ENOSPC), (3, 0)] {
+            let pending = Pending {
+                sequence: index as u64,
+                head: heads[index],
+                status: GuestAddress(0x8000),
+                kind: Kind::Write,
+                offset: 0,
+                bytes: 512,
+            };
+            let result = match errno {
+                0 => Ok(()),
+                errno => Err(io::Error::from_raw_os_error(errno)),
+            };
+            worker.conclude(&pending, result).unwrap();
+            assert!(fence.is_stalled());
+        }
+        assert_eq!((counters.io_errors(), counters.space_waits()), (0, 1));
+
+        let mut queue = worker.finish().queue;
+        assert!(!fence.is_stalled());
+        assert_eq!(counters.space_waits_ended(), 1);
+        assert_eq!(queue.next_used(), 2);
+        let mut chain = Chain::default();
+        let left = std::iter::from_fn(|| {
+            let found = chain.pop(&mut queue, &memory).unwrap();
+            found.then_some(chain.head)
+        });
+        assert_eq!(left.collect::<Vec<_>>(), [heads[0], heads[2], heads[4]]);
     }
 
     #[test]

@@ -1,0 +1,291 @@
+//! Free space in local pools, as a constraint on migrations that copy volumes.
+//!
+//! Space changes all the time, so it is not in the log: nodes are asked for it, and the result is added to a copy of the
+//! [`Inventory`]. The state's own inventory has none, so applying a command never depends on it. What was not measured
+//! constrains nothing; the target node checks again before and while it receives data.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use godwit_proto::api::{HostUsage, PoolSpace};
+use godwit_proto::cluster::{Guest, Migration, MigrationPhase};
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
+
+use super::filter::Rejection;
+use super::inventory::Inventory;
+use crate::state::{Refusal, State};
+
+const MIB: u64 = 1 << 20;
+
+/// Measurements of local pools and their volumes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Space {
+    /// The revision of the state before the nodes were asked.
+    revision: Revision,
+    pools: BTreeMap<(NodeId, PoolId), PoolSpace>,
+    allocated: BTreeMap<(NodeId, VolumeId), u64>,
+    /// The bytes that migrations have yet to write, by node and file system.
+    incoming: BTreeMap<(NodeId, u64), u64>,
+}
+
+/// A volume that a migration copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LocalVolume {
+    /// The volume.
+    pub id: VolumeId,
+    /// Its pool.
+    pub pool: PoolId,
+    /// The node that has it.
+    pub node: NodeId,
+}
+
+/// The volumes of a VM that are in local pools.
+pub fn local_volumes(state: &State, guest: &Guest) -> impl Iterator<Item = LocalVolume> {
+    guest.template.volumes.iter().filter_map(|attachment| {
+        let volume = state.volume(attachment.volume)?;
+        Some(LocalVolume {
+            id: volume.id,
+            pool: volume.pool,
+            node: volume.node?,
+        })
+    })
+}
+
+/// Whether a migration of the VM copies volumes.
+#[must_use]
+pub fn has_local_volumes(state: &State, guest: &Guest) -> bool {
+    local_volumes(state, guest).next().is_some()
+}
+
+/// The figures of a file system that is too full for a VM's volumes, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// What the VM's volumes need there.
+    pub needed: u64,
+    /// What is free, including the next two.
+    pub free: u64,
+    /// What migrations must leave free.
+    pub reserve: u64,
+    /// What other migrations have yet to write.
+    pub incoming: u64,
+}
+
+impl Shortage {
+    const fn missing(&self) -> u64 {
+        let taken = self.reserve.saturating_add(self.incoming);
+        self.needed.saturating_add(taken).saturating_sub(self.free)
+    }
+
+    /// How much has to be freed, in MiB.
+    #[must_use]
+    pub const fn missing_mib(&self) -> u64 {
+        self.missing().div_ceil(MIB)
+    }
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the VM's disks need {} MiB; {} MiB are free, of which {} MiB are reserved",
+            self.needed.div_ceil(MIB),
+            self.free / MIB,
+            self.reserve.div_ceil(MIB)
+        )?;
+        match self.incoming.div_ceil(MIB) {
+            0 => Ok(()),
+            incoming => write!(f, " and {incoming} MiB are needed by other migrations"),
+        }
+    }
+}
+
+impl Space {
+    /// No measurements yet. `revision` is that of the state before any node is asked.
+    #[must_use]
+    pub fn at(revision: Revision) -> Self {
+        Self {
+            revision,
+            ..Self::default()
+        }
+    }
+
+    /// Adds the measurements of a node.
+    pub fn add(&mut self, node: NodeId, usage: &HostUsage) {
+        let Some(space) = &usage.space else {
+            // Older releases report only what is free.
+            for (file_system, room) in (0..).zip(&usage.node.pools) {
+                if let (Ok(pool), 1..) = (room.pool.parse(), room.total_bytes) {
+                    let space = PoolSpace {
+                        file_system,
+                        free_bytes: room.free_bytes,
+                        reserve_bytes: 0,
+                    };
+                    self.pools.insert((node, pool), space);
+                }
+            }
+            return;
+        };
+        let pools = space.pools.iter();
+        let pools = pools.filter_map(|(id, space)| Some(((node, id.parse().ok()?), *space)));
+        self.pools.extend(pools);
+        let volumes = space.volumes.iter();
+        let volumes = volumes.filter_map(|(id, bytes)| Some(((node, id.parse().ok()?), *bytes)));
+        self.allocated.extend(volumes);
+    }
+
+    /// The state's inventory with these measurements, less what migrations in progress still need.
+    #[must_use]
+    pub fn inventory(&self, state: &State) -> Inventory {
+        let mut inventory = state.inventory().clone();
+        if !self.pools.is_empty() {
+            inventory.space = self.with_migrations(state, |_| true);
+        }
+        inventory
+    }
+
+    /// Checks whether `target` has space for the volumes of a VM.
+    ///
+    /// # Errors
+    /// The pools that are too full, with the figures and the fix.
+    pub fn check(&self, state: &State, guest: &Guest, target: NodeId) -> Result<(), CodedError> {
+        let volumes: Vec<_> = local_volumes(state, guest).collect();
+        let space = self.with_migrations(state, |_| true);
+        verdict(state, guest, target, space.shortages(&volumes, target))
+    }
+
+    /// Checks whether the rest of a migration fits on its target, after those other migrations for which `precedes`
+    /// is true.
+    ///
+    /// # Errors
+    /// As [`Space::check`].
+    pub fn check_rest(
+        &self,
+        state: &State,
+        migration: &Migration,
+        precedes: impl Fn(&Migration) -> bool,
+    ) -> Result<(), CodedError> {
+        let Some(guest) = state.guest(migration.guest) else {
+            return Ok(());
+        };
+        let space =
+            self.with_migrations(state, |other| other.id != migration.id && precedes(other));
+        let shortages = space.lacks(migration.target, self.rest(state, migration));
+        verdict(state, guest, migration.target, shortages)
+    }
+
+    fn with_migrations(&self, state: &State, counts: impl Fn(&Migration) -> bool) -> Self {
+        let mut space = self.clone();
+        for migration in state.migrations() {
+            let was_writing = match migration.phase {
+                MigrationPhase::Prepared | MigrationPhase::WindowOpen => true,
+                // It may have written its data after the measurement.
+                MigrationPhase::Completed { .. } => migration.meta.revision > self.revision,
+                MigrationPhase::Aborted { .. } => false,
+            };
+            if was_writing && counts(migration) {
+                space.take(migration.target, self.rest(state, migration));
+            }
+        }
+        space
+    }
+
+    fn allocated(&self, node: NodeId, volume: VolumeId) -> u64 {
+        self.allocated.get(&(node, volume)).copied().unwrap_or(0)
+    }
+
+    /// The bytes that a migration has yet to write for each volume.
+    fn rest(&self, state: &State, migration: &Migration) -> Vec<(PoolId, u64)> {
+        let guest = state.guest(migration.guest).into_iter();
+        let volumes = guest.flat_map(|guest| local_volumes(state, guest));
+        let rest = volumes.map(|volume| {
+            let all = self.allocated(migration.source, volume.id);
+            let copied = self.allocated(migration.target, volume.id);
+            (volume.pool, all.saturating_sub(copied))
+        });
+        rest.collect()
+    }
+
+    /// The bytes that a new migration to `target` would write for each volume.
+    fn needs(&self, volumes: &[LocalVolume], target: NodeId) -> Vec<(PoolId, u64)> {
+        let copied = volumes.iter().filter(|volume| volume.node != target);
+        let needs = copied.map(|volume| (volume.pool, self.allocated(volume.node, volume.id)));
+        needs.collect()
+    }
+
+    fn take(&mut self, target: NodeId, needs: Vec<(PoolId, u64)>) {
+        for (pool, bytes) in needs {
+            if let Some(pool) = self.pools.get(&(target, pool)) {
+                let incoming = self.incoming.entry((target, pool.file_system)).or_default();
+                *incoming = incoming.saturating_add(bytes);
+            }
+        }
+    }
+
+    /// Counts a planned migration of these volumes.
+    pub(crate) fn plan(&mut self, volumes: &[LocalVolume], target: NodeId) {
+        self.take(target, self.needs(volumes, target));
+    }
+
+    /// Whether any pool was measured.
+    pub(super) fn is_measured(&self) -> bool {
+        !self.pools.is_empty()
+    }
+
+    /// The file systems of `target` that are too full for these volumes, each by one of its pools.
+    pub(super) fn shortages(
+        &self,
+        volumes: &[LocalVolume],
+        target: NodeId,
+    ) -> Vec<(PoolId, Shortage)> {
+        self.lacks(target, self.needs(volumes, target))
+    }
+
+    fn lacks(&self, target: NodeId, needs: Vec<(PoolId, u64)>) -> Vec<(PoolId, Shortage)> {
+        let mut file_systems = BTreeMap::new();
+        for (pool, bytes) in needs {
+            let Some(space) = self.pools.get(&(target, pool)) else {
+                continue;
+            };
+            let incoming = self.incoming.get(&(target, space.file_system));
+            let empty = Shortage {
+                needed: 0,
+                free: space.free_bytes,
+                reserve: space.reserve_bytes,
+                incoming: incoming.copied().unwrap_or(0),
+            };
+            let (_, sum) = file_systems
+                .entry(space.file_system)
+                .or_insert((pool, empty));
+            sum.needed = sum.needed.saturating_add(bytes);
+        }
+        let all = file_systems.into_values();
+        all.filter(|(_, sum)| sum.missing() > 0).collect()
+    }
+}
+
+pub(super) fn rejection(state: &State, (pool, shortage): (PoolId, Shortage)) -> Rejection {
+    let name = state.pool(pool).map(|pool| pool.meta.name.clone());
+    Rejection::PoolSpace {
+        pool: name.unwrap_or_else(|| pool.to_string()),
+        shortage,
+    }
+}
+
+fn verdict(
+    state: &State,
+    guest: &Guest,
+    target: NodeId,
+    shortages: Vec<(PoolId, Shortage)>,
+) -> Result<(), CodedError> {
+    let Some(node) = state.node(target).filter(|_| !shortages.is_empty()) else {
+        return Ok(());
+    };
+    let rejections = shortages.into_iter().map(|one| rejection(state, one));
+    let refusal = Refusal::DoesNotFit {
+        guest: guest.meta.name.clone(),
+        node: node.meta.name.clone(),
+        rejections: rejections.collect(),
+    };
+    Err(refusal.to_coded_error())
+}

@@ -1,0 +1,122 @@
+//! Recognizes from its counters that a VM makes no progress.
+
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::agent::Doing;
+use godwit_proto::api::StallReason;
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{Epoch, GuestId, MigrationId};
+use godwit_proto::process::{DeviceStats, GuestState, GuestStats, Mandate, Origin};
+use rustix::process::{Signal, pidfd_send_signal};
+
+use super::Guests;
+
+/// A post-copy source sends pages continuously. This much silence is also what makes a migration's link count as lost.
+const SILENCE: Duration = Duration::from_secs(3);
+
+/// What a VM waits for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Stalled {
+    /// Free space for the disk with this id.
+    Space(String),
+    /// Pages from the source of this migration.
+    Pages(MigrationId),
+}
+
+impl Stalled {
+    pub(crate) const fn reason(&self) -> StallReason {
+        match self {
+            Self::Space(_) => StallReason::NoSpace,
+            Self::Pages(_) => StallReason::PostCopy,
+        }
+    }
+}
+
+/// A VM that runs on this node, or is stalled here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Status {
+    pub(crate) guest: GuestId,
+    pub(crate) epoch: Epoch,
+    pub(crate) stalled: Option<Stalled>,
+}
+
+/// Follows the counters of one process.
+#[derive(Debug, Default)]
+pub(super) struct StallWatch {
+    /// The number of missing pages, and since when it has not changed.
+    missing: Option<(u64, Instant)>,
+    stalled: Option<Stalled>,
+    /// Why the daemon killed the process.
+    pub(super) failure: Option<CodedError>,
+}
+
+impl StallWatch {
+    /// Takes a reading, and returns whether the VM is stalled.
+    pub(super) fn update(
+        &mut self,
+        now: Instant,
+        stats: Option<&GuestStats>,
+        mandate: Option<&Mandate>,
+    ) -> bool {
+        let running = stats.filter(|stats| stats.state == GuestState::Running);
+        let devices = running.map_or(&[][..], |stats| &stats.devices);
+        let missing = devices.iter().map(|device| {
+            let all = device.counter(DeviceStats::PAGES);
+            all.saturating_sub(device.counter(DeviceStats::PRESENT_PAGES))
+        });
+        self.missing = match (missing.max().unwrap_or(0), self.missing) {
+            (0, _) => None,
+            (pages, Some((before, since))) if pages == before => Some((pages, since)),
+            (pages, _) => Some((pages, now)),
+        };
+        let is_silent = self
+            .missing
+            .is_some_and(|(_, since)| now - since >= SILENCE);
+        let full = devices.iter().find(|device| {
+            device.counter(DeviceStats::SPACE_WAITS)
+                > device.counter(DeviceStats::SPACE_WAITS_ENDED)
+        });
+        self.stalled = match mandate.map(|mandate| mandate.origin) {
+            Some(Origin::Moved(migration)) if is_silent => Some(Stalled::Pages(migration)),
+            _ => full.map(|disk| Stalled::Space(disk.id.clone())),
+        };
+        self.stalled.is_some()
+    }
+}
+
+impl Guests {
+    /// The VMs that run on this node or are stalled here.
+    pub(crate) fn statuses(&self) -> Vec<Status> {
+        let processes = self.processes();
+        let statuses = processes.values().filter_map(|process| {
+            let known = process.shared.known();
+            let stalled = match known.found.doing {
+                Doing::Running => None,
+                Doing::Paused => Some(known.stall.stalled.clone()?),
+                _ => return None,
+            };
+            Some(Status {
+                guest: known.found.guest,
+                epoch: known.found.epoch,
+                stalled,
+            })
+        });
+        statuses.collect()
+    }
+
+    /// Kills the process of a VM that is still stalled as in `status`, and has it reported as failed with `error`.
+    ///
+    /// A process that is asked to stop records an orderly end. If the daemon then crashed, the VM would stay off.
+    pub(crate) fn fail(&self, status: &Status, error: &CodedError) {
+        self.each(status.guest, |epoch, process| {
+            let mut known = process.shared.known();
+            if epoch == status.epoch && known.stall.stalled == status.stalled {
+                known.stall.failure = Some(error.clone());
+                if let Some(pidfd) = &known.process {
+                    // The process may have ended.
+                    let _ = pidfd_send_signal(pidfd, Signal::KILL);
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,225 @@
+//! Pools that are too small for a migration, or that fill up under a running VM.
+
+use std::fs;
+use std::path::PathBuf;
+
+use godwit_guest::guest_process::retained_memory;
+use rustix::mount::{UnmountFlags, unmount};
+use serde_json::Value;
+
+use super::Cluster;
+use super::full_disks::fill;
+use crate::reach::{in_own_namespaces, shell};
+use crate::support::field;
+
+/// A node's default pool, on a tmpfs.
+struct SmallPool(PathBuf);
+
+impl SmallPool {
+    fn mount(cluster: &Cluster, index: usize, mib: u32) -> Self {
+        cluster.reached_by("default", cluster.nodes.len());
+        let path = cluster.nodes[index].dir.join("guest-volumes");
+        let dir = path.display();
+        // Prepared elsewhere, so that the node never sees the pool without its mark.
+        shell(&format!(
+            "mkdir {dir}.new
+             mount -t tmpfs -o size={mib}m,mode=700 none {dir}.new
+             cp -a {dir}/. {dir}.new/
+             mount --bind {dir}.new {dir}
+             umount {dir}.new"
+        ));
+        Self(path)
+    }
+
+    fn resize(&self, mib: u32) {
+        shell(&format!(
+            "mount -o remount,size={mib}m {}",
+            self.0.display()
+        ));
+    }
+
+    fn files(&self) -> usize {
+        fs::read_dir(&self.0).unwrap().count()
+    }
+}
+
+impl Drop for SmallPool {
+    fn drop(&mut self) {
+        let _ = unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+impl Cluster {
+    /// Waits until a VM is shown as stalled for this reason, and returns it.
+    pub(super) fn stalled(&self, name: &str, reason: &str) -> Value {
+        self.until(&format!("{name} is stalled"), |cluster| {
+            let vms = cluster.done(0, &["vm", "list"]);
+            let vm = vms["items"]
+                .as_array()?
+                .iter()
+                .find(|vm| vm["name"] == name)?;
+            (vm["state"] == "paused" && vm["stall"]["reason"] == reason).then(|| vm.clone())
+        })
+    }
+
+    pub(super) fn await_event(&self, text: &str) {
+        self.until(text, |cluster| {
+            let events = cluster.get(0, "/v1/events?limit=500")?;
+            events.contains(text).then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
+    let name = "cluster::full_pools::a_migration_needs_space_for_the_allocated_bytes_of_its_disks";
+    if !in_own_namespaces(name) {
+        return;
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::of(2);
+    let pool = SmallPool::mount(&cluster, 1, 8);
+    let image = cluster._dir.path().join("data.raw");
+    let data: Vec<u8> = (1..=3_u32 << 20).flat_map(u32::to_le_bytes).collect();
+    fs::write(&image, data).unwrap();
+    let create = ["volume", "create", "--node", "a"];
+    cluster.done(
+        0,
+        &[&create[..], &["big", "--from", image.to_str().unwrap()]].concat(),
+    );
+    cluster.done(0, &[&create[..], &["thin", "--size", "32M"]].concat());
+    for name in ["big", "thin"] {
+        cluster.create_with(0, name, "never", "heartbeat=200", &["--disk", name]);
+    }
+
+    // A node that responds late is left out of a plan's measurements.
+    cluster.until("the plan leaves the large disk behind", |cluster| {
+        let plan = cluster.done(1, &["node", "drain", "a", "--plan"]);
+        let (blocked, moved) = (&plan["blocked"][0]["guest"], &plan["steps"][0]["guest"]);
+        (blocked["name"] == "big" && moved["name"] == "thin").then_some(())
+    });
+    cluster.until("a dry run is rejected", |cluster| {
+        let dry_run = cluster.ask(0, &["vm", "migrate", "big", "--to", "b", "--dry-run"]);
+        (dry_run.code == Some(63)).then_some(())
+    });
+    for target in [&["--to", "b"][..], &[]] {
+        let refused = cluster.refused(0, &[&["vm", "migrate", "big"], target].concat(), 63);
+        for part in [
+            "need 12 MiB",
+            "7 MiB are free",
+            "MiB in pool default on node b",
+        ] {
+            assert!(refused.contains(part), "{refused}");
+        }
+    }
+
+    // The space is there at first, and is taken while the data is copied.
+    pool.resize(32);
+    let slow = ["--detach", "--bandwidth", "128K", "--compression", "off"];
+    let begun = cluster.done(
+        0,
+        &[&["vm", "migrate", "big", "--to", "b"], &slow[..]].concat(),
+    );
+    let path = format!("/v1/migrations/{}", begun["id"].as_str().unwrap());
+    cluster.until("the source sends", |cluster| {
+        let progress: Value =
+            serde_json::from_str(&cluster.get(0, &format!("{path}/progress"))?).ok()?;
+        progress["progress"].is_object().then_some(())
+    });
+    let filler = pool.0.join("filler");
+    fs::write(&filler, vec![1; 20 << 20]).unwrap();
+    let aborted = cluster.until("the migration is aborted", |cluster| {
+        cluster
+            .get(0, &path)
+            .filter(|found| found.contains("aborted"))
+    });
+    assert!(
+        aborted.contains("pool default has too little free space"),
+        "{aborted}"
+    );
+    assert_eq!(cluster.runs_on(0, "big"), Some(0));
+    cluster.until("the partial copy is deleted", |_| {
+        (pool.files() == 2).then_some(())
+    });
+
+    // A drain migrates what fits, and the rest when there is space.
+    let refused = cluster.refused(0, &["node", "drain", "a"], 63);
+    assert!(refused.contains("too little free space"), "{refused}");
+    fs::remove_file(&filler).unwrap();
+    cluster.done(0, &["node", "drain", "a", "--wait"]);
+    assert_eq!(cluster.runs_on(0, "big"), Some(1));
+
+    // The way back would not use retained memory.
+    cluster.until("the source has no process", |cluster| {
+        cluster.sockets(0).is_empty().then_some(())
+    });
+    for migration in cluster.done(0, &["migration", "list"])["items"]
+        .as_array()
+        .unwrap()
+    {
+        let id = migration["id"].as_str().unwrap().parse().unwrap();
+        assert!(
+            !retained_memory::socket_of(id).unwrap().exists(),
+            "{migration:#}"
+        );
+    }
+}
+
+#[test]
+fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
+    if !in_own_namespaces("cluster::full_pools::a_vm_on_a_full_pool_pauses_and_loses_no_write") {
+        return;
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::of(2);
+    let pool = SmallPool::mount(&cluster, 0, 8);
+    for name in ["db", "doomed"] {
+        cluster.done(
+            0,
+            &["volume", "create", name, "--node", "a", "--size", "16M"],
+        );
+    }
+    fill(&pool.0.join("filler"));
+    let writes = "heartbeat=20 blk=rate:50,size:16M,flush:4";
+    for name in ["doomed", "db"] {
+        cluster.create_with(0, name, "never", writes, &["--disk", name]);
+    }
+    cluster.stalled("doomed", "no-space");
+    cluster.done(0, &["vm", "stop", "doomed", "--force"]);
+    cluster.until("its process is gone", |cluster| {
+        (cluster.sockets(0).len() == 1).then_some(())
+    });
+
+    let vm = cluster.stalled("db", "no-space");
+    let message = vm["stall"]["message"].as_str().unwrap();
+    assert!(message.contains("pool default on node a"), "{message}");
+    cluster.await_event("VM db is paused, out of disk space");
+    let metric = r#"godwit_guest_stalled{guest="db",reason="no-space"}"#;
+    assert_eq!(cluster.metric(0, metric), Some(1.0));
+    let heartbeat = cluster.last_line(0, "heartbeat ");
+    // Ten heartbeats, if its vCPU ran.
+    std::thread::sleep(std::time::Duration::from_millis(200));
+    assert_eq!(cluster.last_line(0, "heartbeat "), heartbeat);
+
+    let writes_on = |node: usize, more_than: u64| {
+        cluster.until("the VM writes", |cluster| {
+            let line = cluster.last_line(node, "blk ")?;
+            for wrong in ["lost", "repeated", "foreign", "errors"] {
+                assert_eq!(field(&line, wrong), 0, "{line}");
+            }
+            Some(field(&line, "writes")).filter(|writes| *writes > more_than)
+        })
+    };
+    pool.resize(32);
+    cluster.await_event("VM db is no longer stalled");
+    writes_on(0, 10);
+    assert_eq!(cluster.metric(0, metric), Some(0.0));
+
+    // The write that waits migrates with the VM.
+    fill(&pool.0.join("more"));
+    cluster.stalled("db", "no-space");
+    let written = writes_on(0, 0);
+    cluster.done(0, &["vm", "migrate", "db", "--to", "b"]);
+    writes_on(1, written + 50);
+    cluster.until("it is shown as running", |cluster| cluster.runs_on(0, "db"));
+}
