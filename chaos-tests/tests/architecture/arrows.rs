@@ -36,6 +36,11 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ),
     ("node/daemon", None),
     ("node/dashboard", Some(&["proto", "system", "api"])),
+    ("node/lab", Some(&["proto", "system"])),
+    (
+        "node/chaos",
+        Some(&["proto", "control-plane", "system", "guest", "lab"]),
+    ),
     ("node", None),
     ("chaos-tests", None),
 ];

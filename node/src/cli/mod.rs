@@ -4,6 +4,7 @@
 mod bench;
 mod by_name;
 mod chaos;
+mod chaos_run;
 mod check_jail;
 mod client;
 mod cluster;
@@ -113,11 +114,15 @@ enum Command {
     Doctor(doctor::Doctor),
     Ui(ui::Ui),
     Demo(demo::Demo),
+    #[command(subcommand)]
+    Chaos(chaos_run::Chaos),
     Completions(completions::Completions),
     #[command(hide = true)]
     ManPages(man_pages::ManPages),
     #[command(hide = true)]
     KeepMemory(keep_memory::KeepMemory),
+    #[command(hide = true)]
+    LabWatchdog(chaos_run::LabWatchdog),
     #[command(hide = true)]
     CheckJail(check_jail::CheckJail),
     #[command(hide = true)]
@@ -167,6 +172,8 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Doctor(command) => command.execute(),
         Command::Ui(command) => command.execute(),
         Command::Demo(command) => command.execute(),
+        Command::Chaos(command) => command.execute(),
+        Command::LabWatchdog(command) => command.execute(),
         Command::Completions(command) => command.execute(),
         Command::ManPages(command) => command.execute(),
         Command::KeepMemory(command) => command.execute(),

@@ -130,15 +130,19 @@ impl Reach {
 
     /// The path of the daemon's socket.
     pub(super) fn path(&self) -> PathBuf {
-        let named = self.socket.clone();
-        let named = named.or_else(|| std::env::var_os("GODWIT_SOCKET").map(PathBuf::from));
-        named.unwrap_or_else(|| {
-            let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-            let own = own.filter(|_| !rustix::process::geteuid().is_root());
-            let base = own.unwrap_or_else(|| PathBuf::from("/run"));
-            base.join("godwit/godwit.sock")
-        })
+        self.socket.clone().unwrap_or_else(default_socket)
     }
+}
+
+/// The path of the daemon's socket when no option names one.
+pub(super) fn default_socket() -> PathBuf {
+    let named = std::env::var_os("GODWIT_SOCKET").map(PathBuf::from);
+    named.unwrap_or_else(|| {
+        let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+        let own = own.filter(|_| !rustix::process::geteuid().is_root());
+        let base = own.unwrap_or_else(|| PathBuf::from("/run"));
+        base.join("godwit/godwit.sock")
+    })
 }
 
 impl Session {

@@ -35,6 +35,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
             "form a cluster",
             "place four guests",
             "move a guest under load",
+            "migrate a VM with its disk",
             "empty a node",
             "lose a node",
             "the node returns",
@@ -43,10 +44,11 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
     );
     assert!(document["migration"]["blackout_ms"].as_f64().unwrap() > 0.0);
     let invariants = &document["invariants"];
-    for broken in ["dual_run", "lost", "wrong_pages"] {
+    for broken in ["dual_run", "lost", "wrong_pages", "lost_writes"] {
         assert_eq!(invariants[broken], 0, "{invariants}");
     }
     assert!(invariants["memory_checks"].as_u64().unwrap() > 0);
+    assert!(invariants["flushed_writes"].as_u64().unwrap() > 0);
     // Only the document is on stdout.
     let told = ended.stderr.lines();
     let mut socket = told.filter_map(|line| line.trim().strip_prefix("export GODWIT_SOCKET="));
@@ -65,7 +67,7 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
 }
 
 /// Processes that work in a directory, by their command lines.
-fn processes_in(dir: &Path) -> Vec<Pid> {
+pub(crate) fn processes_in(dir: &Path) -> Vec<Pid> {
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
     let found = entries.filter_map(|entry| {
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
@@ -77,7 +79,7 @@ fn processes_in(dir: &Path) -> Vec<Pid> {
 }
 
 /// Ends whatever is left of a demo.
-struct Left<'a>(&'a Path);
+pub(crate) struct Left<'a>(pub(crate) &'a Path);
 
 impl Drop for Left<'_> {
     fn drop(&mut self) {

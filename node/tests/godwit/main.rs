@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod bench;
+mod chaos;
 mod cluster;
 mod commands;
 mod demo;

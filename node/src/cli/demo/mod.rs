@@ -1,27 +1,30 @@
 //! `godwit demo` shows a cluster at work on one machine: three nodes form a cluster, guests are placed,
-//! one is moved under load, a node is drained, and nodes die. Meanwhile the demo checks what must hold.
+//! one migrates under load and one with its disk, a node is drained, and nodes die. Meanwhile the demo checks what must hold.
 //!
 //! Everything is real: three daemons with their own directories, certificates and ports on loopback, and
 //! guests that are created over the API. So the code is also an example of how to use the API.
 
-mod lab;
+mod cluster;
 mod report;
 mod steps;
-mod witness;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
+use godwit_chaos::canary::Canaries;
+use godwit_chaos::journal::Journal;
+use godwit_chaos::observer::Observer;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::format::FormatArgs;
 use super::output::Output;
 use super::processor::ProcessorArg;
 use super::ui::{Background, open_browser};
-use lab::Lab;
+use cluster::Cluster;
 use report::Report;
-use witness::Witness;
 
 /// Show a cluster at work on this machine: form it, move guests, kill nodes, and check
 ///
@@ -57,58 +60,68 @@ impl Demo {
 
     fn run(&self, output: Output) -> Result<bool, CodedError> {
         self.processor.announce(output)?;
-        let mut lab = Lab::new(self.dir.as_deref(), self.processor.choice())?;
+        let journal = Arc::new(Journal::new(false));
+        let canaries = Canaries::new(journal.clone());
+        let mut cluster = Cluster::new(
+            self.dir.as_deref(),
+            self.processor.choice(),
+            canaries.clone(),
+        )?;
         let mut report = Report::new(output.format);
-        let witness = Witness::start(lab.guest_directories())?;
-        let told = steps::form(&mut lab, &mut report);
-        let dashboard = told.and_then(|()| self.ui.then(|| show(&lab, &report)).transpose());
+        let observer = Observer::start(cluster.lab.data_dirs(), canaries.clone());
+        let told = steps::form(&mut cluster, &mut report);
+        let dashboard = told.and_then(|()| self.ui.then(|| show(&cluster, &report)).transpose());
         let told = dashboard.and_then(|dashboard| {
-            steps::after_forming(&mut lab, &mut report)?;
+            steps::after_forming(&mut cluster, &mut report)?;
             Ok(dashboard)
         });
-        let seen = witness.end();
+        let samples = observer.finish();
         // The last step has seen all guests run.
         let missing = match told {
             Ok(_) => Vec::new(),
-            Err(_) => lab.missing(),
+            Err(_) => cluster.missing(),
         };
-        report.invariants(&seen, &missing);
+        report.invariants(&journal.violations(), &canaries.total(), samples, &missing);
         if let Err(error) = &told {
             report.failed(error);
         }
-        if let Ok(Some(_dashboard)) = &told {
-            let ok = report.end();
-            println!("\nThe cluster and its dashboard run until Ctrl-C.");
-            lab.until_interrupted();
-            lab.clean_up(false);
-            return Ok(ok);
-        }
-        let keep = self.keep && told.is_ok();
-        match &told {
-            _ if keep => lab.keep(),
-            Err(error) => lab.clean_up(error.code() != ErrorCode::Cancelled),
-            Ok(_) => lab.clean_up(false),
-        }
         let ok = report.end();
-        match (keep, output.is_for_people()) {
-            (false, _) => {}
-            // Programs must find only one document on stdout.
-            (true, false) => eprintln!("{}", lab.how_to_go_on()),
-            (true, true) => println!("{}", lab.how_to_go_on()),
+        match &told {
+            Ok(Some(_dashboard)) => {
+                println!("\nThe cluster and its dashboard run until Ctrl-C.");
+                while cluster.lab.sleep(Duration::from_secs(3600)).is_ok() {}
+            }
+            Ok(None) if self.keep => {
+                cluster.lab.keep_running();
+                match output.is_for_people() {
+                    true => println!("{}", cluster.how_to_continue()),
+                    // Programs must find only one document on stdout.
+                    false => eprintln!("{}", cluster.how_to_continue()),
+                }
+            }
+            Err(error) if error.code() == ErrorCode::Cancelled => {}
+            _ if ok => {}
+            _ => {
+                cluster.lab.keep_files();
+                eprintln!(
+                    "the nodes' files are left in {}",
+                    cluster.lab.dir().display()
+                );
+            }
         }
         Ok(ok)
     }
 }
 
 /// Serves the dashboard, and waits until it is open in a browser.
-fn show(lab: &Lab, report: &Report) -> Result<Background, CodedError> {
-    let dashboard = Background::start(lab.endpoints())?;
+fn show(cluster: &Cluster, report: &Report) -> Result<Background, CodedError> {
+    let dashboard = Background::start(cluster.endpoints())?;
     report.say(&format!(
         "The demo goes on when you have opened its dashboard:\n{}",
         dashboard.address
     ));
     open_browser(&dashboard.address);
-    lab.until("a browser opens the dashboard", |_| {
+    cluster.until("a browser opens the dashboard", |_| {
         Ok(dashboard.is_open().then_some(()))
     })?;
     Ok(dashboard)

@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
+use godwit_chaos::canary::Progress;
+use godwit_chaos::journal::{Check, Violation};
 use godwit_proto::codes::CodedError;
 use serde_json::{Value, json};
 
 use super::super::format::Format;
-use super::witness::Seen;
 
 /// The report so far.
 pub(super) struct Report {
@@ -71,16 +72,30 @@ impl Report {
         self.migration = json!({ "blackout_ms": blackout_ms, "receipt": receipt });
     }
 
-    /// Adds what the witness saw of the conditions that must hold.
-    pub(super) fn invariants(&mut self, seen: &Seen, missing: &[String]) {
-        self.ok &= seen.dual_run == 0 && seen.wrong_pages == 0 && missing.is_empty();
-        self.ok &= seen.checks > 0;
+    /// Adds the results of the checks. `samples` is how often a VM process was asked whether it runs.
+    pub(super) fn invariants(
+        &mut self,
+        violations: &[Violation],
+        total: &Progress,
+        samples: u64,
+        missing: &[String],
+    ) {
+        self.ok &= violations.is_empty() && missing.is_empty();
+        self.ok &= total.memory_checks > 0 && total.flushed_writes > 0;
+        for violation in violations {
+            self.say(&format!("VIOLATION: {}", violation.message));
+        }
+        let twice = violations
+            .iter()
+            .filter(|found| found.check == Check::SingleInstance);
         self.invariants = json!({
-            "dual_run": seen.dual_run,
+            "dual_run": twice.count(),
             "lost": missing.len(),
-            "wrong_pages": seen.wrong_pages,
-            "looks": seen.looks,
-            "memory_checks": seen.checks,
+            "wrong_pages": total.wrong_pages,
+            "lost_writes": total.lost_writes,
+            "looks": samples,
+            "memory_checks": total.memory_checks,
+            "flushed_writes": total.flushed_writes,
         });
     }
 
@@ -121,7 +136,7 @@ impl Report {
         let number = |key: &str| self.invariants[key].as_u64().unwrap_or_default();
         println!("\nWhat must hold");
         println!(
-            "  guests that ran twice at one moment      {:>7}  in {} looks at every process",
+            "  guests that ran twice at one moment      {:>7}  in {} samples of VM processes",
             number("dual_run"),
             number("looks")
         );
@@ -133,6 +148,11 @@ impl Report {
             "  wrong pages                              {:>7}  in {} checks of all that guests wrote",
             number("wrong_pages"),
             number("memory_checks")
+        );
+        println!(
+            "  lost disk writes                         {:>7}  of {} flushed writes",
+            number("lost_writes"),
+            number("flushed_writes")
         );
         let verdict = if self.ok {
             "All of it holds"

@@ -3,56 +3,50 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_lab::SHARED_POOL;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use hyper::Method;
 use serde_json::{Value, json};
 
 use super::super::client::Client;
 use super::super::receipt;
-use super::lab::{Lab, NODES};
+use super::cluster::{Cluster, NODES};
 use super::report::Report;
-use super::witness::all_checks;
 
-/// The work of the guests: write memory, and check every page of it.
-const LOAD: &str = "heartbeat=10 check=24M,rate:4000,verify:20000";
+/// The work of the guests: write memory and numbered disk blocks, and verify both.
+const LOAD: &str =
+    "heartbeat=10 every=250 check=24M,rate:4000,verify:20000 blk=rate:40,size:1M,flush:8";
 
 /// Runs all steps but the first, [`form`].
 ///
 /// # Errors
 /// A step failed.
-pub(super) fn after_forming(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
-    place(lab, report)?;
-    migrate(lab, report)?;
-    empty(lab, report)?;
-    lose_node(lab, report)?;
-    lose_daemon(lab, report)?;
-    lab.until_all_run()
+pub(super) fn after_forming(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
+    place(cluster, report)?;
+    migrate(cluster, report)?;
+    migrate_disk(cluster, report)?;
+    empty(cluster, report)?;
+    lose_node(cluster, report)?;
+    lose_daemon(cluster, report)?;
+    cluster.until_all_run()
 }
 
 /// Makes the cluster.
 ///
 /// # Errors
 /// The nodes did not form one.
-pub(super) fn form(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
+pub(super) fn form(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin("form a cluster", "Three nodes form a cluster.");
-    for index in 0..NODES.len() {
-        lab.make_node(index)?;
-    }
-    let status = lab.until("three nodes vote", |lab| {
-        let status = lab.client(0)?.get("/v1/cluster")?;
-        let voters = status["voters"].as_array().map_or(0, Vec::len);
-        let ready = status["nodes"]["ready"].as_u64();
-        Ok((voters == NODES.len() && ready == Some(3)).then_some(status))
-    })?;
+    let status = cluster.lab.form()?;
     let leader = text(&status["leader"]["name"]);
     report.done(&step, &format!("3 nodes, 3 votes, {leader} leads"));
     Ok(())
 }
 
-fn place(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
+fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin(
         "place four guests",
-        "Four guests are created, and the scheduler places them.",
+        "Four VMs are created and placed: three with shared disks, and batch with a local one.",
     );
     let guests = [
         ("web-1", json!({ "restart": { "priority": 10 } })),
@@ -60,10 +54,19 @@ fn place(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
         ("db", json!({ "restart": { "priority": 50 } })),
         ("batch", json!("never")),
     ];
-    let mut client = lab.client(1)?;
+    let mut client = cluster.client(1)?;
     for (name, failover) in guests {
+        // Only a VM with a shared disk can restart on another node.
+        let pool = if failover == "never" {
+            "default"
+        } else {
+            SHARED_POOL
+        };
+        let volume = json!({ "name": name, "pool": pool, "size_bytes": 16 << 20 });
+        change(&mut client, "/v1/volumes", &volume)?;
         let guest = json!({
             "name": name,
+            "disks": [{ "volume": name }],
             "memory_bytes": 128 << 20,
             "failover": failover,
             "boot": { "cmdline": LOAD },
@@ -71,20 +74,20 @@ fn place(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
         let explanation = change(&mut client, "/v1/guests/explain", &guest)?;
         report.say(&explained(name, &explanation));
         change(&mut client, "/v1/guests", &guest)?;
-        lab.guests.push(name.to_owned());
+        cluster.guests.push(name.to_owned());
     }
-    let places = running(lab, 1)?;
+    let places = running(cluster, 1)?;
     report.done(&step, &places);
     Ok(())
 }
 
 /// Waits until every guest runs. Returns where they run.
-fn running(lab: &Lab, ask: usize) -> Result<String, CodedError> {
-    let guests = lab.until("every guest runs", |lab| {
-        let guests = lab.client(ask)?.get("/v1/guests")?;
+fn running(cluster: &Cluster, ask: usize) -> Result<String, CodedError> {
+    let guests = cluster.until("every guest runs", |cluster| {
+        let guests = cluster.client(ask)?.get("/v1/guests")?;
         let items = guests["items"].as_array().cloned().unwrap_or_default();
         let run = items.iter().filter(|guest| guest["state"] == "running");
-        Ok((run.count() == lab.guests.len()).then_some(items))
+        Ok((run.count() == cluster.guests.len()).then_some(items))
     })?;
     let places = guests.iter().map(|guest| {
         format!(
@@ -110,17 +113,17 @@ fn explained(guest: &str, explanation: &Value) -> String {
     format!("{guest} goes to {node}: {why}")
 }
 
-fn migrate(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
+fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin(
         "move a guest under load",
         "Guest db moves to another node while it writes memory.",
     );
-    let mut client = lab.client(2)?;
+    let mut client = cluster.client(2)?;
     let begun = change(&mut client, "/v1/guests/db/migrate", &json!({}))?;
     let id = text(&begun["id"]);
     let path = format!("/v1/migrations/{id}/progress");
     let (mut shown, mut said) = (Instant::now(), String::new());
-    let migration = lab.until("the guest has moved", |_| {
+    let migration = cluster.until("the guest has moved", |_| {
         let now = client.get(&path)?;
         let copies = now["progress"]["phase"] != "preparing" && !now["progress"].is_null();
         if copies && shown.elapsed() > Duration::from_millis(150) {
@@ -140,7 +143,7 @@ fn migrate(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
         return Err(CodedError::new(ErrorCode::Other, text));
     }
     let path = format!("/v1/migrations/{id}/receipt");
-    let receipt = lab.until("there is a receipt", |_| client.get(&path).map(Some))?;
+    let receipt = cluster.until("there is a receipt", |_| client.get(&path).map(Some))?;
     let blackout = find(&receipt, "blackout").and_then(|blackout| blackout["total_ms"].as_f64());
     let detail = format!(
         "{} to {}, {} ms of blackout",
@@ -153,8 +156,55 @@ fn migrate(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
     Ok(())
 }
 
-fn empty(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
-    let mut client = lab.client(0)?;
+fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
+    let step = report.begin(
+        "migrate a VM with its disk",
+        "VM batch migrates with its local disk while it writes, and then reboots from the copy.",
+    );
+    let mut client = cluster.client(0)?;
+    let path = "/v1/guests/batch";
+    let id = text(&client.get(path)?["id"]);
+    let writes_beyond = |count| {
+        cluster.until("batch flushes writes", |cluster| {
+            let flushed = cluster.canaries.progress(&id).flushed_writes;
+            Ok((flushed > count).then_some(flushed))
+        })
+    };
+    writes_beyond(0)?;
+    let begun = change(&mut client, &format!("{path}/migrate"), &json!({}))?;
+    let migration = cluster.until("the migration ends", |_| {
+        let migration = client.get(&format!("/v1/migrations/{}", text(&begun["id"])))?;
+        Ok((!migration["ended"].is_null()).then_some(migration))
+    })?;
+    if migration["phase"] != "completed" {
+        let text = format!("the VM did not migrate: {}", migration["failure"]);
+        return Err(CodedError::new(ErrorCode::Other, text));
+    }
+    let flushed = writes_beyond(cluster.canaries.progress(&id).flushed_writes)?;
+    let boots = cluster.canaries.progress(&id).boots;
+    client.change::<()>(&Method::POST, &format!("{path}/stop?force=true"), None)?;
+    cluster.until("batch has stopped", |_| {
+        Ok(client.get(path)?["node"].is_null().then_some(()))
+    })?;
+    change(&mut client, &format!("{path}/start"), &json!({}))?;
+    let lost = cluster.until("batch has read its disk", |cluster| {
+        let progress = cluster.canaries.progress(&id);
+        Ok((progress.boots > boots).then_some(progress.lost_writes))
+    })?;
+    cluster.until_all_run()?;
+    let (from, to) = (
+        text(&migration["source"]["name"]),
+        text(&migration["target"]["name"]),
+    );
+    report.done(
+        &step,
+        &format!("{from} to {to}, {lost} of {flushed} flushed writes lost"),
+    );
+    Ok(())
+}
+
+fn empty(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
+    let mut client = cluster.client(0)?;
     // A node that has a guest.
     let name = NODES[node_of(&mut client, "db")?];
     let step = report.begin(
@@ -164,12 +214,12 @@ fn empty(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
     let before = guests_on(&mut client, name)?;
     let path = format!("/v1/nodes/{name}/drain");
     client.change::<()>(&Method::POST, &path, None)?;
-    lab.until("the node is empty", |_| {
+    cluster.until("the node is empty", |_| {
         let left = guests_on(&mut client, name)?;
         Ok((left == 0).then_some(()))
     })?;
     client.change::<()>(&Method::POST, &format!("/v1/nodes/{name}/uncordon"), None)?;
-    let places = running(lab, 0)?;
+    let places = running(cluster, 0)?;
     report.done(&step, &format!("{before} guests moved away; {places}"));
     Ok(())
 }
@@ -187,10 +237,10 @@ fn node_of(client: &mut Client, guest: &str) -> Result<usize, CodedError> {
     index.ok_or_else(|| CodedError::new(ErrorCode::Other, format!("{guest} is on no node")))
 }
 
-fn lose_node(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
+fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     // Not the node of `batch`, which is not restarted elsewhere and would be lost.
-    let batch = node_of(&mut lab.client(0)?, "batch")?;
-    let victim = match node_of(&mut lab.client(0)?, "db")? {
+    let batch = node_of(&mut cluster.client(0)?, "batch")?;
+    let victim = match node_of(&mut cluster.client(0)?, "db")? {
         node if node == batch => (node + 1) % NODES.len(),
         node => node,
     };
@@ -199,20 +249,20 @@ fn lose_node(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
         "lose a node",
         &format!("Node {name} dies: its daemon and its guests are killed with -9."),
     );
-    let ask = lab.other(victim);
-    let lost = guests_on(&mut lab.client(ask)?, name)?;
-    lab.kill_node(victim);
+    let ask = cluster.other(victim);
+    let lost = guests_on(&mut cluster.client(ask)?, name)?;
+    cluster.lab.kill_node(victim);
     let died = Instant::now();
-    let elsewhere = lab.until("its guests run elsewhere", |lab| {
-        let mut client = lab.client(ask)?;
+    let elsewhere = cluster.until("its guests run elsewhere", |cluster| {
+        let mut client = cluster.client(ask)?;
         let guests = client.get("/v1/guests")?;
         let items = guests["items"].as_array().cloned().unwrap_or_default();
         let run = items
             .iter()
             .filter(|guest| guest["state"] == "running" && guest["node"]["name"] != name);
-        Ok((run.count() == lab.guests.len()).then(|| died.elapsed()))
+        Ok((run.count() == cluster.guests.len()).then(|| died.elapsed()))
     })?;
-    let places = running(lab, ask)?;
+    let places = running(cluster, ask)?;
     let seconds = elsewhere.as_secs_f64();
     report.say(&places);
     report.done(
@@ -220,37 +270,36 @@ fn lose_node(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
         &format!("{lost} guests ran elsewhere after {seconds:.2} s (the lease is 3 s)"),
     );
     let step = report.begin("the node returns", &format!("Node {name} comes back."));
-    lab.start(victim)?;
-    lab.until("it is ready again", |lab| {
-        let node = lab.client(ask)?.get(&format!("/v1/nodes/{name}"))?;
+    cluster.lab.start(victim)?;
+    cluster.until("it is ready again", |cluster| {
+        let node = cluster.client(ask)?.get(&format!("/v1/nodes/{name}"))?;
         Ok((node["state"] == "ready").then_some(()))
     })?;
     report.done(&step, "ready again, and none of its old guests run there");
     Ok(())
 }
 
-fn lose_daemon(lab: &mut Lab, report: &mut Report) -> Result<(), CodedError> {
-    let victim = node_of(&mut lab.client(0)?, "batch")?;
+fn lose_daemon(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
+    let victim = node_of(&mut cluster.client(0)?, "batch")?;
     let name = NODES[victim];
     let step = report.begin(
         "lose a daemon",
         &format!("The daemon of {name} is killed alone, and started again."),
     );
-    let before = lab.guest_processes(victim);
-    lab.kill_daemon(victim);
+    let before = cluster.vm_processes(victim);
+    cluster.lab.kill_daemon(victim);
     thread::sleep(Duration::from_millis(500));
-    lab.start(victim)?;
-    let places = running(lab, victim)?;
-    let after = lab.guest_processes(victim);
+    cluster.lab.start(victim)?;
+    let places = running(cluster, victim)?;
+    let after = cluster.vm_processes(victim);
     report.say(&places);
     if before != after {
         let text = format!("the guest processes were {before:?} and are {after:?}");
         return Err(CodedError::new(ErrorCode::Other, text));
     }
-    let directories = lab.guest_directories();
-    let checks = all_checks(&directories);
-    lab.until("a guest has checked its memory again", |_| {
-        Ok((all_checks(&directories) > checks).then_some(()))
+    let checks = cluster.canaries.total().memory_checks;
+    cluster.until("a guest has checked its memory again", |cluster| {
+        Ok((cluster.canaries.total().memory_checks > checks).then_some(()))
     })?;
     report.done(&step, &format!("{} guests never noticed", after.len()));
     Ok(())

@@ -1,0 +1,233 @@
+//! Judges what canaries print on their serial ports (see `vmm/payload/README.md`).
+//!
+//! A canary reports up to which number its writes are flushed, and at each boot what it finds on its disk. A boot must
+//! find every write that an earlier process reported as flushed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use crate::journal::{Check, Journal};
+use crate::lock;
+
+/// How many writes the guest has in flight, and repeats after a boot.
+const QUEUE_DEPTH: u64 = 8;
+
+/// Orders the processes that have run a VM: the epoch, and when the process's log was created.
+pub(crate) type Instance = (u64, Option<SystemTime>);
+
+/// Counters of one canary, or of all.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Reports of the memory check.
+    pub memory_checks: u64,
+    /// Pages that differed from what the guest wrote.
+    pub wrong_pages: u64,
+    /// Boots that read the disk.
+    pub boots: u64,
+    /// The number of flushed writes.
+    pub flushed_writes: u64,
+    /// Acknowledged writes that were missing later.
+    pub lost_writes: u64,
+    /// Reports of newly flushed writes, by node.
+    pub(crate) flush_reports: BTreeMap<String, u64>,
+}
+
+#[derive(Debug, Default)]
+struct Canary {
+    name: Option<String>,
+    progress: Progress,
+    durable: BTreeMap<Instance, u64>,
+    booted: BTreeSet<Instance>,
+    /// A boot that finds a gap among unflushed writes counts past it. Its numbers hold again once it has rewritten
+    /// every block.
+    trusted_from: u64,
+    reported: BTreeSet<Check>,
+}
+
+/// What is known about all canaries, by VM id.
+#[derive(Debug)]
+pub struct Canaries {
+    journal: Arc<Journal>,
+    all: Mutex<BTreeMap<String, Canary>>,
+}
+
+/// VM processes name their directories by the id without dashes.
+pub(crate) fn key(id: &str) -> String {
+    id.replace('-', "")
+}
+
+impl Canaries {
+    /// Reports violations to `journal`.
+    #[must_use]
+    pub fn new(journal: Arc<Journal>) -> Arc<Self> {
+        let all = Mutex::default();
+        Arc::new(Self { journal, all })
+    }
+
+    /// The counters of the VM with this id.
+    #[must_use]
+    pub fn progress(&self, id: &str) -> Progress {
+        let all = lock(&self.all);
+        let found = all.get(&key(id));
+        found
+            .map(|found| found.progress.clone())
+            .unwrap_or_default()
+    }
+
+    /// The sums over all canaries.
+    #[must_use]
+    pub fn total(&self) -> Progress {
+        let mut total = Progress::default();
+        for Canary { progress, .. } in lock(&self.all).values() {
+            total.memory_checks += progress.memory_checks;
+            total.wrong_pages += progress.wrong_pages;
+            total.boots += progress.boots;
+            total.flushed_writes += progress.flushed_writes;
+            total.lost_writes += progress.lost_writes;
+        }
+        total
+    }
+
+    /// Sets the name by which violations refer to a VM.
+    pub(crate) fn name(&self, id: &str, name: &str) {
+        lock(&self.all).entry(key(id)).or_default().name = Some(name.into());
+    }
+
+    /// Reports a violation, unless the VM already has one of this kind.
+    pub(crate) fn violation(&self, id: &str, check: Check, what: &str) {
+        let mut all = lock(&self.all);
+        let canary = all.entry(key(id)).or_default();
+        if canary.reported.insert(check) {
+            let name = canary.name.as_deref().unwrap_or(id);
+            self.journal.violation(check, format!("VM {name} {what}"));
+        }
+    }
+
+    /// Takes a line that a process on `node` printed. Reading a line twice is harmless.
+    pub(crate) fn read(&self, id: &str, instance: Instance, node: &str, line: &str) {
+        let mut all = lock(&self.all);
+        let found = all.entry(key(id)).or_default().read(instance, node, line);
+        drop(all);
+        if let Some((check, what)) = found {
+            self.violation(
+                id,
+                check,
+                &format!("{what} on node {node} ({})", line.trim()),
+            );
+        }
+    }
+}
+
+impl Canary {
+    fn read(&mut self, instance: Instance, node: &str, line: &str) -> Option<(Check, String)> {
+        let (kind, fields) = parse(line)?;
+        let field = |name: &str| fields.get(name).copied();
+        let progress = &mut self.progress;
+        match kind {
+            "check" => {
+                let wrong = field("wrong")?;
+                progress.memory_checks += 1;
+                progress.wrong_pages = progress.wrong_pages.max(wrong);
+                (wrong > 0).then(|| (Check::Memory, format!("found {wrong} wrong pages")))
+            }
+            "blk" => {
+                field("time_ns")?;
+                let durable = field("durable")?;
+                let known = self.durable.entry(instance).or_default();
+                if durable > *known && durable >= self.trusted_from {
+                    *known = durable;
+                    progress.flushed_writes = progress.flushed_writes.max(durable);
+                    *progress.flush_reports.entry(node.into()).or_default() += 1;
+                }
+                if field("foreign")? > 0 {
+                    return Some((Check::SingleInstance, "read a later boot's writes".into()));
+                }
+                let wrong = field("lost")? + field("repeated")?;
+                progress.lost_writes = progress.lost_writes.max(wrong);
+                let what = format!("read back {wrong} blocks that differ from what it wrote");
+                (wrong > 0).then_some((Check::DurableWrites, what))
+            }
+            "blk-verify" => {
+                field("run")?;
+                let (complete, last, bad) = (field("complete")?, field("last")?, field("bad")?);
+                self.booted.insert(instance).then_some(())?;
+                progress.boots += 1;
+                if complete + QUEUE_DEPTH < last {
+                    self.trusted_from = last + field("blocks")?;
+                }
+                let earlier = self.durable.range(..instance).map(|(_, durable)| *durable);
+                let flushed = earlier.max().unwrap_or(0);
+                let lost = flushed.saturating_sub(complete) + bad;
+                progress.lost_writes += lost;
+                let what = format!("lost {lost} of {flushed} flushed writes when it booted");
+                (lost > 0).then_some((Check::DurableWrites, what))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Rejects the fragments that a migration, a full disk or a power cut leaves in a log.
+fn parse(line: &str) -> Option<(&str, BTreeMap<&str, u64>)> {
+    let mut words = line.split_ascii_whitespace();
+    let (kind, mut fields) = (words.next()?, BTreeMap::new());
+    for word in words {
+        let (key, value) = word.split_once('=')?;
+        if fields.insert(key, value.parse().ok()?).is_some() {
+            return None;
+        }
+    }
+    Some((kind, fields))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flushed(durable: u64) -> String {
+        format!("blk lost=0 repeated=0 foreign=0 last={durable} durable={durable} run=1 time_ns=5")
+    }
+
+    fn booted(complete: u64, last: u64) -> String {
+        format!("blk-verify blocks=64 last={last} complete={complete} empty=0 bad=0 run=1")
+    }
+
+    fn judged(lines: &[(u64, String)]) -> Vec<Check> {
+        let journal = Arc::new(Journal::new(false));
+        let canaries = Canaries::new(journal.clone());
+        for (epoch, line) in lines {
+            canaries.read("id", (*epoch, None), "a", line);
+        }
+        journal.violations().iter().map(|v| v.check).collect()
+    }
+
+    #[test]
+    fn a_boot_must_find_every_write_that_an_earlier_process_flushed() {
+        let before = [(1, booted(0, 0)), (1, flushed(100)), (2, flushed(200))];
+        let then = |line| judged(&[&before[..], &[(3, line)]].concat());
+        assert_eq!(then(booted(200, 203)), []);
+        assert_eq!(then(booted(100, 100)), [Check::DurableWrites]);
+        assert_eq!(then(booted(199, 260)), [Check::DurableWrites]);
+        let torn = booted(200, 200).replace("bad=0", "bad=1");
+        assert_eq!(then(torn), [Check::DurableWrites]);
+    }
+
+    #[test]
+    fn late_lines_fragments_and_gaps_among_unflushed_writes_are_no_violations() {
+        assert_eq!(judged(&[(2, flushed(50)), (1, booted(0, 0))]), []);
+        let fragment = format!("blk writes=1 durable=99{}", flushed(5));
+        assert_eq!(judged(&[(1, fragment), (2, booted(5, 5))]), []);
+        let gap = [(1, booted(10, 40)), (1, flushed(45)), (2, booted(10, 45))];
+        assert_eq!(judged(&gap), []);
+    }
+
+    #[test]
+    fn what_a_running_canary_finds_is_a_violation() {
+        let found = |line: String| judged(&[(1, line)]);
+        assert_eq!(found("check id=0 wrong=2".into()), [Check::Memory]);
+        let with = |from, to| found(flushed(9).replace(from, to));
+        assert_eq!(with("lost=0", "lost=1"), [Check::DurableWrites]);
+        assert_eq!(with("foreign=0", "foreign=1"), [Check::SingleInstance]);
+    }
+}

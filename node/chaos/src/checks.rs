@@ -1,0 +1,194 @@
+//! The checks that need a healed cluster: recovery, and a last look at every disk.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use godwit_proto::codes::CodedError;
+use serde_json::Value;
+
+use crate::journal::{Check, Kind};
+use crate::text;
+use crate::workload::{CANARY_LABEL, Failure, Target, Workload, describe, require, retry};
+
+/// Reading all VMs and nodes costs the daemons more than the other polls do.
+const POLL: Duration = Duration::from_millis(75);
+
+impl Workload {
+    /// Waits until every VM that should run makes progress. Returns how long that took, or `None` after a violation.
+    pub(crate) fn check_recovery(
+        &mut self,
+        target: &mut impl Target,
+        timeout: Duration,
+    ) -> Result<Option<Duration>, CodedError> {
+        let (start, started) = (self.journal.seconds(), Instant::now());
+        let mut baselines = BTreeMap::new();
+        let recovered = retry(target, timeout, |target| {
+            if self.journal.has_violations() {
+                return Ok(None);
+            }
+            target.sleep(POLL)?;
+            self.recovered(target, &mut baselines).map(Some)
+        });
+        let elapsed = started.elapsed();
+        let Some(Some(count)) = self.judge(recovered, Check::Recovery, timeout)? else {
+            return Ok(None);
+        };
+        let detail = format!("{count} VMs run after {:.1} s", elapsed.as_secs_f64());
+        self.journal
+            .record(Kind::Check, start, "check", Ok(&detail));
+        // Finished migrations are not kept forever, so their figures are collected at every check.
+        for migration in target.api().list("/v1/migrations").unwrap_or_default() {
+            if let Some(downtime) = migration["blackout_ms"].as_f64()
+                && migration["phase"] == "completed"
+                && self.is_ours(&migration["guest"])
+            {
+                let id = text(&migration["id"]).into();
+                self.downtimes_ms.insert(id, downtime);
+            }
+        }
+        Ok(Some(elapsed))
+    }
+
+    /// Reboots every canary with a disk, which then verifies what is really in the volume's file.
+    pub(crate) fn check_disks(
+        &mut self,
+        target: &mut impl Target,
+        timeout: Duration,
+    ) -> Result<(), CodedError> {
+        let vms = retry(target, timeout, |target| self.vms(target));
+        let vms = self.judge(vms, Check::Recovery, timeout)?;
+        for vm in vms
+            .iter()
+            .flatten()
+            .filter(|vm| is_canary(vm) && has_disk(vm))
+        {
+            let (id, name, start) = (text(&vm["id"]), text(&vm["name"]), self.journal.seconds());
+            let stopped = retry(target, timeout, |target| self.stop(target, name));
+            let boots = self.canaries.progress(id).boots;
+            let booted = stopped.and_then(|_| {
+                retry(target, timeout, |target| {
+                    self.start(target, name)?;
+                    let has_booted = self.canaries.progress(id).boots > boots;
+                    require(has_booted, || format!("VM {name} has not read its disk"))
+                })
+            });
+            self.judge(booted, Check::Recovery, timeout)?;
+            if self.journal.has_violations() {
+                break;
+            }
+            let flushed = self.canaries.progress(id).flushed_writes;
+            let detail = format!("all {flushed} flushed writes are there");
+            let text = format!("reboot {name}");
+            self.journal.record(Kind::Check, start, &text, Ok(&detail));
+        }
+        Ok(())
+    }
+
+    /// Deletes the canaries and their volumes, and waits until the volumes are gone.
+    pub(crate) fn delete_all(
+        &mut self,
+        target: &mut impl Target,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
+        retry(target, timeout, |target| {
+            for vm in self.vms(target)?.iter().filter(|vm| is_canary(vm)) {
+                self.delete(target, text(&vm["name"]))?;
+            }
+            let mut left = target.api().list("/v1/volumes")?;
+            left.retain(|volume| self.volumes.iter().any(|name| volume["name"] == **name));
+            for volume in left.iter().filter(|volume| volume["deleting"] != true) {
+                let path = format!("/v1/volumes/{}", text(&volume["id"]));
+                target.api().send("DELETE", &path, &Value::Null)?;
+            }
+            let name = || format!("volume {} is not deleted", text(&left[0]["name"]));
+            require(left.is_empty(), name)
+        })
+    }
+
+    /// Turns a wait that has timed out into a violation of `check`.
+    pub(crate) fn judge<V>(
+        &self,
+        result: Result<V, Failure>,
+        check: Check,
+        timeout: Duration,
+    ) -> Result<Option<V>, CodedError> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(Failure::Fatal(error)) => Err(error),
+            Err(Failure::Step(why)) => {
+                let message = format!("{} s after healing: {why}", timeout.as_secs());
+                self.journal.violation(check, message);
+                Ok(None)
+            }
+        }
+    }
+
+    fn is_ours(&self, vm: &Value) -> bool {
+        let name = text(&vm["name"]);
+        self.should_run.contains_key(name) || self.in_doubt.contains(name)
+    }
+
+    fn vms(&self, target: &impl Target) -> Result<Vec<Value>, Failure> {
+        let mut vms = target.api().list("/v1/guests")?;
+        vms.retain(|vm| self.is_ours(vm));
+        Ok(vms)
+    }
+
+    /// The number of running VMs, if all is well. `baselines` has each canary's progress when it was first seen running.
+    fn recovered(
+        &self,
+        target: &impl Target,
+        baselines: &mut BTreeMap<(String, Option<u64>), u64>,
+    ) -> Result<usize, Failure> {
+        let api = target.api();
+        // The nodes of an existing cluster are its operator's business.
+        if self.confinement.is_none() {
+            for node in api.list("/v1/nodes")? {
+                let (name, state) = (text(&node["name"]), text(&node["state"]));
+                require(state == "ready", || format!("node {name} is {state}"))?;
+                if node["scheduling"] != "enabled" {
+                    api.post(&format!("/v1/nodes/{name}/uncordon"), &Value::Null)?;
+                }
+            }
+        }
+        let vms = self.vms(target)?;
+        for (name, should_run) in &self.should_run {
+            let found = vms.iter().find(|vm| vm["name"] == **name);
+            let intent = found.map_or("deleted", |vm| text(&vm["intent"]));
+            let wanted = if *should_run { "running" } else { "stopped" };
+            let problem =
+                || format!("VM {name} should be {wanted}, but the cluster has it as {intent}");
+            require(intent == wanted || self.in_doubt.contains(name), problem)?;
+        }
+        let mut stalled = None;
+        for vm in &vms {
+            if vm["intent"] != "running" {
+                require(vm["node"].is_null(), || {
+                    format!("{} despite a stop", describe(vm))
+                })?;
+                continue;
+            }
+            let is_settled = vm["moving"].is_null() && vm["memory_from"].is_null();
+            require(vm["state"] == "running" && is_settled, || describe(vm))?;
+            let progress = self.canaries.progress(text(&vm["id"]));
+            let count = match has_disk(vm) {
+                true => progress.flush_reports.values().sum(),
+                false => progress.memory_checks,
+            };
+            let key = (text(&vm["id"]).to_owned(), vm["epoch"].as_u64());
+            if is_canary(vm) && count == *baselines.entry(key).or_insert(count) {
+                stalled = Some(format!("{}, but makes no progress", describe(vm)));
+            }
+        }
+        let running = vms.iter().filter(|vm| vm["intent"] == "running").count();
+        stalled.map_or(Ok(running), |why| Err(Failure::Step(why)))
+    }
+}
+
+pub(crate) fn is_canary(vm: &Value) -> bool {
+    vm["labels"][CANARY_LABEL].is_string()
+}
+
+fn has_disk(vm: &Value) -> bool {
+    !vm["disks"][0].is_null()
+}

@@ -1,0 +1,218 @@
+//! Injects faults into a lab, and restarts its daemons as a service manager would.
+//!
+//! Faults overlap, so nothing is undone one by one: the state of each node and link is derived from the faults that are
+//! active, and applied again and again.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_lab::Lab;
+use godwit_lab::api::Api;
+use godwit_lab::links::Impaired;
+use godwit_lab::processes::{Process, Role};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use rustix::process::Signal;
+
+use crate::canary::key;
+use crate::journal::{Journal, Kind};
+use crate::scenario::{Fault, FaultKind};
+use crate::workload::{Failure, Target, Workload, require};
+
+const TICK: Duration = Duration::from_millis(50);
+/// A slow disk blocks writes for the first part of each period.
+const STALL_MS: u128 = 400;
+const STALL_PERIOD_MS: u128 = 550;
+/// The delay before a daemon that exited by itself is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+
+struct Active {
+    fault: Fault,
+    node: usize,
+    peer: Option<usize>,
+    since: Instant,
+    frozen: Vec<Process>,
+    event: usize,
+}
+
+/// A lab and its active faults.
+pub(crate) struct FaultyLab {
+    pub(crate) lab: Lab,
+    journal: Arc<Journal>,
+    active: Vec<Active>,
+    restart_at: Vec<Instant>,
+    next_api: Cell<usize>,
+    /// When the last fault ended, if none was recovered from since.
+    pub(crate) healed: Option<Instant>,
+}
+
+impl FaultyLab {
+    pub(crate) fn new(lab: Lab, journal: Arc<Journal>) -> Self {
+        Self {
+            restart_at: vec![Instant::now(); lab.names().len()],
+            lab,
+            journal,
+            active: Vec::new(),
+            next_api: Cell::new(0),
+            healed: None,
+        }
+    }
+
+    /// Starts a fault, which `text` describes.
+    pub(crate) fn inject(
+        &mut self,
+        workload: &Workload,
+        fault: &Fault,
+        text: &str,
+    ) -> Result<String, Failure> {
+        let index = |name: &str| {
+            let index = self.lab.names().iter().position(|known| known == name);
+            index.ok_or_else(|| Failure::Step(format!("there is no node {name}")))
+        };
+        let name = workload.resolve(self, &fault.node)?;
+        let node = index(&name)?;
+        let peer = workload.resolve_any(self, fault.peer.as_ref())?;
+        let peer = peer.as_deref().map(index).transpose()?;
+        require(peer != Some(node), || "the peer is the node itself".into())?;
+        let mut hit = Vec::new();
+        if let Some(vm) = &fault.vm {
+            let id = key(&workload.id(self, vm)?);
+            hit = self.lab.processes(node);
+            hit.retain(|process| process.path.to_string_lossy().contains(&id));
+            require(!hit.is_empty(), || format!("it has no process on {name}"))?;
+        }
+        match fault.kind {
+            FaultKind::KillDaemon => self.lab.kill_daemon(node),
+            FaultKind::KillNode => self.lab.kill_node(node),
+            FaultKind::PowerCut => self.lab.cut_power(node).map_err(disk_error)?,
+            FaultKind::KillVm => hit.drain(..).for_each(|vm| vm.signal(Signal::KILL)),
+            FaultKind::FreezeNode => hit = self.lab.processes(node),
+            FaultKind::FreezeDaemon => {
+                hit = self.lab.processes(node);
+                hit.retain(|process| process.role == Role::Daemon);
+            }
+            _ => {}
+        }
+        hit.iter().for_each(|process| process.signal(Signal::STOP));
+        let (now, detail) = (self.journal.seconds(), format!("node {name}"));
+        self.active.push(Active {
+            fault: fault.clone(),
+            node,
+            peer,
+            since: Instant::now(),
+            frozen: hit,
+            event: self.journal.record(Kind::Fault, now, text, Ok(&detail)),
+        });
+        self.apply()?;
+        Ok(detail)
+    }
+
+    /// Ends all faults.
+    pub(crate) fn heal(&mut self) -> Result<(), CodedError> {
+        self.end(|_| true);
+        self.apply()
+    }
+
+    fn end(&mut self, is_over: impl Fn(&Active) -> bool) {
+        let ended: Vec<_> = self.active.extract_if(.., |one| is_over(one)).collect();
+        for one in ended {
+            self.journal.extend(one.event);
+            self.healed = Some(Instant::now());
+            let still_frozen = |pid| {
+                let mut all = self.active.iter().flat_map(|other| &other.frozen);
+                all.any(|process| process.pid == pid)
+            };
+            for process in one.frozen.iter().filter(|one| !still_frozen(one.pid)) {
+                process.signal(Signal::CONT);
+            }
+        }
+    }
+
+    fn apply(&mut self) -> Result<(), CodedError> {
+        self.lab.set_links(self.impaired());
+        for node in 0..self.lab.names().len() {
+            let here = || self.active.iter().filter(move |one| one.node == node);
+            let has = |kind| here().any(|one| one.fault.kind == kind);
+            let stalled = here().any(|one| {
+                let phase = one.since.elapsed().as_millis() % STALL_PERIOD_MS;
+                one.fault.kind == FaultKind::SlowDisk && phase < STALL_MS
+            });
+            if let Some(disk) = self.lab.disk(node).filter(|_| !has(FaultKind::PowerCut)) {
+                disk.restore_power().map_err(disk_error)?;
+                disk.set_full(has(FaultKind::FullDisk))
+                    .map_err(disk_error)?;
+                disk.set_stalled(stalled).map_err(disk_error)?;
+            }
+            if let Some(status) = self.lab.exited(node) {
+                let name = &self.lab.names()[node];
+                self.journal
+                    .note(&format!("the daemon of {name} exited ({status})"));
+                self.restart_at[node] = Instant::now() + RESTART_DELAY;
+            }
+            let down = [
+                FaultKind::KillDaemon,
+                FaultKind::KillNode,
+                FaultKind::PowerCut,
+            ];
+            if !down.into_iter().any(has) && Instant::now() >= self.restart_at[node] {
+                self.lab.start(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn impaired(&self) -> Impaired {
+        let mut impaired = Impaired::new();
+        for Active {
+            fault, node, peer, ..
+        } in &self.active
+        {
+            let others = (0..self.lab.names().len()).filter(|other| other != node);
+            for other in others.filter(|other| peer.is_none_or(|peer| peer == *other)) {
+                let (incoming, outgoing) = fault.directions;
+                let pairs = [(incoming, (other, *node)), (outgoing, (*node, other))];
+                for (_, pair) in pairs.into_iter().filter(|(applies, _)| *applies) {
+                    let link = impaired.entry(pair).or_default();
+                    link.loss_percent = link.loss_percent.max(fault.link.loss_percent);
+                    link.delay += fault.link.delay;
+                }
+            }
+        }
+        impaired
+    }
+}
+
+impl Target for FaultyLab {
+    /// Rotates over the nodes without a fault.
+    fn api(&self) -> Api {
+        let count = self.lab.names().len();
+        let first = self.next_api.replace((self.next_api.get() + 1) % count);
+        let mut nodes = (0..count).map(|offset| (first + offset) % count);
+        let healthy = nodes.find(|node| self.active.iter().all(|one| one.node != *node));
+        self.lab.api(healthy.unwrap_or(first))
+    }
+
+    fn sleep(&mut self, time: Duration) -> Result<(), CodedError> {
+        let deadline = Instant::now() + time;
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            self.lab.sleep(left.min(TICK))?;
+            self.end(|one| {
+                one.fault
+                    .duration
+                    .is_some_and(|time| one.since.elapsed() >= time)
+            });
+            self.apply()?;
+            if left <= TICK {
+                return Ok(());
+            }
+        }
+    }
+}
+
+#[allow(clippy::needless_pass_by_value)]
+fn disk_error(error: io::Error) -> CodedError {
+    let text = format!("cannot control a node's loop device: {error}");
+    CodedError::new(ErrorCode::Other, text)
+}

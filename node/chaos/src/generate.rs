@@ -1,0 +1,234 @@
+//! Draws scenarios from a seed. A seed fixes the steps; the timing of real processes still varies between runs.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::str::FromStr;
+
+use godwit_control_plane::workload::Random;
+
+use crate::scenario::{FaultKind, NODE_NAMES, Step};
+
+/// Incremented whenever a seed stops producing the steps that it did before.
+const VERSION: u32 = 1;
+const MODES: [&str; 3] = ["pre-copy", "post-copy", "hybrid"];
+
+/// A seed, written `7` or with the generator's version as `7@1`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Seed(pub u64);
+
+impl fmt::Display for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{VERSION}", self.0)
+    }
+}
+
+impl FromStr for Seed {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (number, version) = text.split_once('@').unzip();
+        let number = number.unwrap_or(text).parse();
+        let number = number.map_err(|_| "a seed is a number, such as 7 or 7@1")?;
+        match version.is_none_or(|version| version.parse() == Ok(VERSION)) {
+            true => Ok(Self(number)),
+            false => Err(format!(
+                "the seed is from another version of the generator (this one is {VERSION}) and would produce other \
+                 steps; run that run's scenario file with `godwit chaos replay`"
+            )),
+        }
+    }
+}
+
+/// An endless scenario for a throwaway cluster: rounds of operations and faults, with a check after every few.
+pub(crate) struct Generator {
+    random: Random,
+    nodes: usize,
+    vms: usize,
+    faults: Vec<FaultKind>,
+    lines: VecDeque<String>,
+}
+
+impl Generator {
+    pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, faults: Vec<FaultKind>) -> Self {
+        let disks = ["local", "shared", "local"].into_iter().cycle();
+        let create = |(number, disk)| format!("create vm{number} disk={disk}");
+        Self {
+            random: Random::new(seed.0),
+            nodes,
+            vms,
+            faults,
+            lines: (1..=vms).zip(disks).map(create).collect(),
+        }
+    }
+
+    fn push(&mut self, line: &str) {
+        self.lines.push_back(format!("try {line}"));
+    }
+
+    fn node(&mut self) -> String {
+        self.random.one_of(&NODE_NAMES[..self.nodes]).into()
+    }
+
+    fn round(&mut self) {
+        let vm = format!("vm{}", 1 + self.random.below(self.vms as u64));
+        let mode = self.random.one_of(&MODES);
+        let slow = format!("migrate {vm} mode={mode} bandwidth=3M");
+        match self.random.below(12) {
+            0..4 => {
+                let stages = [
+                    "started",
+                    "copying",
+                    "window-open",
+                    "switching",
+                    "handed-over",
+                ];
+                let until = self.random.one_of(&stages);
+                // A generous limit makes the switch itself long enough to be hit.
+                let limit = self.random.one_of(&["", " downtime-limit=30s"]);
+                self.push(&format!("{slow}{limit} until={until}"));
+                self.faults(&vm, &[format!("source:{vm}"), format!("target:{vm}")]);
+            }
+            4..6 => {
+                self.faults(&vm, &[format!("host:{vm}")]);
+                self.push(&format!("migrate {vm} mode={mode}"));
+            }
+            6..8 => self.push(&format!("migrate {vm} mode={mode}")),
+            8 => {
+                self.push(&format!("{slow} until=copying"));
+                self.push(&format!("cancel {vm}"));
+                self.push(&format!("migrate {vm} to=target:{vm}"));
+            }
+            9 => {
+                self.push(&format!("stop {vm}"));
+                self.push(&format!("start {vm}"));
+            }
+            10 => {
+                let disk = self.random.one_of(&["local", "shared"]);
+                self.push(&format!("delete {vm}"));
+                self.push(&format!("create {vm} disk={disk}"));
+            }
+            _ => {
+                let node = self.node();
+                self.push(&format!("drain {node}"));
+                self.push(&format!("restore {node}"));
+            }
+        }
+    }
+
+    /// One fault, or sometimes several at once, mostly on the `involved` nodes.
+    fn faults(&mut self, vm: &str, involved: &[String]) {
+        if self.faults.is_empty() {
+            return;
+        }
+        for _ in 0..self.random.one_of(&[1, 1, 1, 2, 2, 3]) {
+            let kind = self.random.one_of(&self.faults);
+            let aimed = &involved[self.random.below(involved.len() as u64) as usize];
+            let node = match self.random.below(6) {
+                0 => "leader".into(),
+                1 => self.node(),
+                _ => aimed.clone(),
+            };
+            let direction = self.random.one_of(&["both", "both", "in", "out"]);
+            let arguments = match kind {
+                FaultKind::KillVm | FaultKind::FreezeVm => format!("{vm} node={aimed}"),
+                FaultKind::Partition if self.random.one_in(3) => {
+                    format!("{node} peer={} direction={direction}", self.node())
+                }
+                FaultKind::Partition => format!("{node} direction={direction}"),
+                FaultKind::Delay => format!("{node} by={}ms", 10 + self.random.below(200)),
+                FaultKind::Loss => format!("{node} percent={}", 2 + self.random.below(30)),
+                _ => node,
+            };
+            // On both sides of the lease's 3 s.
+            let duration = match kind {
+                FaultKind::KillVm => String::new(),
+                _ => format!(" for={}ms", 200 + self.random.below(6000)),
+            };
+            self.push(&format!("{} {arguments}{duration}", kind.name()));
+        }
+        let pause = 300 + self.random.below(4000);
+        self.lines.push_back(format!("wait {pause}ms"));
+    }
+}
+
+impl Iterator for Generator {
+    type Item = Step;
+
+    fn next(&mut self) -> Option<Step> {
+        if self.lines.is_empty() {
+            for _ in 0..=self.random.below(3) {
+                self.round();
+            }
+            self.lines.push_back("check".into());
+        }
+        self.lines.pop_front().as_deref().map(Step::generated)
+    }
+}
+
+/// A plan for an existing cluster. Its only faults are migrations that are cancelled or time out, and every migration
+/// has a timeout, so nothing lasts if the run is killed.
+pub(crate) fn cluster_plan(
+    seed: Seed,
+    canaries: &[String],
+    named: &[String],
+    rounds: u64,
+) -> Vec<Step> {
+    let mut random = Random::new(seed.0);
+    let create = |vm| format!("create {vm} disk=local");
+    let mut lines: Vec<_> = canaries.iter().map(create).collect();
+    let vms = named.iter().chain(canaries).cycle();
+    for (_, vm) in (0..rounds).zip(vms) {
+        // In post-copy a VM depends on two nodes, which is not a risk to impose on a service.
+        let mode = match named.contains(vm) {
+            true => "pre-copy",
+            false => random.one_of(&MODES),
+        };
+        let failing = format!("try migrate {vm} mode=pre-copy bandwidth=512K");
+        match random.below(3) {
+            0 => lines.push(format!("{failing} timeout=2s")),
+            1 => lines.extend([
+                format!("{failing} timeout=30s until=copying"),
+                format!("try cancel {vm}"),
+            ]),
+            _ => {}
+        }
+        lines.push(format!("try migrate {vm} mode={mode} timeout=5m"));
+        lines.extend(["check".into(), "wait 2s".into()]);
+    }
+    lines.iter().map(|line| Step::generated(line)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scenario::Scenario;
+
+    fn drawn(seed: u64, faults: &[FaultKind]) -> String {
+        let steps = Generator::new(Seed(seed), 3, 3, faults.to_vec());
+        let steps = steps.take(2000).collect();
+        Scenario { nodes: 3, steps }.to_string()
+    }
+
+    #[test]
+    fn a_seed_always_gives_the_same_valid_scenario_with_the_chosen_faults() {
+        let all = FaultKind::NAMES.map(|(_, kind)| kind);
+        let text = drawn(7, &all);
+        assert_eq!(text, drawn(7, &all));
+        assert_ne!(text, drawn(8, &all));
+        assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
+        let only_loss = drawn(7, &[FaultKind::Loss]);
+        for (name, kind) in FaultKind::NAMES {
+            let step = format!("try {name} ");
+            assert!(text.contains(&step), "{name}");
+            assert_eq!(only_loss.contains(&step), kind == FaultKind::Loss);
+        }
+    }
+
+    #[test]
+    fn a_seed_of_another_version_is_rejected() {
+        assert_eq!(Seed(7).to_string().parse(), Ok(Seed(7)));
+        assert_eq!("7".parse(), Ok(Seed(7)));
+        let error = "7@0".parse::<Seed>().unwrap_err();
+        assert!(error.contains("another version"), "{error}");
+    }
+}

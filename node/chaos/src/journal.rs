@@ -1,0 +1,196 @@
+//! The record of a run: operations, faults, checks and violations, on one clock.
+
+use std::io::Write;
+use std::sync::Mutex;
+use std::time::Instant;
+
+use serde::Serialize;
+
+use crate::lock;
+
+/// A property that must hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Check {
+    /// No VM runs in two processes.
+    SingleInstance,
+    /// No flushed write is lost or goes back in time.
+    DurableWrites,
+    /// No page differs from what the guest wrote.
+    Memory,
+    /// After healing, every VM that should run does.
+    Recovery,
+    /// No file or process is left behind.
+    Orphans,
+    /// The API's responses are linearizable.
+    Linearizable,
+    /// No daemon panics.
+    Panics,
+    /// The user's probe succeeds.
+    Probe,
+}
+
+impl Check {
+    /// The property, as a sentence.
+    #[must_use]
+    pub fn claim(self) -> &'static str {
+        match self {
+            Self::SingleInstance => "no VM runs twice",
+            Self::DurableWrites => "no flushed write is lost",
+            Self::Memory => "no memory page is wrong",
+            Self::Recovery => "VMs run after healing",
+            Self::Orphans => "no orphan file or process",
+            Self::Linearizable => "the API is linearizable",
+            Self::Panics => "no daemon panics",
+            Self::Probe => "the probe succeeds",
+        }
+    }
+}
+
+/// A breach of a [`Check`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Violation {
+    /// The property that was violated.
+    pub check: Check,
+    /// The evidence.
+    pub message: String,
+}
+
+/// A row of the timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Kind {
+    /// A request to the cluster.
+    Operation,
+    /// An injected fault.
+    Fault,
+    /// A wait for recovery, or a verification.
+    Check,
+    /// Something else that is worth knowing.
+    Note,
+    /// A violation.
+    Violation,
+}
+
+impl Kind {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Operation => "operation",
+            Self::Fault => "fault",
+            Self::Check => "check",
+            Self::Note => "note",
+            Self::Violation => "violation",
+        }
+    }
+}
+
+/// Something that happened.
+#[derive(Clone, Debug, Serialize)]
+pub struct Event {
+    /// What sort of event it is.
+    pub kind: Kind,
+    /// When it began, since the start of the run.
+    pub start_seconds: f64,
+    /// When it ended.
+    pub end_seconds: f64,
+    /// The step or the property.
+    pub text: String,
+    /// The outcome.
+    pub detail: String,
+    /// Whether it succeeded.
+    pub ok: bool,
+}
+
+/// The events and violations of a run. All of its threads write here.
+#[derive(Debug)]
+pub struct Journal {
+    started: Instant,
+    live: bool,
+    events: Mutex<Vec<Event>>,
+    violations: Mutex<Vec<Violation>>,
+}
+
+impl Journal {
+    /// An empty journal. A `live` one prints each event to stderr.
+    #[must_use]
+    pub fn new(live: bool) -> Self {
+        Self {
+            started: Instant::now(),
+            live,
+            events: Mutex::default(),
+            violations: Mutex::default(),
+        }
+    }
+
+    /// The violations so far.
+    #[must_use]
+    pub fn violations(&self) -> Vec<Violation> {
+        lock(&self.violations).clone()
+    }
+
+    pub(crate) fn has_violations(&self) -> bool {
+        !lock(&self.violations).is_empty()
+    }
+
+    pub(crate) fn events(&self) -> Vec<Event> {
+        lock(&self.events).clone()
+    }
+
+    pub(crate) fn seconds(&self) -> f64 {
+        self.started.elapsed().as_secs_f64()
+    }
+
+    /// Records an event that began at `start_seconds`. Returns its index.
+    pub(crate) fn record(
+        &self,
+        kind: Kind,
+        start_seconds: f64,
+        text: &str,
+        outcome: Result<&str, &str>,
+    ) -> usize {
+        let (Ok(detail) | Err(detail)) = outcome;
+        let end_seconds = self.seconds();
+        if self.live {
+            let mark = match (kind, outcome) {
+                (Kind::Violation, _) | (_, Ok(_)) => "",
+                _ => "failed: ",
+            };
+            let colon = if detail.is_empty() { "" } else { ": " };
+            let kind = kind.name();
+            // A closed pipe must not abort the run before it has cleaned up.
+            let _ = writeln!(
+                std::io::stderr(),
+                "{end_seconds:7.1} s  {kind:<9}  {text}{colon}{mark}{detail}"
+            );
+        }
+        let mut events = lock(&self.events);
+        events.push(Event {
+            kind,
+            start_seconds,
+            end_seconds,
+            text: text.into(),
+            detail: detail.into(),
+            ok: outcome.is_ok(),
+        });
+        events.len() - 1
+    }
+
+    /// Extends an event until now.
+    pub(crate) fn extend(&self, index: usize) {
+        lock(&self.events)[index].end_seconds = self.seconds();
+    }
+
+    pub(crate) fn note(&self, text: &str) {
+        self.record(Kind::Note, self.seconds(), text, Ok(""));
+    }
+
+    pub(crate) fn violation(&self, check: Check, message: String) {
+        let violation = Violation { check, message };
+        let mut violations = lock(&self.violations);
+        if !violations.contains(&violation) {
+            let outcome = Err(violation.message.as_str());
+            self.record(Kind::Violation, self.seconds(), check.claim(), outcome);
+            violations.push(violation);
+        }
+    }
+}

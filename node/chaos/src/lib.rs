@@ -1,0 +1,36 @@
+//! Chaos testing of a whole cluster.
+//!
+//! A [scenario] is a list of operations and faults, read from a file or drawn from a seed. [`local`] runs one on a
+//! throwaway cluster, and [`cluster`] runs a harmless one on an existing cluster. The VMs are *canaries*: the built-in
+//! guest, which verifies its memory and numbers its disk writes. Everything that happens goes into a [journal], from
+//! which the [report] is built.
+
+pub mod canary;
+mod checks;
+pub mod cluster;
+mod console;
+mod faults;
+pub mod generate;
+mod history;
+pub mod journal;
+pub mod local;
+pub mod observer;
+mod orphans;
+mod preflight;
+mod probe;
+pub mod report;
+pub mod scenario;
+pub mod shrink;
+mod workload;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The data behind this crate's locks is only appended to, so it stays usable after a panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A string field of an API document; empty if it is missing.
+fn text(value: &serde_json::Value) -> &str {
+    value.as_str().unwrap_or_default()
+}

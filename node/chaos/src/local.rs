@@ -1,0 +1,262 @@
+//! Runs a scenario on a throwaway cluster on this machine.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_lab::{Lab, Place};
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use crate::faults::FaultyLab;
+use crate::generate::{Generator, Seed};
+use crate::history::Clients;
+use crate::journal::{Check, Journal, Kind};
+use crate::observer::Observer;
+use crate::report::Report;
+use crate::scenario::{Action, FaultKind, NODE_NAMES, Operation, Scenario, Step};
+use crate::workload::{Target, Workload, require, retry};
+use crate::{orphans, preflight};
+
+/// How to run a throwaway cluster.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The `godwit` binary that the nodes run.
+    pub program: PathBuf,
+    /// The value of `--processor` for the daemons.
+    pub processor: String,
+    /// The run creates its directory below this one.
+    pub dir: PathBuf,
+    /// How long the cluster may take to recover after healing.
+    pub recovery_timeout: Duration,
+    /// Whether to print progress, and to keep the files of a failed run.
+    pub attended: bool,
+}
+
+/// Where the steps come from.
+#[derive(Clone, Debug)]
+pub enum Plan {
+    /// A scenario, run to its end.
+    Scenario(Scenario),
+    /// Steps that are drawn until the time is up.
+    Random {
+        /// The seed.
+        seed: Seed,
+        /// How long steps are drawn.
+        duration: Duration,
+        /// The number of nodes.
+        nodes: usize,
+        /// The number of VMs.
+        vms: usize,
+        /// The kinds of faults.
+        faults: Vec<FaultKind>,
+    },
+}
+
+impl Plan {
+    /// The numbers of nodes and VMs.
+    fn size(&self) -> (usize, usize) {
+        match self {
+            Self::Random { nodes, vms, .. } => (*nodes, *vms),
+            Self::Scenario(scenario) => {
+                let names = scenario.steps.iter().filter_map(|step| match &step.action {
+                    Action::Operation(Operation::Create { vm, .. }) => Some(vm),
+                    _ => None,
+                });
+                (scenario.nodes, names.collect::<BTreeSet<_>>().len())
+            }
+        }
+    }
+}
+
+/// Runs `plan` until its end or the first violation. Returns the report and the steps that were executed.
+///
+/// # Errors
+/// The run could not be set up. Later errors are in the report.
+pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedError> {
+    let (nodes, vms) = plan.size();
+    preflight::check(&options.dir, nodes, vms)?;
+    let journal = Arc::new(Journal::new(options.attended));
+    let lab = Lab::new(godwit_lab::Options {
+        program: options.program.clone(),
+        processor: options.processor.clone(),
+        name: "chaos".into(),
+        nodes: NODE_NAMES[..nodes]
+            .iter()
+            .map(|&name| name.into())
+            .collect(),
+        place: Place::Below(options.dir.clone()),
+        faults: true,
+        interruptible: true,
+    })?;
+    let seed = match plan {
+        Plan::Random { seed, .. } => Some(seed.to_string()),
+        Plan::Scenario(_) => None,
+    };
+    let with = seed
+        .as_ref()
+        .map_or(String::new(), |seed| format!(", seed {seed}"));
+    journal.note(&format!(
+        "starting {nodes} nodes in {}{with}",
+        lab.dir().display()
+    ));
+    let left_out = left_out(&lab);
+    left_out
+        .iter()
+        .for_each(|what| journal.note(&format!("left out: {what}")));
+    let mut run = Run {
+        workload: Workload::new(&journal),
+        target: FaultyLab::new(lab, journal.clone()),
+        timeout: options.recovery_timeout,
+        executed: Vec::new(),
+        api_calls: 0,
+    };
+    let observer = Observer::start(run.target.lab.data_dirs(), run.workload.canaries.clone());
+    let result = run.execute(plan);
+    let samples = observer.finish();
+    run.check_panics();
+    let total = run.workload.canaries.total();
+    let operations = run.executed.len() as u64;
+    let checks = [
+        (Check::SingleInstance, samples, "samples of VM processes"),
+        (Check::DurableWrites, total.flushed_writes, "flushed writes"),
+        (Check::Memory, total.memory_checks, "reports of canaries"),
+        (
+            Check::Recovery,
+            run.workload.recoveries_ms.len() as u64,
+            "recoveries",
+        ),
+        (Check::Orphans, operations, "steps"),
+        (Check::Linearizable, run.api_calls, "calls"),
+        (Check::Panics, nodes as u64, "logs"),
+    ];
+    let mut report = Report::new(&run.workload, &checks, result.err());
+    (report.seed, report.left_out) = (seed, left_out);
+    let interrupted = report.error.as_ref().map(CodedError::code) == Some(ErrorCode::Cancelled);
+    if !report.ok && options.attended && (!interrupted || journal.has_violations()) {
+        run.target.lab.keep_files();
+        report.logs = Some(run.target.lab.dir().display().to_string());
+    }
+    let steps = run.executed;
+    Ok((report, Scenario { nodes, steps }))
+}
+
+fn left_out(lab: &Lab) -> Vec<String> {
+    let disks = lab.no_disks.iter();
+    let disks = disks.map(|why| format!("power-cut, full-disk and slow-disk ({why})"));
+    let router = lab.no_router.iter();
+    let router = router.map(|why| format!("network faults on migration traffic ({why})"));
+    disks.chain(router).collect()
+}
+
+struct Run {
+    workload: Workload,
+    target: FaultyLab,
+    timeout: Duration,
+    executed: Vec<Step>,
+    api_calls: u64,
+}
+
+impl Run {
+    fn execute(&mut self, plan: &Plan) -> Result<(), CodedError> {
+        let lab = &mut self.target.lab;
+        lab.form()?;
+        let apis: Vec<_> = (0..lab.names().len()).map(|node| lab.api(node)).collect();
+        let clients = Clients::start(&apis);
+        let steps: Box<dyn Iterator<Item = Step>> = match plan.clone() {
+            Plan::Scenario(scenario) => Box::new(scenario.steps.into_iter()),
+            Plan::Random {
+                seed,
+                duration,
+                nodes,
+                vms,
+                mut faults,
+            } => {
+                faults.retain(|kind| !kind.needs_disk() || lab.no_disks.is_none());
+                let deadline = Instant::now() + duration;
+                let steps = Generator::new(seed, nodes, vms, faults);
+                Box::new(steps.take_while(move |_| Instant::now() < deadline))
+            }
+        };
+        let journal = self.workload.journal.clone();
+        for step in steps.take_while(|_| !journal.has_violations()) {
+            self.executed.push(step.clone());
+            self.step(&step)?;
+        }
+        self.check()?;
+        self.api_calls = clients.check(&journal);
+        if !journal.has_violations() {
+            self.workload.check_disks(&mut self.target, self.timeout)?;
+        }
+        self.check_orphans()?;
+        if !journal.has_violations() {
+            let deleted = self.workload.delete_all(&mut self.target, self.timeout);
+            self.workload.judge(deleted, Check::Orphans, self.timeout)?;
+        }
+        self.check_orphans()
+    }
+
+    fn step(&mut self, step: &Step) -> Result<(), CodedError> {
+        let (workload, target) = (&mut self.workload, &mut self.target);
+        match &step.action {
+            Action::Wait(time) => target.sleep(*time),
+            Action::Heal => target.heal(),
+            Action::Check => self.check(),
+            Action::Operation(operation) => workload.step(target, step, Kind::Operation, |w, t| {
+                w.perform(t, operation)
+            }),
+            Action::WaitWrites { vm, node } => workload.step(target, step, Kind::Check, |w, t| {
+                w.wait_writes(t, vm, node.as_ref())
+            }),
+            Action::Fault(fault) if fault.kind.needs_disk() && target.lab.no_disks.is_some() => {
+                workload.journal.note(&format!("skipped: {}", step.text));
+                Ok(())
+            }
+            Action::Fault(fault) => workload.step(target, step, Kind::Fault, |w, t| {
+                t.inject(w, fault, &step.text)
+            }),
+        }
+    }
+
+    fn check(&mut self) -> Result<(), CodedError> {
+        self.target.heal()?;
+        let recovered = self
+            .workload
+            .check_recovery(&mut self.target, self.timeout)?;
+        if let (Some(time), Some(_)) = (recovered, self.target.healed.take()) {
+            self.workload.recoveries_ms.push(time.as_secs_f64() * 1e3);
+        }
+        Ok(())
+    }
+
+    fn check_orphans(&mut self) -> Result<(), CodedError> {
+        if self.workload.journal.has_violations() {
+            return Ok(());
+        }
+        let clean = retry(&mut self.target, self.timeout, |target| {
+            let api = target.api();
+            let (vms, volumes) = (api.list("/v1/guests")?, api.list("/v1/volumes")?);
+            let found = orphans::find(&target.lab, &vms, &volumes);
+            if !found.is_empty() {
+                target.sleep(Duration::from_millis(200))?;
+            }
+            require(found.is_empty(), || found.join(", "))
+        });
+        self.workload
+            .judge(clean, Check::Orphans, self.timeout)
+            .map(drop)
+    }
+
+    fn check_panics(&self) {
+        for (index, name) in self.target.lab.names().iter().enumerate() {
+            let log = fs::read(self.target.lab.log(index)).unwrap_or_default();
+            let log = String::from_utf8_lossy(&log);
+            let mut lines = log.lines().skip_while(|line| !line.contains("panicked at"));
+            if let Some(place) = lines.next() {
+                let message = format!("node {name}: {place} {}", lines.next().unwrap_or_default());
+                self.workload.journal.violation(Check::Panics, message);
+            }
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Compares the files and processes of a lab with what the cluster says exists.
+
+use std::fs;
+use std::path::Path;
+
+use godwit_lab::processes::Role;
+use godwit_lab::{Lab, SHARED_POOL};
+use godwit_proto::id::VolumeId;
+use serde_json::Value;
+
+use crate::canary::key;
+use crate::text;
+
+/// Describes each file and process that none of `vms` and `volumes` explains. No migration may be in progress.
+pub(crate) fn find(lab: &Lab, vms: &[Value], volumes: &[Value]) -> Vec<String> {
+    let mut found = stray_files(&lab.dir().join(SHARED_POOL), None, volumes);
+    for (index, (name, dir)) in lab.names().iter().zip(lab.data_dirs()).enumerate() {
+        found.extend(stray_files(&dir.join("guest-volumes"), Some(name), volumes));
+        let here = vms.iter().filter(|vm| vm["node"]["name"] == **name);
+        let mut expected: Vec<_> = here.map(|vm| key(text(&vm["id"]))).collect();
+        let processes = lab.processes(index).into_iter();
+        let mut sockets: Vec<_> = processes.filter(|found| found.role == Role::Vm).collect();
+        sockets.dedup_by(|one, other| one.path == other.path);
+        for process in sockets {
+            let socket = process.path.to_string_lossy();
+            match expected.iter().position(|id| socket.contains(id)) {
+                Some(at) => drop(expected.swap_remove(at)),
+                None => found.push(format!("process {} at {socket}", process.pid)),
+            }
+        }
+    }
+    found
+}
+
+/// The files in a pool's directory that are named after a volume and are not its one copy.
+fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Value]) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let stray =
+        entries.filter(|entry| is_stray(&entry.file_name().to_string_lossy(), node, volumes));
+    let describe = |entry: fs::DirEntry| format!("file {}", entry.path().display());
+    stray.map(describe).collect()
+}
+
+fn is_stray(file: &str, node: Option<&str>, volumes: &[Value]) -> bool {
+    let stem = file.split('.').next().unwrap_or_default();
+    let is_it = |volume: &Value| volume["id"] == file && volume["node"]["name"].as_str() == node;
+    stem.parse::<VolumeId>().is_ok() && !volumes.iter().any(is_it)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_copy_that_the_cluster_names_is_no_orphan() {
+        let id = VolumeId::from_bytes([7; 16]).to_string();
+        let volumes = [serde_json::json!({ "id": id, "node": { "name": "a" } })];
+        assert!(!is_stray(&id, Some("a"), &volumes));
+        assert!(!is_stray("godwit-pool.json", Some("a"), &volumes));
+        assert!(is_stray(&id, Some("b"), &volumes));
+        assert!(is_stray(&id, Some("a"), &[]));
+        assert!(is_stray(&format!("{id}.arriving"), Some("a"), &volumes));
+    }
+}

@@ -1,0 +1,260 @@
+//! The result of a run, as a table, JSON, JUnit XML or HTML.
+
+mod html;
+mod junit;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use godwit_proto::codes::CodedError;
+use serde::{Serialize, Serializer};
+
+use crate::journal::{Check, Event, Kind, Violation};
+use crate::workload::Workload;
+
+/// The result of a run. Serializes to the JSON report.
+#[derive(Clone, Debug, Serialize)]
+pub struct Report {
+    /// Whether the run finished without a violation.
+    pub ok: bool,
+    /// The seed, if the steps were drawn from one.
+    pub seed: Option<String>,
+    /// The length of the run.
+    pub seconds: f64,
+    /// The number of operations.
+    pub operations: usize,
+    /// How many of them failed, which faults may cause.
+    pub failed_operations: usize,
+    /// The number of faults by kind.
+    pub faults: BTreeMap<String, usize>,
+    /// The faults that this machine or user cannot inject, with the reason.
+    pub left_out: Vec<String>,
+    /// The downtime of completed migrations.
+    pub downtime_ms: Option<Percentiles>,
+    /// The time from healing until all VMs made progress.
+    pub recovery_ms: Option<Percentiles>,
+    /// The properties that were checked.
+    pub checks: Vec<Checked>,
+    /// The violations, in order.
+    pub violations: Vec<Violation>,
+    /// Why the run ended early, other than by a violation.
+    #[serde(serialize_with = "as_text")]
+    pub error: Option<CodedError>,
+    /// The directory with the logs of a failed run.
+    pub logs: Option<String>,
+    /// The scenario file that reproduces a violation.
+    pub scenario: Option<String>,
+    /// The timeline.
+    pub events: Vec<Event>,
+}
+
+/// A property, and how much evidence it was checked against.
+#[derive(Clone, Debug, Serialize)]
+pub struct Checked {
+    /// The property.
+    pub check: Check,
+    /// The number of violations.
+    pub violations: usize,
+    /// The amount of evidence.
+    pub samples: u64,
+    /// What `samples` counts.
+    pub unit: &'static str,
+}
+
+/// A distribution, by nearest rank.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Percentiles {
+    /// The number of values.
+    pub count: usize,
+    /// The median.
+    pub p50: f64,
+    /// The 90th percentile.
+    pub p90: f64,
+    /// The 99th percentile.
+    pub p99: f64,
+    /// The maximum.
+    pub max: f64,
+}
+
+impl Percentiles {
+    fn of(mut values: Vec<f64>) -> Option<Self> {
+        values.sort_by(f64::total_cmp);
+        let (count, max) = (values.len(), *values.last()?);
+        let [p50, p90, p99] = [50, 90, 99].map(|p| values[(count * p).div_ceil(100) - 1]);
+        Some(Self {
+            count,
+            p50,
+            p90,
+            p99,
+            max,
+        })
+    }
+}
+
+impl Report {
+    pub(crate) fn new(
+        workload: &Workload,
+        checks: &[(Check, u64, &'static str)],
+        error: Option<CodedError>,
+    ) -> Self {
+        let (events, violations) = (workload.journal.events(), workload.journal.violations());
+        let of = |kind| events.iter().filter(move |event| event.kind == kind);
+        let mut faults = BTreeMap::new();
+        for event in of(Kind::Fault).filter(|event| event.ok) {
+            let kind = event.text.split(' ').next().unwrap_or_default();
+            *faults.entry(kind.to_owned()).or_default() += 1;
+        }
+        let checked = |&(check, samples, unit): &(Check, u64, &'static str)| Checked {
+            check,
+            violations: violations.iter().filter(|v| v.check == check).count(),
+            samples,
+            unit,
+        };
+        Self {
+            ok: violations.is_empty() && error.is_none(),
+            seed: None,
+            seconds: workload.journal.seconds(),
+            operations: of(Kind::Operation).count(),
+            failed_operations: of(Kind::Operation).filter(|event| !event.ok).count(),
+            faults,
+            left_out: Vec::new(),
+            downtime_ms: Percentiles::of(workload.downtimes_ms.values().copied().collect()),
+            recovery_ms: Percentiles::of(workload.recoveries_ms.clone()),
+            checks: checks.iter().map(checked).collect(),
+            violations,
+            error,
+            logs: None,
+            scenario: None,
+            events,
+        }
+    }
+}
+
+/// The summary table.
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{:<28}{:>10}  EVIDENCE", "CHECK", "VIOLATIONS")?;
+        for Checked {
+            check,
+            violations,
+            samples,
+            unit,
+        } in &self.checks
+        {
+            writeln!(f, "{:<28}{violations:>10}  {samples} {unit}", check.claim())?;
+        }
+        writeln!(
+            f,
+            "\n{:<20}   COUNT       P50       P90       P99       MAX",
+            ""
+        )?;
+        let rows = [
+            ("downtime (ms)", self.downtime_ms),
+            ("recovery (ms)", self.recovery_ms),
+        ];
+        for (name, row) in rows {
+            match row {
+                Some(Percentiles {
+                    count,
+                    p50,
+                    p90,
+                    p99,
+                    max,
+                }) => {
+                    writeln!(
+                        f,
+                        "{name:<20}{count:>8}{p50:>10.1}{p90:>10.1}{p99:>10.1}{max:>10.1}"
+                    )?;
+                }
+                None => writeln!(f, "{name:<20}{:>8}", 0)?,
+            }
+        }
+        let (all, failed) = (self.operations, self.failed_operations);
+        writeln!(
+            f,
+            "\nOperations: {all}, of which {failed} failed (faults may cause that)"
+        )?;
+        let faults = self
+            .faults
+            .iter()
+            .map(|(kind, count)| format!("{count} {kind}"));
+        let faults = faults.collect::<Vec<_>>().join(", ");
+        let lines = (!faults.is_empty())
+            .then_some(("Faults", &faults))
+            .into_iter();
+        let lines = lines
+            .chain(self.left_out.iter().map(|what| ("Left out", what)))
+            .chain(self.seed.iter().map(|seed| ("Seed", seed)))
+            .chain(self.violations.iter().map(|v| ("VIOLATION", &v.message)))
+            .chain(self.logs.iter().map(|dir| ("Logs", dir)));
+        for (label, value) in lines {
+            writeln!(f, "{label}: {value}")?;
+        }
+        if let Some(file) = &self.scenario {
+            writeln!(f, "Reproduce: godwit chaos replay {file}")?;
+        }
+        let verdict = match (self.ok, self.violations.is_empty()) {
+            (true, _) => "PASSED",
+            (false, true) => "INCOMPLETE",
+            (false, false) => "FAILED",
+        };
+        write!(f, "\n{verdict} after {:.1} s", self.seconds)
+    }
+}
+
+fn as_text<S: Serializer>(error: &Option<CodedError>, serializer: S) -> Result<S::Ok, S::Error> {
+    error
+        .as_ref()
+        .map(ToString::to_string)
+        .serialize(serializer)
+}
+
+/// Escapes text for XML and HTML, in content and in attributes. Messages quote guests and users.
+fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    for c in text.chars() {
+        match c {
+            '&' | '<' | '>' | '"' | '\'' | '\n' => escaped += &format!("&#{};", u32::from(c)),
+            // XML 1.0 cannot represent these at all.
+            '\0'..='\u{1f}' | '\u{fffe}' | '\u{ffff}' => escaped.push('\u{fffd}'),
+            c => escaped.push(c),
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::journal::Journal;
+
+    #[test]
+    fn percentiles_are_by_nearest_rank() {
+        let found = Percentiles::of((1..=200).rev().map(f64::from).collect()).unwrap();
+        let found = [found.p50, found.p90, found.p99, found.max];
+        assert_eq!(found, [100.0, 180.0, 198.0, 200.0]);
+        assert_eq!(Percentiles::of(Vec::new()), None);
+    }
+
+    #[test]
+    fn a_violation_is_in_every_format_and_cannot_inject_markup() {
+        let journal = Arc::new(Journal::new(false));
+        journal.violation(Check::Memory, "<script>\"\u{1b}wrong".into());
+        let report = Report::new(
+            &Workload::new(&journal),
+            &[(Check::Memory, 1, "pages")],
+            None,
+        );
+        assert!(!report.ok && report.to_string().contains("FAILED"));
+        assert!(report.junit().contains("failures=\"1\""));
+        for markup in [report.html(), report.junit()] {
+            assert!(
+                markup.contains("&#60;script&#62;&#34;\u{fffd}wrong"),
+                "{markup}"
+            );
+            assert!(!markup.contains("<script"));
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Scenarios: the steps of a run, one per line. `docs/guide/chaos.md` describes the format.
+
+mod parse;
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+pub use parse::{ParseError, parse_duration};
+
+/// The version of the file format.
+pub const VERSION: u32 = 1;
+/// The names of the nodes, as many as a scenario can have.
+pub const NODE_NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
+
+/// The size of a cluster and what happens to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scenario {
+    /// The number of nodes.
+    pub nodes: usize,
+    /// The steps, in order.
+    pub steps: Vec<Step>,
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "version {VERSION}\nnodes {}\n", self.nodes)?;
+        self.steps.iter().try_for_each(|step| writeln!(f, "{step}"))
+    }
+}
+
+/// A line of a scenario.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Whether the step may fail (`try`).
+    pub(crate) optional: bool,
+    pub(crate) action: Action,
+    /// The line without `try` and comment.
+    pub(crate) text: String,
+    /// The line number in the file; 0 for a generated step.
+    pub(crate) line: usize,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let prefix = if self.optional { "try " } else { "" };
+        write!(f, "{prefix}{}", self.text)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Operation(Operation),
+    Fault(Fault),
+    Wait(Duration),
+    WaitWrites { vm: String, node: Option<NodeRef> },
+    Heal,
+    Check,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Create {
+        vm: String,
+        disk: DiskKind,
+        node: Option<NodeRef>,
+    },
+    Start(String),
+    Stop(String),
+    Delete(String),
+    Migrate(Migrate),
+    Cancel(String),
+    Drain(NodeRef),
+    Restore(NodeRef),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskKind {
+    Local,
+    Shared,
+    None,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Migrate {
+    pub(crate) vm: String,
+    pub(crate) to: Option<NodeRef>,
+    pub(crate) mode: Option<&'static str>,
+    pub(crate) bandwidth: Option<u64>,
+    pub(crate) downtime_limit: Option<Duration>,
+    pub(crate) timeout: Option<Duration>,
+    /// The step returns when the migration has come this far.
+    pub(crate) until: Stage,
+}
+
+/// The steps of a migration that faults can be aimed at, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    Started,
+    Copying,
+    WindowOpen,
+    Switching,
+    HandedOver,
+    Finished,
+}
+
+impl Stage {
+    pub(crate) const NAMES: [(&str, Self); 6] = [
+        ("started", Self::Started),
+        ("copying", Self::Copying),
+        ("window-open", Self::WindowOpen),
+        ("switching", Self::Switching),
+        ("handed-over", Self::HandedOver),
+        ("finished", Self::Finished),
+    ];
+}
+
+/// A node, by name or by its role when the step runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum NodeRef {
+    Named(String),
+    Leader,
+    /// The node that runs a VM.
+    Host(String),
+    /// The ends of a VM's latest migration.
+    Source(String),
+    Target(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Fault {
+    pub(crate) kind: FaultKind,
+    pub(crate) node: NodeRef,
+    /// The VM whose process on `node` is hit.
+    pub(crate) vm: Option<String>,
+    /// The other end of the impaired links; all other nodes by default.
+    pub(crate) peer: Option<NodeRef>,
+    /// Which of the node's links are impaired: incoming, outgoing.
+    pub(crate) directions: (bool, bool),
+    pub(crate) link: godwit_lab::links::Link,
+    /// How long the fault lasts; until the next `heal` or `check` by default.
+    pub(crate) duration: Option<Duration>,
+}
+
+/// A kind of fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FaultKind {
+    /// SIGKILL for a daemon.
+    KillDaemon,
+    /// SIGSTOP for a daemon.
+    FreezeDaemon,
+    /// SIGKILL for a VM process.
+    KillVm,
+    /// SIGSTOP for a VM process.
+    FreezeVm,
+    /// SIGKILL for all processes of a node.
+    KillNode,
+    /// SIGSTOP for all processes of a node.
+    FreezeNode,
+    /// As `KillNode`, and unsynced writes are discarded.
+    PowerCut,
+    /// All packets are dropped.
+    Partition,
+    /// Packets are delayed.
+    Delay,
+    /// Some packets are dropped.
+    Loss,
+    /// A node's disk has no free space.
+    FullDisk,
+    /// A node's disk stalls again and again.
+    SlowDisk,
+}
+
+impl FaultKind {
+    /// All kinds, with their names.
+    pub const NAMES: [(&str, Self); 12] = [
+        ("kill-daemon", Self::KillDaemon),
+        ("freeze-daemon", Self::FreezeDaemon),
+        ("kill-vm", Self::KillVm),
+        ("freeze-vm", Self::FreezeVm),
+        ("kill-node", Self::KillNode),
+        ("freeze-node", Self::FreezeNode),
+        ("power-cut", Self::PowerCut),
+        ("partition", Self::Partition),
+        ("delay", Self::Delay),
+        ("loss", Self::Loss),
+        ("full-disk", Self::FullDisk),
+        ("slow-disk", Self::SlowDisk),
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        let found = Self::NAMES.iter().find(|(_, kind)| *kind == self);
+        found.map_or("", |(name, _)| name)
+    }
+
+    /// Whether the fault needs a node with a loop device, and so root.
+    pub(crate) fn needs_disk(self) -> bool {
+        matches!(self, Self::PowerCut | Self::FullDisk | Self::SlowDisk)
+    }
+}
+
+impl FromStr for FaultKind {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        parse::choice("fault", name, &Self::NAMES)
+    }
+}

@@ -1,0 +1,356 @@
+//! Reads scenario files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use godwit_lab::links::Link;
+use godwit_system::size::Size;
+
+use super::{
+    Action, DiskKind, Fault, FaultKind, Migrate, NODE_NAMES, NodeRef, Operation, Scenario, Stage,
+    Step, VERSION,
+};
+
+const OPERATIONS: &str =
+    "create, start, stop, delete, migrate, cancel, drain, restore, wait, wait-writes, heal, check";
+const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
+const MAX_NAME_BYTES: usize = 40;
+
+/// A mistake in a scenario file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ParseError {
+    /// The line number, from 1.
+    pub line: usize,
+    /// What is wrong.
+    pub message: String,
+}
+
+impl fmt::Display for ParseError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {}: {}", self.line, self.message)
+    }
+}
+
+impl FromStr for Scenario {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let (mut nodes, mut steps, mut vms) = (3, Vec::new(), BTreeSet::new());
+        for (line, text) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+            let error = |message: String| ParseError { line, message };
+            let text = text.split('#').next().unwrap_or_default();
+            let words: Vec<_> = text.split_whitespace().collect();
+            match words[..] {
+                [] => {}
+                ["version", version] if version.parse() == Ok(VERSION) => {}
+                ["version", ..] => {
+                    return Err(error(format!(
+                        "this release reads only scenarios of version {VERSION}"
+                    )));
+                }
+                ["nodes", ..] => {
+                    let count = words[1..].join(" ").parse().ok();
+                    let most = NODE_NAMES.len();
+                    let count = count.filter(|n| (2..=most).contains(n) && steps.is_empty());
+                    let rule = format!("`nodes` takes 2 to {most} and precedes the steps");
+                    nodes = count.ok_or(error(rule))?;
+                }
+                _ => {
+                    let known = Known {
+                        nodes: &NODE_NAMES[..nodes],
+                        vms: Some(&vms),
+                    };
+                    let step = known.step(&words).map_err(error)?;
+                    if let Action::Operation(Operation::Create { vm, .. }) = &step.action {
+                        vms.insert(vm.clone());
+                    }
+                    steps.push(Step { line, ..step });
+                }
+            }
+        }
+        if steps.is_empty() {
+            let (line, message) = (1, "the scenario has no steps".into());
+            return Err(ParseError { line, message });
+        }
+        Ok(Self { nodes, steps })
+    }
+}
+
+impl Step {
+    /// A step that this program has written.
+    pub(crate) fn generated(text: &str) -> Self {
+        let known = Known {
+            nodes: &NODE_NAMES,
+            vms: None,
+        };
+        let words: Vec<_> = text.split_whitespace().collect();
+        known.step(&words).expect("generated steps are valid")
+    }
+}
+
+/// Parses a duration such as `500ms`, `30s`, `5m` or `2h`.
+///
+/// # Errors
+/// The text is no duration, or more than a week.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let units = [("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
+    let seconds = units
+        .iter()
+        .find_map(|(unit, factor)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * factor));
+    let seconds = seconds.or((text == "0").then_some(0.0));
+    let time = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    time.filter(|time| *time <= MAX_DURATION).ok_or_else(|| {
+        format!("{text:?} is not a duration of up to a week; write it as in 500ms, 30s or 5m")
+    })
+}
+
+pub(super) fn choice<T: Copy>(what: &str, name: &str, all: &[(&str, T)]) -> Result<T, String> {
+    let found = all.iter().find(|(known, _)| *known == name);
+    found.map(|(_, value)| *value).ok_or_else(|| {
+        let names: Vec<_> = all.iter().map(|(name, _)| *name).collect();
+        format!("unknown {what} {name:?}; use one of {}", names.join(", "))
+    })
+}
+
+/// The names that a step may use.
+struct Known<'a> {
+    nodes: &'a [&'a str],
+    /// `None` allows any.
+    vms: Option<&'a BTreeSet<String>>,
+}
+
+/// The words after a step's verb.
+struct Arguments<'a> {
+    verb: &'a str,
+    subject: Option<&'a str>,
+    options: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> Arguments<'a> {
+    fn new(verb: &'a str, words: &[&'a str]) -> Result<Self, String> {
+        let (mut subject, mut options) = (None, BTreeMap::new());
+        for word in words {
+            let repeated = match word.split_once('=') {
+                Some((key, value)) => options.insert(key, value).is_some(),
+                None => subject.replace(*word).is_some(),
+            };
+            if repeated {
+                return Err(format!("unexpected {word:?}"));
+            }
+        }
+        Ok(Self {
+            verb,
+            subject,
+            options,
+        })
+    }
+
+    fn subject(&mut self, what: &str) -> Result<&'a str, String> {
+        let subject = self.subject.take();
+        subject.ok_or_else(|| format!("`{}` needs {what}", self.verb))
+    }
+
+    fn option<T>(
+        &mut self,
+        key: &str,
+        parse: impl FnOnce(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, String> {
+        self.options.remove(key).map(parse).transpose()
+    }
+
+    fn finish(self) -> Result<(), String> {
+        match self.subject.or(self.options.into_keys().next()) {
+            Some(word) => Err(format!("`{}` does not take {word:?}", self.verb)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Known<'_> {
+    fn step(&self, words: &[&str]) -> Result<Step, String> {
+        let (optional, words) = match words {
+            ["try", rest @ ..] => (true, rest),
+            _ => (false, words),
+        };
+        let (verb, rest) = words.split_first().ok_or("`try` needs a step")?;
+        let mut args = Arguments::new(verb, rest)?;
+        let action = match *verb {
+            "wait" => Action::Wait(parse_duration(args.subject("a duration")?)?),
+            "wait-writes" => Action::WaitWrites {
+                vm: self.vm(args.subject("a VM")?)?,
+                node: args.option("node", |name| self.node(name))?,
+            },
+            "heal" => Action::Heal,
+            "check" => Action::Check,
+            _ => match verb.parse() {
+                Ok(kind) => Action::Fault(self.fault(kind, &mut args)?),
+                Err(_) => Action::Operation(self.operation(&mut args)?),
+            },
+        };
+        args.finish()?;
+        Ok(Step {
+            optional,
+            action,
+            text: words.join(" "),
+            line: 0,
+        })
+    }
+
+    fn operation(&self, args: &mut Arguments<'_>) -> Result<Operation, String> {
+        let disks = [
+            ("local", DiskKind::Local),
+            ("shared", DiskKind::Shared),
+            ("none", DiskKind::None),
+        ];
+        let modes = ["pre-copy", "post-copy", "hybrid"].map(|mode| (mode, mode));
+        Ok(match args.verb {
+            "create" => Operation::Create {
+                vm: new_name(args.subject("a name")?)?,
+                disk: (args.option("disk", |name| choice("disk", name, &disks))?)
+                    .unwrap_or(DiskKind::Local),
+                node: args.option("node", |name| self.node(name))?,
+            },
+            "start" => Operation::Start(self.vm(args.subject("a VM")?)?),
+            "stop" => Operation::Stop(self.vm(args.subject("a VM")?)?),
+            "delete" => Operation::Delete(self.vm(args.subject("a VM")?)?),
+            "cancel" => Operation::Cancel(self.vm(args.subject("a VM")?)?),
+            "drain" => Operation::Drain(self.node(args.subject("a node")?)?),
+            "restore" => Operation::Restore(self.node(args.subject("a node")?)?),
+            "migrate" => Operation::Migrate(Migrate {
+                vm: self.vm(args.subject("a VM")?)?,
+                to: args.option("to", |name| self.node(name))?,
+                mode: args.option("mode", |name| choice("mode", name, &modes))?,
+                bandwidth: args.option("bandwidth", |text| Ok(text.parse::<Size>()?.0))?,
+                downtime_limit: args.option("downtime-limit", parse_duration)?,
+                timeout: args.option("timeout", parse_duration)?,
+                until: (args.option("until", |name| choice("step", name, &Stage::NAMES))?)
+                    .unwrap_or(Stage::Finished),
+            }),
+            verb => {
+                let faults = FaultKind::NAMES.map(|(name, _)| name).join(", ");
+                return Err(format!(
+                    "unknown operation or fault {verb:?}; use one of {OPERATIONS}, {faults}"
+                ));
+            }
+        })
+    }
+
+    fn fault(&self, kind: FaultKind, args: &mut Arguments<'_>) -> Result<Fault, String> {
+        let (vm, node) = match kind {
+            FaultKind::KillVm | FaultKind::FreezeVm => {
+                let vm = self.vm(args.subject("a VM")?)?;
+                let node = args.option("node", |name| self.node(name))?;
+                (Some(vm.clone()), node.unwrap_or(NodeRef::Host(vm)))
+            }
+            _ => (None, self.node(args.subject("a node")?)?),
+        };
+        let percent = |text: &str| {
+            let percent = text.parse().ok().filter(|n| (1..=100).contains(n));
+            percent.ok_or_else(|| format!("{text:?} is not a number from 1 to 100"))
+        };
+        let mut link = Link::default();
+        match kind {
+            FaultKind::Partition => link.loss_percent = 100,
+            FaultKind::Loss => link.loss_percent = args.option("percent", percent)?.unwrap_or(10),
+            FaultKind::Delay => {
+                let delay = args.option("by", parse_duration)?;
+                link.delay = delay.unwrap_or(Duration::from_millis(50));
+            }
+            _ => {}
+        }
+        let (mut peer, mut directions) = (None, None);
+        if matches!(
+            kind,
+            FaultKind::Partition | FaultKind::Loss | FaultKind::Delay
+        ) {
+            let all = [
+                ("in", (true, false)),
+                ("out", (false, true)),
+                ("both", (true, true)),
+            ];
+            peer = args.option("peer", |name| self.node(name))?;
+            directions = args.option("direction", |name| choice("direction", name, &all))?;
+        }
+        let duration = match kind {
+            FaultKind::KillVm => Some(Duration::ZERO),
+            _ => args.option("for", parse_duration)?,
+        };
+        Ok(Fault {
+            kind,
+            node,
+            vm,
+            peer,
+            directions: directions.unwrap_or((true, true)),
+            link,
+            duration,
+        })
+    }
+
+    fn vm(&self, name: &str) -> Result<String, String> {
+        match self.vms.is_none_or(|vms| vms.contains(name)) {
+            true => Ok(name.into()),
+            false => Err(format!("unknown VM {name:?}; no earlier line creates it")),
+        }
+    }
+
+    fn node(&self, name: &str) -> Result<NodeRef, String> {
+        match name.split_once(':') {
+            Some(("host", vm)) => self.vm(vm).map(NodeRef::Host),
+            Some(("source", vm)) => self.vm(vm).map(NodeRef::Source),
+            Some(("target", vm)) => self.vm(vm).map(NodeRef::Target),
+            None if name == "leader" => Ok(NodeRef::Leader),
+            None if self.nodes.contains(&name) => Ok(NodeRef::Named(name.into())),
+            _ => Err(format!(
+                "unknown node {name:?}; use one of {}, leader, host:VM, source:VM, target:VM",
+                self.nodes.join(", ")
+            )),
+        }
+    }
+}
+
+fn new_name(name: &str) -> Result<String, String> {
+    let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let is_valid = name.chars().all(allowed)
+        && name.starts_with(|c: char| c.is_ascii_lowercase())
+        && !name.ends_with('-')
+        && name.len() <= MAX_NAME_BYTES;
+    is_valid.then(|| name.into()).ok_or_else(|| {
+        format!("{name:?} is not a valid name; use a letter, then a-z, 0-9 and dashes, {MAX_NAME_BYTES} at most")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mistake_is_reported_with_its_line() {
+        for (line, message) in [
+            ("meteor a", "unknown operation or fault \"meteor\""),
+            (
+                "kill-node d",
+                "unknown node \"d\"; use one of a, b, c, leader",
+            ),
+            ("kill-node target:db", "unknown VM \"db\""),
+            ("kill-node", "needs a node"),
+            ("kill-node a b", "unexpected \"b\""),
+            ("kill-node a percent=3", "does not take \"percent\""),
+            ("loss a percent=101", "from 1 to 100"),
+            ("migrate web until=lunch", "unknown step \"lunch\""),
+            ("wait -1s", "not a duration"),
+            ("wait 1e30h", "not a duration"),
+            ("create a/b", "not a valid name"),
+            ("version 2", "version 1"),
+            ("nodes 5", "precedes the steps"),
+            ("try", "needs a step"),
+        ] {
+            let text = format!("# comment\n\ncreate web\r\n{line} # why\n");
+            let error = text.parse::<Scenario>().unwrap_err();
+            assert_eq!(error.line, 4, "{line}");
+            assert!(error.message.contains(message), "{error}");
+        }
+        assert!("# nothing".parse::<Scenario>().is_err());
+    }
+}

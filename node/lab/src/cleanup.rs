@@ -1,0 +1,177 @@
+//! Removes a lab, even after its creator was killed.
+//!
+//! The creator holds a lock on a manifest that lists the lab's files. A watchdog process removes the lab when the
+//! creator exits without dismissing it. If both are killed, the next lab in the same place finds the manifest unlocked.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use rustix::mount::{UnmountFlags, unmount};
+
+use crate::kernel::LoopMount;
+use crate::processes;
+
+/// The hidden subcommand that calls [`watch`].
+pub const WATCHDOG_COMMAND: &str = "lab-watchdog";
+const MANIFEST: &str = "godwit-lab.lock";
+/// In a manifest: the lab created the directory itself.
+const WHOLE: &str = ".";
+
+/// The creator's hold on a lab's directory.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    dir: PathBuf,
+    _lock: File,
+    watchdog: Child,
+}
+
+impl Claim {
+    /// Claims the `entries` of `dir`, and `dir` itself if it `is_new`.
+    pub(crate) fn new(
+        program: &Path,
+        dir: &Path,
+        entries: &[String],
+        is_new: bool,
+    ) -> io::Result<Self> {
+        if let Some(taken) = entries.iter().find(|entry| dir.join(entry).exists()) {
+            return Err(io::Error::other(format!("{taken} already exists there")));
+        }
+        let mut lock = File::create_new(dir.join(MANIFEST))?;
+        lock.lock()?;
+        let whole = if is_new { WHOLE } else { "" };
+        lock.write_all(format!("{}\n{whole}", entries.join("\n")).as_bytes())?;
+        let watchdog = Command::new(program)
+            .arg(WATCHDOG_COMMAND)
+            .arg(dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            // Signals for the creator's process group must not reach it.
+            .process_group(0)
+            .spawn()?;
+        Ok(Self {
+            dir: dir.into(),
+            _lock: lock,
+            watchdog,
+        })
+    }
+
+    /// Leaves whatever remains of the lab to the user.
+    pub(crate) fn release(mut self) {
+        let _ = fs::remove_file(self.dir.join(MANIFEST));
+        let _ = self.watchdog.kill();
+        let _ = self.watchdog.wait();
+    }
+}
+
+/// Waits for the end of stdin, which the creator holds open, and then removes the lab in `dir`.
+///
+/// # Errors
+/// There is no lab in `dir`, or a file cannot be removed.
+pub fn watch(dir: &Path) -> io::Result<()> {
+    io::copy(&mut io::stdin(), &mut io::sink())?;
+    let lock = File::open(dir.join(MANIFEST))?;
+    lock.lock()?;
+    remove(dir)
+}
+
+/// Removes this user's abandoned labs in `parent` whose names begin with `prefix`.
+pub(crate) fn sweep(parent: &Path, prefix: &str) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let user = rustix::process::geteuid().as_raw();
+        let is_ours = |found: fs::Metadata| found.is_dir() && found.uid() == user;
+        if entry.file_name().to_string_lossy().starts_with(prefix)
+            && entry.metadata().is_ok_and(is_ours)
+            && let Ok(mut lock) = File::open(entry.path().join(MANIFEST))
+            // An empty manifest is about to be locked by its creator.
+            && lock.read(&mut [0]).is_ok_and(|length| length > 0)
+            && lock.try_lock().is_ok()
+        {
+            let _ = remove(&entry.path());
+        }
+    }
+}
+
+/// Kills the processes of the lab in `dir`, and unmounts its disks.
+pub(crate) fn stop(dir: &Path) -> io::Result<()> {
+    for entry in entries(dir)?.iter().filter(|entry| *entry != WHOLE) {
+        let path = dir.join(entry);
+        if !path.is_dir() {
+            continue;
+        }
+        // A process that waits for a frozen file system cannot be killed. The mount may be in another namespace.
+        let found = processes::below(&path);
+        let roots = found
+            .iter()
+            .map(|found| format!("/proc/{}/root", found.pid));
+        for root in roots.chain(["/".into()]) {
+            let path = Path::new(&root).join(path.strip_prefix("/").unwrap_or(&path));
+            let _ = LoopMount::open(&path).and_then(|mount| mount.set_frozen(false));
+        }
+        processes::kill_below(&path);
+        if LoopMount::open(&path).is_ok() {
+            unmount(&path, UnmountFlags::DETACH)?;
+        }
+    }
+    Ok(())
+}
+
+/// Stops the lab in `dir` and removes its files.
+pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+    stop(dir)?;
+    let entries = entries(dir)?;
+    if entries.iter().any(|entry| entry == WHOLE) {
+        return fs::remove_dir_all(dir);
+    }
+    for entry in entries.iter().map(String::as_str).chain([MANIFEST]) {
+        let path = dir.join(entry);
+        let removed = match path.is_dir() {
+            true => fs::remove_dir_all(path),
+            false => fs::remove_file(path),
+        };
+        match removed {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn entries(dir: &Path) -> io::Result<Vec<String>> {
+    let text = fs::read_to_string(dir.join(MANIFEST))?;
+    let is_name = |line: &&str| !line.is_empty() && !line.contains('/') && *line != "..";
+    Ok(text.lines().filter(is_name).map(String::from).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sweep_removes_abandoned_labs_and_nothing_else() {
+        let parent = tempfile::tempdir().unwrap();
+        let lab = |name: &str, manifest: Option<&str>| {
+            let dir = parent.path().join(name);
+            fs::create_dir_all(dir.join("a")).unwrap();
+            fs::write(dir.join("notes"), "").unwrap();
+            if let Some(manifest) = manifest {
+                fs::write(dir.join(MANIFEST), manifest).unwrap();
+            }
+            dir
+        };
+        let abandoned = lab("lab-1", Some("a\n."));
+        let borrowed = lab("lab-2", Some("a\n..\n"));
+        let running = lab("lab-3", Some("a\n."));
+        let kept = lab("lab-4", None);
+        let lock = File::open(running.join(MANIFEST)).unwrap();
+        lock.lock().unwrap();
+        sweep(parent.path(), "lab-");
+        assert!(!abandoned.exists());
+        assert!(!borrowed.join("a").exists() && borrowed.join("notes").exists());
+        assert!(running.join("a").exists() && kept.join("a").exists());
+    }
+}

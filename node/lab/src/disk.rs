@@ -1,0 +1,164 @@
+//! A node's disk: ext4 on a loop device, which can lose power, fill up and stall.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{FallocateFlags, fallocate, syncfs};
+use rustix::mount::{UnmountFlags, unmount};
+
+use crate::kernel::LoopMount;
+
+/// The image is sparse, so the size costs nothing. It leaves space above the reserve that a node keeps free.
+const SIZE_BYTES: u64 = 16 << 30;
+const BLOCK_BYTES: u64 = 4096;
+const FILLER: &str = "filler";
+const REMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The file system of a node's data directory.
+#[derive(Debug)]
+pub struct Disk {
+    image: PathBuf,
+    dir: PathBuf,
+    powered: bool,
+    stalled: bool,
+    full: bool,
+}
+
+impl Disk {
+    /// Creates the file system and mounts it at `dir`. The caller is in a private mount namespace.
+    pub(crate) fn create(image: PathBuf, dir: &Path) -> io::Result<Self> {
+        File::create(&image)?.set_len(SIZE_BYTES)?;
+        let layout = "-q -F -b 4096 -m 0 -N 8192 -J size=16 -O ^resize_inode,sparse_super2 \
+                      -E lazy_itable_init=1,lazy_journal_init=1,nodiscard";
+        run(tool("mkfs.ext4").args(layout.split(' ')).arg(&image))?;
+        fs::create_dir_all(dir)?;
+        let disk = Self {
+            image,
+            dir: dir.into(),
+            powered: true,
+            stalled: false,
+            full: false,
+        };
+        disk.mount()?;
+        LoopMount::open(dir)?;
+        Ok(disk)
+    }
+
+    /// Whether the file system is mounted.
+    #[must_use]
+    pub fn is_powered(&self) -> bool {
+        self.powered
+    }
+
+    /// Discards everything that was not synced, and unmounts the file system.
+    pub(crate) fn cut_power(&mut self) -> io::Result<()> {
+        if self.powered {
+            self.set_stalled(false)?;
+            LoopMount::open(&self.dir)?.shut_down()?;
+            unmount(&self.dir, UnmountFlags::DETACH)?;
+            self.powered = false;
+        }
+        Ok(())
+    }
+
+    /// Mounts the file system again, which replays its journal as a reboot does.
+    ///
+    /// # Errors
+    /// The file system cannot be mounted.
+    pub fn restore_power(&mut self) -> io::Result<()> {
+        let deadline = Instant::now() + REMOUNT_TIMEOUT;
+        while !self.powered {
+            // While any process still holds the old mount, the kernel returns the file system that was shut down.
+            let mounted = self.mount().and_then(|()| {
+                let works = File::open(&self.dir).and_then(|root| root.sync_all());
+                if works.is_err() {
+                    unmount(&self.dir, UnmountFlags::DETACH)?;
+                }
+                works
+            });
+            match mounted {
+                Ok(()) => self.powered = true,
+                Err(error) if Instant::now() > deadline => return Err(error),
+                Err(_) => thread::sleep(Duration::from_millis(100)),
+            }
+        }
+        self.full = self.dir.join(FILLER).exists();
+        Ok(())
+    }
+
+    /// Blocks all writes, or lets them continue. Does nothing without power.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn set_stalled(&mut self, stalled: bool) -> io::Result<()> {
+        if self.powered && stalled != self.stalled {
+            LoopMount::open(&self.dir)?.set_frozen(stalled)?;
+            self.stalled = stalled;
+        }
+        Ok(())
+    }
+
+    /// Takes all free space, or returns it. Does nothing without power.
+    ///
+    /// # Errors
+    /// The filler file cannot be created or removed.
+    pub fn set_full(&mut self, full: bool) -> io::Result<()> {
+        if !self.powered || full == self.full {
+            return Ok(());
+        }
+        self.set_stalled(false)?;
+        // Never fill the host's file system.
+        LoopMount::open(&self.dir)?;
+        let path = self.dir.join(FILLER);
+        self.full = full;
+        if !full {
+            fs::remove_file(path)?;
+            // Freed blocks become usable with the next journal commit.
+            return File::open(&self.dir)?.sync_all();
+        }
+        let filler = File::create(path)?;
+        let (mut offset, mut length) = (0, SIZE_BYTES);
+        while length >= BLOCK_BYTES {
+            match fallocate(&filler, FallocateFlags::empty(), offset, length) {
+                Ok(()) => offset += length,
+                Err(rustix::io::Errno::NOSPC) => length /= 2,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        Ok(syncfs(File::open(&self.dir)?)?)
+    }
+
+    fn mount(&self) -> io::Result<()> {
+        let options = ["-n", "-t", "ext4", "-o", "loop,noatime,noinit_itable"];
+        run(tool("mount").args(options).arg(&self.image).arg(&self.dir))
+    }
+}
+
+fn tool(name: &str) -> Command {
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    path.push(":/usr/sbin:/sbin");
+    let mut command = Command::new(name);
+    command.env("PATH", path);
+    command
+}
+
+fn run(command: &mut Command) -> io::Result<()> {
+    let name = command.get_program().display().to_string();
+    let output = command.output().map_err(|error| match error.kind() {
+        ErrorKind::NotFound => io::Error::other(format!("{name} is not installed")),
+        _ => error,
+    })?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("{name}: {}", stderr.trim()))),
+    }
+}

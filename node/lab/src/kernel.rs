@@ -1,0 +1,118 @@
+//! The system calls of a lab that have no safe wrapper: namespaces, TUN devices, and file system ioctls.
+
+#![allow(unsafe_code)]
+
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use rustix::mount::{MountPropagationFlags, mount_change};
+
+/// linux/fs.h and linux/ext4.h.
+const FIFREEZE: u64 = 0xc004_5877;
+const FITHAW: u64 = 0xc004_5878;
+const EXT4_IOC_SHUTDOWN: u64 = 0x8004_587d;
+const EXT4_GOING_FLAGS_NOLOGFLUSH: u32 = 2;
+/// linux/if_tun.h.
+const TUNSETIFF: u64 = 0x4004_54ca;
+/// Documentation/admin-guide/devices.txt.
+const LOOP_MAJOR: u32 = 7;
+/// The size of `struct ifreq` and of the name at its start (netdevice(7)).
+const IFREQ_BYTES: usize = 40;
+const NAME_BYTES: usize = 16;
+
+/// Moves this thread, and the threads and processes that it starts, into a private mount namespace.
+pub(crate) fn enter_mount_namespace() -> io::Result<()> {
+    // SAFETY: the call takes no pointer, and this flag leaves the descriptor table shared.
+    check(unsafe { libc::unshare(libc::CLONE_NEWNS) })?;
+    let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
+    Ok(mount_change("/", private)?)
+}
+
+/// Moves this thread into a new network namespace whose only link is a TUN device with `address`/24. Returns the
+/// namespace and the device.
+pub(crate) fn enter_network_namespace(address: Ipv4Addr) -> io::Result<(File, File)> {
+    // SAFETY: the call takes no pointer, and this flag leaves the descriptor table shared.
+    check(unsafe { libc::unshare(libc::CLONE_NEWNET) })?;
+    let mut options = File::options();
+    let options = options.read(true).write(true);
+    let tun = options
+        .custom_flags(libc::O_NONBLOCK)
+        .open("/dev/net/tun")?;
+    let kind = ((libc::IFF_TUN | libc::IFF_NO_PI) as u16).to_ne_bytes();
+    interface(&tun, TUNSETIFF, "lab0", &kind)?;
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    let set = |request: u64, name, value: &[u8]| interface(&socket, request, name, value);
+    let sockaddr = |ip: [u8; 4]| [&(libc::AF_INET as u16).to_ne_bytes()[..], &[0; 2], &ip].concat();
+    set(libc::SIOCSIFADDR, "lab0", &sockaddr(address.octets()))?;
+    set(libc::SIOCSIFNETMASK, "lab0", &sockaddr([255, 255, 255, 0]))?;
+    let up = (libc::IFF_UP as u16).to_ne_bytes();
+    set(libc::SIOCSIFFLAGS, "lab0", &up)?;
+    set(libc::SIOCSIFFLAGS, "lo", &up)?;
+    Ok((File::open("/proc/thread-self/ns/net")?, tun))
+}
+
+fn interface(fd: &impl AsFd, request: u64, name: &str, value: &[u8]) -> io::Result<()> {
+    let mut ifreq = [0_u8; IFREQ_BYTES];
+    ifreq[..name.len()].copy_from_slice(name.as_bytes());
+    ifreq[NAME_BYTES..][..value.len()].copy_from_slice(value);
+    // SAFETY: every request of this file's callers copies one `struct ifreq` without pointers in or out, and the buffer
+    // has its size and outlives the call.
+    check(unsafe { libc::ioctl(fd.as_fd().as_raw_fd(), request as _, ifreq.as_mut_ptr()) })
+}
+
+/// The root of a file system on a loop device. The ioctls affect a whole file system, so this type exists to keep them
+/// away from the host's when a lab's is not mounted.
+pub(crate) struct LoopMount(File);
+
+impl LoopMount {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        let flags = libc::O_DIRECTORY | libc::O_NOFOLLOW;
+        let root = File::options().read(true).custom_flags(flags).open(path)?;
+        let device = root.metadata()?.dev();
+        let parent = path.parent().unwrap_or(path).metadata()?.dev();
+        match rustix::fs::major(device) == LOOP_MAJOR && device != parent {
+            true => Ok(Self(root)),
+            false => Err(io::Error::other("no loop device is mounted there")),
+        }
+    }
+
+    /// Stops all I/O without writing the journal or dirty pages.
+    pub(crate) fn shut_down(&self) -> io::Result<()> {
+        self.ioctl(EXT4_IOC_SHUTDOWN, EXT4_GOING_FLAGS_NOLOGFLUSH)
+    }
+
+    /// Blocks all writes, or lets them continue.
+    pub(crate) fn set_frozen(&self, frozen: bool) -> io::Result<()> {
+        self.ioctl(if frozen { FIFREEZE } else { FITHAW }, 0)
+    }
+
+    fn ioctl(&self, request: u64, mut argument: u32) -> io::Result<()> {
+        // SAFETY: the three requests above access at most the four bytes of `argument`, which outlives the call.
+        check(unsafe { libc::ioctl(self.0.as_raw_fd(), request as _, &raw mut argument) })
+    }
+}
+
+fn check(result: libc::c_int) -> io::Result<()> {
+    match result {
+        -1 => Err(io::Error::last_os_error()),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_ordinary_directory_is_never_taken_for_a_lab_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = dir.path().join("a");
+        std::fs::create_dir(&node).unwrap();
+        assert!(LoopMount::open(&node).is_err());
+        assert!(LoopMount::open(Path::new("/")).is_err());
+    }
+}

@@ -1,0 +1,27 @@
+//! Starts a throwaway cluster on this machine: real daemons, each with its own directory, certificate and address.
+//!
+//! A lab that is created for faults puts a network in user space between its nodes. With root, each node also gets a
+//! network namespace and a file system on a loop device, mounted in a private mount namespace. The host's network and
+//! mounts never change. A watchdog process removes the lab if its creator is killed.
+
+pub mod api;
+pub mod cleanup;
+mod disk;
+mod kernel;
+mod lab;
+pub mod links;
+mod network;
+pub mod processes;
+mod relay;
+mod router;
+
+use std::fmt::Display;
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+pub use disk::Disk;
+pub use lab::{Lab, Options, Place, SHARED_POOL, sleep};
+
+fn failed(what: &str, error: &dyn Display) -> CodedError {
+    CodedError::new(ErrorCode::Other, format!("{what}: {error}"))
+}

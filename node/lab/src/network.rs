@@ -1,0 +1,100 @@
+//! Chooses how the nodes of a lab reach each other.
+
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsFd;
+use std::process::{Child, Command};
+use std::sync::Arc;
+use std::thread;
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::links::{Links, Queue};
+use crate::{kernel, relay, router};
+
+/// The port of nodes that have an address each.
+const PORT: u16 = 7400;
+
+/// A node's place on the network.
+#[derive(Debug)]
+pub(crate) struct Site {
+    pub(crate) listen: SocketAddr,
+    pub(crate) advertise: Option<SocketAddr>,
+    namespace: Option<File>,
+}
+
+impl Site {
+    /// Starts a process in the node's network.
+    pub(crate) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
+        let Some(namespace) = &self.namespace else {
+            return command.spawn();
+        };
+        in_thread(|| {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+            command.spawn()
+        })
+    }
+}
+
+/// Nodes that reach each other directly on loopback.
+pub(crate) fn direct(count: usize) -> io::Result<Vec<Site>> {
+    sites_of(&free_ports(count)?)
+}
+
+/// Nodes on loopback whose daemons talk through a relay.
+pub(crate) fn relayed(count: usize, links: &Arc<Links>) -> io::Result<Vec<Site>> {
+    // Held until the relay has its ports, so that it cannot get these.
+    let reserved = free_ports(count)?;
+    let mut sites = sites_of(&reserved)?;
+    let mut ports = Vec::new();
+    for site in &mut sites {
+        let port = relay::Port::new(site.listen)?;
+        site.advertise = Some(port.socket.local_addr()?);
+        ports.push(port);
+    }
+    let queue = Queue::new(links.clone());
+    let relay = thread::Builder::new().name("relay".into());
+    relay.spawn(move || relay::run(ports, queue))?;
+    Ok(sites)
+}
+
+/// Nodes in separate network namespaces, connected by a router. Needs root.
+pub(crate) fn routed(count: usize, links: &Arc<Links>) -> io::Result<Vec<Site>> {
+    let (mut sites, mut devices) = (Vec::new(), Vec::new());
+    for address in (0..count).map(router::address) {
+        let (namespace, device) = in_thread(|| kernel::enter_network_namespace(address))?;
+        devices.push(device);
+        sites.push(Site {
+            listen: (address, PORT).into(),
+            advertise: None,
+            namespace: Some(namespace),
+        });
+    }
+    let queue = Queue::new(links.clone());
+    let router = thread::Builder::new().name("router".into());
+    router.spawn(move || router::run(&devices, queue))?;
+    Ok(sites)
+}
+
+fn free_ports(count: usize) -> io::Result<Vec<UdpSocket>> {
+    let bind = |_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
+    (0..count).map(bind).collect()
+}
+
+fn sites_of(ports: &[UdpSocket]) -> io::Result<Vec<Site>> {
+    let site = |port: &UdpSocket| {
+        Ok(Site {
+            listen: port.local_addr()?,
+            advertise: None,
+            namespace: None,
+        })
+    };
+    ports.iter().map(site).collect()
+}
+
+/// A namespace belongs to a thread, so changing it in a short-lived one leaves the caller where it is.
+fn in_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let joined = thread::scope(|scope| scope.spawn(work).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

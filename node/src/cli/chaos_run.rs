@@ -1,0 +1,341 @@
+//! `godwit chaos`: runs workloads and faults against a cluster, and checks the outcome.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand, value_parser};
+use godwit_chaos::generate::Seed;
+use godwit_chaos::local::{self, Plan};
+use godwit_chaos::report::Report;
+use godwit_chaos::scenario::{FaultKind, NODE_NAMES, Scenario, parse_duration};
+use godwit_chaos::{cluster, shrink};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde_json::json;
+
+use super::format::{Format, FormatArgs};
+use super::output::Output;
+use super::processor::ProcessorArg;
+use super::session::{default_socket, print};
+
+const MAX_SCENARIO_BYTES: u64 = 16 << 20;
+
+/// Test a cluster with random operations and faults, and check that nothing is lost
+#[derive(Debug, Subcommand)]
+pub(super) enum Chaos {
+    Run(Run),
+    Replay(Replay),
+}
+
+/// Run random operations and faults on a throwaway cluster on this machine, or canaries on your own cluster
+///
+/// Exits with code 1 after a violation, keeps the logs, and writes a scenario file for `godwit chaos replay`.
+#[derive(Args, Debug)]
+pub(super) struct Run {
+    /// How long to run, such as 30s, 5m or 2h; the final checks come after that
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
+    duration: Duration,
+    /// Seed from which the steps are drawn [default: random]
+    #[arg(long, value_name = "SEED")]
+    seed: Option<Seed>,
+    /// Faults to inject, separated by commas: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node,
+    /// partition, delay, loss, and with root power-cut, full-disk, slow-disk [default: all]
+    #[arg(
+        long,
+        value_name = "LIST",
+        value_delimiter = ',',
+        conflicts_with = "cluster"
+    )]
+    faults: Vec<FaultKind>,
+    /// Number of nodes
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 3,
+        conflicts_with = "cluster"
+    )]
+    #[arg(value_parser = value_parser!(u8).range(2..=NODE_NAMES.len() as i64))]
+    nodes: u8,
+    /// Number of canary VMs
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
+    canaries: u16,
+    #[command(flatten)]
+    common: Common,
+    /// Test the cluster that this machine belongs to, on its nodes with the label chaos=allow. The only faults are
+    /// migrations that are cancelled or time out
+    #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink"])]
+    cluster: bool,
+    /// Print the plan and change nothing
+    #[arg(long, help_heading = "Your own cluster", requires = "cluster")]
+    dry_run: bool,
+    /// Also migrate this VM; repeatable
+    #[arg(
+        long,
+        value_name = "NAME",
+        help_heading = "Your own cluster",
+        requires = "cluster"
+    )]
+    vm: Vec<String>,
+    /// Shell command that must succeed throughout the run
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        help_heading = "Your own cluster",
+        requires = "cluster"
+    )]
+    probe: Option<String>,
+    /// Socket of the daemon [default: as for other commands]
+    #[arg(
+        long,
+        value_name = "PATH",
+        help_heading = "Your own cluster",
+        requires = "cluster"
+    )]
+    socket: Option<PathBuf>,
+}
+
+/// Run a scenario file on a throwaway cluster on this machine
+#[derive(Args, Debug)]
+pub(super) struct Replay {
+    /// The scenario
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Args, Debug)]
+struct Common {
+    /// Write a report: FILE.html (timeline), FILE.json or FILE.xml (JUnit); repeatable
+    #[arg(long, value_name = "FILE")]
+    report: Vec<PathBuf>,
+    /// How long after healing all VMs must be running
+    #[arg(long, value_name = "TIME", default_value = "90s", value_parser = parse_duration)]
+    recovery_timeout: Duration,
+    /// How long to keep trying shorter scenarios after a violation; 0 to skip that
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
+    shrink: Duration,
+    /// Directory below which the run keeps its files [default: the temporary directory]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    #[command(flatten)]
+    processor: ProcessorArg,
+    #[command(flatten)]
+    format: FormatArgs,
+}
+
+/// Remove a throwaway cluster when standard input closes
+#[derive(Args, Debug)]
+pub(super) struct LabWatchdog {
+    /// The cluster's directory
+    dir: PathBuf,
+}
+
+impl LabWatchdog {
+    pub(super) fn execute(&self) -> ExitCode {
+        match godwit_lab::cleanup::watch(&self.dir) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => Output::default().fail(&file_error("cannot clean up", &self.dir, &error)),
+        }
+    }
+}
+
+impl Chaos {
+    pub(super) fn execute(&self) -> ExitCode {
+        let (Self::Run(Run { common, .. }) | Self::Replay(Replay { common, .. })) = self;
+        let result = common.check_reports().and_then(|()| match self {
+            Self::Run(run) => run.execute(),
+            Self::Replay(replay) => common.run_locally(&Plan::Scenario(read(&replay.file)?)),
+        });
+        result.unwrap_or_else(|error| common.output().fail(&error))
+    }
+}
+
+impl Run {
+    fn execute(&self) -> Result<ExitCode, CodedError> {
+        let seed = match self.seed {
+            Some(seed) => seed,
+            None => Seed(u32::from_ne_bytes(godwit_system::random::bytes()?).into()),
+        };
+        if self.cluster {
+            return self.on_cluster(seed);
+        }
+        self.common.run_locally(&Plan::Random {
+            seed,
+            duration: self.duration,
+            nodes: self.nodes.into(),
+            vms: self.canaries.into(),
+            faults: match self.faults.is_empty() {
+                true => FaultKind::NAMES.map(|(_, kind)| kind).into(),
+                false => self.faults.clone(),
+            },
+        })
+    }
+
+    fn on_cluster(&self, seed: Seed) -> Result<ExitCode, CodedError> {
+        // Other commands would use that node, so the local one may belong to a cluster that is not meant.
+        if self.socket.is_none()
+            && std::env::var_os("GODWIT_API").is_some_and(|api| !api.is_empty())
+        {
+            let error = CodedError::new(ErrorCode::Usage, "--cluster cannot use GODWIT_API");
+            return Err(error.with_fix("run it on a node, with --socket or without that variable"));
+        }
+        let planned = cluster::Planned::new(cluster::Options {
+            socket: self.socket.clone().unwrap_or_else(default_socket),
+            seed,
+            duration: self.duration,
+            canaries: self.canaries.into(),
+            vms: self.vm.clone(),
+            probe: self.probe.clone(),
+            recovery_timeout: self.common.recovery_timeout,
+        })?;
+        if !self.dry_run {
+            return self.common.publish(&planned.run()?);
+        }
+        let deletions = planned.expired.iter().map(|vm| format!("try delete {vm}"));
+        let steps = planned.steps.iter().map(ToString::to_string);
+        let steps: Vec<_> = deletions.chain(steps).collect();
+        let (format, nodes) = (self.common.format.format(), &planned.nodes);
+        print(&match format.is_for_people() {
+            true => format!(
+                "# seed {seed}, on nodes {}\n{}",
+                nodes.join(", "),
+                steps.join("\n")
+            ),
+            false => format
+                .document(&json!({ "seed": seed.to_string(), "nodes": nodes, "steps": steps })),
+        })?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+impl Common {
+    fn output(&self) -> Output {
+        let format = self.format.format();
+        Output { format }
+    }
+
+    /// Finds a bad `--report` before the run instead of after it.
+    fn check_reports(&self) -> Result<(), CodedError> {
+        self.report.iter().try_for_each(|path| {
+            renderer(path)?;
+            let parent = path
+                .parent()
+                .filter(|parent| !parent.as_os_str().is_empty());
+            let probe = tempfile::tempfile_in(parent.unwrap_or(Path::new(".")));
+            probe
+                .map(drop)
+                .map_err(|error| file_error("cannot write", path, &error))
+        })
+    }
+
+    fn run_locally(&self, plan: &Plan) -> Result<ExitCode, CodedError> {
+        self.processor.announce(self.output())?;
+        let program = std::env::current_exe();
+        let options = local::Options {
+            program: program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?,
+            processor: self.processor.choice().name().into(),
+            dir: self.dir.clone().unwrap_or_else(std::env::temp_dir),
+            recovery_timeout: self.recovery_timeout,
+            attended: true,
+        };
+        let (mut report, executed) = local::run(&options, plan)?;
+        if let Some(logs) = report
+            .logs
+            .clone()
+            .filter(|_| !report.violations.is_empty())
+        {
+            let save = |name: &str, scenario: &Scenario| {
+                let path = Path::new(&logs).join(name);
+                let saved = fs::write(&path, scenario.to_string());
+                saved.map_err(|error| file_error("cannot write", &path, &error))?;
+                Ok::<_, CodedError>(path.display().to_string())
+            };
+            save("full.chaos", &executed)?;
+            let shrunk = self.shrunk(options, &report, executed);
+            report.scenario = Some(save("shrunk.chaos", &shrunk)?);
+        }
+        self.publish(&report)
+    }
+
+    fn shrunk(&self, mut options: local::Options, report: &Report, scenario: Scenario) -> Scenario {
+        options.attended = false;
+        let deadline = Instant::now() + self.shrink;
+        let check = report.violations.first().map(|violation| violation.check);
+        let mut interrupted = report.error.is_some();
+        shrink::shrink(scenario, |candidate| {
+            (!interrupted && Instant::now() < deadline).then_some(())?;
+            let steps = candidate.steps.len();
+            self.output()
+                .say(&format!("shrinking: trying {steps} steps (Ctrl-C stops)"));
+            let (tried, _) = local::run(&options, &Plan::Scenario(candidate.clone())).ok()?;
+            interrupted = tried
+                .error
+                .is_some_and(|error| error.code() == ErrorCode::Cancelled);
+            Some(
+                tried
+                    .violations
+                    .iter()
+                    .any(|found| Some(found.check) == check),
+            )
+        })
+    }
+
+    fn publish(&self, report: &Report) -> Result<ExitCode, CodedError> {
+        let written = self.report.iter().try_for_each(|path| {
+            let text = renderer(path)?(report);
+            let file = File::create(path).and_then(|mut file| file.write_all(text.as_bytes()));
+            file.map_err(|error| file_error("cannot write", path, &error))
+        });
+        let format = self.format.format();
+        let summary = match format.is_for_people() {
+            true => format!("\n{report}"),
+            false => format.document(report),
+        };
+        // A closed pipe must not change the exit code.
+        let _ = writeln!(std::io::stdout(), "{summary}");
+        written?;
+        match &report.error {
+            Some(error) if report.violations.is_empty() => Err(error.clone()),
+            _ if report.ok => Ok(ExitCode::SUCCESS),
+            _ => Ok(ExitCode::FAILURE),
+        }
+    }
+}
+
+fn renderer(path: &Path) -> Result<fn(&Report) -> String, CodedError> {
+    match path.extension().and_then(|extension| extension.to_str()) {
+        Some("html") => Ok(Report::html),
+        Some("xml") => Ok(Report::junit),
+        Some("json") => Ok(|report| Format::Json.document(report) + "\n"),
+        _ => {
+            let text = format!("--report {}: unknown format", path.display());
+            Err(CodedError::new(ErrorCode::Usage, text)
+                .with_fix("end the name with .html, .json or .xml"))
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Scenario, CodedError> {
+    let mut text = String::new();
+    let read = File::open(path)
+        .and_then(|file| file.take(MAX_SCENARIO_BYTES + 1).read_to_string(&mut text));
+    if read.map_err(|error| file_error("cannot read", path, &error))? as u64 > MAX_SCENARIO_BYTES {
+        return Err(file_error(
+            "cannot read",
+            path,
+            &"a scenario has at most 16 MiB",
+        ));
+    }
+    let parsed = text.parse();
+    parsed.map_err(|error| file_error("invalid scenario", path, &error))
+}
+
+fn file_error(what: &str, path: &Path, error: &dyn std::fmt::Display) -> CodedError {
+    CodedError::new(
+        ErrorCode::Usage,
+        format!("{what} {}: {error}", path.display()),
+    )
+}

@@ -1,0 +1,124 @@
+//! The demo's three nodes, and the VMs that must run on them.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_chaos::canary::Canaries;
+use godwit_lab::processes::Role;
+use godwit_lab::{Lab, Options, Place};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_vmm::processor::ProcessorChoice;
+
+use super::super::client::{Client, Endpoint};
+
+/// The names of the nodes.
+pub(super) const NODES: [&str; 3] = ["alpha", "bravo", "charlie"];
+/// How long the cluster may have no leader during a request. A busy machine can cause an election.
+const NO_LEADER: Duration = Duration::from_secs(30);
+
+/// The demo's cluster. Dropping it removes it.
+pub(super) struct Cluster {
+    pub(super) lab: Lab,
+    /// The names of the VMs that must run.
+    pub(super) guests: Vec<String>,
+    /// What the VMs report about their memory and disks.
+    pub(super) canaries: Arc<Canaries>,
+}
+
+impl Cluster {
+    /// Chooses a directory and three free ports.
+    pub(super) fn new(
+        dir: Option<&Path>,
+        processor: ProcessorChoice,
+        canaries: Arc<Canaries>,
+    ) -> Result<Self, CodedError> {
+        let program = std::env::current_exe();
+        let lab = Lab::new(Options {
+            program: program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?,
+            processor: processor.name().into(),
+            name: "demo".into(),
+            nodes: NODES.map(String::from).into(),
+            place: dir.map_or_else(
+                || Place::Below(std::env::temp_dir()),
+                |dir| Place::At(dir.into()),
+            ),
+            faults: false,
+            interruptible: true,
+        })?;
+        let guests = Vec::new();
+        Ok(Self {
+            lab,
+            guests,
+            canaries,
+        })
+    }
+
+    /// The addresses of all nodes.
+    pub(super) fn endpoints(&self) -> Vec<Endpoint> {
+        let sockets = (0..NODES.len()).map(|index| self.lab.socket(index));
+        sockets.map(Endpoint::Socket).collect()
+    }
+
+    /// A client of a node's API.
+    pub(super) fn client(&self, index: usize) -> Result<Client, CodedError> {
+        let client = Client::new(Endpoint::Socket(self.lab.socket(index)))?;
+        Ok(client.patient(NO_LEADER))
+    }
+
+    /// A node whose daemon runs, other than `not`.
+    pub(super) fn other(&self, not: usize) -> usize {
+        let runs = |&index: &usize| index != not && self.lab.has_daemon(index);
+        (0..NODES.len()).find(runs).unwrap_or(0)
+    }
+
+    /// The ids of a node's VM processes.
+    pub(super) fn vm_processes(&self, index: usize) -> Vec<i32> {
+        let mut processes = self.lab.processes(index);
+        processes.retain(|process| process.role == Role::Vm);
+        processes.iter().map(|process| process.pid).collect()
+    }
+
+    /// Calls `poll` until it returns a value.
+    pub(super) fn until<T>(
+        &self,
+        what: &str,
+        mut poll: impl FnMut(&Self) -> Result<Option<T>, CodedError>,
+    ) -> Result<T, CodedError> {
+        self.lab.until(what, |_| poll(self))
+    }
+
+    /// Waits until all VMs run. On a busy machine one may pause until its node's lease is renewed.
+    pub(super) fn until_all_run(&self) -> Result<(), CodedError> {
+        self.until("all VMs run", |cluster| {
+            Ok(cluster.missing().is_empty().then_some(()))
+        })
+    }
+
+    /// The VMs that must run and do not.
+    pub(super) fn missing(&self) -> Vec<String> {
+        let api = self.lab.api(self.other(usize::MAX));
+        let found = api.get("/v1/guests?stale=true").unwrap_or_default();
+        let runs = |name: &String| {
+            let mut guests = found["items"].as_array().into_iter().flatten();
+            guests.any(|guest| guest["name"] == **name && guest["state"] == "running")
+        };
+        let guests = self.guests.iter();
+        guests.filter(|name| !runs(name)).cloned().collect()
+    }
+
+    /// How the user can continue with the cluster.
+    pub(super) fn how_to_continue(&self) -> String {
+        let socket = self.lab.socket(self.other(usize::MAX));
+        let program = std::env::current_exe().unwrap_or_else(|_| "godwit".into());
+        let commands = ["cluster status", "vm list", "node list", "event watch"];
+        let commands = commands.map(|command| format!("  {} {command}\n", program.display()));
+        format!(
+            "\nThe cluster keeps running. Use it with:\n  export GODWIT_SOCKET={}\n{}\
+             Its processes and files are below {}.",
+            socket.display(),
+            commands.concat(),
+            self.lab.dir().display()
+        )
+    }
+}

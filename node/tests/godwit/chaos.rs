@@ -1,0 +1,234 @@
+//! `godwit chaos`, and the scenarios in `chaos-tests/scenarios`.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_lab::{Lab, Options, Place};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+
+use crate::demo::{Left, processes_in};
+use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, names, say_skipped, whole_machine};
+
+const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/scenarios");
+/// Longer than a run waits for one step, so that it can say which one failed.
+const WHOLE_RUN: Duration = Duration::from_secs(400);
+
+fn start(dir: &Path, args: &[&str]) -> Running {
+    let labs = dir.join("labs");
+    let common = ["--json", "--shrink", "0", "--dir", labs.to_str().unwrap()];
+    Running::start(dir, &[&["chaos"], args, &common].concat())
+}
+
+fn replay(dir: &Path, scenario: &str, args: &[&str]) -> Running {
+    fs::write(dir.join("test.chaos"), scenario).unwrap();
+    start(dir, &[&["replay", "test.chaos"], args].concat())
+}
+
+fn report(ended: &Ended) -> Value {
+    serde_json::from_str(&ended.stdout.join("\n")).unwrap_or_else(|_| panic!("{ended:?}"))
+}
+
+fn until(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + PATIENCE * 2;
+    while !condition() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        sleep(Duration::from_millis(20));
+    }
+}
+
+fn until_said(run: &Running, text: &str) {
+    until(text, || run.said().contains(text));
+}
+
+fn is_clean(dir: &Path) -> bool {
+    let labs = dir.join("labs");
+    names(&labs).is_empty() && processes_in(&labs).is_empty()
+}
+
+fn only_lab(dir: &Path) -> PathBuf {
+    let labs = dir.join("labs");
+    labs.join(&names(&labs)[0])
+}
+
+#[test]
+fn every_scenario_passes_and_leaves_nothing_behind() {
+    let _alone = whole_machine();
+    let files = names(Path::new(SCENARIOS));
+    // Two at a time: most of a scenario is waiting for leases to expire.
+    for pair in files.chunks(2) {
+        let dir = tempfile::tempdir().unwrap();
+        let _left = Left(dir.path());
+        let run = |file| start(dir.path(), &["replay", &format!("{SCENARIOS}/{file}")]);
+        let runs: Vec<_> = pair.iter().map(run).collect();
+        for (file, run) in pair.iter().zip(runs) {
+            let ended = run.end_within(WHOLE_RUN);
+            assert_eq!(ended.code, Some(0), "{file}: {}", ended.stderr);
+            if ended.stderr.contains("skipped: ") {
+                say_skipped(&format!(
+                    "the disk faults of {file} need root and loop devices"
+                ));
+            }
+            for check in &report(&ended)["checks"].as_array().unwrap()[..3] {
+                assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
+            }
+        }
+        assert!(is_clean(dir.path()));
+    }
+}
+
+#[test]
+fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
+    let _alone = whole_machine();
+    let dir = tempfile::tempdir().unwrap();
+    let _left = Left(dir.path());
+    // The run waits in `wait-writes` until this test has damaged the volume and starts the VM.
+    let scenario = "nodes 2\ncreate web disk=shared\nwait-writes web\nstop web\nwait-writes web\n";
+    let reports = [
+        "--report", "r.html", "--report", "r.xml", "--report", "r.json",
+    ];
+    let run = replay(dir.path(), scenario, &reports);
+    until_said(&run, "stop web");
+    let lab = only_lab(dir.path());
+    // With root, the nodes' directories are mounted only in the run's namespace.
+    let socket = format!("/proc/{}/root{}/a/api.sock", run.pid(), lab.display());
+    let api = godwit_lab::api::Api::new(Path::new(&socket));
+    let volumes = || api.get("/v1/volumes?stale=true").unwrap();
+    let volume = lab
+        .join("shared-pool")
+        .join(volumes()["items"][0]["id"].as_str().unwrap());
+    let volume = fs::File::options().write(true).open(volume).unwrap();
+    volume.write_all_at(&vec![0; 1 << 20], 0).unwrap();
+    until("the VM starts", || {
+        api.post("/v1/guests/web/start", &json!({})).is_ok() || run.said().contains("violation")
+    });
+    let ended = run.end_within(WHOLE_RUN);
+    assert_eq!(ended.code, Some(1), "{}", ended.stderr);
+    let report = report(&ended);
+    assert_eq!(report["violations"][0]["check"], "durable-writes");
+    let read = |path: &Path| fs::read_to_string(dir.path().join(path)).unwrap();
+    for file in ["r.html", "r.xml", "r.json"] {
+        assert!(read(Path::new(file)).contains("VM web lost "), "{file}");
+    }
+    assert!(read(Path::new(report["scenario"].as_str().unwrap())).contains("stop web"));
+    assert!(lab.join("a.log").exists());
+    assert_eq!(processes_in(&lab), []);
+}
+
+#[test]
+fn a_run_that_is_interrupted_or_killed_leaves_nothing_behind() {
+    let _alone = whole_machine();
+    for signal in [Signal::INT, Signal::KILL] {
+        let dir = tempfile::tempdir().unwrap();
+        let _left = Left(dir.path());
+        let scenario = "nodes 2\ncreate web node=a\nslow-disk a\nfreeze-node a\nwait 1h";
+        let run = replay(dir.path(), scenario, &[]);
+        until_said(&run, "freeze-node a");
+        kill_process(Pid::from_raw(run.pid()).unwrap(), signal).unwrap();
+        assert_ne!(run.end().code, Some(0));
+        until("all is removed", || is_clean(dir.path()));
+    }
+}
+
+#[test]
+fn bad_input_is_rejected_before_anything_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path();
+    let rejected = |run: Running, code, message: &str| {
+        let ended = run.end();
+        assert_eq!(ended.code, Some(code), "{ended:?}");
+        assert!(ended.stderr.contains(message), "{ended:?}");
+        assert!(!path.join("labs").exists());
+    };
+    rejected(
+        replay(path, "create web\nmeteor a", &[]),
+        2,
+        "line 2: unknown operation or fault",
+    );
+    rejected(
+        replay(path, "\n\nkill-node z", &[]),
+        2,
+        "line 3: unknown node",
+    );
+    rejected(
+        start(path, &["replay", "missing"]),
+        2,
+        "cannot read missing",
+    );
+    rejected(start(path, &["run", "--seed", "7@0"]), 2, "another version");
+    rejected(start(path, &["run", "--faults", "meteor"]), 2, "power-cut");
+    rejected(start(path, &["run", "--report", "r.pdf"]), 2, ".html");
+    rejected(
+        start(path, &["run", "--report", "no/r.html"]),
+        2,
+        "cannot write",
+    );
+    rejected(
+        start(path, &["run", "--canaries", "65000"]),
+        19,
+        "of memory",
+    );
+}
+
+#[test]
+fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
+    let _alone = whole_machine();
+    let dir = tempfile::tempdir().unwrap();
+    let mut lab = Lab::new(Options {
+        program: GODWIT.into(),
+        processor: "auto".into(),
+        name: "own".into(),
+        nodes: vec!["a".into(), "b".into()],
+        place: Place::Below(dir.path().into()),
+        faults: false,
+        interruptible: false,
+    })
+    .unwrap();
+    lab.form().unwrap();
+    let socket = lab.socket(0);
+    let ask = |line: &str| {
+        let mut args: Vec<_> = line.split(' ').collect();
+        args.extend(["-o", "json", "--socket", socket.to_str().unwrap()]);
+        let ended = Running::start(dir.path(), &args).end_within(WHOLE_RUN);
+        (ended.code, ended)
+    };
+    let chaos = "chaos run --cluster --seed 1 --duration 1s --canaries 1 --vm web";
+    let (code, off) = ask(chaos);
+    assert!(
+        code == Some(24) && off.stderr.contains("chaos=allow"),
+        "{off:?}"
+    );
+    for line in [
+        "node set a --label chaos=allow",
+        "node set b --label chaos=allow",
+        "vm create web --memory 32M --node a",
+    ] {
+        until(line, || matches!(ask(line).0, Some(0 | 61)));
+    }
+    let list = |path| {
+        lab.until(path, |lab| Ok(Some(lab.api(0).list(path)?)))
+            .unwrap()
+    };
+    until("web runs", || list("/v1/guests")[0]["state"] == "running");
+    let plan = report(&ask(&format!("{chaos} --dry-run")).1);
+    assert!(plan["steps"].to_string().contains("migrate web"), "{plan}");
+    let (code, sick) = ask(&format!("{chaos} --probe false"));
+    assert!(
+        code == Some(2) && sick.stderr.contains("before any fault"),
+        "{sick:?}"
+    );
+    assert!(list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
+
+    let (code, ended) = ask(&format!("{chaos} --probe true"));
+    assert_eq!(code, Some(0), "{}", ended.stderr);
+    assert!(!list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
+    let vms = list("/v1/guests");
+    assert!(vms.len() == 1 && vms[0]["intent"] == "running", "{vms:?}");
+    assert_eq!(
+        godwit(dir.path(), &["chaos", "run", "--dry-run"]).code,
+        Some(2)
+    );
+}
