@@ -50,7 +50,10 @@ pub(crate) struct Generator {
 
 impl Generator {
     pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, faults: Vec<FaultKind>) -> Self {
-        let disks = ["local", "shared", "local"].into_iter().cycle();
+        // A VM that outruns a slow migration has a long switch, and takes hybrid mode into post-copy.
+        let disks = ["local", "shared", "local dirty-rate=4M"]
+            .into_iter()
+            .cycle();
         let create = |(number, disk)| format!("create vm{number} disk={disk}");
         Self {
             random: Random::new(seed.0),

@@ -19,7 +19,8 @@ pub(crate) const CANARY_LABEL: &str = "chaos-canary";
 pub(crate) const CANARY_MEMORY_BYTES: u64 = 32 << 20;
 const CANARY_DISK_BYTES: u64 = 4 << 20;
 /// Light enough for the emulator on a small machine.
-const MEMORY_LOAD: &str = "tick=10000 every=200 check=2M,rate:50,verify:500";
+const MEMORY_LOAD: &str = "tick=10000 every=200 check=2M,verify:500";
+const PAGE_BYTES: u64 = 4096;
 const DISK_LOAD: &str = "blk=rate:40,size:256K,flush:2";
 /// How long a step with `try` waits for its result, and how long any other step is retried.
 const TRY_TIMEOUT: Duration = Duration::from_secs(12);
@@ -195,9 +196,14 @@ impl Workload {
         operation: &Operation,
     ) -> Result<String, Failure> {
         match operation {
-            Operation::Create { vm, disk, node } => {
+            Operation::Create {
+                vm,
+                disk,
+                node,
+                dirty_rate,
+            } => {
                 let node = self.resolve_any(target, node.as_ref())?;
-                self.create(target, vm, *disk, node.as_deref())
+                self.create(target, vm, *disk, node.as_deref(), *dirty_rate)
             }
             Operation::Start(vm) => self.start(target, vm),
             Operation::Stop(vm) => self.stop(target, vm),
@@ -343,6 +349,7 @@ impl Workload {
         vm: &str,
         disk: DiskKind,
         node: Option<&str>,
+        dirty_rate: u64,
     ) -> Result<String, Failure> {
         match target.api().get(&path(vm)) {
             Err(error) if error.is(ErrorCode::NotFound) => {}
@@ -362,7 +369,7 @@ impl Workload {
         if disk != DiskKind::Local {
             guest["failover"] = json!({ "restart": {} });
         }
-        let mut cmdline = MEMORY_LOAD.to_owned();
+        let mut cmdline = format!("{MEMORY_LOAD},rate:{}", (dirty_rate / PAGE_BYTES).max(1));
         if let Some(limits) = &self.confinement {
             guest["labels"][CANARY_LABEL] = limits.expires.to_string().into();
             guest["node_selector"] = limits.selector.clone();

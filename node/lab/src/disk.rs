@@ -137,7 +137,14 @@ impl Disk {
     }
 
     fn mount(&self) -> io::Result<()> {
-        let options = ["-n", "-t", "ext4", "-o", "loop,noatime,noinit_itable"];
+        // What has reached the image survives a simulated power cut, so a sync need not wait for the host's disk too.
+        let options = [
+            "-n",
+            "-t",
+            "ext4",
+            "-o",
+            "loop,noatime,noinit_itable,nobarrier",
+        ];
         run(tool("mount").args(options).arg(&self.image).arg(&self.dir))
     }
 }

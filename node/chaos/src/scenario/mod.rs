@@ -64,6 +64,8 @@ pub(crate) enum Operation {
         vm: String,
         disk: DiskKind,
         node: Option<NodeRef>,
+        /// Bytes of memory written per second.
+        dirty_rate: u64,
     },
     Start(String),
     Stop(String),

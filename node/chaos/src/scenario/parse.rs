@@ -16,6 +16,7 @@ use super::{
 const OPERATIONS: &str =
     "create, start, stop, delete, migrate, cancel, drain, restore, wait, wait-writes, heal, check";
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
+const DEFAULT_DIRTY_RATE: u64 = 200 << 10;
 const MAX_NAME_BYTES: usize = 40;
 
 /// A mistake in a scenario file.
@@ -210,6 +211,9 @@ impl Known<'_> {
                 vm: new_name(args.subject("a name")?)?,
                 disk: (args.option("disk", |name| choice("disk", name, &disks))?)
                     .unwrap_or(DiskKind::Local),
+                dirty_rate: args
+                    .option("dirty-rate", size)?
+                    .unwrap_or(DEFAULT_DIRTY_RATE),
                 node: args.option("node", |name| self.node(name))?,
             },
             "start" => Operation::Start(self.vm(args.subject("a VM")?)?),
@@ -222,7 +226,7 @@ impl Known<'_> {
                 vm: self.vm(args.subject("a VM")?)?,
                 to: args.option("to", |name| self.node(name))?,
                 mode: args.option("mode", |name| choice("mode", name, &modes))?,
-                bandwidth: args.option("bandwidth", |text| Ok(text.parse::<Size>()?.0))?,
+                bandwidth: args.option("bandwidth", size)?,
                 downtime_limit: args.option("downtime-limit", parse_duration)?,
                 timeout: args.option("timeout", parse_duration)?,
                 until: (args.option("until", |name| choice("step", name, &Stage::NAMES))?)
@@ -308,6 +312,10 @@ impl Known<'_> {
             )),
         }
     }
+}
+
+fn size(text: &str) -> Result<u64, String> {
+    Ok(text.parse::<Size>()?.0)
 }
 
 fn new_name(name: &str) -> Result<String, String> {
