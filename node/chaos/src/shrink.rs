@@ -7,7 +7,7 @@ pub fn shrink(mut best: Scenario, mut fails: impl FnMut(&Scenario) -> Option<boo
     let mut chunk = best.steps.len().div_ceil(2);
     while chunk > 0 {
         // From the start, since the cause of a violation is usually near the end.
-        let mut at = 0;
+        let (mut at, before) = (0, best.steps.len());
         while at < best.steps.len() {
             match without(&best, at, chunk).map(|shorter| (fails(&shorter), shorter)) {
                 Some((None, _)) => return best,
@@ -15,7 +15,10 @@ pub fn shrink(mut best: Scenario, mut fails: impl FnMut(&Scenario) -> Option<boo
                 Some((Some(false), _)) | None => at += chunk,
             }
         }
-        chunk /= 2;
+        // Dropping a step can make an earlier one unnecessary.
+        if chunk > 1 || best.steps.len() == before {
+            chunk /= 2;
+        }
     }
     best
 }

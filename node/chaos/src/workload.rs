@@ -381,6 +381,10 @@ impl Workload {
             let mut body =
                 json!({ "name": name, "pool": SHARED_POOL, "size_bytes": CANARY_DISK_BYTES });
             if disk == DiskKind::Local {
+                let node = match node {
+                    Some(node) => node.into(),
+                    None => schedule(target, &guest)?,
+                };
                 (body["pool"], body["node"]) = ("default".into(), node.into());
             }
             self.volumes.push(name.clone());
@@ -469,6 +473,15 @@ impl Workload {
         }
         result
     }
+}
+
+/// The node that the scheduler would choose for a new VM. A local volume has to be there first.
+fn schedule(target: &impl Target, guest: &Value) -> Result<String, Failure> {
+    let explanation = target.api().post("/v1/guests/explain", guest)?;
+    let mut nodes = explanation["nodes"].as_array().into_iter().flatten();
+    let chosen = nodes.find(|node| node["verdict"] == "chosen");
+    let chosen = chosen.ok_or_else(|| Failure::Step("no node can take the VM".into()))?;
+    Ok(text(&chosen["name"]).into())
 }
 
 pub(crate) fn path(vm: &str) -> String {

@@ -57,12 +57,11 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let mut client = cluster.client(1)?;
     for (name, failover) in guests {
         // Only a VM with a shared disk can restart on another node.
-        let pool = if failover == "never" {
-            "default"
-        } else {
-            SHARED_POOL
+        let (pool, node) = match failover == "never" {
+            true => ("default", Some(NODES[0])),
+            false => (SHARED_POOL, None),
         };
-        let volume = json!({ "name": name, "pool": pool, "size_bytes": 16 << 20 });
+        let volume = json!({ "name": name, "pool": pool, "node": node, "size_bytes": 16 << 20 });
         change(&mut client, "/v1/volumes", &volume)?;
         let guest = json!({
             "name": name,
