@@ -51,7 +51,7 @@ pub(crate) struct Generator {
 impl Generator {
     pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, faults: Vec<FaultKind>) -> Self {
         // A VM that outruns a slow migration has a long switch, and takes hybrid mode into post-copy.
-        let disks = ["local", "shared", "local dirty-rate=4M"]
+        let disks = ["local", "shared dirty-rate=3M", "local dirty-rate=3M"]
             .into_iter()
             .cycle();
         let create = |(number, disk)| format!("create vm{number} disk={disk}");
@@ -75,7 +75,7 @@ impl Generator {
     fn round(&mut self) {
         let vm = format!("vm{}", 1 + self.random.below(self.vms as u64));
         let mode = self.random.one_of(&MODES);
-        let slow = format!("migrate {vm} mode={mode} bandwidth=3M");
+        let slow = format!("migrate {vm} mode={mode} bandwidth=2M");
         match self.random.below(12) {
             0..4 => {
                 let stages = [
@@ -181,11 +181,8 @@ pub(crate) fn cluster_plan(
     let mut lines: Vec<_> = canaries.iter().map(create).collect();
     let vms = named.iter().chain(canaries).cycle();
     for (_, vm) in (0..rounds).zip(vms) {
-        // In post-copy a VM depends on two nodes, which is not a risk to impose on a service.
-        let mode = match named.contains(vm) {
-            true => "pre-copy",
-            false => random.one_of(&MODES),
-        };
+        // In post-copy a VM depends on two nodes, which is not a risk to impose on a service. Canaries have local
+        // disks, which rule it out.
         let failing = format!("try migrate {vm} mode=pre-copy bandwidth=512K");
         match random.below(3) {
             0 => lines.push(format!("{failing} timeout=2s")),
@@ -195,7 +192,7 @@ pub(crate) fn cluster_plan(
             ]),
             _ => {}
         }
-        lines.push(format!("try migrate {vm} mode={mode} timeout=5m"));
+        lines.push(format!("try migrate {vm} mode=pre-copy timeout=5m"));
         lines.extend(["check".into(), "wait 2s".into()]);
     }
     lines.iter().map(|line| Step::generated(line)).collect()
