@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use godwit_migration::ports::{self, PAGE_BYTES, PortError};
 use godwit_proto::PageSet;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::DiskSpec;
 use godwit_vmm::guest::{DiskContent, Guest};
 
