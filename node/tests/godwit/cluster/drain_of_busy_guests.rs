@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::Value;
 
 use super::{Cluster, NAMES};
@@ -110,11 +111,13 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
     for name in &moving {
         cluster.make_on_a(name, &[], &[]);
     }
-    // Files of that name are there already, such as from a backup. A node overwrites none.
-    for node in [1, 2] {
-        let file = cluster.nodes[node].dir.join("guest-volumes").join(&volume);
-        std::fs::write(file, "a copy").unwrap();
-    }
+    // A process uses a file of that name, as the source's would if the nodes had the same directory.
+    let _in_use = [1, 2].map(|node| {
+        let path = cluster.nodes[node].dir.join("guest-volumes").join(&volume);
+        let file = std::fs::File::create(path).unwrap();
+        fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).unwrap();
+        file
+    });
     for guest in STAYING.into_iter().chain(moving.iter().map(String::as_str)) {
         let start = ["vm", "start", guest, "--node", "a", "--no-wait"];
         let code = cluster.answered(0, &start).code;
@@ -132,7 +135,7 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
     let reasons = [
         "it does not reach pool nvme",
         "rule licensed wants nodes with licence=db",
-        "a file of the volume is there already",
+        "exists and is in use",
     ];
     for (guest, reason) in STAYING.iter().zip(reasons) {
         let told = drained
