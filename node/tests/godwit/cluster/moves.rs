@@ -213,7 +213,7 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
 fn a_guest_takes_the_disks_along_that_only_its_node_has() {
     let cluster = Cluster::of(3);
     cluster.reached_by("default", 3);
-    let seed = cluster._dir.path().join("seed.raw");
+    let seed = cluster.lab.dir().join("seed.raw");
     std::fs::write(&seed, vec![7; 40_960]).unwrap();
     let from = ["--node", "a", "--from", seed.to_str().unwrap()];
     let made = cluster.done(0, &[&["volume", "create", "seed"], &from[..]].concat());
@@ -257,8 +257,12 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
             let in_place = here.iter().filter(|name| !name.contains('.')).count();
             (left.is_empty() && (here.len(), in_place) == (2, 2)).then_some(())
         });
-        let seed = std::fs::read(cluster.nodes[to].dir.join("guest-volumes").join(seed));
-        assert!(seed.unwrap() == [7; 40_960]);
+        // A copy gets its name first, and loses its handover mark afterwards.
+        let seed = cluster.nodes[to].dir.join("guest-volumes").join(seed);
+        let content = cluster.until("the copy has its size", |_| {
+            Some(std::fs::read(&seed).unwrap()).filter(|content| content.len() == 40_960)
+        });
+        assert!(content == [7; 40_960]);
         let volumes = cluster.done(from, &["volume", "list"]);
         for volume in volumes["items"].as_array().unwrap() {
             assert_eq!(volume["node"]["name"], NAMES[to], "{volume:#}");
