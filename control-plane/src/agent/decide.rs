@@ -24,6 +24,8 @@ pub(super) struct Look<'a> {
     pub(super) now: Duration,
     /// The length of leases.
     pub(super) lease: LeaseProfile,
+    /// Whether a VM elsewhere may still need memory from this node.
+    owes_memory: bool,
     /// The new content of the ledger.
     pub(super) pledges: BTreeMap<GuestId, Pledge>,
     pub(super) actions: Vec<Action>,
@@ -44,6 +46,7 @@ impl Agent {
             agent: self,
             now,
             lease: desired.lease,
+            owes_memory: !desired.serves.is_empty(),
             pledges,
             actions: Vec::new(),
         };
@@ -131,7 +134,7 @@ impl Look<'_> {
         let serves = |process: &Found| {
             let sending = process.sending.as_ref();
             let is_it = sending.is_some_and(|sending| sending.migration == migration);
-            is_it && (process.is_serving() || !process.is_relinquished())
+            is_it && (process.is_serving() || !process.is_relinquished()) || process.is_unread()
         };
         if found.iter().any(serves) {
             self.agent.served.remove(&migration);
@@ -148,7 +151,7 @@ impl Look<'_> {
 
     /// Handles a process whose epoch does not belong to this node.
     fn unwanted(&mut self, process: &Found) {
-        if process.is_serving() {
+        if process.is_serving() || self.owes_memory && process.is_unread() {
             // The process cannot run the guest any more, but the target needs its memory. It ends
             // by itself.
         } else if let Some(migration) = process.may_have_switched() {

@@ -90,6 +90,11 @@ pub enum Stage {
 }
 
 impl Found {
+    /// Whether the process may be one that a restarted daemon has adopted, and that has not responded yet.
+    pub(super) fn is_unread(&self) -> bool {
+        self.doing == Doing::Starting && self.sending.is_none()
+    }
+
     /// Whether the process gave its guest up.
     #[must_use]
     pub fn is_relinquished(&self) -> bool {

@@ -651,6 +651,18 @@ fn a_migration_that_is_over_is_cancelled_at_the_source() {
 }
 
 #[test]
+fn an_adopted_process_is_spared_until_it_responds_if_a_vm_may_need_its_memory() {
+    let mut agent = agent(&Ledger::default());
+    let mut desired = state(5, Vec::new());
+    desired.serves.push(MIGRATION);
+    let unread = [found(2, Doing::Starting)];
+    assert_eq!(decide(&mut agent, &desired, &unread), []);
+    assert_eq!(agent.decide(s(60), &unread), []);
+    let actions = decide(&mut agent, &state(6, Vec::new()), &unread);
+    assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
+}
+
+#[test]
 fn without_a_desired_state_nothing_is_done() {
     let mut agent = agent(&Ledger::default());
     let processes = [found(2, Doing::Running), sending(3, Stage::WantsWindow)];

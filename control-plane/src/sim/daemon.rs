@@ -9,6 +9,7 @@ use godwit_proto::id::Revision;
 
 use super::Broken;
 use super::log::Leader;
+use super::process::Timer;
 use super::world::{Event, Message, World};
 use crate::agent::{Action, Agent, Found};
 
@@ -67,6 +68,14 @@ impl World {
             asked: BTreeMap::new(),
             writing: None,
         });
+        let keys: Vec<_> = found.processes.keys().copied().collect();
+        for process in found.processes.values_mut() {
+            process.unread = true;
+        }
+        for key in keys {
+            let delay = self.between(1, 600);
+            self.timer(host, key, delay, Timer::Adopted);
+        }
         self.note(|| format!("host {host}: daemon starts"));
         self.poll_again(host);
     }

@@ -11,6 +11,7 @@ use godwit_proto::id::{MigrationId, NodeId, OperationId, RequestId};
 use godwit_proto::migrate::Terms;
 
 use super::host::Key;
+use super::process::Timer;
 use super::world::{Event, Message, World};
 use super::{FAULTS, Setup};
 use crate::scheduler::{Demand, Purpose, Scheduler};
@@ -26,6 +27,8 @@ pub(super) enum Fault {
     Cut(usize, usize, Duration),
     /// Cuts the power of a host for a while.
     PowerCut(usize, Duration),
+    /// Ends a host's shutdown, also while the faults heal.
+    PowerOff(usize, Duration),
     /// Restores a cut link.
     Mend(usize, usize),
     /// Ends a period of lost messages.
@@ -51,6 +54,9 @@ impl World {
         match fault {
             Fault::Cut(a, b, length) if !self.healing => self.cut_link(a, b, length),
             Fault::PowerCut(host, length) if !self.healing => {
+                self.strike(Fault::PowerOff(host, length));
+            }
+            Fault::PowerOff(host, length) => {
                 self.cut_power(host);
                 self.after(length, Event::StartDaemon { host });
             }
@@ -130,7 +136,7 @@ impl World {
     fn one_of_many(&mut self) {
         let length = self.between(LONG_MS.0, LONG_MS.1);
         let victim = self.a_victim();
-        match self.random.below(20) {
+        match self.random.below(21) {
             0..3 => {
                 self.note(|| format!("host {victim} is cut off for {length:?}"));
                 for other in 0..self.hosts.len() {
@@ -181,6 +187,7 @@ impl World {
                     self.count("guests stopped from outside");
                 }
             }
+            20 => self.shut_down(victim, length),
             17 => {
                 self.stop_daemon(victim, length);
                 self.count("daemons stopped from outside");
@@ -228,6 +235,22 @@ impl World {
                 self.after(length, Event::StartDaemon { host });
             }
         }
+    }
+
+    /// Shuts down a host's VMs, and then cuts its power, whether or not they have finished.
+    fn shut_down(&mut self, host: usize, length: Duration) {
+        self.note(|| format!("host {host} shuts down for {length:?}"));
+        if let Some(daemon) = &mut self.hosts[host].daemon {
+            daemon.agent.set_shutting_down(true);
+        }
+        let keys: Vec<Key> = self.hosts[host].processes.keys().copied().collect();
+        for key in keys {
+            let delay = self.between(10, 1_500);
+            self.timer(host, key, delay, Timer::Interrupted);
+        }
+        let delay = self.between(500, 3_000);
+        self.after(delay, Event::Fault(Fault::PowerOff(host, length)));
+        self.count("host shutdowns");
     }
 
     fn stop_daemon(&mut self, host: usize, length: Duration) {

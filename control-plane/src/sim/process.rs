@@ -25,6 +25,10 @@ pub(super) enum Timer {
     Booted,
     /// The guest has powered itself off, as requested.
     Stopped,
+    /// The guest has powered itself off, because its host shuts down.
+    Interrupted,
+    /// A new daemon asks the process for its state.
+    Adopted,
     /// The target process listens for the source.
     Listening,
     /// The guest was copied completely.
@@ -58,6 +62,8 @@ pub(super) struct Process {
     /// Whether the vCPUs ran at the last check.
     pub(super) ran: bool,
     pub(super) ended: Option<End>,
+    /// Set from a daemon's start until the process has responded to it.
+    pub(super) unread: bool,
     /// Set while the process is stopped (SIGSTOP).
     pub(super) stopped_until: Option<Duration>,
     /// Events that arrived while the process was stopped.
@@ -94,16 +100,23 @@ impl World {
     /// The guest processes of a host, as its daemon sees them.
     pub(super) fn found(&self, host: usize) -> Vec<Found> {
         let processes = self.hosts[host].processes.iter();
-        let found = processes.map(|((guest, epoch), process)| Found {
-            guest: *guest,
-            epoch: *epoch,
-            leased: process.leased,
-            doing: self.doing(host, (*guest, *epoch), process),
-            sending: process.sending.as_ref().map(|sending| Sending {
-                migration: sending.migration,
-                stage: sending.stage.clone(),
-            }),
-            receipt: None,
+        let found = processes.map(|(key, process)| {
+            let is_read = !process.unread || process.ended.is_some();
+            let sending = process.sending.as_ref().filter(|_| is_read);
+            Found {
+                guest: key.0,
+                epoch: key.1,
+                leased: process.leased,
+                doing: match is_read {
+                    true => self.doing(host, *key, process),
+                    false => Doing::Starting,
+                },
+                sending: sending.map(|sending| Sending {
+                    migration: sending.migration,
+                    stage: sending.stage.clone(),
+                }),
+                receipt: None,
+            }
         });
         found.collect()
     }
@@ -166,7 +179,10 @@ impl World {
                 let delay = self.between(10, 800);
                 self.timer(host, (guest, epoch), delay, Timer::Stopped);
             }
-            Action::Destroy { guest, epoch } => self.end(host, (guest, epoch), None),
+            Action::Destroy { guest, epoch } => {
+                self.check_destroy(host, (guest, epoch));
+                self.end(host, (guest, epoch), None);
+            }
             Action::SetLeased {
                 guest,
                 epoch,
@@ -205,6 +221,7 @@ impl World {
             memory: 0,
             ran: false,
             ended: volume.clone().err().map(End::Failed),
+            unread: false,
             stopped_until: None,
             inbox: Vec::new(),
             receiving,
@@ -279,6 +296,8 @@ impl World {
             self.at(until.max(now), event);
             return;
         }
+        process.unread &= timer != Timer::Adopted;
+        let is_migrating = process.receiving.is_some() || process.sending.is_some();
         match timer {
             Timer::Deadline => self.tell(host, key, RunEvent::Tick),
             Timer::Booted if self.random.one_in(40) => {
@@ -294,6 +313,14 @@ impl World {
             Timer::Stopped => {
                 self.release_disk(host, key);
                 self.end(host, key, Some(&End::Stopped));
+            }
+            Timer::Adopted => {}
+            // A process in a migration is left to the power cut that follows.
+            Timer::Interrupted if is_migrating => {}
+            Timer::Interrupted => {
+                let error = CodedError::new(ErrorCode::NodeNotReady, "its host shut down");
+                self.release_disk(host, key);
+                self.end(host, key, Some(&End::Interrupted(error)));
             }
             Timer::Write => {
                 self.write_volume(host, key);

@@ -208,6 +208,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "older desired states",
             "pauses for want of a proof",
             "power cuts",
+            "host shutdowns",
             "revivals",
             "targets that gave up",
         ] {

@@ -33,16 +33,15 @@ pub(super) async fn run(me: NodeId, log: Arc<ClusterLog>, guests: Arc<Guests>) {
         let statuses = guests.statuses();
         let seen = (log.with_state(State::revision), statuses);
         let (_, statuses) = &seen;
-        if statuses.is_empty() || settled.as_ref() == Some(&seen) {
-            continue;
-        }
         for status in statuses {
             if let Some(Stalled::Pages(migration)) = status.stalled
                 && let Some(error) = log.with_state(|state| stall::pages_lost(state, migration))
             {
-                tracing::error!(%error, guest = %status.guest, "ending a VM whose memory is lost");
                 guests.fail(status, &error);
             }
+        }
+        if statuses.is_empty() || settled.as_ref() == Some(&seen) {
+            continue;
         }
         let due = log.with_state(|state| unrecorded(state, me, statuses));
         raised.retain(|guest, (_, at)| {

@@ -8,6 +8,7 @@ mod never_stopped;
 mod no_lost_write;
 mod not_taken_while_it_runs;
 mod one_runner;
+mod pages_kept;
 
 use std::collections::BTreeMap;
 

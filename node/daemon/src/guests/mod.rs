@@ -330,8 +330,10 @@ impl Guests {
     pub(super) fn destroy(&self, guest: GuestId, epoch: Epoch) {
         self.each(guest, |found, process| {
             if found == epoch {
+                let mut known = process.shared.known();
+                known.is_destroyed = true;
                 // The supervisor may be waiting for a process that does not answer.
-                if let Some(pidfd) = &process.shared.known().process {
+                if let Some(pidfd) = &known.process {
                     let _ = pidfd_send_signal(pidfd, Signal::KILL);
                 }
                 let _ = process.orders.send(Order::Destroy);

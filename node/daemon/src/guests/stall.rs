@@ -7,7 +7,6 @@ use godwit_proto::api::StallReason;
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::process::{DeviceStats, GuestState, GuestStats, Mandate, Origin};
-use rustix::process::{Signal, pidfd_send_signal};
 
 use super::Guests;
 
@@ -46,12 +45,15 @@ pub(super) struct StallWatch {
     /// The number of missing pages, and since when it has not changed.
     missing: Option<(u64, Instant)>,
     stalled: Option<Stalled>,
+    /// When the log was found to expect no more pages from the source, and the error for a VM that still lacks some.
+    source_ended: Option<(Instant, CodedError)>,
     /// Why the daemon killed the process.
     pub(super) failure: Option<CodedError>,
 }
 
 impl StallWatch {
-    /// Takes a reading, and returns whether the VM is stalled.
+    /// Takes a reading that was requested at `now`, and returns whether the VM is stalled. Sets [`Self::failure`] if it
+    /// has to be killed.
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -80,6 +82,12 @@ impl StallWatch {
             Some(Origin::Moved(migration)) if is_silent => Some(Stalled::Pages(migration)),
             _ => full.map(|disk| Stalled::Space(disk.id.clone())),
         };
+        // A source also ends when it has delivered everything, which only a later reading can show.
+        if let Some((_, error)) = self.source_ended.take_if(|(at, _)| *at < now)
+            && matches!(self.stalled, Some(Stalled::Pages(_)))
+        {
+            self.failure = Some(error);
+        }
         self.stalled.is_some()
     }
 }
@@ -104,18 +112,14 @@ impl Guests {
         statuses.collect()
     }
 
-    /// Kills the process of a VM that is still stalled as in `status`, and has it reported as failed with `error`.
+    /// Has the process of a VM killed, and reported as failed with `error`, if its next reading still lacks pages.
     ///
     /// A process that is asked to stop records an orderly end. If the daemon then crashed, the VM would stay off.
     pub(crate) fn fail(&self, status: &Status, error: &CodedError) {
         self.each(status.guest, |epoch, process| {
-            let mut known = process.shared.known();
-            if epoch == status.epoch && known.stall.stalled == status.stalled {
-                known.stall.failure = Some(error.clone());
-                if let Some(pidfd) = &known.process {
-                    // The process may have ended.
-                    let _ = pidfd_send_signal(pidfd, Signal::KILL);
-                }
+            if epoch == status.epoch {
+                let ended = &mut process.shared.known().stall.source_ended;
+                ended.get_or_insert_with(|| (Instant::now(), error.clone()));
             }
         });
     }

@@ -113,6 +113,8 @@ pub(super) struct Known {
     gave_memory: bool,
     /// Why the daemon forced the guest off, if it did.
     pub(super) forced: Option<Forced>,
+    /// Whether the daemon has killed the process in order to destroy it.
+    pub(super) is_destroyed: bool,
     /// Whether the process has ended and its directory is removed.
     gone: bool,
 }
@@ -141,6 +143,7 @@ impl Shared {
                 retain: None,
                 gave_memory: false,
                 forced: None,
+                is_destroyed: false,
                 gone: false,
             }),
             changed,
@@ -395,6 +398,9 @@ impl GuestSupervisor {
     }
 
     fn ended(&self, error: impl FnOnce() -> CodedError) -> Over {
+        if self.shared.known().is_destroyed {
+            return Over::Destroyed;
+        }
         if self.shared.known().gave_memory {
             return Over::Ended(End::Stopped);
         }
@@ -529,6 +535,7 @@ impl GuestSupervisor {
         {
             self.keep_memory(*migration, parting);
         }
+        let requested = Instant::now();
         let stats = match client.stats() {
             Ok(stats) => Some(stats),
             // The process has no guest yet.
@@ -561,10 +568,12 @@ impl GuestSupervisor {
         let processor_time = pid.and_then(processor_time).unwrap_or_default();
         self.shared.update(|known| {
             known.progress = progress;
-            let is_stalled =
-                known
-                    .stall
-                    .update(Instant::now(), stats.as_ref(), status.mandate.as_ref());
+            let mandate = status.mandate.as_ref();
+            let is_stalled = known.stall.update(requested, stats.as_ref(), mandate);
+            if let (Some(error), Some(process)) = (&known.stall.failure, &known.process) {
+                tracing::error!(%error, dir = %self.dir.display(), "killing a VM whose memory is lost");
+                let _ = pidfd_send_signal(process, Signal::KILL);
+            }
             known.usage = stats.map(|stats| Usage {
                 resident_bytes: stats.resident_bytes,
                 processor_time,
