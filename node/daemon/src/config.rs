@@ -128,7 +128,7 @@ impl NodeConfig {
     pub fn save(&self, data: &DataDir) -> Result<(), CodedError> {
         let path = data.0.join(CONFIG);
         let text = serde_json::to_vec_pretty(self).expect("names are strings");
-        fs::write(&path, text).map_err(|error| {
+        super::ledger::replace(&path, &text).map_err(|error| {
             let text = format!("cannot write {}: {error}", path.display());
             CodedError::new(ErrorCode::Other, text).with_fix("check the data directory")
         })

@@ -132,9 +132,9 @@ impl Credentials {
         };
         let node = serde_json::to_vec_pretty(&node).expect("a struct of strings is JSON");
         write(dir, NODE, &node)?;
-        File::open(dir)
-            .and_then(|dir| dir.sync_all())
-            .map_err(failed)
+        // The parent too, because the directory may be new.
+        let sync = |dir: &Path| File::open(dir)?.sync_all();
+        (sync(dir).and_then(|()| sync(&dir.join("..")))).map_err(failed)
     }
 
     /// Whether `dir` contains an identity.
