@@ -65,7 +65,9 @@ pub fn note_requested(actor: &str, grace: Duration) -> String {
     format!("{actor}{REQUESTED}{} s", grace.as_secs())
 }
 
-fn requested_in(actor: &str) -> Option<Duration> {
+/// Reads what [`note_requested`] wrote.
+#[must_use]
+pub fn requested_in(actor: &str) -> Option<Duration> {
     let (_, grace) = actor.rsplit_once(REQUESTED)?;
     parse(grace.strip_suffix(" s")?).ok()
 }

@@ -1,7 +1,9 @@
 //! `godwit node prepare-shutdown`: migrates or shuts down this host's VMs before the host goes down.
 
 mod evacuate;
+mod keep_quorum;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
@@ -9,7 +11,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_proto::api::{ClusterStatus, Failover, Guest};
+use godwit_control_plane::grace;
+use godwit_proto::api::{ClusterStatus, Event, EventName, Failover, Guest, Intent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use serde_json::json;
@@ -93,29 +96,34 @@ impl PrepareShutdown {
             vms.extend(listed.into_iter().flatten().map(|vm| (vm.id.clone(), vm)));
         }
         or_warn(output, "the daemon may start VMs again", record(Step::Stop));
-        let outcomes = self.shut_down(output, &data, &vms);
+        let graces = vms.into_iter().map(|(id, vm): (String, Guest)| {
+            let grace = grace_of(&vm).max(requested_grace(&mut session.client, &vm));
+            (id, (vm.name, grace))
+        });
+        let outcomes = self.shut_down(output, &data, &graces.collect());
         let outcomes = outcomes.map_err(|error| {
             CodedError::from_error(ErrorCode::Other, &error).causing("cannot shut down the VMs")
         })?;
         if let Some(status) = status.filter(|_| has_quorum) {
             await_release(&mut session.client, &status.node.id);
+            keep_quorum::for_other_hosts(&mut session.client, output);
         }
         summarize(session, &outcomes)
     }
 
-    /// Shuts down the VMs that are left, and returns the outcome for each by name.
+    /// Shuts down the VMs that are left, and returns the outcome for each by name. `vms` has names and grace periods by id.
     fn shut_down(
         &self,
         output: Output,
         data: &DataDir,
-        vms: &BTreeMap<String, Guest>,
+        vms: &BTreeMap<String, (String, Duration)>,
     ) -> io::Result<Vec<(String, Outcome)>> {
         let name = |id: GuestId| {
             let vm = vms.get(&id.to_string());
-            vm.map_or_else(|| id.to_string(), |vm| vm.name.clone())
+            vm.map_or_else(|| id.to_string(), |(name, _)| name.clone())
         };
         let grace = |id: GuestId| {
-            let own = vms.get(&id.to_string()).map(grace_of);
+            let own = vms.get(&id.to_string()).map(|(_, grace)| *grace);
             let grace = self.grace.or(own).unwrap_or(UNKNOWN_GRACE);
             let (name, seconds) = (name(id), grace.as_secs());
             output.say(&format!("VM {name} has {seconds} s to shut down"));
@@ -129,6 +137,10 @@ impl PrepareShutdown {
                 Outcome::Forced(grace) => format!(
                     "warning: VM {name} did not shut down within {} s and was forced off",
                     grace.as_secs()
+                ),
+                Outcome::Suspended => format!(
+                    "warning: VM {name} was forced off: it has failover, and was paused because this node has no quorum or \
+                     no daemon"
                 ),
                 Outcome::Failed(error) => format!("warning: cannot shut down VM {name}: {error}"),
             });
@@ -172,6 +184,23 @@ fn list_vms(client: &mut Client, node: &str) -> Result<Vec<Guest>, CodedError> {
     page.items.into_iter().map(read).collect()
 }
 
+/// The grace period of the request by which a VM is already being stopped; zero if there is none.
+fn requested_grace(client: &mut Client, vm: &Guest) -> Duration {
+    if vm.intent != Intent::Stopped {
+        return Duration::ZERO;
+    }
+    let events = client.list(&format!("/v1/events?object={}&stale=true", segment(&vm.id)));
+    let events = events.map(|page| page.items).unwrap_or_default();
+    let events = events
+        .into_iter()
+        .filter_map(|event| read::<Event>(event).ok());
+    let mut events: Vec<_> = events.collect();
+    events.sort_by_key(|event| Reverse(event.revision));
+    let mut latest = (events.iter()).take_while(|event| event.event == EventName::Updated);
+    let requested = latest.find_map(|event| grace::requested_in(&event.actor));
+    requested.unwrap_or_default()
+}
+
 fn await_release(client: &mut Client, node: &str) {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let has_failover = |vms: Vec<Guest>| vms.iter().any(|vm| vm.failover != Failover::Never);
@@ -185,7 +214,7 @@ fn summarize(session: &Session, outcomes: &[(String, Outcome)]) -> Result<(), Co
     for (name, outcome) in outcomes {
         match outcome {
             Outcome::ShutDown => shut_down.push(name.as_str()),
-            Outcome::Forced(_) => forced.push(name.as_str()),
+            Outcome::Forced(_) | Outcome::Suspended => forced.push(name.as_str()),
             Outcome::Failed(_) => failed.push(name.as_str()),
         }
     }

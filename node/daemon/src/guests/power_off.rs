@@ -15,7 +15,7 @@ use godwit_proto::process::{ExitReason, Leaving, MandateState};
 use super::{MadeFor, end};
 use crate::config::DataDir;
 use godwit_guest::guest_process::client::{Client, ClientError};
-use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_guest::guest_process::spawn::{GuestProcess, SpawnError};
 
 /// The time between two presses of the power button. A guest that is still booting misses the first.
 const PRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,6 +27,8 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(300);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Processes that do not respond for this long are left to the host's final SIGKILL.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The only errors of a connection that prove that a socket has no process.
+const NO_PROCESS: [io::ErrorKind; 2] = [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused];
 
 /// How a VM was shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +37,8 @@ pub enum Outcome {
     ShutDown,
     /// It was forced off after this grace period.
     Forced(Duration),
+    /// It was forced off because it could not react: it was paused, as its node had no lease.
+    Suspended,
     /// Its process could not be controlled, and may still run.
     Failed(CodedError),
 }
@@ -102,7 +106,13 @@ pub fn shut_down_vms(
 
 /// Shuts down the VM of the process in `dir`, if there is one.
 fn shut_down(dir: &Path, grace: Duration, progress: impl Fn()) -> Option<Outcome> {
-    let mut process = GuestProcess::adopt(&dir.join("guest.sock")).ok()?;
+    let mut process = match GuestProcess::adopt(&dir.join("guest.sock")) {
+        Ok(process) => process,
+        Err(SpawnError::Identify { source, .. }) if NO_PROCESS.contains(&source.kind()) => {
+            return None;
+        }
+        Err(error) => return Some(Outcome::Failed(error.coded())),
+    };
     let mut has_exited = |timeout| process.wait(timeout).is_ok_and(|exit| exit.is_some());
     let connected = Client::connect(&dir.join("guest.sock"))
         .and_then(|mut client| Ok((stays_here(&mut client, &progress)?, client)));
@@ -128,12 +138,17 @@ fn shut_down(dir: &Path, grace: Duration, progress: impl Fn()) -> Option<Outcome
             return Some(Outcome::ShutDown);
         }
         if Instant::now() >= deadline {
-            break client.stop().map(|reason| reason == ExitReason::Stopped);
+            let outcome = match client.standing() {
+                Ok(status) if status.state == MandateState::Suspended => Outcome::Suspended,
+                _ => Outcome::Forced(grace),
+            };
+            let reason = client.stop();
+            break reason.map(|reason| (reason == ExitReason::Stopped).then_some(outcome));
         }
     };
     Some(match (forced, has_exited(EXIT_TIMEOUT)) {
-        (Ok(true), _) => Outcome::Forced(grace),
-        (Ok(false), _) | (Err(_), true) => Outcome::ShutDown,
+        (Ok(Some(outcome)), _) => outcome,
+        (Ok(None), _) | (Err(_), true) => Outcome::ShutDown,
         (Err(error), false) => Outcome::Failed(error.coded()),
     })
 }

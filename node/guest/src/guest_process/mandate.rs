@@ -239,6 +239,11 @@ impl Holder {
         self.inner().terminating = true;
     }
 
+    /// Whether [`Self::set_terminating`] was called.
+    pub(super) fn is_terminating(&self) -> bool {
+        self.inner().terminating
+    }
+
     /// Returns the reason of the guest's end, which is `reason` unless the guest was to be moved here and
     /// never ran. Such a guest can never run from here on, so the reason is [`ExitReason::NeverRan`],
     /// after which the source may resume the guest.

@@ -204,6 +204,12 @@ impl GuestSlot {
         // Waits for changes under way; later ones see the migration.
         let _alone = self.change.lock().unwrap_or_else(PoisonError::into_inner);
         let mut migration = self.migration();
+        // At the target, its power-off would count as the guest's own decision to stay off.
+        if self.holder().is_terminating() {
+            let text = "the VM is shutting down because its process was told to exit";
+            return Err(CodedError::new(ErrorCode::WrongState, text)
+                .with_fix("migrate it after it has restarted"));
+        }
         self.refuse_move(&migration, request)?;
         *migration = Migration::UnderWay {
             local: request.terms.mode == Some(Mode::Local),

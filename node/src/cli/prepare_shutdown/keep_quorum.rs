@@ -1,0 +1,58 @@
+//! Keeps a voter up while other hosts shut down their VMs. A VM with failover pauses when the quorum is gone, and could
+//! not finish its shutdown.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_daemon::host_shutdown::CORDON_REASON;
+use godwit_proto::api::{ClusterStatus, Failover, Guest, GuestState, Node, NodeState, Scheduling};
+use godwit_proto::codes::CodedError;
+
+use super::super::client::{Client, read};
+use super::super::output::Output;
+use super::super::vm::grace_of;
+use super::list_vms;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// What another host needs beyond a VM's grace period: to give up its drain, and to force the VM off.
+const MARGIN: Duration = Duration::from_secs(20);
+
+/// Waits until no VM with failover is running on another host that shuts down, or at most for their longest grace period.
+pub(super) fn for_other_hosts(client: &mut Client, output: Output) {
+    let (began, mut announced) = (Instant::now(), false);
+    while let Ok(vms) = dependent_vms(client)
+        && let Some(grace) = vms.iter().map(grace_of).max()
+        && began.elapsed() < grace + MARGIN
+    {
+        if !std::mem::replace(&mut announced, true) {
+            output.say(&format!(
+                "keeping the quorum for up to {} s, until other hosts have shut down their VMs with failover",
+                (grace + MARGIN).as_secs()
+            ));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The VMs on other hosts that are shutting down, as far as they depend on this node's vote.
+fn dependent_vms(client: &mut Client) -> Result<Vec<Guest>, CodedError> {
+    let status: ClusterStatus = read(client.get("/v1/cluster")?)?;
+    let mut vms = Vec::new();
+    if !status.quorum || !status.voters.iter().any(|voter| voter.id == status.node.id) {
+        return Ok(vms);
+    }
+    for node in client.list("/v1/nodes?stale=true")?.items {
+        let node: Node = read(node)?;
+        let is_shutting_down = match &node.scheduling {
+            Scheduling::Enabled => false,
+            Scheduling::Cordoned { reason } => reason == CORDON_REASON,
+            // It may be the drain of the policy `migrate`.
+            Scheduling::Draining { .. } => true,
+        };
+        if is_shutting_down && node.state == NodeState::Ready && node.id != status.node.id {
+            vms.extend(list_vms(client, &node.id)?);
+        }
+    }
+    vms.retain(|vm| vm.failover != Failover::Never && vm.state == GuestState::Running);
+    Ok(vms)
+}
