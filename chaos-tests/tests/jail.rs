@@ -4,14 +4,14 @@
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::net::{TcpListener, UdpSocket};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_lab::{Lab, Options};
 
 const MISBEHAVING: &str = env!("CARGO_BIN_EXE_misbehaving");
 /// How long anything may take on a slow machine.
@@ -19,73 +19,42 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A cluster of nodes that are started by the misbehaving program. It ends with this, and its guests with it.
 struct Cluster {
+    lab: Lab,
+    /// Has the program and its plans.
+    dir: tempfile::TempDir,
     /// One at a time: what another test starts could still have the program open for writing, which then does not run.
     _turn: MutexGuard<'static, ()>,
-    dir: tempfile::TempDir,
-    daemons: Vec<Child>,
 }
 
 impl Cluster {
     fn of(count: usize, options: &[&str]) -> Self {
         static TURN: Mutex<()> = Mutex::new(());
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = tempfile::tempdir().unwrap();
         // Beside the program lies what its guest processes try.
-        fs::copy(MISBEHAVING, dir.path().join("godwit")).unwrap();
-        let mut cluster = Self {
-            _turn: turn,
-            dir,
-            daemons: Vec::new(),
-        };
-        let first = cluster.at("node-0").to_str().unwrap().to_owned();
-        for node in 0..count {
-            let (name, data) = (node.to_string(), cluster.at(&format!("node-{node}")));
-            let port = UdpSocket::bind("127.0.0.1:0")
-                .unwrap()
-                .local_addr()
-                .unwrap();
-            let token =
-                (node > 0).then(|| cluster.done(&["cluster", "token", "--data-dir", &first]));
-            let mut make = cluster.godwit();
-            match &token {
-                None => make.args(["cluster", "init"]),
-                Some(token) => make.args(["cluster", "join", token.trim()]),
-            };
-            make.args(["--name", &name, "--listen", &port.to_string(), "--data-dir"]);
-            let made = make.arg(&data).output().unwrap();
-            assert!(made.status.success(), "{made:?}");
-            let mut daemon = cluster.godwit();
-            daemon
-                .args(["node", "--data-dir"])
-                .arg(&data)
-                .arg("--socket");
-            daemon.arg(cluster.socket(node)).args(options);
-            daemon.stderr(File::create(cluster.daemon_log(node)).unwrap());
-            cluster.daemons.push(daemon.spawn().unwrap());
-            let is_ready = || {
-                let shown = cluster.asked(&["node", "show", &name]);
-                shown.filter(|shown| shown.contains("ready")).map(drop)
-            };
-            until("the node is ready", is_ready);
-        }
-        cluster
+        let program = dir.path().join("godwit");
+        fs::copy(MISBEHAVING, &program).unwrap();
+        let mut lab = Lab::new(Options {
+            daemon_options: options.iter().map(|&option| option.into()).collect(),
+            fast_leases: false,
+            ..Options::new(program, "jail", &["a", "b"][..count])
+        })
+        .unwrap();
+        lab.form().unwrap();
+        Self { lab, dir, _turn }
     }
 
     fn at(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    fn socket(&self, node: usize) -> PathBuf {
-        self.at(&format!("{node}.sock"))
-    }
-
-    fn daemon_log(&self, node: usize) -> PathBuf {
-        self.at(&format!("{node}.log"))
+    fn guests(&self, node: usize) -> PathBuf {
+        self.lab.data_dirs()[node].join("guests")
     }
 
     fn godwit(&self) -> Command {
         let mut command = Command::new(self.at("godwit"));
-        command.env("GODWIT_SOCKET", self.socket(0));
+        command.env("GODWIT_SOCKET", self.lab.socket(0));
         command
     }
 
@@ -109,7 +78,7 @@ impl Cluster {
 
     /// The log of the one guest process of a node. It can be read also when its name is gone.
     fn log(&self, node: usize) -> File {
-        let guests = self.at(&format!("node-{node}")).join("guests");
+        let guests = self.guests(node);
         until("there is a guest process", || {
             let process = fs::read_dir(&guests).ok()?.next()?.ok()?;
             File::open(process.path().join("guest.log")).ok()
@@ -119,21 +88,9 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for daemon in &mut self.daemons {
-            let _ = daemon.kill();
-            let _ = daemon.wait();
-        }
-        for node in 0..self.daemons.len() {
-            if thread::panicking() {
-                let log = fs::read_to_string(self.daemon_log(node)).unwrap_or_default();
-                eprintln!("the log of node {node}:\n{log}");
-            }
-            let guests = fs::read_dir(self.at(&format!("node-{node}")).join("guests"));
-            for guest in guests.into_iter().flatten().flatten() {
-                // Nobody listens where a guest has ended.
-                let process = GuestProcess::adopt(&guest.path().join("guest.sock"));
-                drop(process.map(|process| process.kill_on_drop(true)));
-            }
+        for node in (0..self.lab.names().len()).filter(|_| thread::panicking()) {
+            let log = fs::read_to_string(self.lab.log(node)).unwrap_or_default();
+            eprintln!("the log of node {node}:\n{log}");
         }
     }
 }
@@ -168,13 +125,16 @@ fn a_guest_process_that_was_broken_into_reaches_nothing_in_any_phase_of_its_life
         let plans = [
             ("file", path(&secret)),
             ("ring", path(&secret)),
-            ("socket", path(&cluster.socket(0))),
+            ("socket", path(&cluster.lab.socket(0))),
             ("tcp", listener.local_addr().unwrap().to_string()),
-            ("process", cluster.daemons[0].id().to_string()),
+            (
+                "process",
+                cluster.lab.daemon(0).unwrap().as_raw_nonzero().to_string(),
+            ),
         ];
         cluster.try_all(&plans);
         cluster.done(&["vm", "create", "a", "--memory", "64M"]);
-        let guests = cluster.at("node-0/guests").read_dir().unwrap();
+        let guests = cluster.guests(0).read_dir().unwrap();
         let (mut log, mut said) = (cluster.log(usize::from(guests.count() == 0)), String::new());
         cluster.done(&["vm", "migrate", "a"]);
         until("all was tried", || {

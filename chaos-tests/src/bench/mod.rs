@@ -73,6 +73,9 @@ pub enum BenchError {
         /// What was looked for.
         key: String,
     },
+    /// A throwaway cluster could not be set up.
+    #[error(transparent)]
+    Lab(#[from] godwit_proto::codes::CodedError),
     /// A helper program failed.
     #[error(transparent)]
     External(#[from] ExternalError),

@@ -1,14 +1,16 @@
 //! A cluster of two nodes in network namespaces, which reach each other over a bridge of the host outside.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use godwit_lab::{Lab, Options, Place};
 use serde_json::Value;
 
 use super::hosts::{Host, failed};
-use super::{Bench, BenchError, Program, godwit};
+use super::{Bench, BenchError, godwit};
 use crate::nested::external;
 
 pub(super) const SHORT: Duration = Duration::from_secs(30);
@@ -19,9 +21,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(super) struct Cluster {
     pub(super) program: PathBuf,
     pub(super) directory: PathBuf,
+    lab: Lab,
     /// `a` and `b`.
     pub(super) nodes: [Host; 2],
-    daemons: Vec<Program>,
     /// Where the nodes' way out leads.
     pub(super) outside: Host,
 }
@@ -45,66 +47,42 @@ impl Cluster {
             "address add 203.0.113.2/24 dev lan",
             "link set lan up",
         ])?;
-        let mut cluster = Self {
-            program: godwit::program()?,
-            directory: bench.folder.path().into(),
-            nodes: [Host::new()?, Host::new()?],
-            daemons: Vec::new(),
+        let (program, nodes) = (godwit::program()?, [Host::new()?, Host::new()?]);
+        let mut lab = Lab::new(Options {
+            daemon_options: vec!["--processor".into(), processor.into()],
+            place: Place::At(bench.folder.path().into()),
+            fast_leases: false,
+            ..Options::new(&program, "bench", &[])
+        })?;
+        for ((name, host), number) in ["a", "b"].into_iter().zip(&nodes).zip(10..) {
+            let (port, address) = (format!("to-{name}"), Ipv4Addr::new(203, 0, 113, number));
+            host.wire("wan", &outside, &port)?;
+            outside.ip(&[&format!("link set {port} master lan up")])?;
+            host.ip(&[
+                &format!("address add {address}/24 dev wan"),
+                "link set wan up",
+                "route add default via 203.0.113.2",
+            ])?;
+            let command = host.command(&program);
+            let words = std::iter::once(command.get_program()).chain(command.get_args());
+            let (listen, command) = ((address, 7400).into(), words.map(Into::into).collect());
+            lab.add_node(name, godwit_lab::Host { listen, command })?;
+        }
+        lab.form()?;
+        Ok(Self {
+            program,
+            directory: lab.dir().into(),
+            lab,
+            nodes,
             outside,
-        };
-        for (index, name) in ["a", "b"].into_iter().enumerate() {
-            cluster.join(index, name, processor)?;
-        }
-        cluster.until("two nodes are ready", |cluster| {
-            let status = cluster.godwit(&["cluster", "status"], SHORT).ok()?;
-            (status["nodes"]["ready"] == 2).then_some(())
-        })?;
-        Ok(cluster)
-    }
-
-    fn join(&mut self, index: usize, name: &str, processor: &str) -> Result<(), BenchError> {
-        let host = &self.nodes[index];
-        let port = format!("to-{name}");
-        host.wire("wan", &self.outside, &port)?;
-        self.outside
-            .ip(&[&format!("link set {port} master lan up")])?;
-        let address = format!("203.0.113.{}", 10 + index);
-        host.ip(&[
-            &format!("address add {address}/24 dev wan"),
-            "link set wan up",
-            "route add default via 203.0.113.2",
-        ])?;
-        let data = self.directory.join(name);
-        let mut make = host.command(&self.program);
-        make.arg("cluster");
-        if index == 0 {
-            make.arg("init");
-        } else {
-            let first = self.directory.join("a");
-            let mut token = Command::new(&self.program);
-            token.args(["cluster", "token", "--data-dir"]).arg(first);
-            let token = external::run(&mut token, SHORT)?;
-            make.args(["join", token.trim()]);
-        }
-        make.args(["--name", name, "--listen", &format!("{address}:7400")]);
-        external::run(make.arg("--data-dir").arg(&data), SHORT)?;
-        let mut daemon = host.command(&self.program);
-        daemon.arg("node").arg("--data-dir").arg(&data);
-        daemon.arg("--socket").arg(data.join("api.sock"));
-        daemon.args(["--processor", processor]);
-        self.daemons
-            .push(Program::start("godwit node", &mut daemon)?);
-        self.until("the daemon answers", |cluster| {
-            cluster.godwit(&["cluster", "status"], SHORT).ok()
-        })?;
-        Ok(())
+        })
     }
 
     /// What the first node answers to a command.
     pub(super) fn godwit(&self, arguments: &[&str], limit: Duration) -> Result<Value, BenchError> {
         let mut command = Command::new(&self.program);
         command.args(arguments).args(["-o", "json", "--socket"]);
-        let said = external::run(command.arg(self.directory.join("a/api.sock")), limit)?;
+        let said = external::run(command.arg(self.lab.socket(0)), limit)?;
         serde_json::from_str(&said).map_err(|error| failed("read an answer")(error.into()))
     }
 
@@ -135,15 +113,6 @@ impl Cluster {
                 });
             }
             sleep(PAUSE);
-        }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        // Guests outlive their daemons.
-        for guest in self.guests().unwrap_or_default() {
-            let _ = self.godwit(&["vm", "stop", "--force", &guest], SHORT);
         }
     }
 }

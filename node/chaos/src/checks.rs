@@ -41,9 +41,12 @@ impl Workload {
             if let Some(downtime) = migration["blackout_ms"].as_f64()
                 && migration["phase"] == "completed"
                 && self.is_ours(&migration["guest"])
+                && !self.earlier_migrations.contains(text(&migration["id"]))
             {
                 let id = text(&migration["id"]).into();
                 self.downtimes_ms.insert(id, downtime);
+                self.migrated
+                    .insert(text(&migration["guest"]["name"]).into());
             }
         }
         Ok(Some(elapsed))
@@ -128,7 +131,7 @@ impl Workload {
         self.should_run.contains_key(name) || self.in_doubt.contains(name)
     }
 
-    fn vms(&self, target: &impl Target) -> Result<Vec<Value>, Failure> {
+    pub(crate) fn vms(&self, target: &impl Target) -> Result<Vec<Value>, Failure> {
         let mut vms = target.api().list("/v1/guests")?;
         vms.retain(|vm| self.is_ours(vm));
         Ok(vms)

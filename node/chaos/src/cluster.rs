@@ -1,14 +1,15 @@
 //! Runs canaries and failing migrations on an existing cluster.
 //!
 //! Only nodes with the label `chaos=allow` take part, and only canaries and named VMs are touched. Nothing needs to be
-//! undone if the run is killed: every migration has a timeout, and canaries power themselves off.
+//! undone if the run is killed: every migration has a timeout, a frozen daemon continues by itself, and canaries power
+//! themselves off.
 
 use std::path::PathBuf;
 use std::sync::Arc;
-
 use std::time::{Duration, Instant, SystemTime};
 
 use godwit_lab::api::Api;
+use godwit_lab::freeze;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::signals::Signals;
 use serde_json::{Value, json};
@@ -19,7 +20,9 @@ use crate::journal::{Check, Journal, Kind};
 use crate::probe::Probe;
 use crate::report::Report;
 use crate::scenario::{Action, NodeRef, Operation, Step};
-use crate::workload::{CANARY_LABEL, Confinement, Failure, Target, Workload, describe};
+use crate::workload::{
+    CANARY_LABEL, Confinement, Failure, MEMORY_LOAD, Target, Workload, describe,
+};
 use crate::{console, text};
 
 const ALLOW: (&str, &str) = ("chaos", "allow");
@@ -32,6 +35,8 @@ const GRACE: Duration = Duration::from_secs(20 * 60);
 /// What to run on an existing cluster.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The `godwit` binary.
+    pub program: PathBuf,
     /// The socket of a node's API.
     pub socket: PathBuf,
     /// The seed.
@@ -42,6 +47,8 @@ pub struct Options {
     pub canaries: usize,
     /// The user's VMs to migrate.
     pub vms: Vec<String>,
+    /// The node of `socket`, if its daemon may be frozen.
+    pub node: Option<String>,
     /// A shell command that must keep succeeding.
     pub probe: Option<String>,
     /// How long VMs may take to run after a migration.
@@ -113,18 +120,19 @@ impl Planned {
             }
             homes.push((wanted.clone(), host));
         }
-        let is_expired = |vm: &&Value| {
-            let expires = text(&vm["labels"][CANARY_LABEL]).parse::<u64>();
-            name(vm).starts_with(CANARY_PREFIX) && expires.is_ok_and(|at| at < unix_time())
-        };
+        let freeze = options.node.as_deref();
+        let freeze = freeze.map(|node| longest_freeze(&api, node, &nodes).map(|time| (node, time)));
+        let freeze = freeze.transpose()?;
         let run = u32::from_ne_bytes(godwit_system::random::bytes()?);
         let canary = |number| format!("{CANARY_PREFIX}{run:08x}-{number}");
         let canaries: Vec<_> = (1..=options.canaries).map(canary).collect();
         let rounds = options.duration.as_secs().div_ceil(ROUND_SECONDS);
+        let rounds = rounds.max(options.vms.len().max(1) as u64);
+        let expired = all.iter().filter(|vm| is_expired_canary(vm, unix_time()));
         Ok(Self {
             nodes,
-            steps: cluster_plan(options.seed, &canaries, &options.vms, rounds),
-            expired: all.iter().filter(is_expired).map(name).collect(),
+            steps: cluster_plan(options.seed, &canaries, &options.vms, freeze, rounds),
+            expired: expired.map(name).collect(),
             options,
             canaries,
             homes,
@@ -186,6 +194,8 @@ impl Planned {
 
     fn execute(&self, workload: &mut Workload, target: &mut Cluster) -> Result<(), CodedError> {
         let timeout = self.options.recovery_timeout;
+        let earlier = target.api.list("/v1/migrations")?.into_iter();
+        workload.earlier_migrations = earlier.map(|one| text(&one["id"]).into()).collect();
         for vm in &self.expired {
             perform(
                 workload,
@@ -194,26 +204,47 @@ impl Planned {
             )?;
         }
         let (mut deadline, journal) = (None, workload.journal.clone());
+        let mut rounds = 0;
         for step in self.steps.iter().take_while(|_| !journal.has_violations()) {
             match &step.action {
                 Action::Check => {
                     let recovered = workload.check_recovery(target, timeout)?;
                     let millis = recovered.map(|time| time.as_secs_f64() * 1e3);
                     workload.recoveries_ms.extend(millis);
-                    // Only between rounds, so that no migration is left in progress.
-                    if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+                }
+                // Each round ends with a wait, and leaves no migration in progress. Every named VM gets a round.
+                Action::Wait(time) => {
+                    rounds += 1;
+                    let is_over = deadline.is_some_and(|deadline| Instant::now() > deadline);
+                    if is_over && rounds >= self.options.vms.len() {
                         break;
                     }
+                    target.sleep(*time)?;
                 }
-                Action::Wait(time) => target.sleep(*time)?,
+                Action::Fault(fault) => {
+                    let (start, time) = (journal.seconds(), fault.duration.unwrap_or_default());
+                    let frozen = freeze::daemon(&self.options.program, &self.options.socket, time);
+                    frozen.map_err(|error| CodedError::new(ErrorCode::Other, error.to_string()))?;
+                    journal.record(Kind::Fault, start, &step.text, Ok(""));
+                }
                 _ => perform(workload, target, step)?,
             }
             deadline.get_or_insert_with(|| Instant::now() + self.options.duration);
         }
-        match journal.has_violations() {
-            true => Ok(()),
-            false => workload.check_disks(target, timeout),
+        if journal.has_violations() {
+            return Ok(());
         }
+        workload.check_disks(target, timeout)?;
+        let mut named = self.options.vms.iter();
+        let untested = match named.find(|vm| !workload.migrated.contains(*vm)) {
+            Some(vm) => format!("VM {vm} completed no migration, so it was not tested"),
+            None if workload.migrated.is_empty() => {
+                "no migration completed, so nothing was tested".into()
+            }
+            None => return Ok(()),
+        };
+        Err(CodedError::new(ErrorCode::WrongState, untested)
+            .with_fix("see why the migrations above failed; two nodes that allow chaos must be able to take the VM"))
     }
 
     fn clean_up(&self, workload: &mut Workload, target: &mut Cluster) -> Result<(), CodedError> {
@@ -237,6 +268,39 @@ impl Planned {
     }
 }
 
+/// How long the daemon of `node` may be frozen: too short for its lease to expire, so that no other VM pauses or fails over.
+fn longest_freeze(api: &Api, node: &str, allowed: &[String]) -> Result<Duration, CodedError> {
+    let status = api.get("/v1/cluster")?;
+    let local = text(&status["node"]["name"]);
+    if node != local || !allowed.iter().any(|name| name == node) {
+        let (key, value) = ALLOW;
+        let text = format!("cannot inject faults into node {node:?} from node {local}");
+        return Err(CodedError::new(ErrorCode::Usage, text).with_fix(format!(
+            "run this command on that node, which needs the label {key}={value}"
+        )));
+    }
+    let lease_ms = api.get("/v1/cluster/settings")?["lease"]["duration_ms"].as_u64();
+    Ok(Duration::from_millis((lease_ms.unwrap_or(0) / 4).max(1)))
+}
+
+/// Whether `vm` is a canary that a killed run has left, by everything that marks one: it is deleted with its volume.
+fn is_expired_canary(vm: &Value, now: u64) -> bool {
+    let name = text(&vm["name"]);
+    let parts = name
+        .strip_prefix(CANARY_PREFIX)
+        .and_then(|rest| rest.split_once('-'));
+    let is_generated = |(run, number): (&str, &str)| {
+        run.len() == 8 && u32::from_str_radix(run, 16).is_ok() && number.parse::<u16>().is_ok()
+    };
+    let expires = text(&vm["labels"][CANARY_LABEL]).parse::<u64>();
+    parts.is_some_and(is_generated)
+        && expires.is_ok_and(|at| at < now)
+        && vm["node_selector"][ALLOW.0] == ALLOW.1
+        && vm["boot"]["kernel"].is_null()
+        && text(&vm["boot"]["cmdline"]).starts_with(MEMORY_LOAD)
+        && text(&vm["disks"][0]["volume"]["name"]).starts_with(&format!("{name}-disk"))
+}
+
 fn perform(workload: &mut Workload, target: &mut Cluster, step: &Step) -> Result<(), CodedError> {
     let Action::Operation(operation) = &step.action else {
         return Ok(());
@@ -251,4 +315,35 @@ fn unix_time() -> u64 {
         .elapsed()
         .unwrap_or_default()
         .as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vm_is_deleted_as_an_expired_canary_only_if_everything_says_so() {
+        let canary = json!({
+            "name": "chaos-0123abcd-1",
+            "labels": { CANARY_LABEL: "100" },
+            "node_selector": { "chaos": "allow" },
+            "boot": { "cmdline": format!("{MEMORY_LOAD},rate:50") },
+            "disks": [{ "volume": { "name": "chaos-0123abcd-1-disk1" } }],
+        });
+        assert!(is_expired_canary(&canary, 101) && !is_expired_canary(&canary, 99));
+        for (field, value) in [
+            ("name", json!("chaos-db")),
+            ("labels", json!({})),
+            ("node_selector", json!({})),
+            (
+                "boot",
+                json!({ "kernel": "/boot/vmlinuz", "cmdline": MEMORY_LOAD }),
+            ),
+            ("disks", json!([{ "volume": { "name": "data" } }])),
+        ] {
+            let mut other = canary.clone();
+            other[field] = value;
+            assert!(!is_expired_canary(&other, 101), "{field}");
+        }
+    }
 }

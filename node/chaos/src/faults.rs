@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,8 @@ struct Active {
     peer: Option<usize>,
     since: Instant,
     frozen: Vec<Process>,
+    /// `godwit node prepare-shutdown`, until it has exited.
+    shutdown: Option<Child>,
     event: usize,
 }
 
@@ -82,7 +85,12 @@ impl FaultyLab {
             hit.retain(|process| process.path.to_string_lossy().contains(&id));
             require(!hit.is_empty(), || format!("it has no process on {name}"))?;
         }
+        let mut shutdown = None;
         match fault.kind {
+            FaultKind::Reboot if self.lab.has_daemon(node) => {
+                shutdown = Some(self.lab.prepare_shutdown(node)?);
+            }
+            FaultKind::Reboot => self.lab.kill_node(node),
             FaultKind::KillDaemon => self.lab.kill_daemon(node),
             FaultKind::KillNode => self.lab.kill_node(node),
             FaultKind::PowerCut => self.lab.cut_power(node).map_err(disk_error)?,
@@ -102,6 +110,7 @@ impl FaultyLab {
             peer,
             since: Instant::now(),
             frozen: hit,
+            shutdown,
             event: self.journal.record(Kind::Fault, now, text, Ok(&detail)),
         });
         self.apply()?;
@@ -117,6 +126,10 @@ impl FaultyLab {
     fn end(&mut self, is_over: impl Fn(&Active) -> bool) {
         let ended: Vec<_> = self.active.extract_if(.., |one| is_over(one)).collect();
         for one in ended {
+            if let Some(mut unfinished) = one.shutdown {
+                self.lab.kill_node(one.node);
+                let _ = unfinished.kill().and_then(|()| unfinished.wait());
+            }
             self.journal.extend(one.event);
             self.healed = Some(Instant::now());
             let still_frozen = |pid| {
@@ -131,6 +144,12 @@ impl FaultyLab {
 
     fn apply(&mut self) -> Result<(), CodedError> {
         self.lab.set_links(self.impaired());
+        for one in &mut self.active {
+            let has_exited = |child: &mut Child| !matches!(child.try_wait(), Ok(None));
+            if one.shutdown.take_if(has_exited).is_some() {
+                self.lab.kill_node(one.node);
+            }
+        }
         for node in 0..self.lab.names().len() {
             let here = || self.active.iter().filter(move |one| one.node == node);
             let has = |kind| here().any(|one| one.fault.kind == kind);
@@ -154,6 +173,7 @@ impl FaultyLab {
                 FaultKind::KillDaemon,
                 FaultKind::KillNode,
                 FaultKind::PowerCut,
+                FaultKind::Reboot,
             ];
             if !down.into_iter().any(has) && Instant::now() >= self.restart_at[node] {
                 self.lab.start(node)?;

@@ -3,14 +3,17 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
 use godwit_control_plane::workload::Random;
 
-use crate::scenario::{FaultKind, NODE_NAMES, Step};
+use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
 const VERSION: u32 = 1;
-const MODES: [&str; 3] = ["pre-copy", "post-copy", "hybrid"];
+const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
+/// Makes the steps of a migration long enough to be hit.
+const SLOW: &str = "bandwidth=4M";
 
 /// A seed, written `7` or with the generator's version as `7@1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,17 +42,22 @@ impl FromStr for Seed {
     }
 }
 
-/// An endless scenario for a throwaway cluster: rounds of operations and faults, with a check after every few.
+/// An endless scenario for a throwaway cluster: rounds of operations and faults, with a check after each.
 pub(crate) struct Generator {
     random: Random,
     nodes: usize,
-    vms: usize,
+    /// For each VM, whether its disk is local.
+    is_local: Vec<bool>,
     faults: Vec<FaultKind>,
     lines: VecDeque<String>,
 }
 
 impl Generator {
-    pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, faults: Vec<FaultKind>) -> Self {
+    pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, mut faults: Vec<FaultKind>) -> Self {
+        // It is the only fault that tests whether data is durable.
+        if faults.contains(&FaultKind::PowerCut) {
+            faults.extend([FaultKind::PowerCut; 6]);
+        }
         // A VM that outruns a slow migration has a long switch, and takes hybrid mode into post-copy.
         let disks = ["local", "shared dirty-rate=3M", "local dirty-rate=3M"]
             .into_iter()
@@ -58,7 +66,7 @@ impl Generator {
         Self {
             random: Random::new(seed.0),
             nodes,
-            vms,
+            is_local: (0..vms).map(|index| index % 3 != 1).collect(),
             faults,
             lines: (1..=vms).zip(disks).map(create).collect(),
         }
@@ -72,43 +80,65 @@ impl Generator {
         self.random.one_of(&NODE_NAMES[..self.nodes]).into()
     }
 
+    /// Any VM, and a mode that it can use: post-copy needs shared disks.
+    fn vm(&mut self) -> (usize, String, &'static str) {
+        let index = self.random.below(self.is_local.len() as u64) as usize;
+        let modes = &MODES[..if self.is_local[index] { 2 } else { 3 }];
+        (index, format!("vm{}", index + 1), self.random.one_of(modes))
+    }
+
+    /// Some operations on the healthy cluster, and then faults, mostly during a migration.
     fn round(&mut self) {
-        let vm = format!("vm{}", 1 + self.random.below(self.vms as u64));
-        let mode = self.random.one_of(&MODES);
-        let slow = format!("migrate {vm} mode={mode} bandwidth=2M");
-        match self.random.below(12) {
-            0..4 => {
-                let stages = [
-                    "started",
-                    "copying",
-                    "window-open",
-                    "switching",
-                    "handed-over",
-                ];
-                let until = self.random.one_of(&stages);
-                // A generous limit makes the switch itself long enough to be hit.
-                let limit = self.random.one_of(&["", " downtime-limit=30s"]);
-                self.push(&format!("{slow}{limit} until={until}"));
-                self.faults(&vm, &[format!("source:{vm}"), format!("target:{vm}")]);
-            }
-            4..6 => {
-                self.faults(&vm, &[format!("host:{vm}")]);
-                self.push(&format!("migrate {vm} mode={mode}"));
-            }
-            6..8 => self.push(&format!("migrate {vm} mode={mode}")),
-            8 => {
-                self.push(&format!("{slow} until=copying"));
+        for _ in 0..self.random.below(4) {
+            self.operation();
+        }
+        let (_, vm, mode) = self.vm();
+        if self.random.one_in(3) {
+            self.faults(&vm, &[format!("host:{vm}")]);
+            self.push(&format!("migrate {vm} mode={mode} until=started"));
+        } else {
+            let until = self.random.one_of(&Stage::NAMES).0;
+            // A generous limit makes the switch itself long enough to be hit.
+            let limit = self.random.one_of(&["", " downtime-limit=30s"]);
+            self.push(&format!(
+                "migrate {vm} mode={mode} {SLOW}{limit} until={until}"
+            ));
+            self.faults(&vm, &[format!("source:{vm}"), format!("target:{vm}")]);
+        }
+        // On both sides of the lease's 3 s.
+        let longest = self.random.one_of(&[500, 1500, 6000]);
+        let pause = 50 + self.random.below(longest);
+        self.lines.push_back(format!("wait {pause}ms"));
+        // Often the next operation meets a cluster that is still recovering.
+        if self.random.one_in(2) {
+            self.lines.push_back("heal".into());
+            self.operation();
+        }
+    }
+
+    fn operation(&mut self) {
+        let (index, vm, mode) = self.vm();
+        match self.random.below(10) {
+            0..3 => self.push(&format!("migrate {vm} mode={mode}")),
+            3..5 => {
+                self.push(&format!("migrate {vm} mode=pre-copy {SLOW} until=copying"));
                 self.push(&format!("cancel {vm}"));
                 self.push(&format!("migrate {vm} to=target:{vm}"));
             }
-            9 => {
+            5..8 => {
                 self.push(&format!("stop {vm}"));
                 self.push(&format!("start {vm}"));
             }
-            10 => {
-                let disk = self.random.one_of(&["local", "shared"]);
+            8 => {
+                self.is_local[index] = self.random.one_in(2);
+                let disk = if self.is_local[index] {
+                    "local"
+                } else {
+                    "shared"
+                };
+                let rate = self.random.one_of(&["200K", "3M"]);
                 self.push(&format!("delete {vm}"));
-                self.push(&format!("create {vm} disk={disk}"));
+                self.push(&format!("create {vm} disk={disk} dirty-rate={rate}"));
             }
             _ => {
                 let node = self.node();
@@ -135,22 +165,24 @@ impl Generator {
             let arguments = match kind {
                 FaultKind::KillVm | FaultKind::FreezeVm => format!("{vm} node={aimed}"),
                 FaultKind::Partition if self.random.one_in(3) => {
-                    format!("{node} peer={} direction={direction}", self.node())
+                    let first = self.random.below(self.nodes as u64) as usize;
+                    let (node, peer) = match involved {
+                        [source, target] => (source.as_str(), target.as_str()),
+                        _ => (NODE_NAMES[first], NODE_NAMES[(first + 1) % self.nodes]),
+                    };
+                    format!("{node} peer={peer} direction={direction}")
                 }
                 FaultKind::Partition => format!("{node} direction={direction}"),
                 FaultKind::Delay => format!("{node} by={}ms", 10 + self.random.below(200)),
                 FaultKind::Loss => format!("{node} percent={}", 2 + self.random.below(30)),
                 _ => node,
             };
-            // On both sides of the lease's 3 s.
             let duration = match kind {
                 FaultKind::KillVm => String::new(),
                 _ => format!(" for={}ms", 200 + self.random.below(6000)),
             };
             self.push(&format!("{} {arguments}{duration}", kind.name()));
         }
-        let pause = 300 + self.random.below(4000);
-        self.lines.push_back(format!("wait {pause}ms"));
     }
 }
 
@@ -159,21 +191,20 @@ impl Iterator for Generator {
 
     fn next(&mut self) -> Option<Step> {
         if self.lines.is_empty() {
-            for _ in 0..=self.random.below(3) {
-                self.round();
-            }
+            self.round();
             self.lines.push_back("check".into());
         }
         self.lines.pop_front().as_deref().map(Step::generated)
     }
 }
 
-/// A plan for an existing cluster. Its only faults are migrations that are cancelled or time out, and every migration
-/// has a timeout, so nothing lasts if the run is killed.
+/// A plan for an existing cluster. Its faults are migrations that are cancelled or time out, and with `freeze`, a daemon
+/// that is frozen for up to that time. Every migration has a timeout, so nothing lasts if the run is killed.
 pub(crate) fn cluster_plan(
     seed: Seed,
     canaries: &[String],
     named: &[String],
+    freeze: Option<(&str, Duration)>,
     rounds: u64,
 ) -> Vec<Step> {
     let mut random = Random::new(seed.0);
@@ -192,10 +223,26 @@ pub(crate) fn cluster_plan(
             ]),
             _ => {}
         }
+        if let Some((_, longest)) = freeze {
+            let millis = 1 + random.below(longest.as_millis() as u64);
+            lines.extend([
+                format!("try migrate {vm} mode=pre-copy timeout=5m until=copying"),
+                format!("freeze-daemon {} for={millis}ms", NODE_NAMES[0]),
+                "check".into(),
+            ]);
+        }
         lines.push(format!("try migrate {vm} mode=pre-copy timeout=5m"));
         lines.extend(["check".into(), "wait 2s".into()]);
     }
-    lines.iter().map(|line| Step::generated(line)).collect()
+    let mut steps: Vec<_> = lines.iter().map(|line| Step::generated(line)).collect();
+    // Scenarios know only the names of a lab's nodes.
+    for step in &mut steps {
+        if let (Action::Fault(fault), Some((node, _))) = (&mut step.action, freeze) {
+            fault.node = NodeRef::Named(node.into());
+            step.text = (step.text).replace(&format!(" {} ", NODE_NAMES[0]), &format!(" {node} "));
+        }
+    }
+    steps
 }
 
 #[cfg(test)]

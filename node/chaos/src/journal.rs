@@ -20,7 +20,9 @@ pub enum Check {
     Memory,
     /// After healing, every VM that should run does.
     Recovery,
-    /// No file or process is left behind.
+    /// After healing, every VM with a NIC is reachable.
+    Network,
+    /// No file, process or tap is left behind.
     Orphans,
     /// The API's responses are linearizable.
     Linearizable,
@@ -39,7 +41,8 @@ impl Check {
             Self::DurableWrites => "no flushed write is lost",
             Self::Memory => "no memory page is wrong",
             Self::Recovery => "VMs run after healing",
-            Self::Orphans => "no orphan file or process",
+            Self::Network => "VMs echo after healing",
+            Self::Orphans => "no orphan file, process or tap",
             Self::Linearizable => "the API is linearizable",
             Self::Panics => "no daemon panics",
             Self::Probe => "the probe succeeds",

@@ -9,6 +9,7 @@ pub mod canary;
 mod checks;
 pub mod cluster;
 mod console;
+mod echo;
 mod faults;
 pub mod generate;
 mod history;

@@ -17,7 +17,7 @@ use crate::observer::Observer;
 use crate::report::Report;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, Operation, Scenario, Step};
 use crate::workload::{Target, Workload, require, retry};
-use crate::{orphans, preflight};
+use crate::{echo, orphans, preflight};
 
 /// How to run a throwaway cluster.
 #[derive(Clone, Debug)]
@@ -79,16 +79,11 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     preflight::check(&options.dir, nodes, vms)?;
     let journal = Arc::new(Journal::new(options.attended));
     let lab = Lab::new(godwit_lab::Options {
-        program: options.program.clone(),
-        processor: options.processor.clone(),
-        name: "chaos".into(),
-        nodes: NODE_NAMES[..nodes]
-            .iter()
-            .map(|&name| name.into())
-            .collect(),
+        daemon_options: vec!["--processor".into(), options.processor.clone()],
         place: Place::Below(options.dir.clone()),
         faults: true,
         interruptible: true,
+        ..godwit_lab::Options::new(&options.program, "chaos", &NODE_NAMES[..nodes])
     })?;
     let seed = match plan {
         Plan::Random { seed, .. } => Some(seed.to_string()),
@@ -101,16 +96,14 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         "starting {nodes} nodes in {}{with}",
         lab.dir().display()
     ));
-    let left_out = left_out(&lab);
-    left_out
-        .iter()
-        .for_each(|what| journal.note(&format!("left out: {what}")));
     let mut run = Run {
         workload: Workload::new(&journal),
         target: FaultyLab::new(lab, journal.clone()),
         timeout: options.recovery_timeout,
         executed: Vec::new(),
         api_calls: 0,
+        echoes: 0,
+        left_out: Vec::new(),
     };
     let observer = Observer::start(run.target.lab.data_dirs(), run.workload.canaries.clone());
     let result = run.execute(plan);
@@ -127,12 +120,13 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
             run.workload.recoveries_ms.len() as u64,
             "recoveries",
         ),
+        (Check::Network, run.echoes, "datagrams"),
         (Check::Orphans, operations, "steps"),
         (Check::Linearizable, run.api_calls, "calls"),
         (Check::Panics, nodes as u64, "logs"),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
-    (report.seed, report.left_out) = (seed, left_out);
+    (report.seed, report.left_out) = (seed, run.left_out);
     let interrupted = report.error.as_ref().map(CodedError::code) == Some(ErrorCode::Cancelled);
     if !report.ok && options.attended && (!interrupted || journal.has_violations()) {
         run.target.lab.keep_files();
@@ -142,12 +136,14 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     Ok((report, Scenario { nodes, steps }))
 }
 
-fn left_out(lab: &Lab) -> Vec<String> {
+fn left_out(lab: &Lab, with_nics: bool) -> Vec<String> {
     let disks = lab.no_disks.iter();
     let disks = disks.map(|why| format!("power-cut, full-disk and slow-disk ({why})"));
     let router = lab.no_router.iter();
     let router = router.map(|why| format!("network faults on migration traffic ({why})"));
-    disks.chain(router).collect()
+    let why = lab.no_router.as_deref().unwrap_or("needs nft and ip");
+    let nics = (!with_nics).then(|| format!("NICs in canaries ({why})"));
+    disks.chain(router).chain(nics).collect()
 }
 
 struct Run {
@@ -156,12 +152,24 @@ struct Run {
     timeout: Duration,
     executed: Vec<Step>,
     api_calls: u64,
+    echoes: u64,
+    left_out: Vec<String>,
 }
 
 impl Run {
     fn execute(&mut self, plan: &Plan) -> Result<(), CodedError> {
         let lab = &mut self.target.lab;
         lab.form()?;
+        lab.create_shared_pool()?;
+        // A node reports its networks together with its pools.
+        let nodes = lab.until("a node responds", |lab| {
+            Ok(Some(lab.api(0).list("/v1/nodes")?))
+        })?;
+        self.workload.with_nics = lab.no_router.is_none() && nodes.iter().all(echo::is_available);
+        self.left_out = left_out(lab, self.workload.with_nics);
+        for what in &self.left_out {
+            self.workload.journal.note(&format!("left out: {what}"));
+        }
         let apis: Vec<_> = (0..lab.names().len()).map(|node| lab.api(node)).collect();
         let clients = Clients::start(&apis);
         let steps: Box<dyn Iterator<Item = Step>> = match plan.clone() {
@@ -227,7 +235,16 @@ impl Run {
         if let (Some(time), Some(_)) = (recovered, self.target.healed.take()) {
             self.workload.recoveries_ms.push(time.as_secs_f64() * 1e3);
         }
-        Ok(())
+        if recovered.is_none() || !self.workload.with_nics {
+            return Ok(());
+        }
+        let mut passed = BTreeSet::new();
+        let echoed = retry(&mut self.target, self.timeout, |target| {
+            echo::check(&target.lab, &self.workload.vms(target)?, &mut passed)
+        });
+        self.echoes += passed.len() as u64;
+        let judged = self.workload.judge(echoed, Check::Network, self.timeout);
+        judged.map(drop)
     }
 
     fn check_orphans(&mut self) -> Result<(), CodedError> {

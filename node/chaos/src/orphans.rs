@@ -1,6 +1,7 @@
-//! Compares the files and processes of a lab with what the cluster says exists.
+//! Compares the files, processes and taps of a lab with what the cluster says exists.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 
 use godwit_lab::processes::Role;
@@ -11,13 +12,24 @@ use serde_json::Value;
 use crate::canary::key;
 use crate::text;
 
-/// Describes each file and process that none of `vms` and `volumes` explains. No migration may be in progress.
+/// Describes each file, process and tap that none of `vms` and `volumes` explains. No migration may be in progress.
 pub(crate) fn find(lab: &Lab, vms: &[Value], volumes: &[Value]) -> Vec<String> {
     let mut found = stray_files(&lab.dir().join(SHARED_POOL), None, volumes);
     for (index, (name, dir)) in lab.names().iter().zip(lab.data_dirs()).enumerate() {
         found.extend(stray_files(&dir.join("guest-volumes"), Some(name), volumes));
         let here = vms.iter().filter(|vm| vm["node"]["name"] == **name);
-        let mut expected: Vec<_> = here.map(|vm| key(text(&vm["id"]))).collect();
+        let mut expected: Vec<_> = here.clone().map(|vm| key(text(&vm["id"]))).collect();
+        // Without a router the nodes share the host's network, whose taps are not theirs.
+        if lab.no_router.is_none() {
+            let nics = here.filter(|vm| !vm["networks"][0].is_null()).count();
+            let taps = lab.in_network_of(index, taps).unwrap_or_default();
+            if taps.len() > nics {
+                found.push(format!(
+                    "taps {} on {name}, for {nics} NICs",
+                    taps.join(", ")
+                ));
+            }
+        }
         let processes = lab.processes(index).into_iter();
         let mut sockets: Vec<_> = processes.filter(|found| found.role == Role::Vm).collect();
         sockets.dedup_by(|one, other| one.path == other.path);
@@ -30,6 +42,14 @@ pub(crate) fn find(lab: &Lab, vms: &[Value], volumes: &[Value]) -> Vec<String> {
         }
     }
     found
+}
+
+/// The taps of VMs in the calling thread's network.
+fn taps() -> io::Result<Vec<String>> {
+    let links = fs::read_to_string("/proc/thread-self/net/dev")?;
+    let names = links.lines().filter_map(|line| line.split_once(':'));
+    let names = names.map(|(name, _)| name.trim().to_owned());
+    Ok(names.filter(|name| name.starts_with("gw")).collect())
 }
 
 /// The files in a pool's directory that are named after a volume and are not its one copy.

@@ -12,14 +12,14 @@ use serde_json::{Value, json};
 use crate::canary::Canaries;
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::text;
+use crate::{echo, text};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
 pub(crate) const CANARY_MEMORY_BYTES: u64 = 32 << 20;
 const CANARY_DISK_BYTES: u64 = 4 << 20;
 /// Light enough for the emulator on a small machine.
-const MEMORY_LOAD: &str = "tick=10000 every=200 check=2M,verify:500";
+pub(crate) const MEMORY_LOAD: &str = "tick=10000 every=200 check=2M,verify:500";
 const PAGE_BYTES: u64 = 4096;
 const DISK_LOAD: &str = "blk=rate:40,size:256K,flush:2";
 /// How long a step with `try` waits for its result, and how long any other step is retried.
@@ -106,12 +106,19 @@ pub(crate) struct Workload {
     pub(crate) should_run: BTreeMap<String, bool>,
     /// VMs with a request of unknown outcome, which may take effect at any later time.
     pub(crate) in_doubt: BTreeSet<String>,
+    /// Whether new canaries get a NIC.
+    pub(crate) with_nics: bool,
+    /// The ids of the migrations from before this run.
+    pub(crate) earlier_migrations: BTreeSet<String>,
+    /// The VMs that have completed a migration.
+    pub(crate) migrated: BTreeSet<String>,
     /// By migration id.
     pub(crate) downtimes_ms: BTreeMap<String, f64>,
     pub(crate) recoveries_ms: Vec<f64>,
     /// The names of all volumes that were requested.
     pub(crate) volumes: Vec<String>,
     migrations: BTreeMap<String, Value>,
+    creations: usize,
     timeout: Duration,
 }
 
@@ -123,10 +130,14 @@ impl Workload {
             confinement: None,
             should_run: BTreeMap::new(),
             in_doubt: BTreeSet::new(),
+            with_nics: false,
+            earlier_migrations: BTreeSet::new(),
+            migrated: BTreeSet::new(),
             downtimes_ms: BTreeMap::new(),
             recoveries_ms: Vec::new(),
             volumes: Vec::new(),
             migrations: BTreeMap::new(),
+            creations: 0,
             timeout: STEP_TIMEOUT,
         }
     }
@@ -374,6 +385,12 @@ impl Workload {
             guest["labels"][CANARY_LABEL] = limits.expires.to_string().into();
             guest["node_selector"] = limits.selector.clone();
             cmdline += &format!(" for={} end=poweroff", limits.lifetime.as_millis());
+        }
+        self.creations += 1;
+        if self.with_nics {
+            let (nic, words) = echo::nic(self.creations);
+            guest["networks"] = nic;
+            cmdline += &format!(" {words}");
         }
         let mut volume = None;
         if disk != DiskKind::None {

@@ -18,32 +18,42 @@ use crate::processes;
 /// The hidden subcommand that calls [`watch`].
 pub const WATCHDOG_COMMAND: &str = "lab-watchdog";
 const MANIFEST: &str = "godwit-lab.lock";
-/// In a manifest: the lab created the directory itself.
+/// In a manifest: [`Owned::Everything`].
 const WHOLE: &str = ".";
+/// In a manifest: [`Owned::DirectoryIfEmpty`].
+const CREATED: &str = "./";
+
+/// What is removed with a lab, besides the entries that it has claimed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Owned {
+    /// Nothing.
+    Entries,
+    /// The directory, which the user named and the lab created, unless the user has saved files there.
+    DirectoryIfEmpty,
+    /// The directory with all its content.
+    Everything,
+}
 
 /// The creator's hold on a lab's directory.
 #[derive(Debug)]
 pub(crate) struct Claim {
     dir: PathBuf,
-    _lock: File,
+    /// Locked.
+    manifest: File,
     watchdog: Child,
 }
 
 impl Claim {
-    /// Claims the `entries` of `dir`, and `dir` itself if it `is_new`.
-    pub(crate) fn new(
-        program: &Path,
-        dir: &Path,
-        entries: &[String],
-        is_new: bool,
-    ) -> io::Result<Self> {
-        if let Some(taken) = entries.iter().find(|entry| dir.join(entry).exists()) {
-            return Err(io::Error::other(format!("{taken} already exists there")));
-        }
-        let mut lock = File::create_new(dir.join(MANIFEST))?;
-        lock.lock()?;
-        let whole = if is_new { WHOLE } else { "" };
-        lock.write_all(format!("{}\n{whole}", entries.join("\n")).as_bytes())?;
+    /// Claims `dir`, of which the lab owns as much as `owned` says.
+    pub(crate) fn new(program: &Path, dir: &Path, owned: Owned) -> io::Result<Self> {
+        let mut manifest = File::create_new(dir.join(MANIFEST))?;
+        manifest.lock()?;
+        let first_line = match owned {
+            Owned::Entries => "",
+            Owned::DirectoryIfEmpty => CREATED,
+            Owned::Everything => WHOLE,
+        };
+        writeln!(manifest, "{first_line}")?;
         let watchdog = Command::new(program)
             .arg(WATCHDOG_COMMAND)
             .arg(dir)
@@ -55,9 +65,17 @@ impl Claim {
             .spawn()?;
         Ok(Self {
             dir: dir.into(),
-            _lock: lock,
+            manifest,
             watchdog,
         })
+    }
+
+    /// Claims an entry of the directory that does not exist yet.
+    pub(crate) fn add(&mut self, entry: &str) -> io::Result<()> {
+        match self.dir.join(entry).symlink_metadata() {
+            Ok(_) => Err(io::Error::other(format!("{entry} already exists there"))),
+            Err(_) => writeln!(self.manifest, "{entry}"),
+        }
     }
 
     /// Leaves whatever remains of the lab to the user.
@@ -127,6 +145,7 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     if entries.iter().any(|entry| entry == WHOLE) {
         return fs::remove_dir_all(dir);
     }
+    let manifest = fs::read_to_string(dir.join(MANIFEST))?;
     for entry in entries.iter().map(String::as_str).chain([MANIFEST]) {
         let path = dir.join(entry);
         let removed = match path.is_dir() {
@@ -137,6 +156,9 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+    }
+    if manifest.lines().any(|line| line == CREATED) {
+        let _ = fs::remove_dir(dir);
     }
     Ok(())
 }
@@ -167,10 +189,13 @@ mod tests {
         let borrowed = lab("lab-2", Some("a\n..\n"));
         let running = lab("lab-3", Some("a\n."));
         let kept = lab("lab-4", None);
+        let with_user_file = lab("lab-5", Some("./\na\n"));
+        let created = lab("lab-6", Some("./\na\nnotes\n"));
         let lock = File::open(running.join(MANIFEST)).unwrap();
         lock.lock().unwrap();
         sweep(parent.path(), "lab-");
-        assert!(!abandoned.exists());
+        assert!(!abandoned.exists() && !created.exists());
+        assert!(!with_user_file.join("a").exists() && with_user_file.join("notes").exists());
         assert!(!borrowed.join("a").exists() && borrowed.join("notes").exists());
         assert!(running.join("a").exists() && kept.join("a").exists());
     }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, fallocate, syncfs};
+use rustix::fs::{FallocateFlags, fallocate};
 use rustix::mount::{UnmountFlags, unmount};
 
 use crate::kernel::LoopMount;
@@ -31,7 +31,7 @@ pub struct Disk {
 impl Disk {
     /// Creates the file system and mounts it at `dir`. The caller is in a private mount namespace.
     pub(crate) fn create(image: PathBuf, dir: &Path) -> io::Result<Self> {
-        File::create(&image)?.set_len(SIZE_BYTES)?;
+        File::create_new(&image)?.set_len(SIZE_BYTES)?;
         let layout = "-q -F -b 4096 -m 0 -N 8192 -J size=16 -O ^resize_inode,sparse_super2 \
                       -E lazy_itable_init=1,lazy_journal_init=1,nodiscard";
         run(tool("mkfs.ext4").args(layout.split(' ')).arg(&image))?;
@@ -130,10 +130,6 @@ impl Disk {
             }
         }
         Ok(())
-    }
-
-    pub(crate) fn sync(&self) -> io::Result<()> {
-        Ok(syncfs(File::open(&self.dir)?)?)
     }
 
     fn mount(&self) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! The system calls of a lab that have no safe wrapper: namespaces, TUN devices, and file system ioctls.
+//! The system calls of a lab that have no safe wrapper: namespaces, TUN devices, file system ioctls, and ptrace.
 
 #![allow(unsafe_code)]
 
@@ -94,6 +94,15 @@ impl LoopMount {
         // SAFETY: the three requests above access at most the four bytes of `argument`, which outlives the call.
         check(unsafe { libc::ioctl(self.0.as_raw_fd(), request as _, &raw mut argument) })
     }
+}
+
+/// Stops a thread of another process, until the calling thread exits.
+pub(crate) fn seize_thread(thread: libc::pid_t) -> io::Result<()> {
+    for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
+        // SAFETY: with these requests and zero arguments, the call accesses no memory of this process.
+        check(unsafe { libc::ptrace(request, thread, 0_usize, 0_usize) } as libc::c_int)?;
+    }
+    Ok(())
 }
 
 fn check(result: libc::c_int) -> io::Result<()> {

@@ -1,7 +1,9 @@
 //! The nodes of a lab and their daemons.
 
+use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -10,69 +12,36 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::signals::Signals;
-use godwit_system::unix_path;
 use godwit_system::wait::{self, Watched};
-use rustix::process::Signal;
-use serde_json::{Value, json};
+use rustix::process::{Pid, Signal};
 
 use crate::api::Api;
-use crate::cleanup::{self, Claim};
+use crate::cleanup::{self, Claim, Owned};
 use crate::links::{Impaired, Links};
 use crate::network::{self, Site};
 use crate::processes::{self, NODE_VARIABLE, Process};
-use crate::{Disk, failed, kernel};
+use crate::{Disk, Host, Options, Place, failed, kernel};
 
-/// The name of the pool that all nodes share, and of its directory.
-pub const SHARED_POOL: &str = "shared-pool";
 /// The limit of [`Lab::until`]. Emulated VMs on a busy machine can delay a step by half a minute.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
-const MAX_VOTERS: usize = 5;
-
-/// Where a lab keeps its files.
-#[derive(Clone, Debug)]
-pub enum Place {
-    /// In this directory, which is created if it is missing.
-    At(PathBuf),
-    /// In a new directory below this one.
-    Below(PathBuf),
-}
-
-/// What a lab consists of.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The `godwit` binary.
-    pub program: PathBuf,
-    /// The value of `--processor` for the daemons.
-    pub processor: String,
-    /// The name of the cluster.
-    pub name: String,
-    /// The names of the nodes.
-    pub nodes: Vec<String>,
-    /// Where the files are.
-    pub place: Place,
-    /// Whether the network and the disks can be made to fail. Such a lab cannot outlive its creator.
-    pub faults: bool,
-    /// Whether Ctrl-C interrupts waits instead of killing the program.
-    pub interruptible: bool,
-}
 
 #[derive(Debug)]
-struct Node {
-    name: String,
-    dir: PathBuf,
-    site: Site,
+pub(crate) struct Node {
+    pub(crate) dir: PathBuf,
+    pub(crate) site: Site,
     disk: Option<Disk>,
+    command: Vec<OsString>,
     daemon: Option<Child>,
 }
 
 /// A cluster on this machine. Dropping it kills its processes and removes its files.
 #[derive(Debug)]
 pub struct Lab {
-    options: Options,
+    pub(crate) options: Options,
     signals: Option<Signals>,
     dir: PathBuf,
-    nodes: Vec<Node>,
+    pub(crate) nodes: Vec<Node>,
     links: Arc<Links>,
     claim: Option<Claim>,
     /// Why the nodes have no [`Disk`], if faults were requested.
@@ -123,7 +92,8 @@ impl Lab {
             no_disks: None,
             no_router: None,
         };
-        let count = lab.options.nodes.len();
+        let names = std::mem::take(&mut lab.options.nodes);
+        let count = names.len();
         let sites = match lab.options.faults {
             false => network::direct(count),
             true => root()
@@ -134,14 +104,9 @@ impl Lab {
                 }),
         };
         let sites = sites.map_err(|error| failed("cannot find free ports on loopback", &error))?;
-        let names = lab.options.nodes.iter();
-        lab.nodes.extend(names.zip(sites).map(|(name, site)| Node {
-            name: name.clone(),
-            dir: lab.dir.join(name),
-            site,
-            disk: None,
-            daemon: None,
-        }));
+        for (name, site) in names.iter().zip(sites) {
+            lab.add(name, site, vec![lab.options.program.clone().into()])?;
+        }
         if let Some(mounts) = mounts {
             let created = mounts.and_then(|()| {
                 lab.nodes.iter_mut().try_for_each(|node| {
@@ -154,75 +119,46 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Starts all nodes and creates [`SHARED_POOL`]. Returns the cluster's status once all nodes are ready.
+    /// Adds a node on `host`, and returns its index. Creates and starts nothing yet.
     ///
     /// # Errors
-    /// The nodes did not form a cluster.
-    pub fn form(&mut self) -> Result<Value, CodedError> {
-        let count = self.nodes.len();
-        for index in 0..count {
-            self.create_node(index)?;
-            self.start(index)?;
-            let socket = self.socket(index);
-            self.until("a daemon listens", |_| Ok(unix_path::connect(&socket).ok()))?;
-        }
-        // The number of voters is always odd.
-        let voters = (count.min(MAX_VOTERS) - 1) | 1;
-        let status = self.until("all nodes are ready", |lab| {
-            let mut status = Value::Null;
-            for index in 0..count {
-                status = lab.api(index).get("/v1/cluster")?;
-                if status["voters"].as_array().map(Vec::len) != Some(voters)
-                    || status["voters_changing"] != false
-                    || status["nodes"]["ready"] != count
-                {
-                    return Ok(None);
-                }
-            }
-            Ok(Some(status))
-        })?;
-        let path = self.dir.join(SHARED_POOL);
-        fs::create_dir(&path).map_err(|error| failed("cannot create the shared pool", &error))?;
-        let pool = json!({ "name": SHARED_POOL, "kind": "shared", "path": path.to_string_lossy() });
-        self.until("all nodes have the pools", |lab| {
-            let pools = lab.api(0).list("/v1/pools")?;
-            if !pools.iter().any(|pool| pool["name"] == SHARED_POOL) {
-                lab.api(0).post("/v1/pools", &pool)?;
-                return Ok(None);
-            }
-            let everywhere = |pool: &Value| pool["nodes"].as_array().map(Vec::len) == Some(count);
-            Ok(pools.iter().all(everywhere).then_some(()))
-        })?;
-        // Faults are meant for a cluster that is installed, not for its installation.
-        for disk in self.nodes.iter().filter_map(|node| node.disk.as_ref()) {
-            disk.sync().map_err(|e| failed("cannot sync a disk", &e))?;
-        }
-        Ok(status)
+    /// The lab's directory already has a file of that name.
+    pub fn add_node(&mut self, name: &str, host: Host) -> Result<usize, CodedError> {
+        self.add(name, Site::at(host.listen), host.command)?;
+        Ok(self.nodes.len() - 1)
     }
 
-    fn create_node(&self, index: usize) -> Result<(), CodedError> {
-        let node = &self.nodes[index];
-        let mut command = Command::new(&self.options.program);
-        let mut token = Vec::new();
-        if index == 0 {
-            command.args(["cluster", "init", "--fast-leases", "--cluster-name"]);
-            command.arg(&self.options.name);
-        } else {
-            let mut create = Command::new(&self.options.program);
-            create.args(["cluster", "token"]);
-            token = self.nodes[0].run(&mut create, &[])?;
-            command.args(["cluster", "join", "-"]);
+    fn add(&mut self, name: &str, site: Site, command: Vec<OsString>) -> Result<(), CodedError> {
+        for suffix in ["", ".log", ".img"] {
+            self.claim_entry(&format!("{name}{suffix}"))?;
         }
-        command.args([
-            "--name",
-            &node.name,
-            "--listen",
-            &node.site.listen.to_string(),
-        ]);
-        if let Some(advertise) = node.site.advertise {
-            command.args(["--advertise", &advertise.to_string()]);
-        }
-        node.run(&mut command, &token).map(drop)
+        self.options.nodes.push(name.into());
+        self.nodes.push(Node {
+            dir: self.dir.join(name),
+            site,
+            disk: None,
+            command,
+            daemon: None,
+        });
+        Ok(())
+    }
+
+    pub(crate) fn claim_entry(&mut self, entry: &str) -> Result<(), CodedError> {
+        let claimed = self.claim.as_mut().map_or(Ok(()), |claim| claim.add(entry));
+        claimed.map_err(|error| unusable(&self.dir, &error))
+    }
+
+    /// Sets [`Host::command`] for a node's next daemon, as an upgrade does.
+    pub fn set_command(&mut self, index: usize, command: Vec<OsString>) {
+        self.nodes[index].command = command;
+    }
+
+    pub(crate) fn command(&self, index: usize) -> Command {
+        let words = &self.nodes[index].command;
+        let mut command = Command::new(&words[0]);
+        // Ctrl-C is for the lab's creator, which then removes the nodes in order.
+        command.args(&words[1..]).process_group(0);
+        command
     }
 
     /// Starts a node's daemon, unless it is running. Does not wait until it listens.
@@ -230,27 +166,72 @@ impl Lab {
     /// # Errors
     /// The process cannot be started.
     pub fn start(&mut self, index: usize) -> Result<(), CodedError> {
+        self.start_with(index, |_| {})
+    }
+
+    /// As [`Self::start`]; `adjust` may add options and variables.
+    ///
+    /// # Errors
+    /// The process cannot be started.
+    pub fn start_with(
+        &mut self,
+        index: usize,
+        adjust: impl FnOnce(&mut Command),
+    ) -> Result<(), CodedError> {
         if self.has_daemon(index) {
             return Ok(());
         }
-        let mut log = File::options();
-        let log = log.create(true).append(true).open(self.log(index));
-        let log = log.map_err(|error| failed("cannot create the daemon's log", &error))?;
-        let socket = self.socket(index);
-        let node = &mut self.nodes[index];
-        let mut command = Command::new(&self.options.program);
-        command.args(["node", "--processor", &self.options.processor]);
-        command.arg("--data-dir").arg(&node.dir);
-        command.arg("--socket").arg(socket);
+        let mut command = self.command(index);
+        command.arg("node").args(&self.options.daemon_options);
         // The default list of allowed paths may not cover other places.
         if !self.dir.starts_with(std::env::temp_dir()) {
             command.arg("--guest-files").arg(&self.dir);
         }
-        command.env(NODE_VARIABLE, &node.dir).process_group(0);
-        command.stdin(Stdio::null()).stdout(Stdio::null());
-        let daemon = node.site.spawn(command.stderr(log));
-        node.daemon = Some(daemon.map_err(|error| failed("cannot start a daemon", &error))?);
+        adjust(&mut command);
+        self.nodes[index].daemon = Some(self.spawn_on_node(index, command)?);
         Ok(())
+    }
+
+    /// Starts `godwit node prepare-shutdown` on a node, as its host does before a reboot. VMs get no grace period.
+    ///
+    /// # Errors
+    /// The process cannot be started.
+    pub fn prepare_shutdown(&self, index: usize) -> Result<Child, CodedError> {
+        let mut command = self.command(index);
+        command.args(["node", "prepare-shutdown", "--yes", "--grace", "0"]);
+        self.spawn_on_node(index, command)
+    }
+
+    fn spawn_on_node(&self, index: usize, mut command: Command) -> Result<Child, CodedError> {
+        let node = &self.nodes[index];
+        let mut log = File::options();
+        let log = log.create(true).append(true).custom_flags(libc::O_NOFOLLOW);
+        let log = log.open(self.log(index));
+        let log = log.map_err(|error| failed("cannot create the daemon's log", &error))?;
+        command.arg("--data-dir").arg(&node.dir);
+        command.arg("--socket").arg(self.socket(index));
+        command.env(NODE_VARIABLE, &node.dir);
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        let child = node.site.spawn(command.stderr(log));
+        child.map_err(|error| failed("cannot start a node's process", &error))
+    }
+
+    /// The process id of a node's daemon.
+    #[must_use]
+    pub fn daemon(&self, index: usize) -> Option<Pid> {
+        self.nodes[index].daemon.as_ref().map(Pid::from_child)
+    }
+
+    /// Runs `work` in a thread that is in a node's network. Sockets that it opens stay there.
+    ///
+    /// # Errors
+    /// The error of `work`, or the namespace cannot be entered.
+    pub fn in_network_of<T: Send>(
+        &self,
+        index: usize,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
+        self.nodes[index].site.run(work)
     }
 
     /// Whether a node's daemon was started and is not known to have exited.
@@ -428,53 +409,30 @@ impl Drop for Lab {
     }
 }
 
-impl Node {
-    /// Runs a command on this node's data directory. Returns its output.
-    fn run(&self, command: &mut Command, input: &[u8]) -> Result<Vec<u8>, CodedError> {
-        let what = format!("cannot set up node {}", self.name);
-        command.arg("--data-dir").arg(&self.dir).process_group(0);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let spawned = self.site.spawn(command.stdin(Stdio::piped()));
-        let output = spawned.and_then(|mut child| {
-            // A command that fails early closes its input, and its own message says more.
-            let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input));
-            child.wait_with_output()
-        });
-        let output = output.map_err(|error| failed(&what, &error))?;
-        match output.status.success() {
-            true => Ok(output.stdout),
-            false => Err(failed(
-                &what,
-                &String::from_utf8_lossy(&output.stderr).trim(),
-            )),
-        }
-    }
-}
-
 fn claim(options: &Options) -> Result<(PathBuf, Claim), CodedError> {
     let (Place::At(path) | Place::Below(path)) = &options.place;
     let claimed = || {
-        let is_new = !path.exists();
+        let existed = path.exists();
         fs::create_dir_all(path)?;
         // Daemons resolve links, and their processes are found by their paths.
         let path = path.canonicalize()?;
-        let (dir, is_new) = match options.place {
-            Place::At(_) => (path, is_new),
+        let (dir, owned) = match options.place {
+            Place::At(_) if existed => (path, Owned::Entries),
+            Place::At(_) => (path, Owned::DirectoryIfEmpty),
             Place::Below(_) => {
                 let prefix = format!("godwit-{}-", options.name);
                 cleanup::sweep(&path, &prefix);
                 let dir = tempfile::Builder::new().prefix(&prefix).tempdir_in(path)?;
-                (dir.keep(), true)
+                (dir.keep(), Owned::Everything)
             }
         };
-        let files = |name: &String| ["", ".log", ".img"].map(|suffix| format!("{name}{suffix}"));
-        let mut entries: Vec<_> = options.nodes.iter().flat_map(files).collect();
-        entries.push(SHARED_POOL.into());
-        let claim = Claim::new(&options.program, &dir, &entries, is_new)?;
+        let claim = Claim::new(&options.program, &dir, owned)?;
         Ok((dir, claim))
     };
-    claimed().map_err(|error: io::Error| {
-        failed(&format!("cannot use {}", path.display()), &error)
-            .with_fix("choose another directory with --dir")
-    })
+    claimed().map_err(|error| unusable(path, &error))
+}
+
+fn unusable(dir: &Path, error: &io::Error) -> CodedError {
+    failed(&format!("cannot use {}", dir.display()), error)
+        .with_fix("choose another directory with --dir")
 }

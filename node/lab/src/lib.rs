@@ -7,20 +7,25 @@
 pub mod api;
 pub mod cleanup;
 mod disk;
+pub mod freeze;
 mod kernel;
 mod lab;
 pub mod links;
 mod network;
+mod options;
 pub mod processes;
 mod relay;
 mod router;
+mod setup;
 
 use std::fmt::Display;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 pub use disk::Disk;
-pub use lab::{Lab, Options, Place, SHARED_POOL, sleep};
+pub use lab::{Lab, sleep};
+pub use options::{Host, Options, Place};
+pub use setup::SHARED_POOL;
 
 fn failed(what: &str, error: &dyn Display) -> CodedError {
     CodedError::new(ErrorCode::Other, format!("{what}: {error}"))

@@ -25,14 +25,31 @@ pub(crate) struct Site {
 }
 
 impl Site {
+    /// A node in the caller's network.
+    pub(crate) const fn at(listen: SocketAddr) -> Self {
+        Self {
+            listen,
+            advertise: None,
+            namespace: None,
+        }
+    }
+
     /// Starts a process in the node's network.
     pub(crate) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
+        self.run(|| command.spawn())
+    }
+
+    /// Runs `work` in the node's network.
+    pub(crate) fn run<T: Send>(
+        &self,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
         let Some(namespace) = &self.namespace else {
-            return command.spawn();
+            return work();
         };
         in_thread(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            command.spawn()
+            work()
         })
     }
 }
@@ -83,13 +100,7 @@ fn free_ports(count: usize) -> io::Result<Vec<UdpSocket>> {
 }
 
 fn sites_of(ports: &[UdpSocket]) -> io::Result<Vec<Site>> {
-    let site = |port: &UdpSocket| {
-        Ok(Site {
-            listen: port.local_addr()?,
-            advertise: None,
-            namespace: None,
-        })
-    };
+    let site = |port: &UdpSocket| Ok(Site::at(port.local_addr()?));
     ports.iter().map(site).collect()
 }
 

@@ -41,7 +41,7 @@ pub(super) struct Run {
     #[arg(long, value_name = "SEED")]
     seed: Option<Seed>,
     /// Faults to inject, separated by commas: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node,
-    /// partition, delay, loss, and with root power-cut, full-disk, slow-disk [default: all]
+    /// reboot, partition, delay, loss, and with root power-cut, full-disk, slow-disk [default: all]
     #[arg(
         long,
         value_name = "LIST",
@@ -63,8 +63,8 @@ pub(super) struct Run {
     canaries: u16,
     #[command(flatten)]
     common: Common,
-    /// Test the cluster that this machine belongs to, on its nodes with the label chaos=allow. The only faults are
-    /// migrations that are cancelled or time out
+    /// Test the cluster that this machine belongs to, on its nodes with the label chaos=allow. Without --node, the
+    /// only faults are migrations that are cancelled or time out
     #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink"])]
     cluster: bool,
     /// Print the plan and change nothing
@@ -78,6 +78,15 @@ pub(super) struct Run {
         requires = "cluster"
     )]
     vm: Vec<String>,
+    /// Also freeze the daemon of this node during migrations, for up to a quarter of a lease. Run the command there, as
+    /// root
+    #[arg(
+        long,
+        value_name = "NAME",
+        help_heading = "Your own cluster",
+        requires = "cluster"
+    )]
+    node: Option<String>,
     /// Shell command that must succeed throughout the run
     #[arg(
         long,
@@ -126,22 +135,6 @@ struct Common {
     format: FormatArgs,
 }
 
-/// Remove a throwaway cluster when standard input closes
-#[derive(Args, Debug)]
-pub(super) struct LabWatchdog {
-    /// The cluster's directory
-    dir: PathBuf,
-}
-
-impl LabWatchdog {
-    pub(super) fn execute(&self) -> ExitCode {
-        match godwit_lab::cleanup::watch(&self.dir) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => Output::default().fail(&file_error("cannot clean up", &self.dir, &error)),
-        }
-    }
-}
-
 impl Chaos {
     pub(super) fn execute(&self) -> ExitCode {
         let (Self::Run(Run { common, .. }) | Self::Replay(Replay { common, .. })) = self;
@@ -188,6 +181,8 @@ impl Run {
             duration: self.duration,
             canaries: self.canaries.into(),
             vms: self.vm.clone(),
+            node: self.node.clone(),
+            program: own_binary()?,
             probe: self.probe.clone(),
             recovery_timeout: self.common.recovery_timeout,
         })?;
@@ -233,9 +228,8 @@ impl Common {
 
     fn run_locally(&self, plan: &Plan) -> Result<ExitCode, CodedError> {
         self.processor.announce(self.output())?;
-        let program = std::env::current_exe();
         let options = local::Options {
-            program: program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?,
+            program: own_binary()?,
             processor: self.processor.choice().name().into(),
             dir: self.dir.clone().unwrap_or_else(std::env::temp_dir),
             recovery_timeout: self.recovery_timeout,
@@ -303,6 +297,10 @@ impl Common {
             _ => Ok(ExitCode::FAILURE),
         }
     }
+}
+
+fn own_binary() -> Result<PathBuf, CodedError> {
+    std::env::current_exe().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
 }
 
 fn renderer(path: &Path) -> Result<fn(&Report) -> String, CodedError> {

@@ -29,6 +29,7 @@ mod image;
 mod images;
 mod inspect;
 mod keep_memory;
+mod lab_helpers;
 mod login;
 mod look_at_disk;
 mod man_pages;
@@ -122,7 +123,9 @@ enum Command {
     #[command(hide = true)]
     KeepMemory(keep_memory::KeepMemory),
     #[command(hide = true)]
-    LabWatchdog(chaos_run::LabWatchdog),
+    LabWatchdog(lab_helpers::LabWatchdog),
+    #[command(hide = true)]
+    LabFreeze(lab_helpers::LabFreeze),
     #[command(hide = true)]
     CheckJail(check_jail::CheckJail),
     #[command(hide = true)]
@@ -174,6 +177,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Demo(command) => command.execute(),
         Command::Chaos(command) => command.execute(),
         Command::LabWatchdog(command) => command.execute(),
+        Command::LabFreeze(command) => command.execute(),
         Command::Completions(command) => command.execute(),
         Command::ManPages(command) => command.execute(),
         Command::KeepMemory(command) => command.execute(),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use godwit_lab::{Lab, Options, Place};
+use godwit_lab::{Lab, Options};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -177,16 +177,7 @@ fn bad_input_is_rejected_before_anything_starts() {
 fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     let _alone = whole_machine();
     let dir = tempfile::tempdir().unwrap();
-    let mut lab = Lab::new(Options {
-        program: GODWIT.into(),
-        processor: "auto".into(),
-        name: "own".into(),
-        nodes: vec!["a".into(), "b".into()],
-        place: Place::Below(dir.path().into()),
-        faults: false,
-        interruptible: false,
-    })
-    .unwrap();
+    let mut lab = Lab::new(Options::new(GODWIT, "own", &["a", "b"])).unwrap();
     lab.form().unwrap();
     let socket = lab.socket(0);
     let ask = |line: &str| {
@@ -222,8 +213,13 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     );
     assert!(list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
 
-    let (code, ended) = ask(&format!("{chaos} --probe true"));
+    assert_eq!(ask(&format!("{chaos} --node b")).0, Some(2));
+
+    let is_root = rustix::process::geteuid().is_root();
+    let freeze = if is_root { " --node a" } else { "" };
+    let (code, ended) = ask(&format!("{chaos} --probe true{freeze}"));
     assert_eq!(code, Some(0), "{}", ended.stderr);
+    assert_eq!(report(&ended)["faults"]["freeze-daemon"] == 1, is_root);
     assert!(!list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
     let vms = list("/v1/guests");
     assert!(vms.len() == 1 && vms[0]["intent"] == "running", "{vms:?}");
@@ -231,4 +227,35 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
         godwit(dir.path(), &["chaos", "run", "--dry-run"]).code,
         Some(2)
     );
+
+    let other = if vms[0]["node"]["name"] == "a" {
+        "b"
+    } else {
+        "a"
+    };
+    assert_eq!(ask(&format!("node cordon {other}")).0, Some(0));
+    let (code, untested) = ask(chaos);
+    assert!(
+        code == Some(24) && untested.stderr.contains("was not tested"),
+        "{untested:?}"
+    );
+}
+
+#[test]
+fn a_frozen_daemon_continues_when_the_process_that_holds_it_is_killed() {
+    if !rustix::process::geteuid().is_root() {
+        return say_skipped("only root may trace a daemon");
+    }
+    let mut lab = Lab::new(Options::new(GODWIT, "freeze", &["a"])).unwrap();
+    lab.form().unwrap();
+    let stat = format!("/proc/{}/stat", lab.daemon(0).unwrap().as_raw_nonzero());
+    let is_frozen = || fs::read_to_string(&stat).unwrap().contains(") t ");
+    let socket = lab.socket(0);
+    let args = ["lab-freeze", socket.to_str().unwrap(), "60000"];
+    let holder = Running::start(lab.dir(), &args);
+    until("the daemon is frozen", is_frozen);
+    kill_process(Pid::from_raw(holder.pid()).unwrap(), Signal::KILL).unwrap();
+    assert_eq!(holder.end().code, None);
+    assert!(!is_frozen());
+    until("it responds", || lab.api(0).get("/v1/cluster").is_ok());
 }

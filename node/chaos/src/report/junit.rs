@@ -2,6 +2,8 @@
 
 use super::{Report, escape};
 
+const SKIPPED: &str = "<skipped/>";
+
 impl Report {
     /// The report as JUnit XML.
     #[must_use]
@@ -12,7 +14,9 @@ impl Report {
             let own = self.violations.iter().filter(|v| v.check == checked.check);
             let messages: Vec<_> = own.map(|v| v.message.as_str()).collect();
             let failure = (!messages.is_empty()).then(|| tagged("failure", &messages.join("\n")));
-            cases.push((checked.check.claim(), failure.unwrap_or_default()));
+            let untested = (checked.samples == 0).then(|| SKIPPED.into());
+            let result = failure.or(untested).unwrap_or_default();
+            cases.push((checked.check.claim(), result));
         }
         let error = self
             .error
@@ -22,7 +26,7 @@ impl Report {
         cases.extend(
             self.left_out
                 .iter()
-                .map(|what| (what.as_str(), "<skipped/>".into())),
+                .map(|what| (what.as_str(), SKIPPED.into())),
         );
         let mut xml = format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuite name=\"godwit chaos\" tests=\"{}\" \
@@ -30,7 +34,7 @@ impl Report {
             cases.len(),
             self.checks.iter().filter(|c| c.violations > 0).count(),
             usize::from(self.error.is_some()),
-            self.left_out.len(),
+            cases.iter().filter(|case| case.1 == SKIPPED).count(),
             self.seconds
         );
         for (name, result) in cases {

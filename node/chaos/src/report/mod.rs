@@ -133,7 +133,7 @@ impl Report {
 /// The summary table.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{:<28}{:>10}  EVIDENCE", "CHECK", "VIOLATIONS")?;
+        writeln!(f, "{:<31}{:>10}  EVIDENCE", "CHECK", "VIOLATIONS")?;
         for Checked {
             check,
             violations,
@@ -141,7 +141,10 @@ impl fmt::Display for Report {
             unit,
         } in &self.checks
         {
-            writeln!(f, "{:<28}{violations:>10}  {samples} {unit}", check.claim())?;
+            match (violations, samples) {
+                (0, 0) => writeln!(f, "{:<31}{:>10}  not tested", check.claim(), "-")?,
+                _ => writeln!(f, "{:<31}{violations:>10}  {samples} {unit}", check.claim())?,
+            }
         }
         writeln!(
             f,

@@ -161,6 +161,8 @@ pub enum FaultKind {
     FreezeNode,
     /// As `KillNode`, and unsynced writes are discarded.
     PowerCut,
+    /// An orderly shutdown of a host, which boots when the fault ends.
+    Reboot,
     /// All packets are dropped.
     Partition,
     /// Packets are delayed.
@@ -175,7 +177,7 @@ pub enum FaultKind {
 
 impl FaultKind {
     /// All kinds, with their names.
-    pub const NAMES: [(&str, Self); 12] = [
+    pub const NAMES: [(&str, Self); 13] = [
         ("kill-daemon", Self::KillDaemon),
         ("freeze-daemon", Self::FreezeDaemon),
         ("kill-vm", Self::KillVm),
@@ -183,6 +185,7 @@ impl FaultKind {
         ("kill-node", Self::KillNode),
         ("freeze-node", Self::FreezeNode),
         ("power-cut", Self::PowerCut),
+        ("reboot", Self::Reboot),
         ("partition", Self::Partition),
         ("delay", Self::Delay),
         ("loss", Self::Loss),

@@ -34,17 +34,13 @@ impl Cluster {
         canaries: Arc<Canaries>,
     ) -> Result<Self, CodedError> {
         let program = std::env::current_exe();
+        let program = program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        let usual = Options::new(program, "demo", &NODES);
         let lab = Lab::new(Options {
-            program: program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?,
-            processor: processor.name().into(),
-            name: "demo".into(),
-            nodes: NODES.map(String::from).into(),
-            place: dir.map_or_else(
-                || Place::Below(std::env::temp_dir()),
-                |dir| Place::At(dir.into()),
-            ),
-            faults: false,
+            daemon_options: vec!["--processor".into(), processor.name().into()],
+            place: dir.map_or(usual.place.clone(), |dir| Place::At(dir.into())),
             interruptible: true,
+            ..usual
         })?;
         let guests = Vec::new();
         Ok(Self {

@@ -38,6 +38,7 @@ pub(super) fn after_forming(cluster: &mut Cluster, report: &mut Report) -> Resul
 pub(super) fn form(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin("form a cluster", "Three nodes form a cluster.");
     let status = cluster.lab.form()?;
+    cluster.lab.create_shared_pool()?;
     let leader = text(&status["leader"]["name"]);
     report.done(&step, &format!("3 nodes, 3 votes, {leader} leads"));
     Ok(())

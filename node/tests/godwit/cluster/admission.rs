@@ -5,20 +5,9 @@ use std::fs;
 use serde_json::Value;
 
 use super::sites::Site;
-use super::{Cluster, NAMES, Node};
+use super::{Cluster, NAMES};
 
 impl Cluster {
-    /// A place for one more node.
-    fn add_place(&mut self) -> usize {
-        let index = self.nodes.len();
-        self.nodes.push(Node {
-            dir: self.nodes[0].dir.with_file_name(NAMES[index]),
-            site: Site::shared(),
-            daemon: None,
-        });
-        index
-    }
-
     /// The machines that were admitted and have not joined, as a node says.
     fn not_joined(&self, ask: usize) -> Vec<Value> {
         let status = self.ask(ask, &["cluster", "status"]).document;
@@ -31,7 +20,7 @@ impl Cluster {
 fn a_machine_that_was_admitted_is_listed_until_it_joins_or_is_removed() {
     let mut cluster = Cluster::of(1);
     assert_eq!(cluster.not_joined(0), [] as [Value; 0]);
-    let new = cluster.add_place();
+    let new = cluster.add(Site::shared());
     let joined = cluster.join(new, &cluster.token());
     assert!(joined.status.success(), "{joined:?}");
     let [machine] = &cluster.not_joined(0)[..] else {
@@ -74,7 +63,7 @@ fn a_machine_that_was_admitted_is_listed_until_it_joins_or_is_removed() {
 #[test]
 fn without_a_majority_no_machine_is_admitted_and_its_token_stays_good() {
     let mut cluster = Cluster::of(3);
-    let new = cluster.add_place();
+    let new = cluster.add(Site::shared());
     let token = cluster.token();
     cluster.kill(1);
     cluster.kill(2);

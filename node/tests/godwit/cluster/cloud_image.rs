@@ -30,7 +30,7 @@ impl Guest<'_> {
     /// `godwit vm ssh` with a command for the guest, ended after so many seconds: a connection that the guest forgets in a
     /// reboot would last for ever.
     fn ssh(&self, seconds: &str, command: &str) -> Command {
-        let key = self.cluster._dir.path().join("key");
+        let key = self.cluster.lab.dir().join("key");
         let options = ["BatchMode=yes", "ConnectTimeout=30"];
         let mut ssh = Command::new("timeout");
         ssh.args([seconds, GODWIT, "vm", "ssh", "--socket"])
@@ -92,7 +92,7 @@ fn lives_through_everything(name: &str, options: &[&str]) {
             cluster.start_as(node, &["--processor", &processor], &[]);
         }
     }
-    let dir = cluster._dir.path().to_owned();
+    let dir = cluster.lab.dir().to_owned();
     let key = Command::new("ssh-keygen")
         .args(["-q", "-t", "ed25519", "-N", "", "-f"])
         .arg(dir.join("key"))

@@ -47,7 +47,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
         assert_eq!(made["object"]["node"]["name"], home);
         assert_eq!(made["object"]["pool"]["name"], "default");
     }
-    let image = cluster._dir.path().join("disk.raw");
+    let image = cluster.lab.dir().join("disk.raw");
     fs::write(&image, [7; 1024]).unwrap();
     let from = [
         "volume",

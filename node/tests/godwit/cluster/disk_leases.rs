@@ -12,7 +12,7 @@ use super::{CHECKS_MEMORY, Cluster, NAMES};
 impl Cluster {
     /// A guest with a volume of 16 MiB in a pool that all nodes share. Returns the pool.
     pub(super) fn create_on_shared_disk(&self, name: &str, cmdline: &str) -> PathBuf {
-        let pool = self._dir.path().join("shared");
+        let pool = self.lab.dir().join("shared");
         std::fs::create_dir(&pool).unwrap();
         let path = pool.to_str().unwrap();
         self.done(

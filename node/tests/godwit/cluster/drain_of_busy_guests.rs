@@ -85,7 +85,7 @@ impl Cluster {
 #[test]
 fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() {
     let (_alone, mut cluster) = Cluster::crowded(3);
-    let only_here = cluster._dir.path().join("only-here");
+    let only_here = cluster.lab.dir().join("only-here");
     std::fs::create_dir(&only_here).unwrap();
     // The nodes share a machine. This is as if b and c did not have the directory.
     for node in [1, 2] {

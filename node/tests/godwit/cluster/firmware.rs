@@ -51,7 +51,7 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     shell("ip link set lo up");
     let cluster = Cluster::of(2);
     cluster.reached_by("default", 2);
-    let dir = cluster._dir.path();
+    let dir = cluster.lab.dir();
     let file = |name: &str, content: Vec<u8>| {
         fs::write(dir.join(name), content).unwrap();
         dir.join(name).to_str().unwrap().to_owned()

@@ -106,9 +106,7 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     assert_eq!(refused.code, Some(store), "{}", refused.stderr);
 
     std::fs::remove_file(&filler).unwrap();
-    let mut daemon = cluster.nodes[home].daemon.take().unwrap();
-    let ended = cluster.until("it ends to be started anew", |_| daemon.try_wait().unwrap());
-    assert_eq!(ended.code(), Some(store));
+    assert_eq!(cluster.ended(home), Some(store));
     cluster.start(home);
     cluster.until("it has caught up", |cluster| {
         let list = cluster.ask(home, &["vm", "list"]);

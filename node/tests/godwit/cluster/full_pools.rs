@@ -79,7 +79,7 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
     shell("ip link set lo up");
     let cluster = Cluster::of(2);
     let pool = SmallPool::mount(&cluster, 1, 8);
-    let image = cluster._dir.path().join("data.raw");
+    let image = cluster.lab.dir().join("data.raw");
     let data: Vec<u8> = (1..=3_u32 << 20).flat_map(u32::to_le_bytes).collect();
     fs::write(&image, data).unwrap();
     let create = ["volume", "create", "--node", "a"];

@@ -51,7 +51,7 @@ fn obedient_kernel() -> Vec<u8> {
 impl Cluster {
     /// Creates a VM that powers off when its power button is pressed.
     fn create_obedient(&self, name: &str, more: &[&str]) {
-        let kernel = self._dir.path().join("obedient");
+        let kernel = self.lab.dir().join("obedient");
         std::fs::write(&kernel, obedient_kernel()).unwrap();
         let options = ["--kernel", kernel.to_str().unwrap(), "--stop-grace", "600"];
         self.create_with(0, name, "never", "none", &[&options, more].concat());
@@ -69,7 +69,7 @@ impl Cluster {
         let command = ["node", "prepare-shutdown", "--data-dir", data];
         let said = self.ask(index, &[&command, options].concat());
         assert_eq!(said.code, Some(0), "{}", said.stderr);
-        if self.nodes[index].daemon.is_some() {
+        if self.lab.has_daemon(index) {
             self.signal(index, Signal::TERM);
             assert_eq!(self.ended(index), Some(0));
         }
@@ -179,6 +179,44 @@ fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
     for (vm, epoch) in epochs {
         cluster.await_restart(vm, epoch);
     }
+}
+
+#[test]
+fn voters_keep_the_quorum_until_other_hosts_have_shut_down_their_vms_with_failover() {
+    let cluster = Cluster::with_long_leases(3);
+    let options = ["--stop-grace", "600", "--node", "a"];
+    cluster.create_with(0, "ha", "restart", IDLE, &options);
+    let prepare = |node: usize| {
+        let data = cluster.nodes[node].dir.to_str().unwrap();
+        cluster.ask(node, &["node", "prepare-shutdown", "--data-dir", data])
+    };
+    let is_cordoned = |node: &str| {
+        cluster.until("the host begins to shut down", |cluster| {
+            let node = cluster.done(2, &["node", "show", node]);
+            (node["scheduling"] != "enabled").then_some(())
+        });
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| prepare(0));
+        is_cordoned("a");
+        let voter = scope.spawn(|| prepare(1));
+        is_cordoned("b");
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        let has_waited = !voter.is_finished();
+        cluster.done(2, &["vm", "stop", "ha", "--force"]);
+        let said = voter.join().unwrap();
+        assert!(has_waited && said.code == Some(0), "{}", said.stderr);
+    });
+}
+
+#[test]
+fn a_host_shutdown_keeps_the_grace_period_of_a_stop_that_is_in_progress() {
+    let mut cluster = Cluster::of(1);
+    cluster.create_stubborn("db", "never", &[]);
+    let began = std::time::Instant::now();
+    cluster.done(0, &["vm", "stop", "db", "--grace", "3", "--detach"]);
+    cluster.shut_down_host(0, &[]);
+    assert!(began.elapsed().as_secs() >= 3);
 }
 
 #[test]

@@ -24,7 +24,7 @@ impl Cluster {
 
     /// Makes a local pool that all nodes reach.
     fn local_pool(&self) -> std::path::PathBuf {
-        let pool = self._dir.path().join("local");
+        let pool = self.lab.dir().join("local");
         fs::create_dir(&pool).unwrap();
         let create = ["pool", "create", "disks", "--kind", "local", "--path"];
         self.done(0, &[&create[..], &[pool.to_str().unwrap()]].concat());
@@ -40,7 +40,7 @@ fn an_image_is_there_for_every_node_and_goes_when_it_is_deleted() {
     let mut disk = vec![0; (5 << 20) + 700];
     disk[..9].copy_from_slice(b"the begin");
     disk[4 << 20..].fill(7);
-    let file = cluster._dir.path().join("debian-13-genericcloud-amd64.raw");
+    let file = cluster.lab.dir().join("debian-13-genericcloud-amd64.raw");
     fs::write(&file, &disk).unwrap();
 
     let import = ["image", "import", file.to_str().unwrap()];
@@ -98,7 +98,7 @@ fn an_image_is_there_for_every_node_and_goes_when_it_is_deleted() {
 #[test]
 fn an_import_that_breaks_off_leaves_nothing_and_another_one_is_refused_meanwhile() {
     let cluster = Cluster::of(1);
-    let file = cluster._dir.path().join("disk.raw");
+    let file = cluster.lab.dir().join("disk.raw");
     fs::write(&file, vec![7; 1 << 20]).unwrap();
     let import = ["image", "import", file.to_str().unwrap()];
     let mut client = UnixStream::connect(cluster.socket(0)).unwrap();

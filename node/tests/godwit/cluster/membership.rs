@@ -55,7 +55,7 @@ impl Cluster {
 
     /// What the daemon of a node has logged.
     pub(super) fn log(&self, index: usize) -> String {
-        std::fs::read_to_string(self.nodes[index].dir.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.lab.log(index)).unwrap_or_default()
     }
 
     fn remove(&self, ask: usize, index: usize, how: &[&str]) {
@@ -106,7 +106,7 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
         let nodes = cluster.ask(ask, &["node", "list"]).document;
         assert_eq!(nodes["items"].as_array().unwrap().len(), 2, "{nodes:#}");
         cluster.kill(old);
-        std::fs::write(cluster.nodes[old].dir.join("log"), "").unwrap();
+        std::fs::write(cluster.lab.log(old), "").unwrap();
         cluster.start(old);
     }
     cluster.until("one of the two that are left votes", |cluster| {
@@ -454,13 +454,6 @@ impl Cluster {
             .arg(&node.dir)
             .output()
             .unwrap()
-    }
-
-    /// Waits for the end of a daemon that ends by itself; how it ended.
-    pub(super) fn ended(&mut self, index: usize) -> Option<i32> {
-        let mut daemon = self.nodes[index].daemon.take().unwrap();
-        let status = self.until("the daemon ends", |_| daemon.try_wait().unwrap());
-        status.code()
     }
 
     fn leave(&mut self, index: usize) {

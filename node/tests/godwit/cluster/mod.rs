@@ -38,16 +38,16 @@ mod volume_safety;
 mod witness;
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::client::Client;
 use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_lab::{Host, Lab, Options};
 use godwit_proto::process::GuestState;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -56,8 +56,6 @@ use self::sites::Site;
 use crate::support::{GODWIT, PATIENCE, whole_machine};
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
-/// The most nodes that vote.
-const VOTERS: usize = 5;
 /// What a guest does that has nothing but memory.
 const CHECKS_MEMORY: &str = "heartbeat=20 check=8M,rate:2000,verify:20000";
 
@@ -71,25 +69,11 @@ struct Said {
 struct Node {
     dir: PathBuf,
     site: Site,
-    daemon: Option<Child>,
 }
 
-impl Node {
-    /// What the daemon and its guest processes logged.
-    fn tell(&self) {
-        let guests = std::fs::read_dir(self.dir.join("guests"));
-        let guests = guests.into_iter().flatten().flatten();
-        let logs = guests.map(|guest| guest.path().join("guest.log"));
-        for log in std::iter::once(self.dir.join("log")).chain(logs) {
-            let text = std::fs::read_to_string(&log).unwrap_or_default();
-            eprintln!("--- {}\n{text}", log.display());
-        }
-    }
-}
-
-/// Nodes with short leases. Everything of them ends with this.
+/// Nodes with short leases. Their processes and files are removed with this.
 struct Cluster {
-    _dir: tempfile::TempDir,
+    lab: Lab,
     nodes: Vec<Node>,
 }
 
@@ -117,66 +101,51 @@ impl Cluster {
     /// As [`Self::of`], with leases of the default length, for tests that must act before one expires.
     fn with_long_leases(count: usize) -> Self {
         drop(whole_machine());
-        Self::initialized(&[], (0..count).map(|_| Site::shared()).collect())
+        Self::formed(false, (0..count).map(|_| Site::shared()).collect())
     }
 
     fn set_up(sites: Vec<Site>) -> Self {
-        Self::initialized(&["--fast-leases"], sites)
+        Self::formed(true, sites)
     }
 
-    fn initialized(options: &[&str], sites: Vec<Site>) -> Self {
-        let count = sites.len();
-        let dir = tempfile::tempdir().unwrap();
-        let nodes = NAMES.iter().zip(sites).map(|(name, site)| Node {
-            dir: dir.path().join(name),
-            site,
-            daemon: None,
-        });
-        let mut cluster = Self {
-            nodes: nodes.collect(),
-            _dir: dir,
-        };
-        for (index, name) in NAMES.iter().enumerate().take(count) {
-            let Node { dir, site, .. } = &cluster.nodes[index];
-            let (listen, data) = (site.address.clone(), dir.clone());
-            let token = (index > 0).then(|| cluster.token());
-            let mut command = site.godwit();
-            match &token {
-                None => command.args(["cluster", "init"]).args(options),
-                Some(token) => command.args(["cluster", "join", token]),
-            };
-            command.args(["--name", name, "--listen", &listen, "--data-dir"]);
-            let made = command.arg(&data).output().unwrap();
-            assert!(made.status.success(), "{made:?}");
-            cluster.start(index);
-        }
-        cluster.until("all vote", |cluster| {
-            // Who does not know that yet could not elect without the others.
-            let all_vote = |node| {
-                let status = cluster.ask(node, &["cluster", "status"]).document;
-                let voters = status["voters"].as_array().map_or(0, Vec::len);
-                // Never an even number of them.
-                let wanted = (count.min(VOTERS) - 1) | 1;
-                let settled = voters == wanted && status["voters_changing"] == false;
-                settled && status["nodes"]["ready"] == count
-            };
-            (0..count).all(all_vote).then_some(())
-        });
+    fn formed(fast_leases: bool, sites: Vec<Site>) -> Self {
+        let mut cluster = Self::unformed(fast_leases, sites);
+        cluster.lab.form().unwrap();
         cluster
     }
 
+    /// One whose nodes have yet to be created.
+    fn unformed(fast_leases: bool, sites: Vec<Site>) -> Self {
+        let options = Options {
+            fast_leases,
+            ..Options::new(GODWIT, "godwit", &[])
+        };
+        let (lab, nodes) = (Lab::new(options).unwrap(), Vec::new());
+        let mut cluster = Self { lab, nodes };
+        for site in sites {
+            cluster.add(site);
+        }
+        cluster
+    }
+
+    /// Adds a node that has yet to be created, and returns its index.
+    fn add(&mut self, site: Site) -> usize {
+        let host = Host {
+            listen: site.address.parse().unwrap(),
+            command: site.command(),
+        };
+        let index = self.lab.add_node(NAMES[self.nodes.len()], host).unwrap();
+        let dir = self.lab.data_dirs().swap_remove(index);
+        self.nodes.push(Node { dir, site });
+        index
+    }
+
     fn token(&self) -> String {
-        let token = Command::new(GODWIT)
-            .args(["cluster", "token", "--data-dir"])
-            .arg(&self.nodes[0].dir)
-            .output()
-            .unwrap();
-        assert!(token.status.success(), "{token:?}");
-        String::from_utf8(token.stdout).unwrap().trim().to_owned()
+        self.lab.token().unwrap()
     }
 
     fn socket(&self, index: usize) -> PathBuf {
-        self.nodes[index].dir.join("api.sock")
+        self.lab.socket(index)
     }
 
     fn start(&mut self, index: usize) {
@@ -189,44 +158,32 @@ impl Cluster {
     }
 
     fn start_as(&mut self, index: usize, options: &[&str], variables: &[(&str, &Path)]) {
-        let socket = self.socket(index);
-        let node = &mut self.nodes[index];
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(node.dir.join("log"))
-            .unwrap();
-        let daemon = node
-            .site
-            .godwit()
-            .env(OF_NODE, &node.dir)
-            .envs(variables.iter().copied())
-            .arg("node")
-            .args(options)
-            .arg("--data-dir")
-            .arg(&node.dir)
-            .arg("--socket")
-            .arg(&socket)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn();
-        node.daemon = Some(daemon.unwrap());
-        self.until("the daemon listens", |_| {
-            std::os::unix::net::UnixStream::connect(&socket).ok()
-        });
+        assert!(!self.lab.has_daemon(index));
+        let adjust = |daemon: &mut Command| {
+            daemon.args(options).envs(variables.iter().copied());
+        };
+        self.lab.start_with(index, adjust).unwrap();
+        self.lab.until_listening(index).unwrap();
     }
 
     fn kill(&mut self, index: usize) {
-        let mut daemon = self.nodes[index].daemon.take().unwrap();
-        daemon.kill().unwrap();
-        daemon.wait().unwrap();
+        self.lab.kill_daemon(index);
     }
 
     fn signal(&self, index: usize, signal: Signal) {
-        let daemon = self.nodes[index].daemon.as_ref().unwrap();
-        let pid = Pid::from_raw(daemon.id().cast_signed()).unwrap();
-        kill_process(pid, signal).unwrap();
+        kill_process(self.lab.daemon(index).unwrap(), signal).unwrap();
+    }
+
+    /// Waits until a daemon exits by itself, and returns its exit code.
+    fn ended(&mut self, index: usize) -> Option<i32> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            if let Some(status) = self.lab.exited(index) {
+                return status.code();
+            }
+            assert!(Instant::now() < deadline, "not in time: the daemon exits");
+            thread::sleep(Duration::from_millis(20));
+        }
     }
 
     /// A command to the daemon of a node.
@@ -335,16 +292,15 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        for node in &mut self.nodes {
+        for (index, node) in self.nodes.iter().enumerate() {
             if thread::panicking() {
-                node.tell();
+                let vms = self.sockets(index).into_iter();
+                let logs = vms.map(|socket| socket.with_file_name("guest.log"));
+                for log in std::iter::once(self.lab.log(index)).chain(logs) {
+                    let text = std::fs::read_to_string(&log).unwrap_or_default();
+                    eprintln!("--- {}\n{text}", log.display());
+                }
             }
-            if let Some(daemon) = &mut node.daemon {
-                let _ = daemon.kill();
-                let _ = daemon.wait();
-            }
-            end_guests(&node.dir);
-            end_keepers(&node.dir);
             // A small disk that a test has mounted there would keep the directory from being removed.
             let _ = rustix::mount::unmount(&node.dir, rustix::mount::UnmountFlags::DETACH);
         }
@@ -359,41 +315,6 @@ fn free_address() -> String {
         let address = socket.local_addr().unwrap();
         if GIVEN.lock().unwrap().insert(address) {
             return address.to_string();
-        }
-    }
-}
-
-/// Tells what a daemon has started from what others have.
-const OF_NODE: &str = "GODWIT_TEST_NODE";
-
-/// Ends the processes that keep the memory of guests that left the node: they outlive its daemon.
-fn end_keepers(dir: &Path) {
-    let of_node = format!("{OF_NODE}={}", dir.display());
-    let has = |pid: &Path, file: &str, word: &str| {
-        let words = std::fs::read(pid.join(file)).unwrap_or_default();
-        words.split(|byte| *byte == 0).any(|w| w == word.as_bytes())
-    };
-    for process in std::fs::read_dir("/proc").unwrap().flatten() {
-        let path = process.path();
-        if has(&path, "cmdline", "keep-memory") && has(&path, "environ", &of_node) {
-            let pid = process
-                .file_name()
-                .to_str()
-                .and_then(|pid| pid.parse().ok());
-            let _ = pid
-                .and_then(Pid::from_raw)
-                .map(|pid| kill_process(pid, Signal::KILL));
-        }
-    }
-}
-
-fn end_guests(dir: &Path) {
-    let Ok(entries) = std::fs::read_dir(dir.join("guests")) else {
-        return;
-    };
-    for entry in entries.flatten() {
-        if let Ok(client) = Client::connect(&entry.path().join("guest.sock")) {
-            let _ = client.stop();
         }
     }
 }

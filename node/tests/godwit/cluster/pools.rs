@@ -57,7 +57,7 @@ fn where_a_shared_pool_is_not_mounted_no_guest_finds_a_blank_disk() {
 #[test]
 fn a_guest_boots_with_a_volume_in_a_pool_of_its_node() {
     let cluster = Cluster::of(1);
-    let pool = cluster._dir.path().join("local");
+    let pool = cluster.lab.dir().join("local");
     std::fs::create_dir(&pool).unwrap();
     let path = pool.to_str().unwrap();
     cluster.done(
@@ -139,7 +139,7 @@ fn an_image_becomes_a_volume_and_goes_with_it_once_its_pool_is_there() {
 #[test]
 fn a_client_reaches_only_files_that_the_node_lets_guests_have() {
     let mut cluster = Cluster::of(1);
-    let dir = cluster._dir.path().canonicalize().unwrap();
+    let dir = cluster.lab.dir().canonicalize().unwrap();
     let at = |name: &str| dir.join(name).to_str().unwrap().to_owned();
     for name in ["open/pool", "closed/pool"] {
         std::fs::create_dir_all(dir.join(name)).unwrap();
@@ -187,7 +187,7 @@ fn a_client_reaches_only_files_that_the_node_lets_guests_have() {
 #[test]
 fn a_pipe_in_the_place_of_a_mark_keeps_nobody_waiting() {
     let cluster = Cluster::of(1);
-    let pool = cluster._dir.path().join("pool");
+    let pool = cluster.lab.dir().join("pool");
     std::fs::create_dir(&pool).unwrap();
     let mark = pool.join("godwit-pool.json");
     mknodat(CWD, &mark, FileType::Fifo, Mode::RWXU, 0).unwrap();

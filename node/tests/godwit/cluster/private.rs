@@ -19,7 +19,7 @@ fn join(data: &Path, token: &[&str], stdin: Stdio) -> Output {
 #[test]
 fn a_join_token_is_read_from_a_file_or_standard_input() {
     let cluster = Cluster::of(1);
-    let dir = cluster._dir.path();
+    let dir = cluster.lab.dir();
     let token = dir.join("token");
     let write = || {
         let mut file = File::create(&token).unwrap();
@@ -45,7 +45,7 @@ fn a_join_token_is_read_from_a_file_or_standard_input() {
 #[test]
 fn nobody_else_reads_what_a_node_and_its_guests_write() {
     let cluster = Cluster::of(1);
-    let pool = cluster._dir.path().join("pool");
+    let pool = cluster.lab.dir().join("pool");
     std::fs::create_dir(&pool).unwrap();
     let path = pool.to_str().unwrap();
     let create = ["pool", "create", "disks", "--kind", "shared", "--path"];
@@ -57,13 +57,10 @@ fn nobody_else_reads_what_a_node_and_its_guests_write() {
     cluster.create_with(0, "db", "never", CHECKS_MEMORY, &["--disk", "root"]);
     cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
     let data = &cluster.nodes[0].dir;
-    // The test made these two.
-    let of_the_test = [data.join("log"), data.clone()];
     let mut open = open_to_others(data);
     open.extend(open_to_others(&pool));
-    open.retain(|path| !of_the_test.contains(path));
     assert_eq!(open, [] as [PathBuf; 0]);
-    let daemon = cluster.nodes[0].daemon.as_ref().unwrap().id().cast_signed();
+    let daemon = cluster.lab.daemon(0).unwrap().as_raw_nonzero().get();
     let guests = cluster.process_ids(0);
     assert_eq!(guests.len(), 1);
     for pid in [daemon, guests[0].as_raw_nonzero().get()] {

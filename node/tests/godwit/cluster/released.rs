@@ -14,30 +14,22 @@ const NODE: &str = "tests/released/0126b1b/node.tgz";
 
 #[test]
 fn the_directory_of_a_released_node_opens_whole() {
-    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::unformed(true, vec![Site::shared()]);
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(NODE);
     let unpacked = Command::new("tar")
         .arg("xzf")
         .arg(archive)
         .arg("-C")
-        .arg(dir.path())
+        .arg(cluster.lab.dir())
         .status();
     assert!(unpacked.unwrap().success());
-    let data = dir.path().join("a");
-    let site = Site::shared();
-    let config = data.join("config.json");
+    let Node { dir, site } = &cluster.nodes[0];
+    let config = dir.join("config.json");
     let mut told: Value = serde_json::from_slice(&fs::read(&config).unwrap()).unwrap();
     // Another test may have the port that it had.
     told["listen"] = json!(site.address);
     fs::write(&config, told.to_string()).unwrap();
 
-    let daemon = None;
-    let nodes = vec![Node {
-        dir: data,
-        site,
-        daemon,
-    }];
-    let mut cluster = Cluster { _dir: dir, nodes };
     cluster.start(0);
     let named = |kind: &str| {
         let list = cluster.done(0, &[kind, "list"]);

@@ -30,7 +30,7 @@ impl Cluster {
 #[test]
 fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
     let mut cluster = Cluster::of(3);
-    let path = cluster._dir.path().join("notify");
+    let path = cluster.lab.dir().join("notify");
     let supervisor = UnixDatagram::bind(&path).unwrap();
     supervisor.set_read_timeout(Some(PATIENCE)).unwrap();
     let told = |what: &str| {

@@ -1,6 +1,7 @@
 //! Where a node is: on loopback with all others, or in a network namespace of its own, on a wire that can
 //! be cut.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::net::UdpSocket;
 use std::os::fd::AsFd;
@@ -103,20 +104,22 @@ impl Site {
         site
     }
 
-    /// The program, as it is run here.
-    pub(super) fn godwit(&self) -> Command {
-        if self.powerless {
-            let mut command = Command::new("setpriv");
-            let drop = ["--bounding-set=-net_admin", "--inh-caps=-net_admin"];
-            command.args(drop).arg(&self.program);
-            return command;
-        }
-        let Some(keeper) = &self.keeper else {
-            return Command::new(&self.program);
+    /// The words that run the binary here.
+    pub(super) fn command(&self) -> Vec<OsString> {
+        let wrapper = match &self.keeper {
+            _ if self.powerless => "setpriv --bounding-set=-net_admin --inh-caps=-net_admin".into(),
+            Some(keeper) => format!("nsenter -t {} -n", keeper.id()),
+            None => String::new(),
         };
-        let mut command = Command::new("nsenter");
-        command.args(["-t", &keeper.id().to_string(), "-n"]);
-        command.arg(&self.program);
+        let wrapper = wrapper.split_whitespace().map(OsString::from);
+        wrapper.chain([self.program.clone().into()]).collect()
+    }
+
+    /// The binary, as it is run here.
+    pub(super) fn godwit(&self) -> Command {
+        let words = self.command();
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]);
         command
     }
 

@@ -14,9 +14,9 @@ impl Cluster {
     /// Starts the daemon of a node again, as the build that is tested here.
     fn upgrade(&mut self, node: usize) {
         self.signal(node, Signal::TERM);
-        let mut daemon = self.nodes[node].daemon.take().unwrap();
-        assert!(daemon.wait().unwrap().success());
+        assert_eq!(self.ended(node), Some(0));
         self.nodes[node].site.upgrade();
+        self.lab.set_command(node, self.nodes[node].site.command());
         self.start(node);
         self.until("the node is ready again", |cluster| {
             let status = cluster.ask(node, &["cluster", "status"]).document;

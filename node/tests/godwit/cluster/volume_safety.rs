@@ -39,7 +39,7 @@ impl Cluster {
     fn import_volume(&self) -> (String, Vec<u8>) {
         let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let content: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
-        let image = self._dir.path().join("image");
+        let image = self.lab.dir().join("image");
         fs::write(&image, &content).unwrap();
         let created = self.done(
             0,
@@ -239,7 +239,7 @@ fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
     for (vm, volume) in [("used", blank["id"].as_str().unwrap()), ("new", &imported)] {
         let (file, aside) = (
             cluster.default_pool(0).join(volume),
-            cluster._dir.path().join(vm),
+            cluster.lab.dir().join(vm),
         );
         fs::rename(&file, &aside).unwrap();
         let error = cluster.refused(0, &["vm", "start", vm], 13);

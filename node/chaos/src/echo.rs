@@ -1,0 +1,76 @@
+//! Checks that canaries echo UDP on the NAT network: from their own node, and through the cluster from the others.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use godwit_lab::Lab;
+use serde_json::{Value, json};
+
+use crate::text;
+use crate::workload::{Failure, require};
+
+/// The NAT network of a new cluster.
+const NETWORK: &str = "default";
+const ECHO_PORT: u16 = 7;
+const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The NIC of canary number `number`, and the words that tell the built-in guest, which has no DHCP client, its address.
+/// On a NAT network the last two bytes of the MAC address choose the IP address.
+pub(crate) fn nic(number: usize) -> (Value, String) {
+    let (high, low) = (number / 250 % 250, 2 + number % 250);
+    let mac = format!("52:54:67:77:{high:02x}:{low:02x}");
+    let words = format!("net=ip:10.86.{high}.{low}/16");
+    (json!([{ "network": NETWORK, "mac": mac }]), words)
+}
+
+/// Whether this node, as the API shows it, can have the network.
+pub(crate) fn is_available(node: &Value) -> bool {
+    let mut networks = node["networks"].as_array().into_iter().flatten();
+    networks.any(|network| network["name"] == NETWORK)
+}
+
+/// Sends a datagram to each running VM with a NIC, from each node that has such a VM; only those nodes have the network.
+/// `passed` has the pairs of node and VM that need not be tried again.
+pub(crate) fn check(
+    lab: &Lab,
+    vms: &[Value],
+    passed: &mut BTreeSet<(usize, Ipv4Addr)>,
+) -> Result<(), Failure> {
+    let running = vms.iter().filter(|vm| vm["state"] == "running");
+    let located = running.filter_map(|vm| {
+        let address = text(&vm["networks"][0]["address"]).parse().ok()?;
+        let node = (lab.names().iter()).position(|name| vm["node"]["name"] == **name)?;
+        Some((vm, node, address))
+    });
+    let located: Vec<(&Value, usize, Ipv4Addr)> = located.collect();
+    for from in located.iter().map(|(_, node, _)| *node) {
+        for (vm, _, address) in &located {
+            if passed.contains(&(from, *address)) {
+                continue;
+            }
+            let result = lab.in_network_of(from, || echo(*address, text(&vm["id"])));
+            require(result.is_ok(), || {
+                let (vm, host) = (text(&vm["name"]), text(&vm["node"]["name"]));
+                let node = &lab.names()[from];
+                format!("VM {vm} on {host} does not echo UDP from node {node}")
+            })?;
+            passed.insert((from, *address));
+        }
+    }
+    Ok(())
+}
+
+fn echo(address: Ipv4Addr, message: &str) -> io::Result<()> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    socket.connect((address, ECHO_PORT))?;
+    socket.send(message.as_bytes())?;
+    let mut reply = [0; 128];
+    let length = socket.recv(&mut reply)?;
+    match &reply[..length] == message.as_bytes() {
+        true => Ok(()),
+        false => Err(io::ErrorKind::InvalidData.into()),
+    }
+}

@@ -1,0 +1,124 @@
+//! Forms a cluster from a lab's nodes, with the commands that an operator uses.
+
+use std::fs;
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use godwit_proto::codes::CodedError;
+use godwit_system::unix_path;
+use serde_json::{Value, json};
+
+use crate::{Lab, failed};
+
+/// The name of the pool that all nodes share, and of its directory.
+pub const SHARED_POOL: &str = "shared-pool";
+const MAX_VOTERS: usize = 5;
+
+impl Lab {
+    /// Creates and starts all nodes. Returns the cluster's status once all are ready, and as many vote as can.
+    ///
+    /// # Errors
+    /// The nodes did not form a cluster.
+    pub fn form(&mut self) -> Result<Value, CodedError> {
+        let count = self.nodes.len();
+        for index in 0..count {
+            self.create_node(index)?;
+            self.start(index)?;
+            self.until_listening(index)?;
+        }
+        // The number of voters is always odd.
+        let voters = (count.min(MAX_VOTERS) - 1) | 1;
+        self.until("all nodes are ready", |lab| {
+            let mut status = Value::Null;
+            // A node that does not know the voters yet could not elect a leader.
+            for index in 0..count {
+                status = lab.api(index).get("/v1/cluster")?;
+                if status["voters"].as_array().map(Vec::len) != Some(voters)
+                    || status["voters_changing"] != false
+                    || status["nodes"]["ready"] != count
+                {
+                    return Ok(None);
+                }
+            }
+            Ok(Some(status))
+        })
+    }
+
+    /// Waits until a node's daemon accepts connections.
+    ///
+    /// # Errors
+    /// As [`Self::until`].
+    pub fn until_listening(&self, index: usize) -> Result<(), CodedError> {
+        let socket = self.socket(index);
+        let connect = |_: &Self| Ok(unix_path::connect(&socket).ok().map(drop));
+        self.until("a daemon listens", connect)
+    }
+
+    /// Creates [`SHARED_POOL`], and waits until all nodes have all pools.
+    ///
+    /// # Errors
+    /// The directory cannot be created, or as [`Self::until`].
+    pub fn create_shared_pool(&mut self) -> Result<(), CodedError> {
+        self.claim_entry(SHARED_POOL)?;
+        let (path, count) = (self.dir().join(SHARED_POOL), self.nodes.len());
+        fs::create_dir(&path).map_err(|error| failed("cannot create the shared pool", &error))?;
+        let pool = json!({ "name": SHARED_POOL, "kind": "shared", "path": path.to_string_lossy() });
+        self.until("all nodes have the pools", |lab| {
+            let pools = lab.api(0).list("/v1/pools")?;
+            if !pools.iter().any(|pool| pool["name"] == SHARED_POOL) {
+                lab.api(0).post("/v1/pools", &pool)?;
+                return Ok(None);
+            }
+            let everywhere = |pool: &Value| pool["nodes"].as_array().map(Vec::len) == Some(count);
+            Ok(pools.iter().all(everywhere).then_some(()))
+        })
+    }
+
+    /// A token that admits one node.
+    ///
+    /// # Errors
+    /// The first node has not been created.
+    pub fn token(&self) -> Result<String, CodedError> {
+        let mut create = self.command(0);
+        create.args(["cluster", "token"]);
+        Ok(self.run(0, &mut create, "")?.trim().into())
+    }
+
+    fn create_node(&self, index: usize) -> Result<(), CodedError> {
+        let (mut command, mut token) = (self.command(index), String::new());
+        if index == 0 {
+            command.args(["cluster", "init", "--cluster-name", &self.options.name]);
+            command.args(self.options.fast_leases.then_some("--fast-leases"));
+        } else {
+            token = self.token()?;
+            command.args(["cluster", "join", "-"]);
+        }
+        let site = &self.nodes[index].site;
+        command.args(["--name", &self.names()[index]]);
+        command.args(["--listen", &site.listen.to_string()]);
+        if let Some(advertise) = site.advertise {
+            command.args(["--advertise", &advertise.to_string()]);
+        }
+        self.run(index, &mut command, &token).map(drop)
+    }
+
+    /// Runs a command on a node's data directory. Returns its output.
+    fn run(&self, index: usize, command: &mut Command, input: &str) -> Result<String, CodedError> {
+        let node = &self.nodes[index];
+        let what = format!("cannot set up node {}", self.names()[index]);
+        command.arg("--data-dir").arg(&node.dir);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let spawned = node.site.spawn(command.stdin(Stdio::piped()));
+        let output = spawned.and_then(|mut child| {
+            // A command that fails early closes its input, and its own message says more.
+            let _ = (child.stdin.take()).map(|mut stdin| stdin.write_all(input.as_bytes()));
+            child.wait_with_output()
+        });
+        let output = output.map_err(|error| failed(&what, &error))?;
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        match output.status.success() {
+            true => Ok(text(&output.stdout)),
+            false => Err(failed(&what, &text(&output.stderr).trim())),
+        }
+    }
+}
