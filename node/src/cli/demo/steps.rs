@@ -13,9 +13,15 @@ use super::super::receipt;
 use super::cluster::{Cluster, NODES};
 use super::report::Report;
 
-/// The work of the guests: write memory and numbered disk blocks, and verify both.
-const LOAD: &str =
-    "heartbeat=10 every=250 check=24M,rate:4000,verify:20000 blk=rate:40,size:1M,flush:8";
+/// The work of the VMs: write memory and numbered disk blocks, and verify both. Only the VM whose downtime is shown is
+/// busy, writing 16 MiB/s. With four busy VMs on two cores, the demo would measure the wait for a core.
+const BUSY: &str =
+    "tick=2000 every=500 check=24M,rate:4000,verify:6000 blk=rate:20,size:1M,flush:4";
+const LIGHT: &str =
+    "tick=20000 every=500 check=8M,rate:200,verify:1000 blk=rate:20,size:1M,flush:4";
+
+/// Daemons have priority over migrations, so on a small machine frequent requests add to the downtime.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Runs all steps but the first, [`form`].
 ///
@@ -69,7 +75,7 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
             "disks": [{ "volume": name }],
             "memory_bytes": 128 << 20,
             "failover": failover,
-            "boot": { "cmdline": LOAD },
+            "boot": { "cmdline": if name == "db" { BUSY } else { LIGHT } },
         });
         let explanation = change(&mut client, "/v1/guests/explain", &guest)?;
         report.say(&explained(name, &explanation));
@@ -119,15 +125,19 @@ fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError>
         "Guest db moves to another node while it writes memory.",
     );
     let mut client = cluster.client(2)?;
+    let db = text(&client.get("/v1/guests/db")?["id"]);
+    cluster.until("db has filled its memory", |cluster| {
+        Ok((cluster.canaries.progress(&db).memory_checks > 0).then_some(()))
+    })?;
     let begun = change(&mut client, "/v1/guests/db/migrate", &json!({}))?;
     let id = text(&begun["id"]);
-    let path = format!("/v1/migrations/{id}/progress");
-    let (mut shown, mut said) = (Instant::now(), String::new());
-    let migration = cluster.until("the guest has moved", |_| {
+    let path = format!("/v1/migrations/{id}/progress?stale=true");
+    let mut said = String::new();
+    let migration = cluster.until("the guest has moved", |cluster| {
+        cluster.lab.sleep(PROGRESS_INTERVAL)?;
         let now = client.get(&path)?;
         let copies = now["progress"]["phase"] != "preparing" && !now["progress"].is_null();
-        if copies && shown.elapsed() > Duration::from_millis(150) {
-            shown = Instant::now();
+        if copies {
             let line = receipt::progress(&now["progress"]);
             if line != said {
                 report.say(line.trim());
