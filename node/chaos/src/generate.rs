@@ -56,7 +56,7 @@ impl Generator {
     pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, mut faults: Vec<FaultKind>) -> Self {
         // It is the only fault that tests whether data is durable.
         if faults.contains(&FaultKind::PowerCut) {
-            faults.extend([FaultKind::PowerCut; 6]);
+            faults.extend([FaultKind::PowerCut; 5]);
         }
         // A VM that outruns a slow migration has a long switch, and takes hybrid mode into post-copy.
         let disks = ["local", "shared dirty-rate=3M", "local dirty-rate=3M"]
@@ -89,7 +89,7 @@ impl Generator {
 
     /// Some operations on the healthy cluster, and then faults, mostly during a migration.
     fn round(&mut self) {
-        for _ in 0..self.random.below(4) {
+        for _ in 0..self.random.below(8) {
             self.operation();
         }
         let (_, vm, mode) = self.vm();
@@ -151,6 +151,14 @@ impl Generator {
     /// One fault, or sometimes several at once, mostly on the `involved` nodes.
     fn faults(&mut self, vm: &str, involved: &[String]) {
         if self.faults.is_empty() {
+            return;
+        }
+        // With all voters down, the log itself has to be durable.
+        if self.faults.contains(&FaultKind::PowerCut) && self.random.one_in(8) {
+            for node in &NODE_NAMES[..self.nodes] {
+                let duration = 200 + self.random.below(3000);
+                self.push(&format!("power-cut {node} for={duration}ms"));
+            }
             return;
         }
         for _ in 0..self.random.one_of(&[1, 1, 1, 2, 2, 3]) {

@@ -19,7 +19,7 @@ pub(crate) const CANARY_LABEL: &str = "chaos-canary";
 pub(crate) const CANARY_MEMORY_BYTES: u64 = 32 << 20;
 const CANARY_DISK_BYTES: u64 = 4 << 20;
 /// Light enough for the emulator on a small machine.
-pub(crate) const MEMORY_LOAD: &str = "tick=10000 every=200 check=2M,verify:500";
+pub(crate) const MEMORY_LOAD: &str = "tick=20000 every=250 check=2M,verify:500";
 const PAGE_BYTES: u64 = 4096;
 const DISK_LOAD: &str = "blk=rate:40,size:256K,flush:2";
 /// How long a step with `try` waits for its result, and how long any other step is retried.
