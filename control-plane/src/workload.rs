@@ -147,7 +147,15 @@ impl Workload {
     /// # Errors
     /// The command was refused.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
-        let now = self.state.now().as_millis() + 1;
+        self.apply_after(1, command)
+    }
+
+    /// Applies a command `millis` after the last one, by the state's clock.
+    ///
+    /// # Errors
+    /// The command was refused.
+    pub fn apply_after(&mut self, millis: u64, command: Command) -> Result<Applied, Refusal> {
+        let now = self.state.now().as_millis() + millis;
         self.state.try_apply(&Entry {
             header: EntryHeader {
                 now: Timestamp::from_millis(now),

@@ -1,6 +1,6 @@
 //! Restarts guests that should run and have no owner: they failed, or their node was removed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use godwit_proto::cluster::{Command, EventKind, ObjectRef, Owner, RunIntent};
@@ -18,6 +18,9 @@ pub(super) const FIRST: Duration = Duration::from_secs(1);
 pub(super) const LONGEST: Duration = Duration::from_secs(300);
 /// Failures older than this, in milliseconds, do not count: the guest has run well since then.
 const REMEMBERED_MS: u64 = 600_000;
+/// A failure this long after a start, in milliseconds, counts as the first. The VM is not in a crash loop then; more
+/// likely its host went down.
+const STABLE_MS: u64 = 10_000;
 /// The maximum number of changes to read at once.
 const CHANGES: usize = 4096;
 
@@ -71,18 +74,26 @@ impl Controller {
     }
 }
 
-/// The number of recent failures of each guest, by the state's clock.
+/// The number of recent failures in quick succession of each guest, by the state's clock.
 fn failures(state: &State) -> BTreeMap<GuestId, u32> {
     let since = state.now().as_millis().saturating_sub(REMEMBERED_MS);
     let mut failures = BTreeMap::new();
-    for event in state.events().rev() {
-        // Event times come from several clocks, so an older event can have a later time. It counts
-        // in that case.
-        if event.at.as_millis() < since {
-            break;
-        }
-        if let (EventKind::Failed, ObjectRef::Guest(guest)) = (event.kind, event.object) {
-            *failures.entry(guest).or_insert(0) += 1;
+    // The time of the earliest failure so far, and the guests whose earlier events do not count.
+    let (mut failed_at, mut stable) = (BTreeMap::new(), BTreeSet::new());
+    // Event times come from several clocks, so an older event can have a later time. It counts in that case.
+    let recent = state.events().rev();
+    for event in recent.take_while(|event| event.at.as_millis() >= since) {
+        let at = event.at.as_millis();
+        match (event.kind, event.object) {
+            (EventKind::Failed, ObjectRef::Guest(guest)) if !stable.contains(&guest) => {
+                *failures.entry(guest).or_insert(0) += 1;
+                failed_at.insert(guest, at);
+            }
+            (EventKind::Started | EventKind::FailedOver, ObjectRef::Guest(guest)) => {
+                let failed = failed_at.remove(&guest);
+                stable.extend(failed.filter(|end| *end >= at + STABLE_MS).map(|_| guest));
+            }
+            _ => {}
         }
     }
     failures

@@ -154,7 +154,7 @@ impl Generator {
             return;
         }
         // With all voters down, the log itself has to be durable.
-        if self.faults.contains(&FaultKind::PowerCut) && self.random.one_in(8) {
+        if self.faults.contains(&FaultKind::PowerCut) && self.random.one_in(5) {
             for node in &NODE_NAMES[..self.nodes] {
                 let duration = 200 + self.random.below(3000);
                 self.push(&format!("power-cut {node} for={duration}ms"));

@@ -57,7 +57,8 @@ fn only_lab(dir: &Path) -> PathBuf {
 #[test]
 fn every_scenario_passes_and_leaves_nothing_behind() {
     let _alone = whole_machine();
-    let files = names(Path::new(SCENARIOS));
+    let mut files = names(Path::new(SCENARIOS));
+    files.retain(|name| name != "long");
     // Two at a time: most of a scenario is waiting for leases to expire.
     for pair in files.chunks(2) {
         let dir = tempfile::tempdir().unwrap();

@@ -278,6 +278,11 @@ fn a_guest_that_fails_again_and_again_is_started_less_and_less_often() {
     }
     assert!(waits.is_sorted(), "{waits:?}");
     assert!(waits[0] <= 1 && waits[4] >= 8, "{waits:?}");
+    let node = world.owner(guest);
+    let later = Command::Node(NodeCommand::Uncordon { node });
+    world.workload.apply_after(10_000, later).unwrap();
+    world.crash(guest);
+    assert!(world.pass(1, &[]).iter().any(is_start), "it had run well");
 }
 
 #[test]

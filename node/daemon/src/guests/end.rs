@@ -16,7 +16,7 @@ use godwit_proto::process::{ExitReason, RESPONSE_LIMITS, Response};
 use rustix::process::Signal;
 
 use godwit_guest::guest_process::client::ClientError;
-use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_guest::guest_process::spawn::{GuestProcess, SpawnError};
 
 /// The file in a process's directory in which the process records how its guest ended.
 pub(super) const FILE: &str = "end";
@@ -88,6 +88,21 @@ fn written(dir: &Path) -> Option<ExitReason> {
     match Response::from_frame(&frame?).ok()? {
         Response::Exited(reason) => Some(reason),
         _ => None,
+    }
+}
+
+/// Whether the error proves that a socket has no process.
+pub(super) fn is_absent(error: &SpawnError) -> bool {
+    let absent = [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused];
+    matches!(error, SpawnError::Identify { source, .. } if absent.contains(&source.kind()))
+}
+
+/// The error of a process that a starting daemon could not adopt.
+pub(super) fn not_adopted(error: &SpawnError) -> CodedError {
+    let text = "its host restarted, or its process died while the daemon was down";
+    match is_absent(error) {
+        true => CodedError::new(ErrorCode::Other, text),
+        false => error.coded(),
     }
 }
 

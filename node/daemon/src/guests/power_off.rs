@@ -15,7 +15,7 @@ use godwit_proto::process::{ExitReason, Leaving, MandateState};
 use super::{MadeFor, end};
 use crate::config::DataDir;
 use godwit_guest::guest_process::client::{Client, ClientError};
-use godwit_guest::guest_process::spawn::{GuestProcess, SpawnError};
+use godwit_guest::guest_process::spawn::GuestProcess;
 
 /// The time between two presses of the power button. A guest that is still booting misses the first.
 const PRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,8 +27,6 @@ const MIGRATION_TIMEOUT: Duration = Duration::from_secs(300);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Processes that do not respond for this long are left to the host's final SIGKILL.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The only errors of a connection that prove that a socket has no process.
-const NO_PROCESS: [io::ErrorKind; 2] = [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused];
 
 /// How a VM was shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,9 +106,7 @@ pub fn shut_down_vms(
 fn shut_down(dir: &Path, grace: Duration, progress: impl Fn()) -> Option<Outcome> {
     let mut process = match GuestProcess::adopt(&dir.join("guest.sock")) {
         Ok(process) => process,
-        Err(SpawnError::Identify { source, .. }) if NO_PROCESS.contains(&source.kind()) => {
-            return None;
-        }
+        Err(error) if end::is_absent(&error) => return None,
         Err(error) => return Some(Outcome::Failed(error.coded())),
     };
     let mut has_exited = |timeout| process.wait(timeout).is_ok_and(|exit| exit.is_some());

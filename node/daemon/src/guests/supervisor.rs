@@ -257,7 +257,7 @@ impl GuestSupervisor {
         let made = match beginning {
             Beginning::Adopt => {
                 let adopted = GuestProcess::adopt(&self.dir.join("guest.sock"));
-                let adopted = adopted.map_err(|error| self.ended(|| error.coded()))?;
+                let adopted = adopted.map_err(|error| self.ended(|| end::not_adopted(&error)))?;
                 let held = self.hold(adopted.pid());
                 held.map_err(|error| self.ended(|| error))?;
                 *process = Some(adopted);
