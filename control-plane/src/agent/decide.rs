@@ -16,6 +16,9 @@ use crate::ownership::Origin;
 
 /// How long the receipt of a migration may take after the source has finished.
 const RECEIPT_TIME: Duration = Duration::from_secs(2);
+/// How long after a daemon's start an adopted process may take to respond. One that hangs must not keep a VM waiting for
+/// memory that another process had.
+const ADOPTION_TIME: Duration = Duration::from_secs(60);
 
 /// One pass over all guests. Collects the actions, and the pledges that must be recorded before
 /// others.
@@ -24,8 +27,8 @@ pub(super) struct Look<'a> {
     pub(super) now: Duration,
     /// The length of leases.
     pub(super) lease: LeaseProfile,
-    /// Whether a VM elsewhere may still need memory from this node.
-    owes_memory: bool,
+    /// Whether a VM elsewhere may still need memory from a process that has yet to respond.
+    awaits_adoption: bool,
     /// The new content of the ledger.
     pub(super) pledges: BTreeMap<GuestId, Pledge>,
     pub(super) actions: Vec<Action>,
@@ -42,11 +45,12 @@ impl Agent {
             return Vec::new();
         };
         let pledges = self.ledger.clone();
+        let is_new = now < *self.first_decision.get_or_insert(now) + ADOPTION_TIME;
         let mut look = Look {
             agent: self,
             now,
             lease: desired.lease,
-            owes_memory: !desired.serves.is_empty(),
+            awaits_adoption: is_new && !desired.serves.is_empty(),
             pledges,
             actions: Vec::new(),
         };
@@ -134,7 +138,8 @@ impl Look<'_> {
         let serves = |process: &Found| {
             let sending = process.sending.as_ref();
             let is_it = sending.is_some_and(|sending| sending.migration == migration);
-            is_it && (process.is_serving() || !process.is_relinquished()) || process.is_unread()
+            is_it && (process.is_serving() || !process.is_relinquished())
+                || self.awaits_adoption && process.is_unread()
         };
         if found.iter().any(serves) {
             self.agent.served.remove(&migration);
@@ -151,7 +156,7 @@ impl Look<'_> {
 
     /// Handles a process whose epoch does not belong to this node.
     fn unwanted(&mut self, process: &Found) {
-        if process.is_serving() || self.owes_memory && process.is_unread() {
+        if process.is_serving() || self.awaits_adoption && process.is_unread() {
             // The process cannot run the guest any more, but the target needs its memory. It ends
             // by itself.
         } else if let Some(migration) = process.may_have_switched() {

@@ -58,6 +58,8 @@ pub struct Agent {
     informed: BTreeSet<MigrationId>,
     /// Migrations that no process here serves memory for, and when to report that.
     served: BTreeMap<MigrationId, Duration>,
+    /// When the first desired state was acted on.
+    first_decision: Option<Duration>,
     proposals: Proposals,
     /// Whether the host is shutting down its guests.
     shutting_down: bool,
@@ -108,6 +110,7 @@ impl Agent {
             due: BTreeSet::new(),
             informed: BTreeSet::new(),
             served: BTreeMap::new(),
+            first_decision: None,
             proposals: Proposals::default(),
             shutting_down: false,
         }

@@ -658,7 +658,7 @@ fn an_adopted_process_is_spared_until_it_responds_if_a_vm_may_need_its_memory() 
     let unread = [found(2, Doing::Starting)];
     assert_eq!(decide(&mut agent, &desired, &unread), []);
     assert_eq!(agent.decide(s(60), &unread), []);
-    let actions = decide(&mut agent, &state(6, Vec::new()), &unread);
+    let actions = agent.decide(s(61), &unread);
     assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
 }
 

@@ -36,13 +36,11 @@ pub(super) fn run(
         Scheduling::Draining { .. } => false,
     };
     // The host goes down whether or not failover capacity is left, hence `force`.
-    let cordon = |client: &mut Client| {
-        let (path, reason) = (format!("{path}/cordon?force=true"), CORDON_REASON.into());
-        client.change(&Method::POST, &path, Some(&Cordon { reason }))
-    };
     if is_ours {
         record(Step::Cordon)?;
-        cordon(client)?;
+        let reason = CORDON_REASON.into();
+        let cordon = format!("{path}/cordon?force=true");
+        client.change(&Method::POST, &cordon, Some(&Cordon { reason }))?;
     }
     if settings.policy == Policy::Shutdown || node.guests + node.serves == 0 {
         return Ok(());
@@ -63,10 +61,6 @@ pub(super) fn run(
     client.change(&Method::POST, &drain, Some(&StartDrain::default()))?;
     if let Some(unfinished) = follow(client, output, &path, timeout)? {
         client.change::<()>(&Method::POST, &format!("{unfinished}/abort"), None)?;
-        // By the reason, other hosts know that VMs are being shut down here.
-        if is_ours {
-            cordon(client)?;
-        }
     }
     Ok(())
 }
