@@ -4,7 +4,6 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_daemon::host_shutdown::CORDON_REASON;
 use godwit_proto::api::{ClusterStatus, Failover, Guest, GuestState, Node, NodeState, Scheduling};
 use godwit_proto::codes::CodedError;
 
@@ -43,12 +42,8 @@ fn dependent_vms(client: &mut Client) -> Result<Vec<Guest>, CodedError> {
     }
     for node in client.list("/v1/nodes?stale=true")?.items {
         let node: Node = read(node)?;
-        let is_shutting_down = match &node.scheduling {
-            Scheduling::Enabled => false,
-            Scheduling::Cordoned { reason } => reason == CORDON_REASON,
-            // It may be the drain of the policy `migrate`.
-            Scheduling::Draining { .. } => true,
-        };
+        // A host that shuts down keeps its operator's cordon or drain, so the reason says nothing.
+        let is_shutting_down = !matches!(node.scheduling, Scheduling::Enabled);
         if is_shutting_down && node.state == NodeState::Ready && node.id != status.node.id {
             vms.extend(list_vms(client, &node.id)?);
         }
