@@ -272,11 +272,12 @@ impl Planned {
 fn longest_freeze(api: &Api, node: &str, allowed: &[String]) -> Result<Duration, CodedError> {
     let status = api.get("/v1/cluster")?;
     let local = text(&status["node"]["name"]);
-    if node != local || !allowed.iter().any(|name| name == node) {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root || node != local || !allowed.iter().any(|name| name == node) {
         let (key, value) = ALLOW;
         let text = format!("cannot inject faults into node {node:?} from node {local}");
         return Err(CodedError::new(ErrorCode::Usage, text).with_fix(format!(
-            "run this command on that node, which needs the label {key}={value}"
+            "run this command as root on that node, which needs the label {key}={value}"
         )));
     }
     let lease_ms = api.get("/v1/cluster/settings")?["lease"]["duration_ms"].as_u64();

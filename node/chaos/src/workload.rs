@@ -485,7 +485,11 @@ impl Workload {
         body: &Value,
     ) -> Result<Value, ApiError> {
         let result = target.api().send(method, path, body);
-        if let Err(ApiError::Unknown(_)) = result {
+        // A forced stop is committed before the VM's node is told, which can fail.
+        let is_in_doubt = |error: &ApiError| {
+            matches!(error, ApiError::Unknown(_)) || error.is(ErrorCode::NodeNotReady)
+        };
+        if result.as_ref().is_err_and(is_in_doubt) {
             self.in_doubt.insert(vm.into());
         }
         result

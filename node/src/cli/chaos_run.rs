@@ -78,8 +78,8 @@ pub(super) struct Run {
         requires = "cluster"
     )]
     vm: Vec<String>,
-    /// Also freeze the daemon of this node during migrations, for up to a quarter of a lease. Run the command there, as
-    /// root
+    /// Also freeze the daemon of this node during migrations, for up to a quarter of a lease. This interrupts the NAT
+    /// network of all its VMs. Run the command there, as root
     #[arg(
         long,
         value_name = "NAME",

@@ -44,6 +44,12 @@ fn until_said(run: &Running, text: &str) {
     until(text, || run.said().contains(text));
 }
 
+fn may_trace() -> bool {
+    let effective = rustix::thread::capabilities(None).unwrap().effective;
+    rustix::process::geteuid().is_root()
+        && effective.contains(rustix::thread::CapabilitySet::SYS_PTRACE)
+}
+
 fn is_clean(dir: &Path) -> bool {
     let labs = dir.join("labs");
     names(&labs).is_empty() && processes_in(&labs).is_empty()
@@ -216,11 +222,10 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
 
     assert_eq!(ask(&format!("{chaos} --node b")).0, Some(2));
 
-    let is_root = rustix::process::geteuid().is_root();
-    let freeze = if is_root { " --node a" } else { "" };
+    let freeze = if may_trace() { " --node a" } else { "" };
     let (code, ended) = ask(&format!("{chaos} --probe true{freeze}"));
     assert_eq!(code, Some(0), "{}", ended.stderr);
-    assert_eq!(report(&ended)["faults"]["freeze-daemon"] == 1, is_root);
+    assert_eq!(report(&ended)["faults"]["freeze-daemon"] == 1, may_trace());
     assert!(!list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
     let vms = list("/v1/guests");
     assert!(vms.len() == 1 && vms[0]["intent"] == "running", "{vms:?}");
@@ -244,8 +249,8 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
 
 #[test]
 fn a_frozen_daemon_continues_when_the_process_that_holds_it_is_killed() {
-    if !rustix::process::geteuid().is_root() {
-        return say_skipped("only root may trace a daemon");
+    if !may_trace() {
+        return say_skipped("freezing a daemon needs root with CAP_SYS_PTRACE");
     }
     let mut lab = Lab::new(Options::new(GODWIT, "freeze", &["a"])).unwrap();
     lab.form().unwrap();
