@@ -255,7 +255,8 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         let what = found(broken);
         let expected: &[&str] = match broken {
             Broken::NoLedger => &["begun once"],
-            Broken::StaleCopy => &["memory fits the disks"],
+            // A stale copy may also continue while the current one still runs.
+            Broken::StaleCopy => &["memory fits the disks", "one runner"],
             Broken::NoHandoverMark | Broken::NoTargetSync => &["no lost write"],
             // A second runner also leaves the other copy of a local volume behind.
             Broken::NoRelinquish => &["one runner", "no lost write"],
