@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use godwit_migration::transport::enlarge_buffers;
@@ -10,6 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerRequest, PeerResponse};
 use quinn::{ConnectError, Connection, ConnectionError, Endpoint, TokioRuntime};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::server::{self, Duplex, Handler, PeerServer};
@@ -53,7 +54,7 @@ pub struct Peers {
     config: quinn::ClientConfig,
     connections: PeerConnections,
     /// The handler of requests, once it is set and as long as it exists.
-    handler: Arc<OnceLock<Weak<dyn Handler>>>,
+    handler: watch::Sender<Option<Weak<dyn Handler>>>,
 }
 
 /// The connections over which a request may be sent.
@@ -139,7 +140,7 @@ impl Peers {
             endpoint,
             config,
             connections: PeerConnections::default(),
-            handler: Arc::default(),
+            handler: watch::Sender::new(None),
         })
     }
 
@@ -154,8 +155,7 @@ impl Peers {
     /// Answers the requests of other nodes with `handler`.
     #[must_use]
     pub fn serve(&self, handler: Arc<dyn Handler>) -> PeerServer {
-        // A node sets its handler only once.
-        let _ = self.handler.set(Arc::downgrade(&handler));
+        self.handler.send_replace(Some(Arc::downgrade(&handler)));
         PeerServer::start(self.endpoint.clone(), handler, self.connections.clone())
     }
 
@@ -321,10 +321,18 @@ impl Peers {
     async fn connect(&self, peer: &Peer) -> Result<Connection, String> {
         let name = name_of(peer.id);
         let made = connect(&self.endpoint, &self.config, &peer.address, &name).await?;
-        if let Some(handler) = self.handler.get().and_then(Weak::upgrade) {
-            let (connection, from) = (made.clone(), Some(peer.id));
-            tokio::spawn(async move { server::requests(&connection, from, &handler).await });
-        }
+        let (connection, from) = (made.clone(), Some(peer.id));
+        let mut handler = self.handler.subscribe();
+        tokio::spawn(async move {
+            // Raft calls other nodes before a starting daemon serves, and they keep using those connections.
+            let handler = tokio::select! {
+                set = handler.wait_for(Option::is_some) => set.ok().and_then(|set| set.as_ref()?.upgrade()),
+                _ = connection.closed() => None,
+            };
+            if let Some(handler) = handler {
+                server::requests(&connection, from, &handler).await;
+            }
+        });
         Ok(made)
     }
 

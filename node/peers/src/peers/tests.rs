@@ -130,6 +130,24 @@ async fn a_node_that_has_called_is_asked_on_its_own_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_a_node_opened_before_it_served_is_served_too() {
+    let authority = Authority::generate().unwrap();
+    let credentials = Credentials::first(id(1), &authority).unwrap();
+    let starting = Peers::bind((Ipv4Addr::LOCALHOST, 0).into(), &credentials).unwrap();
+    let (echo, two) = (node(3, same(&authority)).echo, node(2, authority));
+    let request = PeerRequest::Raft(vec![1]);
+    starting.call(&two.here, &request, LONG).await.unwrap();
+
+    let _server = starting.serve(echo.clone());
+    let one = Peer {
+        id: id(1),
+        address: starting.address().unwrap().to_string(),
+    };
+    two.peers.call(&one, &request, LONG).await.unwrap();
+    assert_eq!(*echo.asked.lock().unwrap(), [Some(id(2))]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_is_asked_of_a_node_at_its_address_goes_over_no_connection_that_it_made() {
     let authority = Authority::generate().unwrap();
     let (one, two) = (node(1, same(&authority)), node(2, authority));
