@@ -45,21 +45,27 @@ pub(crate) fn check(
         Some((vm, node, address))
     });
     let located: Vec<(&Value, usize, Ipv4Addr)> = located.collect();
-    for from in located.iter().map(|(_, node, _)| *node) {
+    let nodes: BTreeSet<usize> = located.iter().map(|(_, node, _)| *node).collect();
+    // All pairs are tried: which of them fail shows whether a VM, a node or a link is at fault.
+    let mut silent = Vec::new();
+    for from in nodes {
         for (vm, _, address) in &located {
             if passed.contains(&(from, *address)) {
                 continue;
             }
-            let result = lab.in_network_of(from, || echo(*address, text(&vm["id"])));
-            require(result.is_ok(), || {
-                let (vm, host) = (text(&vm["name"]), text(&vm["node"]["name"]));
-                let node = &lab.names()[from];
-                format!("VM {vm} on {host} does not echo UDP from node {node}")
-            })?;
-            passed.insert((from, *address));
+            match lab.in_network_of(from, || echo(*address, text(&vm["id"]))) {
+                Ok(()) => drop(passed.insert((from, *address))),
+                Err(error) => {
+                    let (vm, host) = (text(&vm["name"]), text(&vm["node"]["name"]));
+                    let node = &lab.names()[from];
+                    silent.push(format!(
+                        "VM {vm} on {host} does not echo UDP from node {node} ({error})"
+                    ));
+                }
+            }
         }
     }
-    Ok(())
+    require(silent.is_empty(), || silent.join("; "))
 }
 
 fn echo(address: Ipv4Addr, message: &str) -> io::Result<()> {

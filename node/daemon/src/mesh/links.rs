@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::peer::peer_of;
 
@@ -29,6 +29,8 @@ const TOGETHER: usize = 128 << 10;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The pause before a node that cannot be reached is called again.
 const AGAIN: Duration = Duration::from_secs(1);
+/// How often a lasting failure is logged.
+const LOG_EVERY: Duration = Duration::from_secs(30);
 /// A stream without frames ends after this time.
 const IDLE: Duration = Duration::from_secs(60);
 
@@ -140,6 +142,7 @@ impl Carrier for Links {
 
 /// Sends frames to a node until there are none for a while.
 async fn keep_sending(peers: Peers, replica: Replica, to: NodeId, mut frames: Frames) {
+    let mut logged = None;
     while let Some(first) = frames.next().await {
         let Ok(peer) = replica.with_state(|state| peer_of(state, to)) else {
             return;
@@ -150,7 +153,10 @@ async fn keep_sending(peers: Peers, replica: Replica, to: NodeId, mut frames: Fr
             Err(error) => Err(io::Error::other(error)),
         };
         let Err(error) = sent else { return };
-        tracing::debug!(%to, %error, "cannot send frames to a node; trying again");
+        if logged.is_none_or(|at: Instant| at.elapsed() >= LOG_EVERY) {
+            tracing::info!(node = %to, %error, "cannot forward VM traffic to a node; retrying");
+            logged = Some(Instant::now());
+        }
         sleep(AGAIN).await;
         // They are too old by now.
         while frames.try_next().is_some() {}

@@ -198,7 +198,7 @@ impl Mesh {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let mut awaited = [tap.as_fd(), stopped.as_fd()]
                         .map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN));
-                    poll(&mut awaited, None)?;
+                    rustix::io::retry_on_intr(|| poll(&mut awaited, None))?;
                     if !awaited[1].revents().is_empty() {
                         return Ok(());
                     }
