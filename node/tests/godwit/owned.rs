@@ -213,7 +213,7 @@ fn a_later_epoch_destroys_a_copy_and_an_earlier_one_does_not() {
     let (_process, mut client) = running(dir.path(), "one");
     client.revoke(Epoch::new(5)).unwrap();
     assert_eq!(state(&mut client), GuestState::Running);
-    match client.mandate(mandate(6, Origin::Fresh)) {
+    match client.mandate(mandate(4, Origin::Fresh)) {
         Err(ClientError::Refused(error)) => assert_eq!(error.code(), ErrorCode::WrongState),
         other => panic!("{other:?}"),
     }
@@ -222,6 +222,17 @@ fn a_later_epoch_destroys_a_copy_and_an_earlier_one_does_not() {
         ExitReason::Failed(error) => assert_eq!(error.code(), ErrorCode::StaleEpoch),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn a_running_vm_continues_under_a_later_mandate_once_that_is_proved() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_process, mut client) = running(dir.path(), "one");
+    client.mandate(mandate(7, Origin::Fresh)).unwrap();
+    client.prove(proof(5, PATIENCE)).unwrap();
+    assert_eq!(state(&mut client), GuestState::Paused);
+    client.prove(proof(7, PATIENCE)).unwrap();
+    until(&mut client, |client| state(client) == GuestState::Running);
 }
 
 #[test]

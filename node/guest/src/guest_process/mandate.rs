@@ -122,6 +122,22 @@ impl Holder {
         })
     }
 
+    /// Pauses the VM and ends its mandate, if `next` is a later one for the same VM. The cluster revives a VM whenever its
+    /// target reports that it never ran, even if the migration failed before this process had relinquished it.
+    pub(super) fn make_way_for(&self, next: &Mandate) {
+        let mut inner = self.inner();
+        let Some(held) = inner.held.as_mut().filter(|held| {
+            !held.over && held.mandate.guest == next.guest && held.mandate.epoch < next.epoch
+        }) else {
+            return;
+        };
+        if held.runner.is_running() {
+            self.carry_out(RunCommand::Pause);
+        }
+        held.relinquish();
+        self.changed.notify_all();
+    }
+
     /// Takes a mandate: the first one, or one with a later epoch after the last one is over.
     ///
     /// # Errors
@@ -386,7 +402,7 @@ impl Holder {
         let done = match command {
             RunCommand::Run => ward.run(),
             RunCommand::Pause => {
-                tracing::warn!("paused the guest: its proof of ownership has run out");
+                tracing::warn!("paused the VM: it has no valid proof of ownership");
                 ward.pause()
             }
             RunCommand::Destroy => {

@@ -157,6 +157,11 @@ impl GuestSlot {
 
     /// Takes a mandate: the first, or a later one that revives the VM.
     pub(super) fn take_mandate(&self, mandate: Mandate) -> Result<(), CodedError> {
+        // A migration in progress decides itself whether the VM is relinquished.
+        let is_settled = matches!(*self.migration(), Migration::None);
+        if is_settled {
+            self.holder().make_way_for(&mandate);
+        }
         self.holder().take(mandate)?;
         self.forget_handover_if_revived();
         Ok(())
