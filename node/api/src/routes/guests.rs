@@ -204,7 +204,15 @@ pub(in super::super) async fn stop(
         (stopped, _) => stopped?,
     };
     if let ObjectRef::Guest(guest) = applied.object {
-        api.cluster.end_guest(guest).await?;
+        api.cluster.end_guest(guest).await.map_err(|mut error| {
+            error.message.insert_str(
+                0,
+                "the stop is recorded, but the VM was not forced off: ",
+            );
+            error.with_fix(
+                "the VM shuts down when its node is reachable again; to force it off, repeat this request then",
+            )
+        })?;
     }
     Ok(written(&api, StatusCode::OK, applied).await)
 }

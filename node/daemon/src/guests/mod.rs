@@ -3,6 +3,7 @@
 
 mod control_group;
 mod end;
+mod force_off;
 mod forecast;
 mod jail_check;
 mod making;
@@ -322,7 +323,9 @@ impl Guests {
     pub(super) fn end(&self, guest: GuestId) {
         self.each(guest, |_, process| {
             // If the supervisor thread has ended, its process has ended as well.
-            let _ = process.orders.send(Order::End);
+            if process.orders.send(Order::End).is_ok() {
+                force_off::kill_if_hung(process.shared.clone());
+            }
         });
     }
 

@@ -401,7 +401,8 @@ impl GuestSupervisor {
         if self.shared.known().is_destroyed {
             return Over::Destroyed;
         }
-        if self.shared.known().gave_memory {
+        let is_forced = self.shared.known().forced.is_some();
+        if is_forced || self.shared.known().gave_memory {
             return Over::Ended(End::Stopped);
         }
         if let Some(failure) = self.shared.known().stall.failure.clone() {

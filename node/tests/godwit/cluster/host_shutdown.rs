@@ -240,6 +240,17 @@ fn a_vm_whose_process_gets_sigterm_is_shut_down_and_started_again() {
 }
 
 #[test]
+fn a_forced_stop_kills_a_vm_process_that_hangs() {
+    let cluster = Cluster::of(1);
+    cluster.create_stubborn("db", "never", &[]);
+    kill_process(cluster.process_ids(0)[0], Signal::STOP).unwrap();
+    let stopped = cluster.done(0, &["vm", "stop", "db", "--force"]);
+    assert_eq!(stopped["state"], "stopped");
+    assert!(cluster.events_of("db").contains("forced off on request"));
+    cluster.done(0, &["vm", "start", "db"]);
+}
+
+#[test]
 fn the_grace_period_is_that_of_the_command_or_the_vm_and_a_forced_stop_is_reported() {
     let cluster = Cluster::of(1);
     cluster.create_stubborn("db", "never", &[]);

@@ -1,0 +1,33 @@
+//! Makes a forced stop work on a VM process that does not respond. Its supervisor waits for a response, and reads no orders.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::grace::Forced;
+use godwit_system::wait::{self, Watched};
+use rustix::process::{Signal, pidfd_send_signal};
+
+use super::supervisor::Shared;
+
+/// How long a process has to exit by itself, which also releases the leases on its disks.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Kills the process unless it exits within [`EXIT_TIMEOUT`].
+pub(super) fn kill_if_hung(shared: Arc<Shared>) {
+    let Some(process) = shared.known().process.clone() else {
+        return;
+    };
+    let watch = move || {
+        let deadline = Some(Instant::now() + EXIT_TIMEOUT);
+        let exited = wait::ready([Watched::readable(&*process)], deadline);
+        if exited.is_ok_and(|[exited]| !exited) {
+            shared.known().forced = Some(Forced::OnRequest);
+            // It may have exited just now.
+            let _ = pidfd_send_signal(&process, Signal::KILL);
+        }
+    };
+    if let Err(error) = thread::Builder::new().name("force-off".into()).spawn(watch) {
+        tracing::warn!(%error, "cannot watch a VM process that is being forced off");
+    }
+}
