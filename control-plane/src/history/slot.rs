@@ -11,7 +11,7 @@ pub enum Call {
     Create(u64),
     /// Changes the object if it exists, whatever its value is.
     Put(u64),
-    /// Changes the object if it still has the revision that was read.
+    /// Changes the object unless it has changed after this revision, which may be any revision of the cluster.
     Swap {
         /// The expected revision.
         expected: u64,
@@ -115,10 +115,10 @@ impl Slot {
         }
     }
 
-    /// Whether the object can have this revision, and whether it can have another one.
+    /// Whether the object can be unchanged since this revision, and whether it can have changed after it.
     fn may_be(self, content: Content, revision: u64) -> (bool, bool) {
         match content.revision {
-            Some(known) => (known == revision, known != revision),
+            Some(known) => (known <= revision, known > revision),
             None => (revision > self.floor, true),
         }
     }
@@ -144,6 +144,7 @@ impl super::Object for Slot {
             }
             (Call::Swap { expected, value }, Answer::Done(revision), Some(content)) => {
                 let (fits, _) = self.may_be(content, *expected);
+                // Clients name only revisions that they have seen, so the change gets a later one.
                 let above = Self {
                     floor: self.floor.max(*expected),
                     ..*self

@@ -107,6 +107,21 @@ fn a_write_that_is_lost_to_another_one_of_the_same_revision_is_refused() {
 }
 
 #[test]
+fn a_write_may_name_a_later_revision_than_the_objects() {
+    let swap = Call::Swap {
+        expected: 6,
+        value: 1,
+    };
+    let mut history = vec![
+        call(0, 0, 1, Call::Read, Answer::Found(0, Some(5))),
+        call(0, 2, 3, swap, Answer::Done(Some(7))),
+    ];
+    decide(&history).unwrap();
+    history[1] = call(0, 2, 3, swap, Answer::Refused(Refused::Changed));
+    piece(&history);
+}
+
+#[test]
 fn a_write_that_was_refused_and_is_read_is_refused() {
     let refused = Answer::Refused(Refused::Overtaken);
     let mut history = vec![
@@ -328,7 +343,7 @@ fn made_up(random: &mut Random, lies: bool) -> Vec<Line> {
             (Call::Read, None) => Answer::Nothing,
             (Call::Create(_), Some(_)) => Answer::Refused(Refused::Exists),
             (Call::Create(to), None) | (Call::Put(to), Some(_)) => change(Some(to)),
-            (Call::Swap { expected, .. }, Some(_)) if expected != now => {
+            (Call::Swap { expected, .. }, Some(_)) if expected < now => {
                 Answer::Refused(Refused::Changed)
             }
             (Call::Swap { value: to, .. }, Some(_)) => change(Some(to)),
