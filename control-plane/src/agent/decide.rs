@@ -16,9 +16,9 @@ use crate::ownership::Origin;
 
 /// How long the receipt of a migration may take after the source has finished.
 const RECEIPT_TIME: Duration = Duration::from_secs(2);
-/// How long after a daemon's start an adopted process may take to respond. One that hangs must not keep a VM waiting for
-/// memory that another process had.
-const ADOPTION_TIME: Duration = Duration::from_secs(60);
+/// How long after a daemon's start an adopted process may take to respond: as long as a post-copy target waits for its
+/// source by default. Without a limit, one that hangs would keep a VM waiting for memory that another process had.
+const ADOPTION_TIME: Duration = Duration::from_secs(300);
 
 /// One pass over all guests. Collects the actions, and the pledges that must be recorded before
 /// others.
@@ -64,8 +64,15 @@ impl Agent {
         {
             look.unwanted(process);
         }
+        // A process whose VM still belongs on this node has not given it away.
+        let is_assigned = |process: &Found| {
+            let mut guests = desired.guests.iter();
+            guests.any(|guest| (guest.id, guest.epoch) == (process.guest, process.epoch))
+        };
+        let may_serve = |process: &Found| process.is_unread() && !is_assigned(process);
+        let awaits_source = look.awaits_adoption && found.iter().any(may_serve);
         for migration in &desired.serves {
-            look.served(*migration, found);
+            look.served(*migration, found, awaits_source);
         }
         // A guest that is neither listed nor found never returns under an epoch that it had, so its
         // pledge is not needed any more.
@@ -134,14 +141,13 @@ impl Look<'_> {
 
     /// Handles a migration away from this node whose guest may still need memory from here,
     /// according to the cluster's state. The receipt normally ends that, but it can get lost.
-    fn served(&mut self, migration: MigrationId, found: &[Found]) {
+    fn served(&mut self, migration: MigrationId, found: &[Found], awaits_source: bool) {
         let serves = |process: &Found| {
             let sending = process.sending.as_ref();
             let is_it = sending.is_some_and(|sending| sending.migration == migration);
             is_it && (process.is_serving() || !process.is_relinquished())
-                || self.awaits_adoption && process.is_unread()
         };
-        if found.iter().any(serves) {
+        if awaits_source || found.iter().any(serves) {
             self.agent.served.remove(&migration);
             return;
         }

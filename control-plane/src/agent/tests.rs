@@ -657,8 +657,8 @@ fn an_adopted_process_is_spared_until_it_responds_if_a_vm_may_need_its_memory() 
     desired.serves.push(MIGRATION);
     let unread = [found(2, Doing::Starting)];
     assert_eq!(decide(&mut agent, &desired, &unread), []);
-    assert_eq!(agent.decide(s(60), &unread), []);
-    let actions = agent.decide(s(61), &unread);
+    assert_eq!(agent.decide(s(300), &unread), []);
+    let actions = agent.decide(s(301), &unread);
     assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
 }
 
