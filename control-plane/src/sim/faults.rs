@@ -29,6 +29,8 @@ pub(super) enum Fault {
     PowerCut(usize, Duration),
     /// Ends a host's shutdown, also while the faults heal.
     PowerOff(usize, Duration),
+    /// Takes all free space of a host's local pool for a while.
+    FillPool(usize, Duration),
     /// Restores a cut link.
     Mend(usize, usize),
     /// Ends a period of lost messages.
@@ -60,7 +62,11 @@ impl World {
                 self.cut_power(host);
                 self.after(length, Event::StartDaemon { host });
             }
-            Fault::Cut(..) | Fault::PowerCut(..) => {}
+            Fault::FillPool(host, length) if !self.healing => {
+                self.note(|| format!("the pool of host {host} is full for {length:?}"));
+                self.hosts[host].pool_full_until = self.now + length;
+            }
+            Fault::Cut(..) | Fault::PowerCut(..) | Fault::FillPool(..) => {}
             Fault::Mend(a, b) => {
                 self.cut.remove(&(a, b));
             }
@@ -87,6 +93,7 @@ impl World {
         self.loss_permille = 0;
         for host in &mut self.hosts {
             host.disks_out_until = Duration::ZERO;
+            host.pool_full_until = Duration::ZERO;
         }
         self.note(|| "all is well from now on".into());
         self.tidy();
@@ -136,7 +143,7 @@ impl World {
     fn one_of_many(&mut self) {
         let length = self.between(LONG_MS.0, LONG_MS.1);
         let victim = self.a_victim();
-        match self.random.below(21) {
+        match self.random.below(22) {
             0..3 => {
                 self.note(|| format!("host {victim} is cut off for {length:?}"));
                 for other in 0..self.hosts.len() {
@@ -188,6 +195,7 @@ impl World {
                 }
             }
             20 => self.shut_down(victim, length),
+            21 => self.strike(Fault::FillPool(victim, length)),
             17 => {
                 self.stop_daemon(victim, length);
                 self.count("daemons stopped from outside");
@@ -206,6 +214,10 @@ impl World {
 
     /// Sometimes injects a fault within the few milliseconds in which a guest is handed over.
     pub(super) fn strike_handover(&mut self, source: (usize, Key), target: (usize, Key)) {
+        if self.local_volume(source.1.0).is_some() && self.random.one_in(6) {
+            let (moment, length) = (self.between(0, 6), self.between(500, 5_000));
+            self.after(moment, Event::Fault(Fault::FillPool(target.0, length)));
+        }
         if self.healing || !self.random.one_in(3) {
             return;
         }

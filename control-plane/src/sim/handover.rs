@@ -249,7 +249,9 @@ impl World {
                     return;
                 };
                 receiving.ready = true;
-                self.receive_volume(host, key, write);
+                if !self.receive_volume(host, key, write) {
+                    return self.act(host);
+                }
                 if self.setup.broken == Broken::NoRelinquish {
                     self.handed_over(host, key, None, (from_host, from));
                 }
@@ -298,12 +300,14 @@ impl World {
         memory: Option<u64>,
         (from_host, from): (usize, Key),
     ) {
+        if !self.mark_handover(host, key) {
+            return;
+        }
         let hands = self.disks.get(&key.0).copied().unwrap_or(0);
         if let Some(process) = self.process(host, key) {
             process.receiving = None;
             process.memory = memory.unwrap_or(hands);
         }
-        self.mark_handover(host, key);
         self.count("handovers");
         self.note(|| format!("host {host}: {} at {} is handed over", key.0, key.1));
         self.tell(host, key, RunEvent::HandedOver);

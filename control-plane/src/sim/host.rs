@@ -30,6 +30,8 @@ pub(super) struct Host {
     pub(super) processes: BTreeMap<Key, Process>,
     /// The host cannot reach the shared disks until then.
     pub(super) disks_out_until: Duration,
+    /// The local pool has no free space until then.
+    pub(super) pool_full_until: Duration,
     /// The state as of the last entry that this node applied as a leader.
     pub(super) replica: State,
     pub(super) applied: usize,

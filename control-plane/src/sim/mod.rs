@@ -10,7 +10,7 @@
 //! | `daemon` | a node's daemon: passes messages to the controller and the agent, and acts for them |
 //! | `disk` | leases on disks that several nodes share |
 //! | `process`, `handover` | guest processes: they run as long as their runner permits, and migrate |
-//! | `pool`, `volumes` | local volumes: their files, unsynced writes, and power cuts |
+//! | `pool`, `volumes` | local volumes: their files, unsynced writes, full pools and power cuts |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |

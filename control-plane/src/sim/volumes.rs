@@ -9,7 +9,7 @@ use super::host::Key;
 use super::pool::File;
 use super::process::Timer;
 use super::world::World;
-use crate::agent::Launch;
+use crate::agent::{End, Launch};
 use crate::volumes::{self as rules, Direction, FileOp, Handover, TransitName, VolumeFiles};
 
 /// The only local pool.
@@ -46,11 +46,24 @@ impl World {
         }
     }
 
+    /// Whether an operation that needs space fails now. It is counted as `what`.
+    fn lacks_space(&mut self, host: usize, what: &'static str) -> bool {
+        let is_full = self.hosts[host].pool_full_until > self.now;
+        if is_full {
+            self.count(what);
+        }
+        is_full
+    }
+
     /// Carries out `ops`. Returns `false` if they were interrupted, as by a crash or an I/O error.
     fn change_files(&mut self, host: usize, ops: &[FileOp], may_fail: bool) -> bool {
         for op in ops {
             if may_fail && !self.healing && self.random.one_in(30) {
                 self.count("interrupted file operations");
+                return false;
+            }
+            let needs_space = !matches!(op, FileOp::Remove { .. } | FileOp::Truncate { .. });
+            if may_fail && needs_space && self.lacks_space(host, "file operations without space") {
                 return false;
             }
             self.note(|| format!("host {host}: {op:?}"));
@@ -164,8 +177,12 @@ impl World {
         Some(&mut host.disk.pool.files[inode])
     }
 
-    /// The target stores the last blocks of the volume, before it tells the source that it is ready.
-    pub(super) fn receive_volume(&mut self, host: usize, key: Key, write: u64) {
+    /// The target stores the last blocks of the volume, before it tells the source that it is ready. Returns
+    /// whether it could.
+    pub(super) fn receive_volume(&mut self, host: usize, key: Key, write: u64) -> bool {
+        if self.fails_without_space(host, key, "targets without space") {
+            return false;
+        }
         let syncs = self.setup.broken != Broken::NoTargetSync;
         if let Some(file) = self.open_file(host, key) {
             file.cached.write = write;
@@ -173,13 +190,29 @@ impl World {
                 file.sync();
             }
         }
+        true
     }
 
-    pub(super) fn mark_handover(&mut self, host: usize, key: Key) {
+    /// Ends a target process that must write to its copy of a volume in a full pool.
+    fn fails_without_space(&mut self, host: usize, key: Key, what: &'static str) -> bool {
+        let fails = self.open_file(host, key).is_some() && self.lacks_space(host, what);
+        if fails {
+            let error = CodedError::new(ErrorCode::Disk, "no space left on device");
+            self.end(host, key, Some(&End::NeverRan(error)));
+        }
+        fails
+    }
+
+    /// Returns whether the VM may run: it must not write to a copy without the mark.
+    pub(super) fn mark_handover(&mut self, host: usize, key: Key) -> bool {
+        if self.fails_without_space(host, key, "handover marks without space") {
+            return false;
+        }
         let marks = self.setup.broken != Broken::NoHandoverMark;
         if let Some(file) = self.open_file(host, key).filter(|_| marks) {
             file.cached.size_bytes += 1;
         }
+        true
     }
 
     /// A VM writes to its local volume if it runs, and flushes every other time.
@@ -189,6 +222,10 @@ impl World {
             .is_some_and(|process| process.runs())
         {
             return;
+        }
+        if self.lacks_space(host, "writes postponed for lack of space") {
+            let delay = self.between(300, 3_000);
+            return self.timer(host, key, delay, Timer::Write);
         }
         self.checks.writes += 1;
         let (write, flushes) = (self.checks.writes, self.random.one_in(2));
