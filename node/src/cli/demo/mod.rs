@@ -40,7 +40,7 @@ pub(super) struct Demo {
     ui: bool,
     #[command(flatten)]
     format: FormatArgs,
-    /// Directory to work in [default: a new one in the system's directory for temporary files]
+    /// Working directory; as root, use one that no other user can write to [default: a new temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     #[command(flatten)]
