@@ -69,7 +69,7 @@ impl Agent {
             let mut guests = desired.guests.iter();
             guests.any(|guest| (guest.id, guest.epoch) == (process.guest, process.epoch))
         };
-        let may_serve = |process: &Found| process.is_unread() && !is_assigned(process);
+        let may_serve = |process: &Found| process.is_unread && !is_assigned(process);
         let awaits_source = look.awaits_adoption && found.iter().any(may_serve);
         for migration in &desired.serves {
             look.served(*migration, found, awaits_source);
@@ -162,7 +162,7 @@ impl Look<'_> {
 
     /// Handles a process whose epoch does not belong to this node.
     fn unwanted(&mut self, process: &Found) {
-        if process.is_serving() || self.awaits_adoption && process.is_unread() {
+        if process.is_serving() || self.awaits_adoption && process.is_unread {
             // The process cannot run the guest any more, but the target needs its memory. It ends
             // by itself.
         } else if let Some(migration) = process.may_have_switched() {

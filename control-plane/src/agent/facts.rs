@@ -18,6 +18,8 @@ pub struct Found {
     pub leased: bool,
     /// The status of the guest.
     pub doing: Doing,
+    /// Whether a restarted daemon has adopted the process, and it has not responded yet. It is `Starting` until then.
+    pub is_unread: bool,
     /// The current or last migration away from this process.
     pub sending: Option<Sending>,
     /// The receipt, as JSON, of the migration that brought the guest here.
@@ -90,11 +92,6 @@ pub enum Stage {
 }
 
 impl Found {
-    /// Whether the process may be one that a restarted daemon has adopted, and that has not responded yet.
-    pub(super) fn is_unread(&self) -> bool {
-        self.doing == Doing::Starting && self.sending.is_none()
-    }
-
     /// Whether the process gave its guest up.
     #[must_use]
     pub fn is_relinquished(&self) -> bool {

@@ -142,6 +142,7 @@ impl Process {
             epoch: self.epoch,
             leased: self.leased,
             doing,
+            is_unread: false,
             sending,
             receipt: None,
         }

@@ -85,6 +85,7 @@ fn found(epoch: u64, doing: Doing) -> Found {
         epoch: Epoch::new(epoch),
         leased: true,
         doing,
+        is_unread: false,
         sending: None,
         receipt: None,
     }
@@ -655,8 +656,11 @@ fn an_adopted_process_is_spared_until_it_responds_if_a_vm_may_need_its_memory() 
     let mut agent = agent(&Ledger::default());
     let mut desired = state(5, Vec::new());
     desired.serves.push(MIGRATION);
-    let unread = [found(2, Doing::Starting)];
-    assert_eq!(decide(&mut agent, &desired, &unread), []);
+    let mut unread = [found(2, Doing::Starting)];
+    let actions = decide(&mut agent, &desired, &unread);
+    assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));
+    unread[0].is_unread = true;
+    assert_eq!(agent.decide(s(1), &unread), []);
     assert_eq!(agent.decide(s(300), &unread), []);
     let actions = agent.decide(s(301), &unread);
     assert!(matches!(actions.as_slice(), [Action::Destroy { .. }]));

@@ -138,7 +138,8 @@ impl Guests {
                 io::Error::new(error.kind(), text)
             })?;
             let MadeFor(guest, epoch) = made_for;
-            let found = found(guest, revived.unwrap_or(epoch), true, Doing::Starting);
+            let mut found = found(guest, revived.unwrap_or(epoch), true, Doing::Starting);
+            found.is_unread = true;
             guests.begin(made_for, found, Beginning::Adopt)?;
         }
         guests.try_jail(no_groups)?;
@@ -264,7 +265,10 @@ impl Guests {
     /// Extends the time that the guest may run to `until`, of `CLOCK_BOOTTIME`: until then the node's lease
     /// holds.
     pub(super) fn prove(&self, guest: GuestId, epoch: Epoch, until: Duration) {
-        self.order(guest, epoch, Order::Prove(epoch, until));
+        // A process that is being revived gets the epoch only after its earlier orders, so its supervisor decides.
+        self.each(guest, |_, process| {
+            let _ = process.orders.send(Order::Prove(epoch, until));
+        });
     }
 
     /// Whether the process that waits for this guest, if there is one, has a proof that is valid at `now`, of
@@ -531,6 +535,7 @@ fn found(guest: GuestId, epoch: Epoch, leased: bool, doing: Doing) -> Found {
         epoch,
         leased,
         doing,
+        is_unread: false,
         sending: None,
         receipt: None,
     }

@@ -224,6 +224,7 @@ impl GuestSupervisor {
             self.shared.update(|known| {
                 end::keep_if_powered_off(&self.dir, &mut known.found);
                 known.found.doing = Doing::Ended(end);
+                known.found.is_unread = false;
             });
             // Report the end until the agent destroys the process. If the daemon ends first, the next one reports it.
             loop {
@@ -424,6 +425,8 @@ impl GuestSupervisor {
 
     fn carry_out(&self, client: &mut Client, order: Order) -> Result<(), ClientError> {
         match order {
+            // A proof of a later epoch would destroy the VM that is about to be revived under it.
+            Order::Prove(epoch, _) if epoch != self.shared.known().found.epoch => Ok(()),
             Order::Prove(epoch, until) => {
                 client.prove(Proof {
                     epoch,
@@ -587,6 +590,7 @@ impl GuestSupervisor {
                     .rate(Instant::now(), Traffic::of(&stats.devices)),
             });
             let found = &mut known.found;
+            found.is_unread = false;
             if let Some(mandate) = &status.mandate {
                 found.epoch = mandate.epoch;
                 found.leased = mandate.leased;
