@@ -77,6 +77,8 @@ enum Broken {
     NoHandoverMark,
     /// A target reports that it is ready without syncing its copy of a local volume.
     NoTargetSync,
+    /// A restarted daemon does not wait for the processes that it adopts to respond.
+    NoAdoptionWait,
 }
 
 /// The parameters of a run.

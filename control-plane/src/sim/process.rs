@@ -111,7 +111,7 @@ impl World {
                     true => self.doing(host, *key, process),
                     false => Doing::Starting,
                 },
-                is_unread: !is_read,
+                is_unread: !is_read && self.setup.broken != Broken::NoAdoptionWait,
                 sending: sending.map(|sending| Sending {
                     migration: sending.migration,
                     stage: sending.stage.clone(),

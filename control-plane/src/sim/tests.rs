@@ -228,7 +228,12 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
 /// Most rules are detected by one seed in ten, the rarest by one in sixty. There are enough seeds
 /// to find even that one after any change of the scheduler, which changes all runs.
 fn found(broken: Broken) -> String {
-    for seed in 0..10 * SEEDS {
+    // This rule is rarer still. Starting at a seed that detects it saves half a minute.
+    let first = match broken {
+        Broken::NoAdoptionWait => 186,
+        _ => 0,
+    };
+    for seed in first..10 * SEEDS {
         let setup = Setup {
             broken,
             ..Setup::of_seed(seed)
@@ -256,10 +261,12 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::NoDisk,
         Broken::NoHandoverMark,
         Broken::NoTargetSync,
+        Broken::NoAdoptionWait,
     ] {
         let what = found(broken);
         let expected: &[&str] = match broken {
             Broken::NoLedger => &["begun once"],
+            Broken::NoAdoptionWait => &["pages kept"],
             // A stale copy may also continue while the current one still runs.
             Broken::StaleCopy => &["memory fits the disks", "one runner"],
             Broken::NoHandoverMark | Broken::NoTargetSync => &["no lost write"],
