@@ -227,10 +227,10 @@ impl Common {
     }
 
     fn run_locally(&self, plan: &Plan) -> Result<ExitCode, CodedError> {
-        self.processor.announce(self.output())?;
+        let processor = self.processor.for_lab(self.output())?;
         let options = local::Options {
             program: own_binary()?,
-            processor: self.processor.choice().name().into(),
+            processor: processor.name().into(),
             dir: self.dir.clone().unwrap_or_else(std::env::temp_dir),
             recovery_timeout: self.recovery_timeout,
             attended: true,

@@ -31,7 +31,22 @@ impl ProcessorArg {
         Ok(hypervisor.notice())
     }
 
-    /// Prints the same.
+    /// The choice for a throwaway cluster, which needs no setup and runs only the built-in guest: `auto` falls back to
+    /// the emulator also where this user may not open `/dev/kvm`.
+    ///
+    /// # Errors
+    /// KVM was requested and is not available.
+    pub(super) fn for_lab(self, output: Output) -> Result<ProcessorChoice, CodedError> {
+        match self.announce(output) {
+            Err(_) if self.processor == ProcessorChoice::Auto => {
+                output.say("no permission for /dev/kvm: VMs run on the much slower emulator");
+                Ok(ProcessorChoice::Software)
+            }
+            announced => announced.map(|()| self.processor),
+        }
+    }
+
+    /// Prints the notice.
     ///
     /// # Errors
     /// As [`Self::notice`].

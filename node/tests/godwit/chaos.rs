@@ -1,8 +1,10 @@
 //! `godwit chaos`, and the scenarios in `chaos-tests/scenarios`.
 
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, chown};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -16,6 +18,7 @@ use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, names, say_skippe
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/scenarios");
 /// Longer than a run waits for one step, so that it can say which one failed.
 const WHOLE_RUN: Duration = Duration::from_secs(400);
+const NOBODY: u32 = 65534;
 
 fn start(dir: &Path, args: &[&str]) -> Running {
     let labs = dir.join("labs");
@@ -85,6 +88,42 @@ fn every_scenario_passes_and_leaves_nothing_behind() {
         }
         assert!(is_clean(dir.path()));
     }
+}
+
+#[test]
+fn a_user_without_access_to_kvm_gets_the_emulator() {
+    let dir = tempfile::tempdir().unwrap();
+    let _left = Left(dir.path());
+    if chown(dir.path(), Some(NOBODY), Some(NOBODY)).is_err() {
+        return say_skipped("running as another user needs root");
+    }
+    // That user may not be able to enter the build directory.
+    let program = dir.path().join("godwit");
+    assert!(
+        Command::new("cp")
+            .arg(GODWIT)
+            .arg(&program)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let scenario = "version 1\nnodes 2\ncreate web disk=local\nwait-writes web\n";
+    fs::write(dir.path().join("test.chaos"), scenario).unwrap();
+    let _alone = whole_machine();
+    let mut command = Command::new(program);
+    command.args([
+        "chaos",
+        "replay",
+        "test.chaos",
+        "--shrink",
+        "0",
+        "--dir",
+        ".",
+    ]);
+    let output = command.current_dir(&dir).uid(NOBODY).gid(NOBODY).output();
+    let output = output.unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stderr}");
 }
 
 #[test]

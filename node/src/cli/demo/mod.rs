@@ -59,14 +59,10 @@ impl Demo {
     }
 
     fn run(&self, output: Output) -> Result<bool, CodedError> {
-        self.processor.announce(output)?;
+        let processor = self.processor.for_lab(output)?;
         let journal = Arc::new(Journal::new(false));
         let canaries = Canaries::new(journal.clone());
-        let mut cluster = Cluster::new(
-            self.dir.as_deref(),
-            self.processor.choice(),
-            canaries.clone(),
-        )?;
+        let mut cluster = Cluster::new(self.dir.as_deref(), processor, canaries.clone())?;
         let mut report = Report::new(output.format);
         let observer = Observer::start(cluster.lab.data_dirs(), canaries.clone());
         let told = steps::form(&mut cluster, &mut report);

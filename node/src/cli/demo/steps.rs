@@ -277,7 +277,7 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
     report.say(&places);
     report.done(
         &step,
-        &format!("{lost} guests ran elsewhere after {seconds:.2} s (the lease is 3 s)"),
+        &format!("{lost} guests ran elsewhere after {seconds:.2} s (first the node's lease expires, then those on the disks)"),
     );
     let step = report.begin("the node returns", &format!("Node {name} comes back."));
     cluster.lab.start(victim)?;
