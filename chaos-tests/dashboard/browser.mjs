@@ -5,7 +5,7 @@ import { join } from 'node:path';
 export const tools = createRequire(process.env.DASHBOARD_TOOLS ?? join(import.meta.dirname, '../../target/dashboard/'));
 
 /** Starts a headless browser that asks nothing of any other host. */
-export const browse = ({ chromium }) => chromium.launch({
-  executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', headless: true,
+export const browse = ({ chromium }, options = {}) => chromium.launch({
+  executablePath: process.env.CHROMIUM ?? '/usr/bin/chromium', headless: true, ...options,
   args: ['--no-sandbox', '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'],
 });

@@ -37,16 +37,16 @@ const live = (page) => page.locator('.connection', { hasText: 'Live' }).waitFor(
 /** Makes a guest by its form, with the keyboard alone. */
 async function makeGuest(page) {
   await page.keyboard.press('Control+k');
-  await page.keyboard.type('new guest');
+  await page.keyboard.type('new vm');
   await page.keyboard.press('Enter');
-  await heading(page, 'New guest');
+  await heading(page, 'New VM');
   await page.locator('input[name=name]').focus();
   await page.keyboard.type('web-1');
   await page.locator('input[name=memory]').fill('0.125');
   await page.locator('input[name=labels]').fill('app=web');
   await page.keyboard.press('Enter');
   await heading(page, 'web-1');
-  check('a guest is made by its form', true);
+  check('the form creates a VM', true);
   check('its heading has the focus', (await focused(page)) === 'web-1', await focused(page));
   await page.locator('.title .state', { hasText: 'Running' }).waitFor();
 }
@@ -62,17 +62,17 @@ async function useConsole(page) {
 
 async function moveAndDrain(page) {
   await go(page, '#/guests/web-1');
-  await page.locator('button', { hasText: 'Move here' }).first().click();
-  await heading(page, /web-1 runs on/);
-  await page.locator('h2', { hasText: 'Where the time went' }).waitFor();
-  check('a move is begun, followed, and has a receipt', true);
+  await page.locator('.verdicts button', { hasText: /^Migrate$/ }).first().click();
+  await heading(page, /web-1 migrated to/);
+  await page.locator('h2', { hasText: 'Time by phase' }).waitFor();
+  check('a migration starts, completes and has a report', true);
   const { node } = await ask('GET', '/v1/guests/web-1');
   await go(page, `#/nodes/${node.name}/drain`);
   await page.locator('button.primary:not([disabled])').click();
-  await heading(page, `${node.name} is empty`);
-  await page.locator('button', { hasText: 'Bring the guests back' }).click();
-  await until('its guests are back', async () => (await ask('GET', '/v1/guests/web-1')).node?.id === node.id);
-  check('a node is drained from its plan, and gets its guests back', true);
+  await heading(page, `${node.name} is drained`);
+  await page.locator('button', { hasText: 'Migrate VMs back' }).click();
+  await until('the VMs are back', async () => (await ask('GET', '/v1/guests/web-1')).node?.id === node.id);
+  check('a node is drained from its plan, and its VMs migrate back', true);
 }
 
 async function makeVolumeAndRule(page) {
@@ -86,7 +86,7 @@ async function makeVolumeAndRule(page) {
   await page.locator('input[name=guests]').fill('app=web');
   await page.locator('form button').click();
   await page.locator('.rows b', { hasText: 'web-apart' }).waitFor();
-  check('a volume and a rule are made by their forms', true);
+  check('the forms create a volume and a rule', true);
 }
 
 async function showHostileText(page) {
@@ -117,18 +117,18 @@ async function audit(page, what) {
   }
 }
 
-/** A phase is named in its bar only when it took long, which a real move leaves to chance: here all took equally long. */
+/** A phase is named in its bar only when it took long, which a real migration leaves to chance: here all took equally long. */
 async function auditPhases(page, id) {
   const receipt = await ask('GET', `/v1/migrations/${id}/receipt`);
   const phases = PHASES.map((phase, n) => ({ phase, began_ms: (receipt.total_ms * n) / PHASES.length }));
   await page.route('**/receipt', (route) => route.fulfill({ json: { ...receipt, phases } }));
   await go(page, `#/moves/${id}`);
   await page.locator('.phases span', { hasText: /\d/ }).nth(PHASES.length - 1).waitFor();
-  await audit(page, 'a receipt that names every phase');
+  await audit(page, 'a migration report that names every phase');
   await page.unroute('**/receipt');
 }
 
-/** A move that would take six minutes, and the same when it is cancelled. */
+/** A migration that would take six minutes, and the same when it is cancelled. */
 async function auditSlowMove(page) {
   await ask('POST', '/v1/guests', { name: 'full', memory_bytes: 2 ** 27, boot: { cmdline: 'dirty=24M,rate:10' } });
   await go(page, '#/guests/full/console');
@@ -136,12 +136,12 @@ async function auditSlowMove(page) {
   const { id } = await ask('POST', '/v1/guests/full/migrate', { terms: { bandwidth_cap: 2 ** 16, compression: 'off' } });
   for (const hash of ['#/', '#/guests', '#/guests/full', '#/moves', `#/moves/${id}`]) {
     await go(page, hash);
-    await audit(page, `${hash} during a move`);
+    await audit(page, `${hash} during a migration`);
   }
-  await page.locator('button', { hasText: 'Cancel the move' }).click();
+  await page.locator('button', { hasText: 'Cancel migration' }).click();
   await heading(page, 'full stayed on');
-  await page.locator('h2', { hasText: 'Where the time went' }).waitFor();
-  await audit(page, 'a move that was cancelled');
+  await page.locator('h2', { hasText: 'Time by phase' }).waitFor();
+  await audit(page, 'a canceled migration');
 }
 
 /** Every view, for those who do not see or have a small screen. The context lets the checker add its own scripts. */
@@ -170,7 +170,7 @@ async function manyGuests(browser, page) {
   }));
   await go(page, '#/guests');
   await page.locator('.choice small', { hasText: String(GUESTS + others.length) }).first().waitFor();
-  // Processor time, not the clock: a busy machine draws slowly whatever the page does.
+  // CPU time, not the clock: a busy machine draws slowly whatever the page does.
   const session = await browser.newBrowserCDPSession();
   const spent = async () => {
     const { processInfo } = await session.send('SystemInfo.getProcessInfo');
@@ -184,7 +184,7 @@ async function manyGuests(browser, page) {
     }
   });
   const frame = ((await spent()) - before) / 100;
-  check('1,000 guests scroll smoothly', frame < 100, `${frame.toFixed(1)} ms of processor a frame`);
+  check('1,000 VMs scroll smoothly', frame < 100, `${frame.toFixed(1)} ms of CPU time per frame`);
   check('few rows are in the page', (await page.locator('tbody tr').count()) < 80);
   await page.keyboard.press('/');
   await page.keyboard.type('many-77 app=many');
@@ -225,10 +225,10 @@ try {
   await manyGuests(browser, page);
   check('nothing on the console', !messages.length, messages.slice(0, 3).join(' / '));
 } catch (error) {
-  check('it goes on to the end', false, error.stack);
+  check('the script completes', false, error.stack);
 } finally {
   await browser?.close();
   await end();
 }
-console.log(failed ? `${failed} failed` : 'all is well');
+console.log(failed ? `${failed} failed` : 'all checks passed');
 process.exitCode = failed ? 1 : 0;

@@ -1,4 +1,4 @@
-// Two real nodes on loopback and `godwit ui` in front of them, in a directory that is removed at the end.
+// Real nodes on loopback and `godwit ui` in front of them, in a directory that is removed at the end.
 import { spawn, spawnSync } from 'node:child_process';
 import { createSocket } from 'node:dgram';
 import { mkdirSync, mkdtempSync, openSync, readdirSync, readFileSync, rmSync } from 'node:fs';
@@ -60,12 +60,14 @@ export async function until(what, look) {
   throw new Error(`waited in vain until ${what}${last ? `: ${last.message}` : ''}`);
 }
 
-/** Makes the cluster; answers the address of its dashboard. */
-export async function start() {
-  const alpha = await node('alpha', ['init', '--fast-leases', '--cluster-name', 'check']);
+/** Creates a cluster of node alpha and `others`, and returns the dashboard's login link. */
+export async function start({ name = 'check', others = ['bravo'] } = {}) {
+  const alpha = await node('alpha', ['init', '--fast-leases', '--cluster-name', name]);
   await until('a node is ready', async () => (await ask('GET', '/v1/cluster')).nodes.ready === 1);
-  await node('bravo', ['join', '-'], run(['cluster', 'token', '--data-dir', alpha]));
-  await until('two nodes are ready', async () => (await ask('GET', '/v1/cluster')).nodes.ready === 2);
+  for (const [n, other] of others.entries()) {
+    await node(other, ['join', '-'], run(['cluster', 'token', '--data-dir', alpha]));
+    await until(`${other} is ready`, async () => (await ask('GET', '/v1/cluster')).nodes.ready === n + 2);
+  }
   const ui = spawn(program, ['ui', '--no-browser', '-o', 'json', '--socket', join(alpha, 'api.sock')], { stdio: ['ignore', 'pipe', 'inherit'] });
   running.push(ui);
   let told = '';

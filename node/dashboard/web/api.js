@@ -42,12 +42,12 @@ async function request(method, path, body) {
     }
   }
   const answer = await fetch(path, options).catch(() => {
-    throw new Failure({ message: '`godwit ui` has ended', fix: 'run it again, and open the address that it prints' }, 0);
+    throw new Failure({ message: 'cannot reach `godwit ui`', fix: 'run it again and open the link it prints' }, 0);
   });
   const there = Date.parse(answer.headers.get('date'));
   if (there) ahead = Math.abs(there - Date.now()) > 2000 ? there - Date.now() : 0;
   if (answer.ok) return answer;
-  const told = await answer.json().catch(() => ({ message: `the server answered ${answer.status}` }));
+  const told = await answer.json().catch(() => ({ message: `the server returned HTTP ${answer.status}` }));
   throw new Failure(told, answer.status);
 }
 

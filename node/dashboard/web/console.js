@@ -75,9 +75,9 @@ export function openConsole(place, name) {
   const spoken = h('p', { class: 'sr', role: 'log', 'aria-live': 'polite' });
   const note = h('p', { class: 'hint' });
   // What is typed lands here: telephones show their keyboard for it, and input methods work.
-  const input = h('textarea', { 'aria-label': `Console of ${name}. Control A, then X leaves it.`, autocapitalize: 'off', autocomplete: 'off', spellcheck: 'false', rows: 1 });
+  const input = h('textarea', { 'aria-label': `${name} console. To leave, press Control A, then X.`, autocapitalize: 'off', autocomplete: 'off', spellcheck: 'false', rows: 1 });
   const box = h('div', { class: 'terminal' }, h('pre', {}, above, rows), input);
-  const hint = (text) => (note.textContent = text ?? `Ctrl A, then X leaves the console; Ctrl A twice sends Ctrl A. ${size[0]} × ${size[1]}`);
+  const hint = (text) => (note.textContent = text ?? `Press Ctrl+A, then X to leave the console. Press Ctrl+A twice to send Ctrl+A. Size: ${size[0]} × ${size[1]}`);
 
   const draw = (n) => divs[n]?.replaceChildren(...(cursor?.[1] === n ? withCursor(screen[n], cursor[0]) : screen[n].map(run)));
   const atEnd = () => box.scrollHeight - box.scrollTop - box.clientHeight < 30;
@@ -109,7 +109,7 @@ export function openConsole(place, name) {
   }
 
   let connected = null;
-  const type = (text) => (connected ? connected(text) : hint('Not sent: the console is not connected'));
+  const type = (text) => (connected ? connected(text) : hint('Input not sent: the console is disconnected'));
 
   input.addEventListener('keydown', (event) => {
     const text = keyBytes(event);
@@ -122,7 +122,7 @@ export function openConsole(place, name) {
       else if (text === '\x01') type(text);
     } else if (text === '\x01') {
       prefix = true;
-      hint('X leaves the console, Ctrl A sends Ctrl A');
+      hint('Press X to leave the console, or Ctrl+A to send Ctrl+A');
     } else type(text);
   });
   input.addEventListener('input', () => {
@@ -139,12 +139,12 @@ export function openConsole(place, name) {
       }, stop.signal, (send) => (connected = send)).catch((error) => error);
       connected = null;
       if (stop.signal.aborted) return;
-      hint(`The console was cut${failure ? `: ${failure.message}` : ''}. Again in ${span(wait)}.`);
+      hint(`Console disconnected${failure ? `: ${failure.message}` : ''}. Reconnecting in ${span(wait)}.`);
       await new Promise((go) => setTimeout(go, wait));
     }
   })();
   place.replaceChildren(box, h('div', { class: 'foot' }, note,
-    h('button', { type: 'button', class: 'quiet', onclick: () => type(`stty cols ${size[0]} rows ${size[1]}\r`) }, 'Tell the guest this size')), spoken);
+    h('button', { type: 'button', class: 'quiet', onclick: () => type(`stty cols ${size[0]} rows ${size[1]}\r`) }, 'Set terminal size in guest')), spoken);
   input.focus({ preventScroll: true });
   return { close: () => stop.abort('left') };
 }

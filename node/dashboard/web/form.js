@@ -1,4 +1,4 @@
-// Fields of forms. What is typed is kept in `values` by the field's name, so a view can be drawn anew at any time.
+// Fields of forms. What is typed is kept in `values` by the field's name, so a view can be redrawn at any time.
 
 import { Failure } from './api.js';
 import { h } from './dom.js';
@@ -20,12 +20,12 @@ export const choice = (values, name, options) =>
 
 export const entry = (label, control, hint) => h('label', { class: 'entry' }, h('span', {}, label), control, hint ? h('small', {}, hint) : null);
 
-/** A form whose button is `yes`. `view` remembers what goes on: `doing` is a text while it works, `failure` what went wrong. */
+/** A form whose button is `yes`. `view` holds its state: `doing` is a text while it works, `failure` what went wrong. */
 export function form(view, yes, act, ...fields) {
   const submit = async (event) => {
     event.preventDefault();
     if (view.doing) return;
-    Object.assign(view, { doing: 'One moment …', failure: null });
+    Object.assign(view, { doing: 'Working…', failure: null });
     changed();
     try {
       await act((doing) => {
@@ -46,7 +46,7 @@ export function form(view, yes, act, ...fields) {
 export function labels(typed = '') {
   return Object.fromEntries(typed.split(/[\s,]+/).filter(Boolean).map((word) => {
     const at = word.indexOf('=');
-    if (at < 1) throw new Failure({ message: `${word} is no label`, fix: 'write key=value, as in tier=db' });
+    if (at < 1) throw new Failure({ message: `${word} is not a valid label`, fix: 'use key=value, for example tier=db' });
     return [word.slice(0, at), word.slice(at + 1)];
   }));
 }

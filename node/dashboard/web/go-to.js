@@ -4,15 +4,15 @@ import { h, morph } from './dom.js';
 import { db } from './store.js';
 import { stateOf, nodeState, stateWord, to } from './ui.js';
 
-const VIEWS = [['Overview', '#/'], ['Guests', '#/guests'], ['Moves', '#/moves'], ['Volumes', '#/volumes'], ['Rules', '#/rules'], ['Events', '#/events'], ['New guest', '#/new/guest'], ['New volume', '#/new/volume'], ['New rule', '#/new/rule']];
+const VIEWS = [['Overview', '#/'], ['VMs', '#/guests'], ['Migrations', '#/moves'], ['Volumes', '#/volumes'], ['Rules', '#/rules'], ['Events', '#/events'], ['New VM', '#/new/guest'], ['New volume', '#/new/volume'], ['New rule', '#/new/rule']];
 
 function found(text) {
   const wanted = text.toLowerCase();
   const all = [
-    ...VIEWS.map(([name, href]) => ({ name, href, kind: 'view' })),
+    ...VIEWS.map(([name, href]) => ({ name, href, kind: 'page' })),
     ...[...db.nodes.values()].map((node) => ({ name: node.name, href: to.node(node), kind: `node, ${stateWord(nodeState(node)).toLowerCase()}` })),
-    ...[...db.nodes.values()].map((node) => ({ name: `Drain ${node.name}`, href: `${to.node(node)}/drain`, kind: 'plan' })),
-    ...[...db.guests.values()].map((guest) => ({ name: guest.name, href: to.guest(guest), kind: `guest on ${guest.node?.name ?? 'no node'}, ${stateWord(stateOf(guest)).toLowerCase()}` })),
+    ...[...db.nodes.values()].map((node) => ({ name: `Drain ${node.name}`, href: `${to.node(node)}/drain`, kind: 'drain plan' })),
+    ...[...db.guests.values()].map((guest) => ({ name: guest.name, href: to.guest(guest), kind: `VM${guest.node ? ` on ${guest.node.name}` : ''}, ${stateWord(stateOf(guest)).toLowerCase()}` })),
   ];
   const hits = all.filter(({ name }) => name.toLowerCase().includes(wanted));
   return hits.sort((a, b) => a.name.toLowerCase().indexOf(wanted) - b.name.toLowerCase().indexOf(wanted)).slice(0, 9);
@@ -21,9 +21,9 @@ function found(text) {
 export function goTo() {
   if (document.querySelector('dialog[open]')) return;
   let at = 0, hits = found('');
-  const list = h('ul', { role: 'listbox', id: 'hits', 'aria-label': 'Found' });
+  const list = h('ul', { role: 'listbox', id: 'hits', 'aria-label': 'Results' });
   const input = h('input', {
-    type: 'text', placeholder: 'Guest, node or view', 'aria-label': 'Go to', role: 'combobox', 'aria-expanded': 'true', 'aria-controls': 'hits', autocomplete: 'off', spellcheck: 'false',
+    type: 'text', placeholder: 'VM, node or page', 'aria-label': 'Go to', role: 'combobox', 'aria-expanded': 'true', 'aria-controls': 'hits', autocomplete: 'off', spellcheck: 'false',
     oninput: () => {
       hits = found(input.value.trim());
       at = 0;
@@ -45,9 +45,9 @@ export function goTo() {
   };
   function show() {
     input.setAttribute('aria-activedescendant', `hit-${at}`);
-    morph(list, h('ul', { role: 'listbox', id: 'hits', 'aria-label': 'Found' }, hits.length ? hits.map((hit, n) =>
+    morph(list, h('ul', { role: 'listbox', id: 'hits', 'aria-label': 'Results' }, hits.length ? hits.map((hit, n) =>
       h('li', { role: 'option', id: `hit-${n}`, 'aria-selected': n === at ? 'true' : 'false', onclick: () => leave(hit.href) }, h('span', {}, hit.name), h('small', {}, hit.kind)))
-      : h('li', { class: 'none' }, 'Nothing has that in its name')));
+      : h('li', { class: 'none' }, 'No matches')));
   }
   show();
   document.body.append(dialog);

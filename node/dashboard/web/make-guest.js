@@ -27,11 +27,11 @@ async function nodeFor(request, pool) {
   // The scheduler does not know yet that the guest needs this pool.
   const found = told.chosen && has(told.chosen.id) ? told.chosen : told.nodes.find((one) => one.score && has(one.id));
   if (found) return found.id;
-  const causes = told.nodes.map((one) => `${one.name}: ${one.score ? `it does not have pool ${pool.name}` : one.reasons.join(', ')}`);
-  throw new Failure({ message: `no node can take guest ${request.name}`, causes, fix: told.remedies.join('; or ') || null });
+  const causes = told.nodes.map((one) => `${one.name}: ${one.score ? `pool ${pool.name} is not available on this node` : one.reasons.join(', ')}`);
+  throw new Failure({ message: `no node can run VM ${request.name}`, causes, fix: told.remedies.join('; or ') || null });
 }
 
-/** Makes and starts it; `tell` says what goes on. */
+/** Makes and starts it; `tell` reports progress. */
 export async function makeGuest(wanted, tell) {
   const request = requestFor(wanted);
   const { image, pool, seed, disk } = wanted;
@@ -44,11 +44,11 @@ export async function makeGuest(wanted, tell) {
       made.push(volume.id);
       return { volume: volume.id, id, read_only: id === 'seed' };
     };
-    tell(`Copying image ${image.name} …`);
+    tell(`Copying image ${image.name}…`);
     const disks = [await make('system', { name: request.name, size_bytes: disk ?? Math.max(image.size_bytes, SMALLEST), image: image.id })];
     disks.push(await make('seed', { name: `${request.name}-seed`, size_bytes: 0, seed: { hostname: request.name, ...seed } }));
     if (request.firmware) disks.push(await make('uefi-variables', { name: `${request.name}-uefi`, size_bytes: UEFI_VARIABLES }));
-    tell('Starting the guest …');
+    tell('Starting the VM…');
     return await send('POST', '/v1/guests', { ...request, disks });
   } catch (failure) {
     // The first failure is the one to tell; the list of volumes shows what is left.

@@ -10,11 +10,11 @@ import { since } from './overview.js';
 
 /** What may go less well than the rest, in a word and a sentence. */
 function risk(forecast) {
-  if (!forecast) return ['', 'Not known', ''];
-  if (forecast.ending === 'post-copy') return ['warn', 'Needs both nodes', 'Its memory follows it: until that has arrived, losing either node loses the guest.'];
-  if (forecast.ending === 'time-up') return ['bad', 'Would not finish', 'It writes faster than the link carries.'];
-  if (forecast.throttle_percent) return ['warn', `Slowed up to ${percent(forecast.throttle_percent / 100)}`, 'It writes nearly as fast as the link carries.'];
-  return forecast.blackout_ms > 150 ? ['', 'Noticeable', 'It stands still for longer than others.'] : ['quiet', 'None', ''];
+  if (!forecast) return ['', 'Unknown', ''];
+  if (forecast.ending === 'post-copy') return ['warn', 'Post-copy', 'The VM is lost if either node fails before all of its memory has been transferred.'];
+  if (forecast.ending === 'time-up') return ['bad', 'Would time out', 'The dirty rate exceeds the link bandwidth.'];
+  if (forecast.throttle_percent) return ['warn', `Throttled up to ${percent(forecast.throttle_percent / 100)}`, 'The dirty rate is close to the link bandwidth.'];
+  return forecast.blackout_ms > 150 ? ['', 'Noticeable pause', 'The estimated downtime is over 150 ms.'] : ['quiet', 'None', ''];
 }
 
 /** So long a drained node keeps its guests' memory for the way back. */
@@ -78,10 +78,10 @@ export default function drain([name]) {
   }
 
   const held = (blockers) => blockers.length ? h('section', { class: 'blocked', 'aria-labelledby': 'blocked' },
-    h('h2', { id: 'blocked' }, icon('warn'), `${count(blockers.length, 'guest has', 'guests have')} nowhere to go`),
+    h('h2', { id: 'blocked' }, icon('warn'), `${count(blockers.length, 'VM')} cannot be migrated`),
     blockers.map(({ guest, failure }) => h('article', { key: guest.id }, h('h3', {}, link('guest', guest)),
-      h('div', {}, failure.fix ? h('p', {}, h('strong', {}, 'What would help: '), failure.fix, '.') : null,
-        h('details', {}, h('summary', {}, `Why no node can take it`), h('ul', {}, failure.causes.map((cause) => h('li', {}, cause)))))))) : null;
+      h('div', {}, failure.fix ? h('p', {}, h('strong', {}, 'Suggested fix: '), failure.fix, '.') : null,
+        h('details', {}, h('summary', {}, 'Why no node can run this VM'), h('ul', {}, failure.causes.map((cause) => h('li', {}, cause)))))))) : null;
 
   /** The strips of the other nodes with everybody where the plan puts them. */
   function afterwards(one, plan) {
@@ -92,7 +92,7 @@ export default function drain([name]) {
       return { ...guest, moving: { target }, node: undefined };
     });
     const rows = [...db.nodes.values()].filter((other) => other.id !== one.id && other.state === 'ready').sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
-    return h('section', { class: 'after', 'aria-labelledby': 'after' }, h('h2', { id: 'after' }, 'The others afterwards'),
+    return h('section', { class: 'after', 'aria-labelledby': 'after' }, h('h2', { id: 'after' }, 'Memory allocation after the drain'),
       rows.slice(0, 12).map((other) => {
         const all = aboard(other, guests);
         const used = all.reduce((sum, { guest }) => sum + guest.memory_bytes, 0);
@@ -102,9 +102,9 @@ export default function drain([name]) {
 
   function survival({ after }, one) {
     if (!after) return null;
-    if (after.survives_loss) return h('p', { class: 'note ok' }, icon('ok'), h('span', {}, `While ${one.name} is empty, the cluster survives the loss of one more node.`));
+    if (after.survives_loss) return h('p', { class: 'note ok' }, icon('ok'), h('span', {}, `With ${one.name} drained, all HA VMs can still fail over if another node fails.`));
     const names = list(after.homeless.map((guest) => guest.name));
-    return h('p', { class: 'note warn' }, icon('warn'), h('span', {}, h('strong', {}, `While ${one.name} is empty, the cluster would not survive the loss of ${after.worst.name}. `), `${names} would find no place: ${bytes(after.missing_bytes)} of memory are missing.`));
+    return h('p', { class: 'note warn' }, icon('warn'), h('span', {}, h('strong', {}, `With ${one.name} drained, there is not enough failover capacity if ${after.worst.name} fails. `), `${names} could not be restarted. Memory shortfall: ${bytes(after.missing_bytes)}.`));
   }
 
   function steps(plan, one, moves) {
@@ -117,9 +117,9 @@ export default function drain([name]) {
     rows.sort((a, b) => rank(a) - rank(b) || (a.move?.ended < b.move?.ended ? -1 : 0));
     const limit = db.settings.migrations_per_node;
     if (!rows.length) return null;
-    return h('section', { 'aria-labelledby': 'steps' }, h('h2', { id: 'steps' }, 'Where its guests go'), h('p', { class: 'quiet' }, `The largest first, ${limit} at a time${usual ? `, each to ${usual} unless it says otherwise` : ''}.`),
+    return h('section', { 'aria-labelledby': 'steps' }, h('h2', { id: 'steps' }, 'Migration plan'), h('p', { class: 'quiet' }, `Largest VM first, up to ${limit} at a time.${usual ? ` Target, unless noted: ${usual}.` : ''}`),
       h('table', { class: 'plain steps', role: 'table' },
-        h('thead', {}, h('tr', {}, ['Guest', 'Memory', 'Goes to', 'Time', 'Blackout', 'Risk'].map((text) => h('th', { scope: 'col', class: /Memory|Time|Blackout/.test(text) ? 'n' : '' }, text)))),
+        h('thead', {}, h('tr', {}, ['VM', 'Memory', 'Target', 'Duration', 'Downtime', 'Risk'].map((text) => h('th', { scope: 'col', class: /Memory|Duration|Downtime/.test(text) ? 'n' : '' }, text)))),
         h('tbody', {}, rows.map((row) => {
           const { move, forecast } = row;
           const guest = db.guests.get(row.guest.id);
@@ -130,11 +130,11 @@ export default function drain([name]) {
           const took = move?.ended && move.phase === 'completed' ? Date.parse(move.ended) - Date.parse(move.created) : null;
           const status = !move ? null : move.phase === 'completed' ? icon('ok') : move.phase === 'aborted' ? icon('bad') : icon('move');
           return h('tr', { key: row.guest.id, role: 'row', class: move ? move.phase : '' },
-            h('th', { scope: 'row', role: 'rowheader' }, status, h('a', { href: move && !move.ended ? to.move(move) : to.guest(row.guest) }, row.guest.name), move && !move.ended ? h('span', { class: 'going' }, ' moves now') : null),
+            h('th', { scope: 'row', role: 'rowheader' }, status, h('a', { href: move && !move.ended ? to.move(move) : to.guest(row.guest) }, row.guest.name), move && !move.ended ? h('span', { class: 'going' }, ' migrating') : null),
             h('td', { class: 'n', role: 'cell' }, bytes(guest?.memory_bytes)),
             h('td', { role: 'cell', 'data-t': 'to ' }, link('node', target), row.reasons[0] && row.reasons[0] !== usual && !move ? h('small', {}, row.reasons[0]) : null),
-            h('td', { role: 'cell', 'data-t': 'takes ', class: `n ${took === null ? 'guess' : ''}` }, took !== null ? span(took) : forecast ? `about ${span(forecast.total_ms)}` : '–'),
-            h('td', { role: 'cell', 'data-t': 'blackout ', class: `n ${measured ? '' : 'guess'}` }, measured ? span(measured) : forecast ? `about ${span(forecast.blackout_ms)}` : '–'),
+            h('td', { role: 'cell', 'data-t': 'duration ', class: `n ${took === null ? 'guess' : ''}` }, took !== null ? span(took) : forecast ? `about ${span(forecast.total_ms)}` : '–'),
+            h('td', { role: 'cell', 'data-t': 'downtime ', class: `n ${measured ? '' : 'guess'}` }, measured ? span(measured) : forecast ? `about ${span(forecast.blackout_ms)}` : '–'),
             h('td', { role: 'cell', 'data-t': move?.phase === 'completed' ? null : 'risk: ' }, move?.phase === 'completed' ? 'Done' : h('span', { class: tone, title: text }, word)));
         }))));
   }
@@ -143,7 +143,7 @@ export default function drain([name]) {
     title: `Drain ${name}`,
     render() {
       const one = node();
-      if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `There is no node ${name}`));
+      if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `Node ${name} not found`));
       const running = one.scheduling.draining && db.operations.get(one.scheduling.draining.operation);
       const last = [...db.operations.values()].filter((op) => op.node.id === one.id).sort((a, b) => (a.created < b.created ? 1 : -1))[0];
       const operation = running ?? (last?.state === 'done' && one.scheduling.cordoned ? last : null);
@@ -158,26 +158,26 @@ export default function drain([name]) {
       const rest = running ? remaining(plan.steps, moves, db.settings.migrations_per_node) : 0;
       const longest = Math.max(0, ...plan.steps.map((step) => step.forecast?.blackout_ms ?? 0));
 
-      const title = operation?.state === 'done' ? `${one.name} is empty` : running ? `Draining ${one.name}` : here ? `Drain ${one.name}?` : `${one.name} is empty`;
-      const text = operation?.state === 'done' ? `${count(done, 'guest')} moved in ${span(Date.parse(operation.ended) - Date.parse(operation.created))}. It takes no guests until you bring them back or uncordon it.`
-        : running ? `${done} of ${count(done + here, 'guest')} moved${operation.state === 'paused' ? '. Paused: moves that have begun are finished, no new one begins' : rest ? `, about ${span(rest)} left` : ''}.`
-          : !here ? 'There is nothing to move.'
-            : !view.plan ? 'Asking the planner …'
-              : `${count(plan.steps.length, 'guest moves', 'guests move')} to other nodes${plan.total_ms ? ` in about ${span(plan.total_ms)}` : ''}, none is stopped.${longest ? ` The longest blackout is about ${span(longest)}.` : ''}`;
+      const title = operation?.state === 'done' ? `${one.name} is drained` : running ? `Draining ${one.name}` : here ? `Drain ${one.name}?` : `${one.name} has no VMs`;
+      const text = operation?.state === 'done' ? `${count(done, 'VM')} migrated in ${span(Date.parse(operation.ended) - Date.parse(operation.created))}. The node stays cordoned until you migrate the VMs back or uncordon it.`
+        : running ? `${done} of ${count(done + here, 'VM')} migrated${operation.state === 'paused' ? '. Paused: running migrations will finish, but no new ones will start' : rest ? `, about ${span(rest)} left` : ''}.`
+          : !here ? 'There is nothing to migrate.'
+            : !view.plan ? 'Planning the drain…'
+              : `${count(plan.steps.length, 'VM')} will migrate to other nodes${plan.total_ms ? ` in about ${span(plan.total_ms)}` : ''}. No VM will be stopped.${longest ? ` The longest downtime will be about ${span(longest)}.` : ''}`;
       const path2 = operation && `/v1/operations/${operation.id}`;
       return h('div', { class: 'page drain' },
         h('p', { class: 'up' }, h('a', { href: '#/' }, 'Nodes'), ' / ', link('node', one)),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, title), h('p', {}, text)),
           h('div', { class: 'buttons' }, running ? [
-            operation.state === 'paused' ? button('Go on', () => act('POST', `${path2}/resume`), { class: 'primary' }) : button('Pause', () => act('POST', `${path2}/pause`)),
-            button('Abort', () => act('POST', `${path}/uncordon`, null, `The drain is aborted; ${one.name} takes guests again`), { title: 'Guests that have moved stay where they are' }),
+            operation.state === 'paused' ? button('Resume', () => act('POST', `${path2}/resume`), { class: 'primary' }) : button('Pause', () => act('POST', `${path2}/pause`)),
+            button('Abort', () => act('POST', `${path}/uncordon`, null, `Aborted the drain and uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }),
           ] : operation?.state === 'done' || !here ? (one.scheduling.cordoned ? [
-            button('Uncordon', () => act('POST', `${path}/uncordon`, null, `${one.name} takes guests again`), { title: 'Guests that have moved stay where they are' }),
-            operation ? button('Bring the guests back', () => act('POST', `${path}/restore`, {}, `The guests of ${one.name} come back`), { class: 'primary' }) : null,
+            button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }),
+            operation ? button('Migrate VMs back', () => act('POST', `${path}/restore`, {}, `Migrating VMs back to ${one.name}`), { class: 'primary' }) : null,
           ] : null)
             : button(`Drain ${one.name}`, apply, { class: 'primary', disabled: !view.plan }))),
         view.failure ? failed(view.failure) : null,
-        running ? bar(done / Math.max(1, done + here), `${done} of ${done + here} guests moved`, 'big') : null,
+        running ? bar(done / Math.max(1, done + here), `${done} of ${done + here} VMs migrated`, 'big') : null,
         operation?.state === 'done' ? null : survival(plan, one),
         held(blockers),
         h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !operation?.ended ? afterwards(one, plan) : null));

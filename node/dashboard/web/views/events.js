@@ -1,4 +1,4 @@
-// What happened and who did it, and the tasks that go on.
+// What happened and who did it, and the tasks in progress.
 
 import { h } from '../dom.js';
 import { ago, count, dayOf, span, timeOfDay } from '../format.js';
@@ -11,7 +11,7 @@ const TONES = {
   'node-lost': 'bad', failed: 'bad', 'failed-over': 'warn', 'migration-aborted': 'warn', 'node-ready': 'ok', 'migration-completed': 'ok', started: 'ok',
   'migration-prepared': 'move', 'migration-window-open': 'move', operation: 'move', stopped: 'off',
 };
-const KINDS = [['', 'All'], ['guest', 'Guests'], ['migration', 'Moves'], ['node', 'Nodes'], ['person', 'By people']];
+const KINDS = [['', 'All'], ['guest', 'VMs'], ['migration', 'Migrations'], ['node', 'Nodes'], ['person', 'User actions']];
 const isPerson = (actor) => /^(client |uid |root)/.test(actor);
 
 function where(object) {
@@ -26,15 +26,15 @@ function where(object) {
 function tasks() {
   const drains = [...db.operations.values()].filter((one) => !one.ended);
   const moves = moving();
-  if (!drains.length && !moves.length) return h('p', { class: 'empty' }, 'Nothing moves or is drained.');
+  if (!drains.length && !moves.length) return h('p', { class: 'empty' }, 'No migrations or drains in progress.');
   return h('ul', { class: 'tasks' },
     drains.map((drain) => {
       const { gone, left, share } = drainShare(drain);
-      return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${gone} of ${count(gone + left, 'guest')} moved, ${ago(since(drain.created))} begun`)),
-        bar(share, `${gone} of ${gone + left}`), button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `The drain is aborted; ${drain.node.name} takes guests again`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
+      return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated, started ${ago(since(drain.created))}`)),
+        bar(share, `${gone} of ${gone + left} VMs migrated`), button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `Aborted the drain and uncordoned ${drain.node.name}`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
     }),
-    moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} to ${move.target.name}`), h('small', {}, `${why(move)}, for ${span(since(move.created))}`)),
-      h('span', {}), button('Cancel', () => act('POST', `/v1/migrations/${move.id}/cancel`, null, `${move.guest.name} stays where it is`), { 'aria-label': `Cancel the move of ${move.guest.name}` }))));
+    moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} to ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
+      h('span', {}), button('Cancel', () => act('POST', `/v1/migrations/${move.id}/cancel`, null, `Canceling the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
 }
 
 export default function events() {
@@ -50,21 +50,21 @@ export default function events() {
       const days = Map.groupBy(entries, (entry) => dayOf(Date.parse(entry.event.at)));
       return h('div', { class: 'page events' },
         h('header', { class: 'tools' }, h('h1', { tabindex: -1 }, 'Events'),
-          h('input', { type: 'search', value: view.q, placeholder: 'Filter: a name, a person', 'aria-label': 'Filter events', autocomplete: 'off', spellcheck: 'false', oninput: (event) => {
+          h('input', { type: 'search', value: view.q, placeholder: 'Filter by name or user', 'aria-label': 'Filter events', autocomplete: 'off', spellcheck: 'false', oninput: (event) => {
             view.q = event.target.value.toLowerCase();
             changed();
           } }),
-          h('div', { class: 'choice', role: 'group', 'aria-label': 'About' }, KINDS.map(([kind, text]) => h('button', { type: 'button', 'aria-pressed': view.kind === kind ? 'true' : 'false', onclick: () => {
+          h('div', { class: 'choice', role: 'group', 'aria-label': 'Event type' }, KINDS.map(([kind, text]) => h('button', { type: 'button', 'aria-pressed': view.kind === kind ? 'true' : 'false', onclick: () => {
             view.kind = kind;
             changed();
           } }, text)))),
         h('div', { class: 'columns' },
-          h('div', {}, entries.length ? [...days].map(([day, some]) => h('section', { key: day, class: 'day', 'aria-label': day }, h('h2', {}, day), h('ol', {}, some.map(row)))) : h('p', { class: 'empty' }, 'Nothing like that is remembered.'),
-            entries.length === view.most ? button('Earlier', () => {
+          h('div', {}, entries.length ? [...days].map(([day, some]) => h('section', { key: day, class: 'day', 'aria-label': day }, h('h2', {}, day), h('ol', {}, some.map(row)))) : h('p', { class: 'empty' }, 'No matching events.'),
+            entries.length === view.most ? button('Show older events', () => {
               view.most += 400;
               changed();
             }) : null),
-          h('section', { class: 'aside first', 'aria-labelledby': 'tasks' }, h('h2', { id: 'tasks' }, 'Under way'), tasks())));
+          h('section', { class: 'aside first', 'aria-labelledby': 'tasks' }, h('h2', { id: 'tasks' }, 'In progress'), tasks())));
     },
   };
 }

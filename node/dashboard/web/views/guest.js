@@ -8,7 +8,7 @@ import { changed, db, learn, readUsage } from '../store.js';
 import { act, ask, bar, button, fact, failed, link, state, stateOf, to } from '../ui.js';
 import { since, why } from './overview.js';
 
-const VERDICTS = { chosen: ['ok', 'Best'], fits: ['', 'Possible'], rejected: ['no', 'Not possible'] };
+const VERDICTS = { chosen: ['ok', 'Best fit'], fits: ['', 'Eligible'], rejected: ['no', 'Not eligible'] };
 
 /** How it came to be where it is, from the last thing that put it there. */
 function whyHere(guest) {
@@ -16,11 +16,11 @@ function whyHere(guest) {
   const move = moves.sort((a, b) => (a.ended < b.ended ? 1 : -1))[0];
   const put = db.events.findLast((event) => event.object.id === guest.id && /^(started|failed-over)$/.test(event.event));
   if (move && !(put && put.at > move.ended)) {
-    return ['Moved here from ', move.source.name, ' ', ago(since(move.ended)), ', ', why(move), '. ', h('a', { href: to.move(move) }, 'Receipt')];
+    return ['Migrated from ', move.source.name, ' ', ago(since(move.ended)), ' (', why(move), '). ', h('a', { href: to.move(move) }, 'Migration report')];
   }
-  if (put?.event === 'failed-over') return [`Started here ${ago(since(put.at))} because its node was lost.`];
-  if (put) return [`Started here ${ago(since(put.at))} by ${put.actor}.`];
-  return ['It has been here for longer than events are remembered.'];
+  if (put?.event === 'failed-over') return [`Failed over to this node ${ago(since(put.at))} because its previous node was lost.`];
+  if (put) return [`Started on this node ${ago(since(put.at))} by ${put.actor}.`];
+  return ['Placed on this node before the oldest available event.'];
 }
 
 export default function guest([name, tab = 'placement']) {
@@ -55,46 +55,46 @@ export default function guest([name, tab = 'placement']) {
     if (begun) location.hash = to.move(begun);
   };
   const stop = async () => {
-    const sure = await ask({ title: `Stop ${name}?`, text: 'It is asked to power off, as by its power button. Nothing starts it again until you do.', yes: 'Stop it', danger: true });
-    if (sure !== null) act('POST', `${path}/stop`, null, `${name} is asked to power off`);
+    const sure = await ask({ title: `Stop ${name}?`, text: 'This asks the guest OS to shut down, like pressing the power button. The VM stays stopped until you start it.', yes: 'Stop VM', danger: true });
+    if (sure !== null) act('POST', `${path}/stop`, null, `Sent a shutdown request to ${name}`);
   };
   const force = async () => {
-    const sure = await ask({ title: `Force ${name} off?`, text: 'As if its power was cut: what it has not written to its disks is lost.', yes: 'Force it off', danger: true });
-    if (sure !== null) act('POST', `${path}/stop?force=true`, null, `${name} is forced off`);
+    const sure = await ask({ title: `Force stop ${name}?`, text: 'This is like pulling the power cord. Data not yet written to disk will be lost.', yes: 'Force stop VM', danger: true });
+    if (sure !== null) act('POST', `${path}/stop?force=true`, null, `Force stopping ${name}`);
   };
   const remove = async () => {
-    const sure = await ask({ title: `Delete ${name}?`, text: find()?.disks.length ? 'Its volumes stay, and can be deleted by themselves.' : 'It has no volumes.', yes: 'Delete it', danger: true });
-    if (sure !== null && (await act('DELETE', path, null, `${name} is deleted`))) location.hash = '#/guests';
+    const sure = await ask({ title: `Delete ${name}?`, text: find()?.disks.length ? 'Its volumes are kept. You can delete them separately.' : 'This VM has no volumes.', yes: 'Delete VM', danger: true });
+    if (sure !== null && (await act('DELETE', path, null, `Deleted VM ${name}`))) location.hash = '#/guests';
   };
 
   function placement(one) {
     if (view.failure) return failed(view.failure);
-    if (!view.told) return h('p', { class: 'empty' }, 'Asking the scheduler …');
+    if (!view.told) return h('p', { class: 'empty' }, 'Checking placement…');
     const { nodes, remedies } = view.told;
     const rank = (verdict) => (verdict.id === one.node?.id ? 0 : { chosen: 1, fits: 2, rejected: 3 }[verdict.verdict]);
     const rows = [...nodes].sort((a, b) => rank(a) - rank(b) || a.name.localeCompare(b.name, 'en', { numeric: true }));
     return [
-      remedies.length ? h('p', { class: 'note warn' }, 'No other node can take it. What would help: ', remedies.join('; or '), '.') : null,
+      remedies.length ? h('p', { class: 'note warn' }, 'No other node can run this VM. Suggested fix: ', remedies.join('; or '), '.') : null,
       h('ul', { class: 'verdicts' }, rows.map((verdict) => {
         const here = verdict.id === one.node?.id;
         const node = db.nodes.get(verdict.id);
         const then = node ? (node.used_memory_bytes + (here ? 0 : one.memory_bytes)) / node.memory_bytes : 0;
-        const [tone, word] = here ? ['here', 'Here now'] : VERDICTS[verdict.verdict];
+        const [tone, word] = here ? ['here', 'Current'] : VERDICTS[verdict.verdict];
         const can = !here && verdict.verdict !== 'rejected' && !one.moving && one.state === 'running';
         return h('li', { key: verdict.id, class: `v-${tone}` },
           h('a', { href: to.node(verdict) }, verdict.name), h('span', { class: 'word' }, word),
           h('div', { class: 'reasons' }, here ? h('p', {}, whyHere(one)) : verdict.reasons.map((reason) => h('p', {}, reason))),
-          node && then <= 1 ? h('span', { class: 'then' }, bar(then, `${percent(then)} of its memory promised`), h('small', {}, here ? `${percent(then)} promised` : `${percent(then)} with it`)) : h('span', { class: 'then' }),
-          can ? button('Move here', () => move(verdict), { 'aria-label': `Move here, to ${verdict.name}` }) : h('span', {}));
+          node && then <= 1 ? h('span', { class: 'then' }, bar(then, `${percent(then)} of node memory allocated`), h('small', {}, here ? `${percent(then)} allocated` : `${percent(then)} with this VM`)) : h('span', { class: 'then' }),
+          can ? button('Migrate', () => move(verdict), { 'aria-label': `Migrate to ${verdict.name}` }) : h('span', {}));
       }))];
   }
 
   function past(one) {
     const moves = [...db.migrations.values()].filter((move) => move.guest.id === one.id).sort((a, b) => (a.created < b.created ? 1 : -1));
-    if (!moves.length) return h('p', { class: 'empty' }, 'It has not been moved lately.');
+    if (!moves.length) return h('p', { class: 'empty' }, 'No recent migrations.');
     return h('ul', { class: 'rows plain' }, moves.map((move) => h('li', { key: move.id }, h('div', {},
       h('a', { href: to.move(move) }, `${move.source.name} to ${move.target.name}`), ' ',
-      move.phase === 'aborted' ? h('span', { class: 'bad' }, 'given up') : move.ended ? `in ${span(Date.parse(move.ended) - Date.parse(move.created))}` : 'under way',
+      move.phase === 'aborted' ? h('span', { class: 'bad' }, 'aborted') : move.ended ? `in ${span(Date.parse(move.ended) - Date.parse(move.created))}` : 'in progress',
       h('small', {}, `${why(move)}, ${ago(since(move.created))}`)))));
   }
 
@@ -103,15 +103,15 @@ export default function guest([name, tab = 'placement']) {
     const restart = one.failover.restart;
     return h('dl', { class: 'facts list' },
       used ? [
-        fact('Busy', percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
-        fact('Writes memory', rate(used.dirty_bytes_per_second), h('small', {}, 'each page once')),
-        fact('Memory', bytes(one.memory_bytes), h('small', {}, `${bytes(used.resident_bytes)} touched`)),
+        fact('CPU usage', percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
+        fact('Dirty rate', rate(used.dirty_bytes_per_second), h('small', {}, 'unique pages')),
+        fact('Memory', bytes(one.memory_bytes), h('small', {}, `${bytes(used.resident_bytes)} resident`)),
       ] : [fact('vCPUs', String(one.vcpus)), fact('Memory', bytes(one.memory_bytes))],
-      fact('If its node is lost', restart ? `Started elsewhere` : 'Waits for its node', restart ? h('small', {}, `priority ${restart.priority}`) : null),
+      fact('Failover (HA)', restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),
-      one.disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, 'read only') : null)),
+      one.disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, 'read-only') : null)),
       one.networks.map((card) => fact(card.id, card.network.name, h('small', { class: 'mono' }, card.address ?? card.mac))),
-      fact('Id', h('span', { class: 'mono' }, one.id)));
+      fact('ID', h('span', { class: 'mono' }, one.id)));
   }
 
   const tabs = [['placement', 'Placement'], ['console', 'Console']];
@@ -127,30 +127,30 @@ export default function guest([name, tab = 'placement']) {
     },
     render() {
       const one = find();
-      if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `There is no guest ${name}`), h('p', {}, h('a', { href: '#/guests' }, 'All guests')));
+      if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `VM ${name} not found`), h('p', {}, h('a', { href: '#/guests' }, 'All VMs')));
       if (!asked) readUsage('guests', name);
       asked = true;
       if (tab === 'placement') explain();
       const running = one.state === 'running' || one.state === 'paused';
-      const place = one.moving ? ['moves from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['on no node'];
+      const place = one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
       return h('div', { class: 'page' },
-        h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'Guests')),
+        h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(stateOf(one)), ' ', place)),
           h('div', { class: 'buttons' },
-            one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'Follow the move') : null,
+            one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
             running && one.intent === 'running' ? button('Stop', stop) : null,
-            running && one.intent === 'stopped' ? button('Force off', force) : null,
-            one.intent === 'stopped' && !one.node ? [button('Delete', remove), button('Start', () => act('POST', `${path}/start`, {}, `${name} is started`), { class: 'primary' })] : null)),
+            running && one.intent === 'stopped' ? button('Force stop', force) : null,
+            one.intent === 'stopped' && !one.node ? [button('Delete', remove), button('Start', () => act('POST', `${path}/start`, {}, `Starting ${name}`), { class: 'primary' })] : null)),
         one.failure ? failed(one.failure) : null,
         one.stall ? failed(one.stall) : null,
         h('nav', { class: 'tabs', 'aria-label': one.name }, tabs.map(([id, text]) =>
           h('a', { href: `${to.guest(one)}${id === 'placement' ? '' : `/${id}`}`, 'aria-current': tab === id ? 'page' : null }, text))),
         tab === 'console'
-          ? running ? h('div', { class: 'console', keep: true }) : h('p', { class: 'empty' }, 'It does not run, so its console is silent.')
+          ? running ? h('div', { class: 'console', keep: true }) : h('p', { class: 'empty' }, 'The console is unavailable because the VM is not running.')
           : h('div', { class: 'columns' },
-            h('div', {}, h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Why it is here, and where it could go' : 'Where it would start'), placement(one)),
-              h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Its moves'), past(one))),
-            h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'About it'), about(one))));
+            h('div', {}, h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
+              h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
+            h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one))));
     },
   };
 }

@@ -56,53 +56,53 @@ export default function newGuest() {
     const made = await makeGuest(wanted(), tell);
     learn('guests', made.object);
     if (values.key) localStorage.setItem('ssh-key', values.key);
-    say(made.warnings?.length ? made.warnings.join(' ') : `${values.name} is made`);
+    say(made.warnings?.length ? made.warnings.join(' ') : `Created VM ${values.name}`);
     location.hash = to.guest(values);
   };
 
   function placement() {
     const { told } = view;
-    if (!told) return h('p', { class: 'empty' }, 'Asking the scheduler …');
+    if (!told) return h('p', { class: 'empty' }, 'Checking placement…');
     return [
-      told.chosen ? null : h('p', { class: 'note warn' }, 'No node can take it. ', told.remedies.length ? `What would help: ${told.remedies.join('; or ')}.` : ''),
+      told.chosen ? null : h('p', { class: 'note warn' }, 'No node can run this VM. ', told.remedies.length ? `Suggested fix: ${told.remedies.join('; or ')}.` : ''),
       h('ul', { class: 'rows' }, [...told.nodes].sort((a, b) => RANK[a.verdict] - RANK[b.verdict]).map((one) => h('li', { key: one.id }, icon(one.verdict === 'rejected' ? 'bad' : one.verdict === 'chosen' ? 'ok' : 'off'),
         h('div', {}, h('b', {}, one.name), h('small', {}, one.reasons.join(', ')))))),
     ];
   }
 
   return {
-    title: 'New guest',
+    title: 'New VM',
     close: () => clearTimeout(timer),
     render() {
-      if (!need('images', 'pools', 'networks')) return h('p', { class: 'empty' }, 'Asking the cluster …');
+      if (!need('images', 'pools', 'networks')) return h('p', { class: 'empty' }, 'Loading…');
       if (!view.begun) begin();
       explain();
       const image = db.images.get(values.image), pool = db.pools.get(values.pool);
       const images = [...db.images.values()].filter((one) => one.startup !== 'nothing').map((one) => [one.id, `${one.name}, ${bytes(one.size_bytes)}`]);
       const stays = image && pool?.kind === 'local';
       return h('div', { class: 'page' },
-        h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'Guests')),
-        h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New guest')),
+        h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
+        h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New VM')),
         h('div', { class: 'columns' },
-          form(view, 'Make and start it', make,
-            entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'a to z, 0 to 9 and dashes' }), 'a to z, 0 to 9 and dashes'),
-            entry('System', choice(values, 'image', [...images, ['', 'Test guest, built in']]),
-              images.length ? null : ['Images of distributions are brought in by ', h('code', {}, 'godwit image import FILE')]),
+          form(view, 'Create and start', make,
+            entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), 'Lowercase letters, digits and hyphens'),
+            entry('Image', choice(values, 'image', [...images, ['', 'Built-in test guest']]),
+              images.length ? null : ['To add a distribution image, run ', h('code', {}, 'godwit image import FILE')]),
             image ? [
-              entry('SSH key', lines(values, 'key', { placeholder: 'ssh-ed25519 AAAA… you@example' }), ['A public key, such as that in ', h('code', {}, '~/.ssh/id_ed25519.pub'), '; more on further lines']),
-              entry('Password', text(values, 'password', { type: 'password', autocomplete: 'new-password' }), 'For its console; without one only the key lets you in'),
+              entry('SSH key', lines(values, 'key', { placeholder: 'ssh-ed25519 AAAA… you@example' }), ['One public key per line, for example from ', h('code', {}, '~/.ssh/id_ed25519.pub')]),
+              entry('Password', text(values, 'password', { type: 'password', autocomplete: 'new-password' }), 'For console login. Without a password, you can log in only with an SSH key.'),
             ] : null,
             h('div', { class: 'entries' },
               entry('vCPUs', text(values, 'vcpus', { type: 'number', min: 1, max: 64, required: true })),
-              entry('Memory in GiB', text(values, 'memory', { type: 'number', min: 0.0625, step: 'any', required: true })),
-              image ? entry('Disk in GiB', text(values, 'disk', { type: 'number', min: 0.1, step: 'any', placeholder: Math.max(10, Math.ceil(image.size_bytes / 2 ** 30)) })) : null),
+              entry('Memory (GiB)', text(values, 'memory', { type: 'number', min: 0.0625, step: 'any', required: true })),
+              image ? entry('Disk size (GiB)', text(values, 'disk', { type: 'number', min: 0.1, step: 'any', placeholder: Math.max(10, Math.ceil(image.size_bytes / 2 ** 30)) })) : null),
             db.pools.size > 1 && image ? entry('Pool', choice(values, 'pool', pairs(db.pools, (one) => `, ${one.kind}`))) : null,
-            entry('Network', choice(values, 'network', [...pairs(db.networks, (one) => (one.nodes.length ? '' : ', on no node')), ['', 'None']])),
-            entry('If its node is lost', choice(values, 'failover', [['never', 'Wait for its node'], ['10', 'Start it elsewhere'], ['100', 'Start it elsewhere, before others']]),
-              stays && values.failover !== 'never' ? `Its disk is on one node, in pool ${pool.name}, so it waits all the same` : null),
-            entry('Node', choice(values, 'node', [['', 'Where it fits best'], ...pairs(db.nodes)])),
-            entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Rules say by labels which guests run where')),
-          h('section', { class: 'aside', 'aria-labelledby': 'place' }, h('h2', { id: 'place' }, 'Where it would go'), placement())));
+            entry('Network', choice(values, 'network', [...pairs(db.networks, (one) => (one.nodes.length ? '' : ' (not available on any node)')), ['', 'None']])),
+            entry('Failover (HA)', choice(values, 'failover', [['never', 'Disabled: wait for the node to return'], ['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']]),
+              stays && values.failover !== 'never' ? `This VM cannot fail over because its disk is in local pool ${pool.name}` : null),
+            entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes)])),
+            entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label')),
+          h('section', { class: 'aside', 'aria-labelledby': 'place' }, h('h2', { id: 'place' }, 'Placement preview'), placement())));
     },
   };
 }

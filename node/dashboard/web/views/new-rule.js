@@ -13,9 +13,9 @@ const has = (one, wanted) => Object.entries(wanted).every(([key, value]) => one.
 function found(map, typed, one) {
   try {
     const wanted = labels(typed);
-    return `${count([...map.values()].filter((found) => has(found, wanted)).length, one)} ${typed ? 'like that' : 'in all'}`;
+    return `${count([...map.values()].filter((found) => has(found, wanted)).length, one)} ${typed ? 'matched' : 'in total'}`;
   } catch {
-    return 'As in tier=db';
+    return 'Use key=value, for example tier=db';
   }
 }
 
@@ -26,7 +26,7 @@ export default function newRule() {
     const rule = values.kind === 'node-affinity' ? { nodes: labels(values.nodes) } : { scope: values.scope };
     const strength = values.strength === 'required' ? 'required' : { preferred: { weight: Number(values.weight) } };
     const made = await send('POST', '/v1/rules', { name: values.name, guests: labels(values.guests), rule: { [values.kind]: rule }, strength });
-    say(made.warnings?.length ? made.warnings.join(' ') : `Rule ${values.name} holds from now on`);
+    say(made.warnings?.length ? made.warnings.join(' ') : `Created rule ${values.name}`);
     location.hash = '#/rules';
   };
   return {
@@ -34,14 +34,14 @@ export default function newRule() {
     render: () => h('div', { class: 'page' },
       h('p', { class: 'up' }, h('a', { href: '#/rules' }, 'Rules')),
       h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New rule')),
-      form(view, 'Make it', make,
-        entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'a to z, 0 to 9 and dashes' }), 'a to z, 0 to 9 and dashes'),
-        entry('Guests with the labels', text(values, 'guests', { placeholder: 'tier=db', required: true }), found(db.guests, values.guests, 'guest')),
-        entry('Run', choice(values, 'kind', [['anti-affinity', 'Apart'], ['affinity', 'Together'], ['node-affinity', 'On certain nodes']])),
+      form(view, 'Create rule', make,
+        entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), 'Lowercase letters, digits and hyphens'),
+        entry('VM labels', text(values, 'guests', { placeholder: 'tier=db', required: true }), found(db.guests, values.guests, 'VM')),
+        entry('Type', choice(values, 'kind', [['anti-affinity', 'Anti-affinity: keep VMs apart'], ['affinity', 'Affinity: keep VMs together'], ['node-affinity', 'Node affinity: run on specific nodes']])),
         values.kind === 'node-affinity'
-          ? entry('Nodes with the labels', text(values, 'nodes', { placeholder: 'disk=fast', required: true }), found(db.nodes, values.nodes, 'node'))
-          : entry(values.kind === 'affinity' ? 'On one' : 'Each on its own', choice(values, 'scope', [['node', 'Node'], ['failure-domain', 'Failure domain']])),
-        entry('Holds', choice(values, 'strength', [['required', 'Always'], ['preferred', 'If possible']]), values.strength === 'required' ? 'A guest that fits nowhere by this rule is not started' : null),
-        values.strength === 'preferred' ? entry('Weight', text(values, 'weight', { type: 'number', min: 1, max: 100, required: true }), 'Against other such rules, 1 to 100') : null)),
+          ? entry('Node labels', text(values, 'nodes', { placeholder: 'disk=fast', required: true }), found(db.nodes, values.nodes, 'node'))
+          : entry('Scope', choice(values, 'scope', [['node', 'Node'], ['failure-domain', 'Failure domain']])),
+        entry('Enforcement', choice(values, 'strength', [['required', 'Required'], ['preferred', 'Preferred']]), values.strength === 'required' ? 'A VM does not start if no node satisfies this rule' : null),
+        values.strength === 'preferred' ? entry('Weight', text(values, 'weight', { type: 'number', min: 1, max: 100, required: true }), '1 to 100, relative to other preferred rules') : null)),
   };
 }

@@ -12,18 +12,18 @@ export default function newVolume() {
   const view = {};
   const make = async (tell) => {
     const pool = db.pools.get(values.pool);
-    if (values.image) tell('Copying the image …');
+    if (values.image) tell('Copying the image…');
     const made = await send('POST', '/v1/volumes', {
       name: values.name, pool: pool.id, size_bytes: sizeOf(values.size),
       ...(pool.kind === 'local' ? { node: values.node } : {}), ...(values.image ? { image: values.image } : {}),
     });
-    say(made.warnings?.length ? made.warnings.join(' ') : `Volume ${values.name} is made`);
+    say(made.warnings?.length ? made.warnings.join(' ') : `Created volume ${values.name}`);
     location.hash = '#/volumes';
   };
   return {
     title: 'New volume',
     render() {
-      if (!need('images', 'pools')) return h('p', { class: 'empty' }, 'Asking the cluster …');
+      if (!need('images', 'pools')) return h('p', { class: 'empty' }, 'Loading…');
       const pools = [...db.pools.values()];
       values.pool ??= (pools.find((pool) => pool.name === 'default') ?? pools[0])?.id;
       const pool = db.pools.get(values.pool);
@@ -31,13 +31,13 @@ export default function newVolume() {
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/volumes' }, 'Volumes')),
         h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New volume')),
-        !pool ? h('p', { class: 'empty' }, 'Volumes are in pools, and there is none. ', h('code', {}, 'godwit pool create default'), ' makes one.')
-          : form(view, 'Make it', make,
-            entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'a to z, 0 to 9 and dashes' }), 'a to z, 0 to 9 and dashes'),
-            entry('Content', choice(values, 'image', [['', 'Empty'], ...[...db.images.values()].map((image) => [image.id, `Image ${image.name}, ${bytes(image.size_bytes)}`])])),
-            entry('Size in GiB', text(values, 'size', { type: 'number', min: values.image ? 0 : 0.001, step: 'any', required: !values.image }), values.image ? 'That of the image, if you name none' : 'Only what is written takes room'),
+        !pool ? h('p', { class: 'empty' }, 'A volume needs a storage pool. Run ', h('code', {}, 'godwit pool create default'), ' to create one.')
+          : form(view, 'Create volume', make,
+            entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), 'Lowercase letters, digits and hyphens'),
+            entry('Source', choice(values, 'image', [['', 'Empty'], ...[...db.images.values()].map((image) => [image.id, `Image ${image.name}, ${bytes(image.size_bytes)}`])])),
+            entry('Size (GiB)', text(values, 'size', { type: 'number', min: values.image ? 0 : 0.001, step: 'any', required: !values.image }), values.image ? 'Defaults to the image size' : 'Thin-provisioned: only written data uses space'),
             pools.length > 1 ? entry('Pool', choice(values, 'pool', pools.map((one) => [one.id, `${one.name}, ${one.kind}`]))) : null,
-            pool.kind === 'local' ? entry('Node', choice(values, 'node', pool.nodes.map((node) => [node.id, node.name])), 'Its disks hold the volume, so its guest runs there') : null));
+            pool.kind === 'local' ? entry('Node', choice(values, 'node', pool.nodes.map((node) => [node.id, node.name])), 'The volume is stored on this node, so its VM runs there') : null));
     },
   };
 }

@@ -19,8 +19,8 @@ function verdict() {
   const [worst, ...others] = problems;
   if (!worst) {
     const worse = loss();
-    const text = !worse?.worst ? 'No node is a member yet.' : worse.waiting ? `If ${worse.worst.name} died now, ${count(worse.waiting, 'guest')} would wait until it is back.` : 'Every guest would find a place elsewhere if a node died now.';
-    return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'All is well'), h('p', {}, text)));
+    const text = !worse?.worst ? 'No nodes have joined yet.' : worse.waiting ? `If ${worse.worst.name} fails, ${count(worse.waiting, 'VM')} will be down until it returns.` : 'The cluster has enough failover capacity for one node failure.';
+    return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'Cluster is healthy'), h('p', {}, text)));
   }
   return h('section', { class: `verdict ${worst.tone}` }, icon(worst.tone), h('div', {},
     h('h1', { tabindex: -1 }, titled(worst)), h('p', {}, worst.text),
@@ -34,24 +34,24 @@ function facts() {
   const lost = cluster.nodes.lost ?? 0;
   const off = Object.entries(cluster.guests).filter(([name]) => name !== 'running').map(([name, n]) => `${n} ${name}`);
   return h('dl', { class: 'facts strip' },
-    fact('Majority', cluster.quorum ? h('b', {}, 'Reached') : h('b', { class: 'bad' }, 'Not reached'), h('small', {}, `${needed} of ${cluster.voters.length} voters needed; ${cluster.leader ? `${cluster.leader.name.slice(0, 24)} leads` : 'nobody leads'}`)),
+    fact('Quorum', cluster.quorum ? h('b', {}, 'OK') : h('b', { class: 'bad' }, 'No quorum'), h('small', {}, `${needed} of ${cluster.voters.length} voters required; ${cluster.leader ? `leader: ${cluster.leader.name.slice(0, 24)}` : 'no leader'}`)),
     fact('Nodes', h('b', {}, `${cluster.nodes.ready ?? 0} ready`), h('small', { class: lost ? 'bad' : '' }, lost ? `${lost} lost` : 'none lost')),
-    fact('Guests', h('b', {}, `${cluster.guests.running ?? 0} running`), h('small', {}, off.length ? off.join(', ') : 'none stopped or failed')),
-    fact('If a node dies', h('b', { class: worst && !worst.survives_loss ? 'warn' : '' }, !worst ? '–' : worst.survives_loss ? 'Everything fits' : `${bytes(worst.missing_bytes)} too little`),
-      h('small', {}, worst?.worst ? `worst case: ${worst.worst.name}${worst.waiting ? `; ${worst.waiting} would wait for it` : ''}` : 'there is none yet'),
-      cluster.keep_room_for_node_loss ? h('small', {}, 'what would take that room is refused') : null));
+    fact('VMs', h('b', {}, `${cluster.guests.running ?? 0} running`), h('small', {}, off.length ? off.join(', ') : 'none stopped or failed')),
+    fact('Failover capacity', h('b', { class: worst && !worst.survives_loss ? 'warn' : '' }, !worst ? '–' : worst.survives_loss ? 'Sufficient' : `${bytes(worst.missing_bytes)} short`),
+      h('small', {}, worst?.worst ? `worst case: ${worst.worst.name}${worst.waiting ? `; ${count(worst.waiting, 'VM')} would not fail over` : ''}` : 'no nodes yet'),
+      cluster.keep_room_for_node_loss ? h('small', {}, 'N+1 enforced: changes that would use it are rejected') : null));
 }
 
-/** How far a move is, from what the cluster knows: the rest is on its own page. */
+/** How far a migration is, from what the cluster knows: the rest is on its own page. */
 const moveRow = (move) => h('li', { key: move.id }, icon('move'), h('div', {},
-  h('a', { href: to.move(move) }, move.guest.name), ` moves from ${move.source.name} to ${move.target.name}`,
-  h('small', {}, `${why(move)}, for ${span(Math.max(0, since(move.created)))}`)));
+  h('a', { href: to.move(move) }, move.guest.name), ` is migrating from ${move.source.name} to ${move.target.name}`,
+  h('small', {}, `${why(move)}, ${span(Math.max(0, since(move.created)))} elapsed`)));
 
 export const why = (move) => {
   const drain = move.reason.drain && db.operations.get(move.reason.drain.operation);
-  if (drain?.node.id === move.target.id) return `back after the drain of ${move.target.name}`;
-  if (move.reason.drain) return `because ${move.source.name} is drained`;
-  return move.reason === 'rebalance' ? 'to even out load' : `asked for by ${move.asked_by}`;
+  if (drain?.node.id === move.target.id) return `return after the drain of ${move.target.name}`;
+  if (move.reason.drain) return `drain of ${move.source.name}`;
+  return move.reason === 'rebalance' ? 'rebalancing' : `requested by ${move.asked_by}`;
 };
 
 export function drainShare(drain) {
@@ -65,8 +65,8 @@ function drainRow(drain) {
   const { gone, left, share } = drainShare(drain);
   return h('li', { key: drain.id }, icon(drain.blockers.length ? 'warn' : 'move'), h('div', {},
     h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), drain.state === 'paused' ? ', paused' : '',
-    bar(share, `${gone} of ${gone + left} guests moved`),
-    h('small', {}, `${gone} of ${count(gone + left, 'guest')} moved`, drain.blockers.length ? `; held up by ${list(drain.blockers.map((one) => one.guest.name))}` : '')));
+    bar(share, `${gone} of ${gone + left} VMs migrated`),
+    h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated`, drain.blockers.length ? `; blocked by ${list(drain.blockers.map((one) => one.guest.name))}` : '')));
 }
 
 function happening() {
@@ -75,17 +75,17 @@ function happening() {
   const starting = [...db.guests.values()].filter((guest) => guest.state === 'starting');
   const rows = [
     ...drains.map(drainRow), ...moves.slice(0, 8).map(moveRow),
-    ...starting.slice(0, 8).map((guest) => h('li', { key: guest.id }, icon('wait'), h('div', {}, link('guest', guest), ` starts on ${guest.node?.name}`))),
+    ...starting.slice(0, 8).map((guest) => h('li', { key: guest.id }, icon('wait'), h('div', {}, link('guest', guest), ` is starting on ${guest.node?.name}`))),
   ];
   const more = moves.length + starting.length - Math.min(8, moves.length) - Math.min(8, starting.length);
-  return h('section', { class: 'panel', 'aria-labelledby': 'now' }, h('h2', { id: 'now' }, 'Now'),
-    rows.length ? h('ul', { class: 'rows' }, rows) : h('p', { class: 'empty' }, 'Nothing moves, starts or is drained.'),
+  return h('section', { class: 'panel', 'aria-labelledby': 'now' }, h('h2', { id: 'now' }, 'In progress'),
+    rows.length ? h('ul', { class: 'rows' }, rows) : h('p', { class: 'empty' }, 'No migrations, drains or VM starts in progress.'),
     more > 0 ? h('a', { class: 'more', href: '#/moves' }, `${more} more`) : null);
 }
 
 function latest() {
   const last = fold(db.events.slice(-60)).filter(({ event }) => !db.migrations.get(event.object.id) || db.migrations.get(event.object.id).ended).slice(0, 6);
-  return h('section', { class: 'panel', 'aria-labelledby': 'latest' }, h('h2', { id: 'latest' }, 'Lately'),
+  return h('section', { class: 'panel', 'aria-labelledby': 'latest' }, h('h2', { id: 'latest' }, 'Recent events'),
     h('ul', { class: 'rows plain' }, last.map((entry) => h('li', { key: `${entry.first.revision}${entry.first.message}` }, h('div', {}, h('span', { class: 'what' }, entryText(entry)), h('small', {}, `${entry.first.actor}, ${ago(since(entry.event.at))}`))))),
     h('a', { class: 'more', href: '#/events' }, 'All events'));
 }
@@ -97,14 +97,14 @@ function nodeRow(node, guests) {
   const cpus = node.cpus * (db.settings.overcommit.cpu_permille / 1000);
   const name = nodeState(node);
   return h('li', { key: node.id, class: `host ${name}` },
-    h('div', { class: 'who' }, h('a', { href: to.node(node) }, node.name), name === 'ready' ? h('small', { title: `Fails together with all that is in ${node.failure_domain}` }, node.failure_domain) : state(name)),
+    h('div', { class: 'who' }, h('a', { href: to.node(node) }, node.name), name === 'ready' ? h('small', { title: `Failure domain: ${node.failure_domain}` }, node.failure_domain) : state(name)),
     berths(node, all, usage),
     h('dl', {},
-      fact('Promised', percent(share)),
+      fact('Allocated', percent(share)),
       usage ? fact('In use', percent(1 - usage.available_bytes / node.memory_bytes)) : null,
       fact('vCPUs', `${node.used_vcpus} of ${cpus}`),
       usage ? fact('Load', percent(usage.load_permille / 1000 / node.cpus)) : null,
-      fact('Guests', String(node.guests))));
+      fact('VMs', String(node.guests))));
 }
 
 export default function overview() {
@@ -118,8 +118,8 @@ export default function overview() {
         h('div', { class: 'columns' },
           h('section', { class: 'nodes', 'aria-labelledby': 'nodes' },
             h('header', {}, h('h2', { id: 'nodes' }, 'Nodes'),
-              h('p', { class: 'key', 'aria-hidden': 'true' }, h('i', { class: 'berth' }), 'promised to a guest', h('i', { class: 'berth comes' }), 'coming', h('i', { class: 'berth leaves' }), 'leaving', db.can('usage') ? [h('i', { class: 'line' }), 'in use'] : null)),
-            nodes.length ? h('ul', {}, nodes.map((node) => nodeRow(node, guests))) : h('p', { class: 'empty' }, 'No node is a member yet.')),
+              h('p', { class: 'key', 'aria-hidden': 'true' }, h('i', { class: 'berth' }), 'allocated to a VM', h('i', { class: 'berth comes' }), 'incoming', h('i', { class: 'berth leaves' }), 'outgoing', db.can('usage') ? [h('i', { class: 'line' }), 'in use'] : null)),
+            nodes.length ? h('ul', {}, nodes.map((node) => nodeRow(node, guests))) : h('p', { class: 'empty' }, 'No nodes have joined yet.')),
           h('div', { class: 'aside' }, happening(), latest())));
     },
   };

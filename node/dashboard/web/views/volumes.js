@@ -8,35 +8,35 @@ import { act, ask, button, link } from '../ui.js';
 const byName = (map) => [...map.values()].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
 
 async function remove(volume) {
-  const sure = await ask({ title: `Delete volume ${volume.name}?`, text: 'All that is on it is lost.', yes: 'Delete it', danger: true });
-  if (sure !== null) act('DELETE', `/v1/volumes/${volume.id}`, null, `${volume.name} is being deleted`);
+  const sure = await ask({ title: `Delete volume ${volume.name}?`, text: 'All data on the volume will be lost.', yes: 'Delete volume', danger: true });
+  if (sure !== null) act('DELETE', `/v1/volumes/${volume.id}`, null, `Deleting volume ${volume.name}`);
 }
 
 const row = (volume) => h('tr', { key: volume.id },
   h('th', { scope: 'row' }, volume.name), h('td', { class: 'n' }, bytes(volume.size_bytes)),
   h('td', {}, volume.pool.name, volume.node ? [' on ', link('node', volume.node)] : null),
-  h('td', {}, volume.deleting ? 'is being deleted' : volume.attached ? link('guest', volume.attached) : 'no guest'),
+  h('td', {}, volume.deleting ? 'Deleting' : volume.attached ? link('guest', volume.attached) : 'Not attached'),
   h('td', { class: 'n' }, volume.attached || volume.deleting ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
 
 export default function volumes() {
   return {
     title: 'Volumes',
     render() {
-      if (!need('volumes', 'images', 'pools')) return h('p', { class: 'empty' }, 'Asking the cluster …');
+      if (!need('volumes', 'images', 'pools')) return h('p', { class: 'empty' }, 'Loading…');
       return h('div', { class: 'page' },
-        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Volumes'), h('p', {}, 'Disks of guests. They stay when their guest is deleted.')),
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Volumes'), h('p', {}, 'Volumes are VM disks. Deleting a VM keeps its volumes.')),
           h('a', { class: 'button primary', href: '#/new/volume' }, 'New volume')),
         h('div', { class: 'columns' },
           db.volumes.size ? h('div', { class: 'scroll' }, h('table', { class: 'plain' },
-            h('thead', {}, h('tr', {}, ['Volume', 'Size', 'Pool', 'Guest', ''].map((text) => (text ? h('th', { scope: 'col', class: text === 'Size' ? 'n' : '' }, text) : h('td', {}))))),
-            h('tbody', {}, byName(db.volumes).map(row)))) : h('p', { class: 'empty' }, 'There is no volume yet.'),
+            h('thead', {}, h('tr', {}, ['Volume', 'Size', 'Pool', 'VM', ''].map((text) => (text ? h('th', { scope: 'col', class: text === 'Size' ? 'n' : '' }, text) : h('td', {}))))),
+            h('tbody', {}, byName(db.volumes).map(row)))) : h('p', { class: 'empty' }, 'No volumes yet.'),
           h('div', { class: 'aside' },
             h('section', { 'aria-labelledby': 'images' }, h('h2', { id: 'images' }, 'Images'),
-              db.images.size ? h('ul', { class: 'rows' }, byName(db.images).map((image) => h('li', { key: image.id }, h('div', {}, image.name, h('small', {}, `${bytes(image.size_bytes)}, brought in at ${image.home.name}`)))))
-                : h('p', { class: 'empty' }, 'None. ', h('code', {}, 'godwit image import FILE'), ' brings one in.')),
+              db.images.size ? h('ul', { class: 'rows' }, byName(db.images).map((image) => h('li', { key: image.id }, h('div', {}, image.name, h('small', {}, `${bytes(image.size_bytes)}, imported on ${image.home.name}`)))))
+                : h('p', { class: 'empty' }, 'No images yet. Run ', h('code', {}, 'godwit image import FILE'), ' to add one.')),
             h('section', { 'aria-labelledby': 'pools' }, h('h2', { id: 'pools' }, 'Pools'),
               h('ul', { class: 'rows' }, byName(db.pools).map((pool) => h('li', { key: pool.id }, h('div', {}, pool.name,
-                h('small', {}, `${pool.kind === 'shared' ? 'shared by' : 'on the disks of'} ${pool.nodes.map((node) => node.name).join(', ') || 'no node'}`)))))))));
+                h('small', {}, `${pool.kind === 'shared' ? 'shared' : 'local'} storage on ${pool.nodes.map((node) => node.name).join(', ') || 'no nodes'}`)))))))));
     },
   };
 }
