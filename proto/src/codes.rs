@@ -45,111 +45,111 @@ macro_rules! codes {
 }
 
 codes! {
-    /// Anything without a code of its own.
+    /// An error occurred that has no specific code.
     Other = 1,
-    /// The command line is wrong.
+    /// The command line is invalid.
     Usage = 2,
-    /// The guest's configuration is invalid.
+    /// The VM configuration is invalid.
     ConfigInvalid = 10,
     /// The kernel image cannot be read or booted.
     KernelImage = 11,
-    /// The initial RAM disk cannot be read or does not fit.
+    /// The initrd cannot be read or does not fit in memory.
     Initrd = 12,
-    /// A disk is missing, unreadable, or locked by another guest.
+    /// A disk is missing, unreadable, or locked by another VM.
     Disk = 13,
-    /// A tap interface is missing, taken, or not permitted.
+    /// A tap interface is missing or in use, or access to it is denied.
     Tap = 14,
-    /// `/dev/kvm` is missing or not permitted.
+    /// `/dev/kvm` is missing, or access to it is denied.
     KvmUnavailable = 15,
-    /// KVM lacks a capability that the guest needs.
+    /// KVM lacks a capability that the VM requires.
     KvmCapability = 16,
-    /// A snapshot is incomplete, damaged, or does not fit the machine.
+    /// A snapshot is incomplete, corrupt, or incompatible with the machine.
     SnapshotInvalid = 17,
-    /// A snapshot is from a newer build.
+    /// A snapshot was created by a newer version of Godwit.
     SnapshotNewer = 18,
     /// Guest memory cannot be allocated or mapped.
     Memory = 19,
     /// The guest crashed (triple fault).
     GuestCrashed = 20,
-    /// KVM reported an internal error or an unknown exit.
+    /// KVM reported an internal error or an unknown exit reason.
     KvmInternal = 21,
-    /// A disk failed while the guest ran.
+    /// A disk failed while the VM was running.
     DiskIo = 22,
-    /// The peer broke the protocol or speaks no common version.
+    /// The peer violated the protocol or supports no common protocol version.
     PeerProtocol = 23,
-    /// The guest is not in a state that allows this.
+    /// The VM's current state does not allow this operation.
     WrongState = 24,
     /// A snapshot cannot be written.
     SnapshotWrite = 25,
     /// A serial port or console cannot be connected.
     Console = 26,
-    /// The guest process is in a jail and cannot access directories.
+    /// The VM process is jailed and cannot access directories.
     InJail = 27,
-    /// The target cannot take the guest; every reason is listed.
+    /// The target rejected the VM; all reasons are listed.
     Refused = 40,
-    /// The target lacks CPU features that the guest sees.
+    /// The target lacks CPU features that the VM requires.
     CpuIncompatible = 41,
-    /// The target cannot offer a device that the guest has.
+    /// The target cannot provide one of the VM's devices.
     DeviceIncompatible = 42,
-    /// The migration was cancelled; the guest runs on at the source.
+    /// The migration was canceled; the VM keeps running on the source.
     Cancelled = 43,
-    /// The migration timed out; the guest runs on at the source.
+    /// The migration timed out; the VM keeps running on the source.
     TimedOut = 44,
-    /// The link to the peer was lost; the guest runs on at the source.
+    /// The connection to the peer was lost; the VM keeps running on the source.
     LinkLost = 45,
-    /// Memory at the target differs from memory at the source.
+    /// Memory on the target differs from memory on the source.
     MemoryDiffers = 46,
-    /// The guest is being migrated already, or to itself.
+    /// The VM is already being migrated, or the target is the same as the source.
     AlreadyMigrating = 47,
-    /// The target may run the guest, but cannot be reached.
+    /// The VM may be running on the target, but the target is unreachable.
     Unconfirmed = 48,
-    /// The source handed the guest over, but the target never ran it.
+    /// The source handed over the VM, but the target never started it.
     NeverStarted = 49,
-    /// The source was lost while it had pages that the running guest still needs.
+    /// The source was lost before it sent all pages that the running VM needs.
     PagesLost = 50,
-    /// The guest at the source is paused and cannot be resumed.
+    /// The VM is paused on the source and cannot be resumed.
     SourceStuck = 51,
-    /// This was only a forecast; the guest stays.
+    /// Only a forecast was requested; the VM was not migrated.
     OnlyForecast = 52,
-    /// There is no such object.
+    /// The object does not exist.
     NotFound = 60,
-    /// The name or id is taken.
+    /// The name or ID is already in use.
     AlreadyExists = 61,
     /// The object has changed since it was read.
     Conflict = 62,
-    /// No node can take the guest; every reason is listed.
+    /// No node can run the VM; all reasons are listed.
     Unschedulable = 63,
-    /// The cluster has as many of these as it can hold.
+    /// The cluster has reached its limit for this type of object.
     LimitReached = 64,
-    /// The request asks for something impossible.
+    /// The request is invalid or cannot be satisfied.
     RequestInvalid = 65,
     /// The object is still in use.
     InUse = 66,
-    /// The guest belongs to a later epoch; this copy must not run.
+    /// The VM has a newer epoch; this stale instance must not run.
     StaleEpoch = 67,
-    /// Too many migrations are under way.
+    /// Too many migrations are in progress.
     MigrationLimit = 68,
     /// The node is not ready.
     NodeNotReady = 69,
-    /// The idempotency key was used for another request.
+    /// The idempotency key was already used for a different request.
     KeyReused = 70,
-    /// No leader has a quorum; nothing was changed, or the outcome is unknown.
+    /// The cluster has no quorum; nothing was changed, or the outcome is unknown.
     NoQuorum = 71,
-    /// The token is expired, used, or not of this cluster.
+    /// The token has expired, was already used, or belongs to another cluster.
     TokenInvalid = 72,
-    /// The node holds no live lease, so the guest may not run on it.
+    /// The node has no valid lease, so it cannot run the VM.
     NoLease = 73,
-    /// No daemon answers.
+    /// The daemon is not running or not responding.
     NoDaemon = 74,
-    /// There is too much to do at once, or it takes too long.
+    /// There are too many concurrent operations, or the operation took too long.
     Busy = 75,
-    /// The store of the control plane cannot be read or written.
+    /// The control plane store cannot be read or written.
     Store = 76,
     /// The node is not a member of the cluster.
     NotMember = 77,
-    /// A certificate is missing, expired, not valid yet, or not of this cluster.
+    /// A certificate is missing, expired, not yet valid, or from another cluster.
     CertificateInvalid = 78,
-    /// Too little room would be left for the loss of a node.
+    /// The operation would leave too little failover capacity (N+1).
     NoRoomForNodeLoss = 79,
 }
 
@@ -260,7 +260,10 @@ mod tests {
             assert!(!code.meaning().is_empty(), "{code:?}");
         }
         let meaning = ErrorCode::CpuIncompatible.meaning();
-        assert_eq!(meaning, "The target lacks CPU features that the guest sees");
+        assert_eq!(
+            meaning,
+            "The target lacks CPU features that the VM requires"
+        );
     }
 
     #[test]

@@ -23,9 +23,9 @@ Examples:
   godwit bench migrate --to ... --token - --times 20 --memory 4G \\
       --dirty 1G --rate 50000 --pattern zipf --mode pre-copy
 
-The result describes both hosts and the link between them, with the built-in test
-guest. The blackout is as the source sees it: from its order to pause the guest
-until it knows that the guest runs at the target.";
+The benchmark uses the built-in test guest and measures both hosts and the link
+between them. Downtime is measured on the source, from the request to pause the VM
+until the source learns that the VM is running on the target.";
 
 /// Benchmark this host
 #[derive(Subcommand, Debug)]
@@ -41,36 +41,34 @@ impl Bench {
     }
 }
 
-/// Move test guests to a `godwit receive --bench`, one after the other, and summarise their
-/// receipts
+/// Migrate test VMs to `godwit receive --bench` one at a time, and summarize the migration reports
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct BenchMigrate {
-    /// Where `godwit receive --bench` listens [default: what the token names]; up to 8, repeated or separated
-    /// by commas
+    /// Address of `godwit receive --bench`; up to 8, repeated or comma-separated [default: the addresses in the token]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = address::of_other)]
     to: Vec<String>,
     #[command(flatten)]
     token: TokenArgs,
-    /// Number of guests to move, 1 to 1000
+    /// Number of VMs to migrate, 1 to 1000
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     times: u32,
-    /// Memory of each guest
+    /// Memory per VM
     #[arg(long, value_name = "SIZE", default_value = "1G")]
     memory: Size,
-    /// Number of vCPUs of each guest
+    /// Number of vCPUs per VM
     #[arg(long, value_name = "N", default_value_t = 1)]
     cpus: u32,
-    /// Memory that each guest keeps writing, before and during its move
+    /// Amount of memory that each guest keeps dirtying, before and during its migration
     #[arg(long, value_name = "SIZE", default_value = "256M")]
     dirty: Size,
-    /// Pages that each guest writes per second; 0: as many as it can
+    /// Dirty rate of each guest, in pages per second; 0 means unlimited
     #[arg(long, value_name = "PAGES", default_value_t = 10_000)]
     rate: u64,
     /// Order in which the guest writes pages
     #[arg(long, value_enum, value_name = "ORDER", default_value_t = Pattern::Seq)]
     pattern: Pattern,
-    /// Rewrite whole pages with this percentage of random words, instead of changing 8 bytes of each page
+    /// Overwrite whole pages with this percentage of random words, instead of changing 8 bytes per page
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     entropy: Option<u8>,
     #[command(flatten)]

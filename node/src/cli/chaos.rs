@@ -10,10 +10,10 @@ pub(super) const HEADING: &str = "Chaos testing";
 /// The help of `--inject` at `side`.
 pub(super) fn inject_help(side: Side) -> String {
     let mut help = format!(
-        "Inject a fault into the migration at a step of the {side}; may be repeated\n\n\
-         STEP is the first time that the migration reaches the step, STEP@N the Nth. FAULT is one of\n  {}\n\
-         with a TIME such as 500ms or 2s. `error`, `disk-full` and `out-of-memory` fail the step, `cancel` cancels the \
-         migration, `delay` delays the step, `cut` drops all traffic silently, as a dead network does, and `kill` kills \
+        "Inject a fault at a migration step on the {side}; repeatable\n\n\
+         STEP triggers the first time the migration reaches the step, STEP@N the Nth time. FAULT is one of\n  {}\n\
+         where TIME is, for example, 500ms or 2s. `error`, `disk-full` and `out-of-memory` fail the step, `cancel` cancels the \
+         migration, `delay` delays the step, `cut` silently drops all traffic, like a network outage, and `kill` kills \
          the process with SIGKILL. Each fault is injected once. Steps:\n",
         Fault::FORMS.join("  ")
     );

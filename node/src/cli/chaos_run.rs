@@ -22,26 +22,26 @@ use super::session::{default_socket, print};
 
 const MAX_SCENARIO_BYTES: u64 = 16 << 20;
 
-/// Test a cluster with random operations and faults, and check that nothing is lost
+/// Test a cluster with random operations and faults, and verify that nothing is lost
 #[derive(Debug, Subcommand)]
 pub(super) enum Chaos {
     Run(Run),
     Replay(Replay),
 }
 
-/// Run random operations and faults on a throwaway cluster on this machine, or canaries on your own cluster
+/// Run random operations and faults on a temporary local cluster, or run canary VMs on your own cluster
 ///
-/// Exits with code 1 after a violation, keeps the logs, and writes a scenario file for `godwit chaos replay`.
+/// If a check is violated, exits with code 1, keeps the logs, and writes a scenario file for `godwit chaos replay`.
 #[derive(Args, Debug)]
 pub(super) struct Run {
-    /// How long to run, such as 30s, 5m or 2h; the final checks come after that
+    /// How long to run, such as 30s, 5m or 2h, not counting the final checks
     #[arg(long, value_name = "TIME", default_value = "1m", value_parser = parse_duration)]
     duration: Duration,
-    /// Seed from which the steps are drawn [default: random]
+    /// Seed for generating the steps [default: random]
     #[arg(long, value_name = "SEED")]
     seed: Option<Seed>,
-    /// Faults to inject, separated by commas: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node,
-    /// reboot, partition, delay, loss, and with root power-cut, full-disk, slow-disk [default: all]
+    /// Comma-separated faults to inject: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node, reboot,
+    /// partition, delay, loss; as root, also power-cut, full-disk, slow-disk [default: all]
     #[arg(
         long,
         value_name = "LIST",
@@ -63,11 +63,11 @@ pub(super) struct Run {
     canaries: u16,
     #[command(flatten)]
     common: Common,
-    /// Test the cluster that this machine belongs to, on its nodes with the label chaos=allow. Without --node, the
-    /// only faults are migrations that are cancelled or time out
+    /// Test this host's cluster, using the nodes labeled chaos=allow. Without --node, the only faults are canceled and
+    /// timed-out migrations
     #[arg(long, help_heading = "Your own cluster", conflicts_with_all = ["dir", "processor", "shrink"])]
     cluster: bool,
-    /// Print the plan and change nothing
+    /// Print the plan without changing anything
     #[arg(long, help_heading = "Your own cluster", requires = "cluster")]
     dry_run: bool,
     /// Also migrate this VM; repeatable
@@ -78,8 +78,8 @@ pub(super) struct Run {
         requires = "cluster"
     )]
     vm: Vec<String>,
-    /// Also freeze the daemon of this node during migrations, for up to a quarter of a lease. This interrupts the NAT
-    /// network of all its VMs. Run the command there, as root
+    /// Also freeze this node's daemon during migrations, for up to a quarter of the lease duration. This interrupts NAT
+    /// networking for all VMs on the node. Run the command on that node, as root
     #[arg(
         long,
         value_name = "NAME",
@@ -95,7 +95,7 @@ pub(super) struct Run {
         requires = "cluster"
     )]
     probe: Option<String>,
-    /// Socket of the daemon [default: as for other commands]
+    /// Daemon socket [default: the same as for other commands]
     #[arg(
         long,
         value_name = "PATH",
@@ -105,10 +105,10 @@ pub(super) struct Run {
     socket: Option<PathBuf>,
 }
 
-/// Run a scenario file on a throwaway cluster on this machine
+/// Run a scenario file on a temporary local cluster
 #[derive(Args, Debug)]
 pub(super) struct Replay {
-    /// The scenario
+    /// Scenario file
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
@@ -120,13 +120,13 @@ struct Common {
     /// Write a report: FILE.html (timeline), FILE.json or FILE.xml (JUnit); repeatable
     #[arg(long, value_name = "FILE")]
     report: Vec<PathBuf>,
-    /// How long after healing all VMs must be running
+    /// Time within which all VMs must be running again after the faults are cleared
     #[arg(long, value_name = "TIME", default_value = "90s", value_parser = parse_duration)]
     recovery_timeout: Duration,
-    /// How long to keep trying shorter scenarios after a violation; 0 to skip that
+    /// How long to search for a shorter scenario after a violation; 0 skips the search
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
     shrink: Duration,
-    /// Directory below which the run keeps its files [default: the temporary directory]
+    /// Parent directory for the run's files [default: the temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     #[command(flatten)]

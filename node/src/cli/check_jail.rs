@@ -8,13 +8,13 @@ use clap::Args;
 use godwit_vmm::jail::{self, Room};
 use godwit_vmm::processor::Processor;
 
-/// Enter the jail of a guest process, and print a line for each part that is missing
+/// Enter a VM process jail, and print one line for each missing protection
 #[derive(Args, Debug)]
 pub(super) struct CheckJail {
-    /// Empty directory in which to mount the jail's root
+    /// Empty directory to mount the jail's root on
     #[arg(value_name = "DIR")]
     at: PathBuf,
-    /// User id to take in the jail
+    /// User ID to use in the jail
     #[arg(long, value_name = "NUMBER")]
     user: u32,
 }

@@ -26,7 +26,7 @@ use godwit_peers::peers;
 use godwit_system::address;
 use godwit_system::shell;
 
-/// Create a cluster, add machines to it, and show its state
+/// Create a cluster, add nodes, and show cluster status
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
     Status(Status),
@@ -66,28 +66,28 @@ const UNITS: [&str; 2] = [
 /// Options that describe this machine as a node.
 #[derive(Args, Debug)]
 struct NodeArgs {
-    /// Directory of the node's files
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
-    /// Address that other nodes reach this one at (UDP)
+    /// Address to listen on for other nodes (UDP)
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = address::to_listen)]
     listen: SocketAddr,
-    /// Address under which other nodes see this one, if it differs from --listen
+    /// Address that other nodes use to reach this node, if different from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Address at which it offers the API over TLS (TCP), for `godwit --api` on other machines
+    /// Address to serve the API on over TLS (TCP), for `godwit --api` on other machines
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = address::to_listen)]
     listen_api: Option<SocketAddr>,
-    /// Address at which it offers its metrics to everybody who reaches it (TCP), for Prometheus
+    /// Address to serve Prometheus metrics on (TCP), without authentication
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = address::to_listen)]
     listen_metrics: Option<SocketAddr>,
-    /// Name of the node: a-z, 0-9 and dashes [default: this host's name, without its domain]
+    /// Node name: a-z, 0-9 and dashes [default: the hostname without its domain]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Name of the part that fails together with the node, such as a rack or a power feed
+    /// Failure domain of the node, such as a rack or a power feed
     #[arg(long, value_name = "NAME", default_value = "")]
     failure_domain: String,
-    /// Label of the node; may be repeated
+    /// Node label; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<Assignment>,
 }
@@ -168,16 +168,16 @@ impl NodeArgs {
     }
 }
 
-/// Create a cluster, with this machine as its first node
+/// Create a cluster with this host as its first node
 #[derive(Args, Debug)]
 pub(super) struct Init {
     #[command(flatten)]
     node: NodeArgs,
-    /// Name of the cluster
+    /// Cluster name
     #[arg(long, value_name = "NAME", default_value = "godwit")]
     cluster_name: String,
-    /// Use short leases: guests of a lost node are started elsewhere after 3 s instead of 10 s. For
-    /// networks and hosts that never stall for a second
+    /// Use short leases: VMs on a failed node restart elsewhere after 3 s instead of 10 s. Only for networks and hosts
+    /// that never stall for a second
     #[arg(long)]
     fast_leases: bool,
 }
@@ -208,16 +208,16 @@ impl Init {
     }
 }
 
-/// Print a token with which one machine can join the cluster
+/// Print a join token for one new node
 ///
-/// The token can be used once, until it expires. Run this on a node that votes; its daemon must run
-/// when the machine joins.
+/// The token is single-use and expires. Run this command on a voter, whose daemon must be running when the new node
+/// joins.
 #[derive(Args, Debug)]
 pub(super) struct Token {
-    /// Directory of the node's files
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
-    /// How long the token is valid, in minutes
+    /// Token lifetime, in minutes
     #[arg(long, value_name = "MINUTES", default_value_t = 60)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=10_080))]
     valid: u64,
@@ -244,11 +244,10 @@ impl Token {
     }
 }
 
-/// Make this machine a node of the cluster that the token is from
+/// Join this host to the cluster that issued the token
 #[derive(Args, Debug)]
 pub(super) struct Join {
-    /// The token that `godwit cluster token` printed; `-` reads it from standard input, where other users of this
-    /// machine cannot see it
+    /// Join token from `godwit cluster token`; `-` reads it from stdin, which hides it from other users on this host
     #[arg(required_unless_present = "token_file")]
     token: Option<String>,
     /// Read the token from this file

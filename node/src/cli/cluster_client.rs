@@ -12,24 +12,23 @@ use godwit_peers::identity::{ClientIdentity, Credentials, IdentityError};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Create an identity for a client that uses the API over TLS from another machine
+/// Create a client identity for remote API access over TLS
 ///
-/// Writes a file with a certificate, its key and the certificate of the cluster's authority. Anyone
-/// who has the file can do everything in the cluster until it expires, and it cannot be revoked.
-/// Run this command on a node that votes.
+/// Writes a file containing a certificate, its private key and the cluster's CA certificate. Anyone who has the file has
+/// full control of the cluster until the certificate expires. It cannot be revoked. Run this command on a voter.
 #[derive(Args, Debug)]
 pub(super) struct Client {
-    /// Name of the client, which events show too
+    /// Client name, which also appears in events
     #[arg(value_name = "NAME")]
     name: String,
-    /// Directory of the node's files
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
-    /// How long the identity is valid, in days
+    /// Certificate lifetime, in days
     #[arg(long, value_name = "DAYS", default_value_t = 30)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=3_650))]
     valid: u64,
-    /// File to write, which must not exist [default: NAME.pem]
+    /// Output file, which must not exist [default: NAME.pem]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }

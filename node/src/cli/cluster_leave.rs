@@ -13,12 +13,10 @@ use super::confirm::Confirm;
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::waiting::{Wait, tell_on_interrupt};
 
-/// Take this machine's node out of the cluster: its guests are moved away, and another node gets
-/// its vote
+/// Remove this node from the cluster, migrating its VMs and transferring its vote to another node
 ///
-/// The daemon ends when the node has left. Leaving continues without this command, and after a
-/// restart of the daemon; `godwit node uncordon` cancels it. A guest that cannot be moved runs on and
-/// delays the end.
+/// The daemon exits once the node has left. The operation continues if this command exits or the daemon restarts; cancel
+/// it with `godwit node uncordon`. A VM that cannot be migrated keeps running and delays completion.
 #[derive(Args, Debug)]
 pub(super) struct Leave {
     #[command(flatten)]

@@ -12,58 +12,57 @@ use hyper::Method;
 use super::session::{Reach, Session};
 use super::table::Facts;
 
-/// Show the settings of the whole cluster, or change those that are given as options
+/// Show cluster-wide settings, or change the ones given as options
 #[derive(Args, Debug)]
 pub(super) struct SettingsArgs {
     #[command(flatten)]
     reach: Reach,
-    /// Name of the cluster
+    /// Cluster name
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
-    /// How to choose among the nodes that can take a guest
+    /// Scheduling strategy for choosing among the eligible nodes
     #[arg(long, value_enum, value_name = "HOW")]
     strategy: Option<StrategyArg>,
-    /// vCPUs that guests can have for each processor of a node, such as 4 or 1.5
+    /// CPU overcommit ratio: vCPUs per host CPU, such as 4 or 1.5
     #[arg(long, value_name = "RATIO")]
     cpu_overcommit: Option<Ratio>,
-    /// Memory that guests can have for each byte of a node's memory, such as 1.2
+    /// Memory overcommit ratio: VM memory per byte of host memory, such as 1.2
     #[arg(long, value_name = "RATIO")]
     memory_overcommit: Option<Ratio>,
-    /// Most migrations at a time in which one node takes part
+    /// Maximum concurrent migrations per node, incoming and outgoing combined
     #[arg(long, value_name = "NUMBER")]
     migrations_per_node: Option<u32>,
-    /// Most migrations at a time in the whole cluster
+    /// Maximum concurrent migrations in the cluster
     #[arg(long, value_name = "NUMBER")]
     migrations_per_cluster: Option<u32>,
-    /// Duration of leases that are granted from now on
+    /// Duration of newly granted leases
     #[arg(long, value_enum, value_name = "PROFILE")]
     leases: Option<LeasesArg>,
-    /// Refuse what would leave too little room to restart the guests of a lost node on the others: to start guests, to
-    /// drain, cordon or remove nodes. A single command does it nevertheless with --force
+    /// Reserve failover capacity (N+1): reject VM starts and node drains, cordons and removals that would leave too
+    /// little capacity to restart the VMs of a failed node. Use --force on those commands to override
     #[arg(long, value_enum, value_name = "on|off", hide_possible_values = true)]
     keep_room_for_node_loss: Option<Switch>,
-    /// Give guests that are started from now on all CPU features that the present members have in common. Use it
-    /// after the last machine with fewer features was removed
+    /// Raise the CPU baseline to all features that the current nodes have in common, for VMs started afterward. Use this
+    /// after removing the last node with fewer features
     #[arg(long)]
     raise_cpu_baseline: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum StrategyArg {
-    /// The fullest node
+    /// Prefer the most allocated node
     Pack,
-    /// The emptiest node
+    /// Prefer the least allocated node
     Spread,
-    /// Of the emptiest nodes, the one whose resources are then used most evenly
+    /// Among the least allocated nodes, prefer the one whose resources would be used most evenly
     Balanced,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum LeasesArg {
-    /// Guests of a lost node are started elsewhere after 10 s
+    /// VMs on a failed node restart elsewhere after 10 s
     Default,
-    /// Guests of a lost node are started elsewhere after 3 s; for networks and hosts that never
-    /// stall for a second
+    /// VMs on a failed node restart elsewhere after 3 s; only for networks and hosts that never stall for a second
     Fast,
 }
 

@@ -13,7 +13,7 @@ use super::text::{age, names};
 /// Nodes or machines that are named in a line; the others are counted.
 const MAX_SHOWN: usize = 10;
 
-/// Show the state of the cluster as this node sees it, also without a majority
+/// Show this node's view of the cluster status, even without quorum
 #[derive(Args, Debug)]
 pub(super) struct Status {
     #[command(flatten)]

@@ -9,12 +9,13 @@ use super::Cli;
 use super::output::Output;
 use super::session::print;
 
-/// Print the completions of a shell for this command line
+/// Generate a shell completion script
 ///
-/// For this terminal: `source <(godwit completions bash)`. The Debian package installs those of bash, zsh and fish.
+/// To enable completion in the current shell, run `source <(godwit completions bash)`. The Debian package installs
+/// completions for bash, zsh and fish.
 #[derive(Args, Debug)]
 pub(super) struct Completions {
-    /// The shell that is to complete commands and options
+    /// Shell to generate the script for
     shell: Shell,
 }
 

@@ -8,7 +8,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 /// Whether to ask first.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct Confirm {
-    /// Do not ask. Without a terminal, nothing is asked anyway
+    /// Skip the confirmation prompt. There is no prompt without a terminal
     #[arg(short, long)]
     yes: bool,
 }

@@ -24,28 +24,28 @@ pub(super) const DATA_DIR: &str = "/var/lib/godwit";
 
 /// Options of the daemon.
 #[derive(Args, Debug)]
-#[command(next_help_heading = "Running this machine's node")]
+#[command(next_help_heading = "Running the node daemon")]
 pub(super) struct Daemon {
-    /// Directory of the node, which `godwit cluster init` or `godwit cluster join` created
+    /// Data directory of the node, created by `godwit cluster init` or `godwit cluster join`
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
-    /// Group whose members can use the API's socket too, and so do everything in the cluster
+    /// Group that can also use the API socket, which gives its members full control of the cluster
     #[arg(long, value_name = "GROUP")]
     socket_group: Option<Group>,
-    /// Offer the API over TLS at this address (TCP) too, in place of the one in the node's config.json
+    /// Also serve the API over TLS on this address (TCP); overrides the node's config.json
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = address::to_listen)]
     listen_api: Option<SocketAddr>,
-    /// The directories that clients of the API may name files from, as pools, kernels and initrds, in place of those in
-    /// the node's config.json [default: all but the system's, and hidden ones]
+    /// Allowed paths for the pools, kernels and initrds that API clients specify; overrides the node's config.json
+    /// [default: all except system and hidden directories]
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
     guest_files: Option<Vec<PathBuf>>,
-    /// Let this machine become a member although its processors lack features that guests are promised. Guests
-    /// that are started from then on get fewer features, and guests that run already cannot move here
+    /// Let this host join even if its CPUs lack features of the cluster's CPU baseline. VMs started afterward get fewer
+    /// features, and VMs that are already running cannot migrate to this host
     #[arg(long)]
     lower_cpu_baseline: bool,
     #[command(flatten)]
     processor: ProcessorArg,
-    /// Start guest processes without a jail, to find out whether the jail causes a problem
+    /// Start VM processes without a jail, to check whether the jail is causing a problem
     #[arg(long)]
     no_jail: bool,
     /// Log level: off, error, warn, info, debug or trace

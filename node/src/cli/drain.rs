@@ -28,48 +28,48 @@ const MAX_SHOWN: usize = 8;
 
 #[derive(Args, Debug)]
 pub(super) struct Drain {
-    /// The node, by name or id
+    /// Node name or ID
     #[arg(value_name = "NODE")]
     node: String,
-    /// Show where each guest would go, and do nothing
+    /// Show the target node for each VM without changing anything
     #[arg(long, visible_alias = "dry-run", group = "what")]
     plan: bool,
-    /// Begin no further move; those that have begun are finished
+    /// Pause the drain; migrations in progress complete, but no new ones start
     #[arg(long, group = "what")]
     pause: bool,
-    /// Go on with a paused drain
+    /// Resume a paused drain
     #[arg(long, group = "what")]
     resume: bool,
-    /// End the drain; the guests stay where they are, and the node stays cordoned
+    /// Abort the drain; VMs stay where they are, and the node stays cordoned
     #[arg(long, group = "what")]
     abort: bool,
-    /// Begin even if the cluster keeps room for the loss of a node and that room is then missing
+    /// Drain the node even if this uses capacity reserved for failover (N+1)
     #[arg(long, conflicts_with = "what")]
     force: bool,
-    /// Return when the drain has begun, not when the node is empty
+    /// Return once the drain has started, without waiting for the node to be empty
     #[arg(long, alias = "no-wait", conflicts_with_all = ["wait", "timeout"])]
     detach: bool,
-    /// Wait until the node is empty, also while its last guests cannot move
+    /// Wait until the node is empty, even while the remaining VMs cannot migrate
     #[arg(long)]
     wait: bool,
-    /// Give up waiting after so many seconds; the drain goes on
+    /// Stop waiting after this many seconds; the drain continues
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// Most guests that move at once, within the limits of the cluster
+    /// Maximum concurrent migrations, subject to the cluster's limits
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     parallel: Option<u32>,
-    /// Most bytes per second for each move: bytes, or with K, M or G
+    /// Bandwidth limit per migration, in bytes per second; accepts K, M or G
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
-    /// How long the node keeps the guests' memory, so that `godwit node restore` sends only what changed. It gives the
-    /// memory up earlier when it runs short. VMs with local disks are not retained
+    /// How long the node retains the memory of migrated VMs, so that `godwit node restore` transfers only changed pages.
+    /// The memory is released earlier if the node runs low. VMs with local disks are not retained
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
     retain: u64,
 }
 
 #[derive(Args, Debug)]
 pub(super) struct BringBack {
-    /// The node, by name or id
+    /// Node name or ID
     #[arg(value_name = "NODE")]
     node: String,
     #[command(flatten)]

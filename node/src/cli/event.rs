@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::client::read;
 use super::session::{Reach, Session, print};
 
-/// Watch the events of the cluster
+/// Watch cluster events
 #[derive(Args, Debug)]
 pub(super) struct EventArgs {
     #[command(flatten)]
@@ -21,12 +21,12 @@ pub(super) struct EventArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print events from now on, one per line
+    /// Print new events as they occur, one per line
     Watch {
-        /// First print the events after this revision
+        /// Start with the events after this revision
         #[arg(long, value_name = "REVISION")]
         from: Option<u64>,
-        /// Also print which objects change
+        /// Also print which objects changed
         #[arg(long)]
         changes: bool,
     },

@@ -7,13 +7,13 @@ use serde_saphyr::ser_options;
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// Tables and lines for people
+    /// Human-readable tables and text
     #[default]
     #[value(alias = "text")]
     Table,
-    /// JSON documents
+    /// JSON
     Json,
-    /// The same documents as YAML
+    /// YAML, with the same structure as JSON
     Yaml,
 }
 
@@ -62,10 +62,10 @@ fn yaml<T: Serialize>(document: &T) -> String {
 /// The format of a command that does not speak to a daemon's API.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct FormatArgs {
-    /// Format of results and messages
+    /// Output format for results and messages
     #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table)]
     output: Format,
-    /// The same as -o json
+    /// Same as -o json
     #[arg(long, conflicts_with = "output")]
     json: bool,
 }

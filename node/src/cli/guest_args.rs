@@ -20,24 +20,23 @@ const MEMORY: u64 = 512 << 20;
 /// Options that describe a guest.
 #[derive(Args, Clone, Debug)]
 pub(super) struct GuestArgs {
-    /// Kernel: an x86-64 ELF (PVH or 64-bit Linux entry) or a bzImage [default: the built-in test
-    /// guest]
+    /// Kernel: an x86-64 ELF (PVH or 64-bit Linux entry point) or a bzImage [default: the built-in test guest]
     #[arg(long, value_name = "FILE")]
     kernel: Option<String>,
-    /// Initial RAM disk for the kernel
+    /// Initrd for the kernel
     #[arg(long, value_name = "FILE")]
     initrd: Option<String>,
-    /// Command line for the kernel [default: `console=ttyS0 panic=-1` with --kernel, else empty]
+    /// Kernel command line [default: `console=ttyS0 panic=-1` with --kernel, otherwise empty]
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = one_line)]
     cmdline: Option<String>,
-    /// Disk: a raw image or block device; may be repeated. A comma in PATH is written `,,`. With format=raw it is taken
-    /// as it is, though it begins like an image for another program
+    /// Attach a raw image or block device as a disk; repeatable. Write a comma in PATH as `,,`. With format=raw, the
+    /// file is used as is, even if its header looks like another image format
     #[arg(
         long = "disk",
         value_name = "PATH[,id=ID][,readonly][,discard][,direct][,format=raw]"
     )]
     disks: Vec<DiskArg>,
-    /// Network card on a tap interface; may be repeated
+    /// Attach a NIC backed by a tap interface; repeatable
     #[arg(
         long = "net",
         value_name = "tap=NAME[,mac=MAC][,id=ID][,queues=N][,offload=off]"
@@ -46,25 +45,25 @@ pub(super) struct GuestArgs {
     /// Number of vCPUs, 1 to 64
     #[arg(long, value_name = "N", default_value_t = 1)]
     cpus: u32,
-    /// Memory, 16M to 1T: bytes, or with K, M, G or T [default: 512M, and 1G with an image]
+    /// Memory size, 16M to 1T, in bytes or with a K, M, G or T suffix [default: 512M, or 1G with an image]
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
-    /// Kind of host pages for the guest's memory
+    /// Type of host pages backing guest memory
     #[arg(long, value_enum, default_value_t = HugePagesArg::None, value_name = "KIND")]
     huge_pages: HugePagesArg,
-    /// CPU that the guest sees: host, x86-64-v2, x86-64-v3, x86-64-v4, or baseline:TEXT
+    /// CPU profile presented to the guest: host, x86-64-v2, x86-64-v3, x86-64-v4, or baseline:TEXT
     #[arg(long, value_name = "PROFILE", default_value = "host")]
     cpu_profile: String,
-    /// Name of the guest
+    /// VM name
     #[arg(long, value_name = "NAME", default_value = "guest")]
     name: String,
-    /// First serial port: stdio, null, file:PATH or socket:PATH
+    /// Backend of the first serial port: stdio, null, file:PATH or socket:PATH
     #[arg(long, value_name = "END", default_value = "stdio")]
     serial: SerialArg,
-    /// Add a virtio console: stdio, null, file:PATH or socket:PATH
+    /// Add a virtio console with this backend: stdio, null, file:PATH or socket:PATH
     #[arg(long, value_name = "END")]
     console: Option<SerialArg>,
-    /// Leave out the virtio entropy device
+    /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
 }
@@ -121,9 +120,9 @@ impl GuestArgs {
 pub(super) enum HugePagesArg {
     /// 4 KiB pages
     None,
-    /// 2 MiB pages where the host has them free
+    /// Transparent 2 MiB huge pages, when available
     Transparent,
-    /// 2 MiB pages that the host has reserved
+    /// 2 MiB huge pages reserved on the host
     #[value(name = "2m")]
     Huge2M,
 }

@@ -33,7 +33,7 @@ mod name;
 /// The largest disk that an image may have.
 pub(super) const LARGEST: u64 = 16 << 40;
 
-/// Manage disk images, from which volumes are made
+/// Manage the disk images that volumes are created from
 #[derive(Args, Debug)]
 pub(super) struct ImageArgs {
     #[command(flatten)]
@@ -44,21 +44,21 @@ pub(super) struct ImageArgs {
 
 #[derive(Debug, Subcommand)]
 enum ImageCommand {
-    /// Import an image of any common format; then every node has it
+    /// Import an image in any common format and make it available on every node
     Import {
-        /// File or block device, or - for standard input
+        /// File or block device, or - for stdin
         #[arg(value_name = "FILE")]
         from: String,
-        /// Name of the image: a-z, 0-9, dashes and dots [default: from the name of the file]
+        /// Image name: a-z, 0-9, dashes and dots [default: derived from the file name]
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// Only show what the file holds, as `godwit image inspect` does
+        /// Only inspect the file, like `godwit image inspect`
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show what the file of an image holds: format, size, partition table, firmware
+    /// Show the format, size, partition table and firmware of an image file
     Inspect {
-        /// File or block device, or - for standard input
+        /// File or block device, or - for stdin
         #[arg(value_name = "FILE")]
         from: String,
     },
@@ -67,13 +67,13 @@ enum ImageCommand {
     List,
     /// Show an image
     Show {
-        /// The image, by name or id
+        /// Image name or ID
         image: String,
     },
-    /// Delete an image; volumes that were made from it stay
+    /// Delete an image; volumes created from it are kept
     #[command(visible_alias = "rm")]
     Delete {
-        /// The image, by name or id
+        /// Image name or ID
         image: String,
         #[command(flatten)]
         confirm: Confirm,

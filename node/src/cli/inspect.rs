@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::format::Format;
 use super::output::Output;
 
-/// Show the guest of a snapshot
+/// Show the VM stored in a snapshot
 ///
-/// Checks the whole state file. Memory is checked when the snapshot is restored.
+/// Verifies the entire state file. Memory is verified when the snapshot is restored.
 #[derive(Args, Debug)]
 pub(super) struct Inspect {
-    /// Directory of the snapshot
+    /// Snapshot directory
     dir: PathBuf,
     /// Output format
     #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table)]

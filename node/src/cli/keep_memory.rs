@@ -9,13 +9,13 @@ use godwit_proto::id::MigrationId;
 use super::output::Output;
 use godwit_guest::guest_process::retained_memory;
 
-/// Keep the memory on standard input for a guest that may move back
+/// Retain the memory passed on stdin for a VM that may migrate back
 #[derive(Args, Debug)]
 pub(super) struct KeepMemory {
-    /// The migration by which the guest left
+    /// ID of the migration that moved the VM away
     #[arg(long, value_name = "ID")]
     left_by: MigrationId,
-    /// How long to keep the memory, in milliseconds
+    /// How long to retain the memory, in milliseconds
     #[arg(long, value_name = "MS")]
     for_ms: u64,
 }

@@ -11,10 +11,10 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::output::Output;
 
-/// Remove a throwaway cluster when standard input closes
+/// Remove a temporary cluster when stdin closes
 #[derive(Args, Debug)]
 pub(super) struct LabWatchdog {
-    /// The cluster's directory
+    /// Cluster directory
     dir: PathBuf,
 }
 
@@ -28,9 +28,9 @@ impl LabWatchdog {
 /// Freeze a daemon until this command exits
 #[derive(Args, Debug)]
 pub(super) struct LabFreeze {
-    /// The daemon's socket
+    /// Daemon socket
     socket: PathBuf,
-    /// Exit after this time
+    /// Exit after this many milliseconds
     milliseconds: u16,
 }
 

@@ -16,14 +16,13 @@ const MOST: u64 = 1024;
 /// What a guest calls itself, and how its console is logged in to.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Login {
-    /// Name that the guest gives itself [default: the name of the guest]
+    /// Guest hostname [default: the VM name]
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Ask on this terminal for a password, with which the image's own user, such as debian or ubuntu, logs in on the
-    /// console. SSH takes keys only
+    /// Prompt for a console password for the image's default user, such as debian or ubuntu. SSH accepts only keys
     #[arg(long, conflicts_with = "password_file")]
     password: bool,
-    /// Read that password from the first line of this file; - is standard input
+    /// Read the console password from the first line of this file, or from stdin with -
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }

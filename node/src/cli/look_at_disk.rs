@@ -15,7 +15,7 @@ use godwit_vmm::processor::Processor;
 /// The word for a disk with a Linux kernel that can be taken out of it.
 const KERNEL: &str = "kernel";
 
-/// Enter a jail, and print what starts the system on the raw disk that is standard input
+/// Enter a jail, and print how the OS on the raw disk passed on stdin boots
 #[derive(Args, Debug)]
 pub(super) struct LookAtDisk {}
 

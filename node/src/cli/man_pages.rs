@@ -9,10 +9,10 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use super::Cli;
 use super::output::Output;
 
-/// Write a manual page for each command
+/// Generate a man page for each command
 #[derive(Args, Debug)]
 pub(super) struct ManPages {
-    /// Directory that gets the pages
+    /// Output directory
     #[arg(value_name = "DIR")]
     directory: PathBuf,
 }

@@ -30,46 +30,44 @@ Examples:
   godwit receive --listen 192.0.2.7:7401                         (on another)
   godwit migrate --from guest.sock --to 192.0.2.7:7401 --token -
   godwit migrate --from guest.sock --to 192.0.2.7:7401 --token - --forecast
-      forecasts the move; the same token can be used for the move afterwards
+      forecast the migration; the token remains valid for the migration itself
   godwit migrate --from guest.sock --to 192.0.2.7:7401 --to 198.51.100.7:7401 --token -
-      over two networks at once; without --to, over all addresses in the token
+      use two networks in parallel; without --to, use all addresses in the token
 
-The guest runs on while its memory is copied. If the move fails, it stays on this
-host. Exit code 0 means that the guest runs at the target; `godwit --help` lists
-the others.";
+The VM keeps running while its memory is copied. If the migration fails before the
+handover, the VM stays on this host. Exit code 0 means that the VM is running on
+the target. See `godwit --help` for the other exit codes.";
 
-/// Move a running guest to a `godwit receive`, usually on another host
+/// Live-migrate a standalone VM to `godwit receive`, usually on another host
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Migrate {
-    /// Socket of the guest's process (see --socket of `godwit run`)
+    /// Control socket of the VM process (see `godwit run --socket`)
     #[arg(long, value_name = "SOCKET")]
     from: PathBuf,
-    /// Where `godwit receive` listens [default: what the token names]; up to 8, repeated or separated by
-    /// commas. Memory goes over all that are reached, everything else over the first of these
+    /// Address of `godwit receive`; up to 8, repeated or comma-separated. Memory is sent over all reachable addresses,
+    /// other traffic over the first reachable one [default: the addresses in the token]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = address::of_other)]
     to: Vec<String>,
     #[command(flatten)]
     token: TokenArgs,
     #[command(flatten)]
     terms: Terms,
-    /// Do not move the guest but forecast its move: watch it for this many seconds, send samples of its
-    /// memory, and show how long the move and the blackout would be, and how the move would end. The token
-    /// can still be used to move this guest
+    /// Forecast the migration instead of running it: observe the VM for this many seconds, send memory samples, and show
+    /// the expected duration, downtime and outcome. The token remains valid for migrating this VM
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "3", value_parser = clap::value_parser!(u64).range(1..=3600))]
     #[arg(conflicts_with = "receipt")]
     forecast: Option<u64>,
-    /// Reason for the move, which the receipt shows
+    /// Reason for the migration, shown in the migration report
     #[arg(long, value_name = "TEXT", default_value = "")]
     why: String,
-    /// Write the whole receipt as a table, instead of one line
+    /// Print the full migration report as a table instead of a one-line summary
     #[arg(long, conflicts_with = "json")]
     receipt: bool,
     #[command(flatten)]
     format: FormatArgs,
-    /// Inject a fault into the migration at a step of the source, if the guest was started with
-    /// --chaos; may be repeated
+    /// Inject a fault at a migration step on the source; repeatable. The VM must have been started with --chaos
     #[arg(long, value_name = "STEP[@N]=FAULT")]
     #[arg(help_heading = chaos::HEADING, long_help = chaos::inject_help(Side::Source))]
     inject: Vec<String>,

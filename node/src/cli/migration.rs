@@ -26,20 +26,21 @@ pub(super) struct MigrationArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List migrations: those under way, and the last ones that ended
+    /// List migrations that are in progress or recently finished
     #[command(visible_alias = "ls")]
     List,
-    /// Show the progress of a migration until it ends, then its receipt
+    /// Show the progress of a migration until it finishes, then its report
     Watch(Name),
-    /// Cancel a migration if its guest was not handed over yet; the guest runs on at the source
+    /// Cancel a migration before the handover; the VM keeps running on the source
     Cancel(Name),
-    /// Show the receipt of a migration: times, bytes and blackout
+    /// Show a migration report: timings, bytes transferred and downtime
+    #[command(name = "report", visible_alias = "receipt")]
     Receipt(Name),
 }
 
 #[derive(Args, Clone, Debug)]
 struct Name {
-    /// The migration, by name or id
+    /// Migration name or ID
     #[arg(value_name = "MIGRATION")]
     name: String,
 }

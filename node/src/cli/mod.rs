@@ -72,8 +72,8 @@ use godwit_guest::guest_process::guest_slot::GuestSlot;
 /// The list of exit codes, for the end of `godwit --help`.
 fn exit_codes() -> String {
     let mut text = "Exit codes:
-   0  The guest powered off, was reset (with --no-reboot), or was stopped as
-      asked (Ctrl-A x, SIGTERM, SIGINT, SIGHUP, SIGQUIT)"
+   0  Success; or the VM powered off, rebooted (with --no-reboot), or was
+      stopped on request (Ctrl-A x, SIGTERM, SIGINT, SIGHUP, SIGQUIT)"
         .to_owned();
     for code in ErrorCode::ALL {
         text += &format!("\n  {:>2}  {}", code.exit_code(), code.meaning());
@@ -81,7 +81,7 @@ fn exit_codes() -> String {
     text
 }
 
-/// Runs virtual machines, and moves them between hosts.
+/// Run virtual machines and live-migrate them between hosts
 #[derive(Debug, Parser)]
 #[command(name = "godwit", version, after_help = exit_codes())]
 #[command(subcommand_required = true, arg_required_else_help = true)]

@@ -19,10 +19,9 @@ use super::table::Facts;
 use super::text::{age, labels, names};
 use godwit_system::size::bytes;
 
-/// Run this machine's node, or manage the nodes of the cluster
+/// Run the node daemon on this host, or manage cluster nodes
 ///
-/// Without a command, this runs the daemon. Guests outlive the daemon: it can be stopped, upgraded and
-/// started again while they run.
+/// Without a subcommand, runs the daemon. VMs keep running while the daemon is stopped, upgraded or restarted.
 #[derive(Args, Debug)]
 pub(super) struct NodeArgs {
     #[command(flatten)]
@@ -40,47 +39,48 @@ enum Command {
     List,
     /// Show a node
     Show(Name),
-    /// Place no more guests on a node; its present guests stay
+    /// Stop scheduling VMs on a node; VMs already on it stay
     Cordon {
         #[command(flatten)]
         node: Name,
-        /// Reason, which other users see
+        /// Reason, shown to other users
         #[arg(long, value_name = "TEXT", default_value = "")]
         reason: String,
-        /// Cordon the node even if the cluster keeps room for the loss of a node and that room is then missing
+        /// Cordon the node even if this uses capacity reserved for failover (N+1)
         #[arg(long)]
         force: bool,
     },
-    /// Place guests on a node again; also ends a drain
+    /// Resume scheduling VMs on a node; also stops a drain
     Uncordon(Name),
-    /// Change the labels of a node, which guests and rules use to select nodes
+    /// Change a node's labels, which node selectors and placement rules match
     Set {
         #[command(flatten)]
         node: Name,
-        /// Label to add or change; may be repeated
+        /// Label to add or change; repeatable
         #[arg(long = "label", value_name = "KEY=VALUE")]
         labels: Vec<Assignment>,
-        /// Label to remove; may be repeated
+        /// Label to remove; repeatable
         #[arg(long = "no-label", value_name = "KEY")]
         no_labels: Vec<String>,
     },
-    /// Move all guests away from a node, and place no more on it
+    /// Cordon a node and migrate all its VMs to other nodes
     ///
-    /// No guest is stopped: one that cannot move stays and runs on, and the command ends with the reasons when all others
-    /// have left. Ctrl-C ends the command, not the drain. `godwit node restore` brings the guests back.
+    /// A drain never stops a VM. VMs that cannot migrate keep running on the node; once all others have left, the
+    /// command exits and lists the reasons. Ctrl-C exits the command, but the drain continues. Use `godwit node restore`
+    /// to migrate the VMs back.
     Drain(Drain),
-    /// Place guests on a node again, and bring back those that its latest drain moved away
+    /// Uncordon a node and migrate back the VMs that its last drain moved away
     Restore(BringBack),
     PrepareShutdown(PrepareShutdown),
     /// Remove a node from the cluster
     ///
-    /// With --force, a node that has guests is removed too, and those that other nodes can start are started there.
-    /// Use this only for a machine that is off and stays off. A machine that was admitted and has not joined is
-    /// removed by its id, which `godwit cluster status` shows.
+    /// With --force, the node is removed even if it has VMs, and those VMs are restarted on other nodes where possible.
+    /// Use --force only for a host that is powered off and will stay off. To remove a host that was admitted but has not
+    /// joined, use the ID shown by `godwit cluster status`.
     Remove {
         #[command(flatten)]
         node: Name,
-        /// Remove the node even if it has guests
+        /// Remove the node even if it has VMs
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -90,7 +90,7 @@ enum Command {
 
 #[derive(Args, Clone, Debug)]
 struct Name {
-    /// The node, by name or id
+    /// Node name or ID
     #[arg(value_name = "NODE")]
     name: String,
 }

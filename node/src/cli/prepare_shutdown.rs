@@ -36,14 +36,14 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the daemon gets to release VMs with failover. Otherwise they wait for the node's lease to expire.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Migrate or shut down this host's VMs, because the host is about to shut down
+/// Migrate or shut down this host's VMs before the host shuts down
 ///
-/// systemd runs this by itself, through godwit-shutdown.service. `host_shutdown` in the node's config.json chooses whether
-/// VMs migrate. Shutting them down needs neither a quorum nor the daemon. The node then runs no VMs until its daemon is
-/// next started, and they start again at that time.
+/// systemd runs this automatically through godwit-shutdown.service. `host_shutdown` in the node's config.json controls
+/// whether VMs migrate. Shutting them down requires neither quorum nor the daemon. The node then runs no VMs until its
+/// daemon next starts, which also restarts the VMs that were shut down.
 #[derive(Args, Debug)]
 pub(super) struct PrepareShutdown {
-    /// Directory of the node
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
     /// Force VMs off if they have not shut down after this time [default: each VM's --stop-grace]

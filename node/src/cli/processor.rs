@@ -10,9 +10,9 @@ use super::output::Output;
 /// The processor that runs guests' vCPUs.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct ProcessorArg {
-    /// Processor that runs guests' vCPUs: kvm, software (works everywhere, but is much slower and isolates guests
-    /// less than KVM), or auto, which is kvm if the host has it
-    #[arg(long, value_name = "KIND", default_value_t = ProcessorChoice::Auto)]
+    /// Accelerator that runs vCPUs: kvm, software (an emulator that works everywhere, but is much slower and provides
+    /// weaker isolation than KVM), or auto (kvm if the host has it)
+    #[arg(long, visible_alias = "accel", value_name = "KIND", default_value_t = ProcessorChoice::Auto)]
     processor: ProcessorChoice,
 }
 

@@ -23,25 +23,25 @@ use godwit_system::signals::Signals;
 const EXAMPLES: &str = "\
 Examples:
   godwit receive --listen 192.0.2.7:7401
-      prints a token that is valid for one migration, and the command that moves a
-      guest here with it; then runs that guest in the foreground
+      print a token for one migration and the command to run on the source, then
+      run the received VM in the foreground
   godwit receive --listen 192.0.2.7:7401 --listen 198.51.100.7:7401
-      the same, over two networks of the host at once
+      the same, using two networks in parallel
   godwit receive --listen 127.0.0.1:0 --serial null --token-file token
 
-Exit codes are listed by `godwit --help`.";
+See `godwit --help` for exit codes.";
 
 /// The consequence for guests that come here, where they would run on the software processor.
 const IN_SOFTWARE: &str = "; a guest that has seen a CPU beyond x86-64-v2 is refused";
 /// The most addresses of this host that its user is shown to choose from.
 const MOST_CHOICES: usize = 8;
 
-/// Take a guest over that is moved here, and run it in the foreground
+/// Receive a migrating VM and run it in the foreground
 #[derive(Args, Debug)]
 #[command(after_help = format!("{KEYS}\n\n{EXAMPLES}"))]
 pub(super) struct Receive {
-    /// Address to listen on (UDP); port 0 chooses a free port. May be repeated, up to 8 times: memory arrives
-    /// over all addresses that the source reaches, everything else over the first of them
+    /// Address to listen on (UDP); port 0 picks a free port. Repeatable up to 8 times: memory arrives on all addresses
+    /// that the source can reach, other traffic on the first of them
     #[arg(
         long,
         value_name = "ADDRESS:PORT",
@@ -50,36 +50,34 @@ pub(super) struct Receive {
         value_parser = address::to_listen
     )]
     listen: Vec<SocketAddr>,
-    /// Also write the addresses, separated by commas, and the token to this file, each on a line of
-    /// its own
+    /// Also write the comma-separated addresses and the token to this file, on separate lines
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// How long to wait for the guest, in seconds
+    /// How long to wait for the VM, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
     patience: u64,
-    /// How long to wait for a source that lost its link after the handover, in seconds. After that the missing memory
-    /// is lost, and the guest ends with exit code 50 [default: set by the source]
+    /// How long to wait for the source to reconnect after the handover, in seconds. After that, memory not yet
+    /// transferred is lost and the VM exits with code 50 [default: set by the source]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=604_800))]
     recovery_window: Option<u64>,
-    /// Another path for a disk of the guest; may be repeated
+    /// Override the path of a disk; repeatable
     #[arg(long = "disk", value_name = "ID=PATH")]
     disks: Vec<Assignment>,
-    /// Another tap for a network card of the guest; may be repeated
+    /// Override the tap interface of a NIC; repeatable
     #[arg(long = "net", value_name = "ID=TAP")]
     nets: Vec<Assignment>,
-    /// Host's end of the serial port, if it differs from the source's: stdio, null, file:PATH or
-    /// socket:PATH
+    /// Override the serial port backend: stdio, null, file:PATH or socket:PATH
     #[arg(long, value_name = "END")]
     serial: Option<SerialArg>,
-    /// Accept the guest even if it may need more memory than is free here
+    /// Accept the VM even if it may need more memory than is free on this host
     #[arg(long)]
     overcommit: bool,
-    /// Inject a fault into the migration at a step of the target; may be repeated
+    /// Inject a fault at a migration step on the target; repeatable
     #[arg(long, value_name = "STEP[@N]=FAULT", requires = "chaos")]
     #[arg(help_heading = chaos::HEADING, long_help = chaos::inject_help(Side::Target))]
     inject: Vec<String>,
-    /// Take over the guests of `godwit bench migrate`, one after the other with the same token, and end each
-    /// when it has arrived. Ends when no guest has come for --patience seconds
+    /// Receive the VMs from `godwit bench migrate` one at a time with the same token, and stop each on arrival. Exits
+    /// when no VM has arrived for --patience seconds
     #[arg(long, conflicts_with_all = ["inject", "serial"])]
     bench: bool,
     #[command(flatten)]

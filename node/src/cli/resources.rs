@@ -26,7 +26,7 @@ const POLL: Duration = Duration::from_millis(50);
 /// The name of the pool and of the network that a new cluster has.
 pub(super) const DEFAULT: &str = "default";
 
-/// Manage pools: directories in which volumes are files
+/// Manage storage pools, the directories that hold volumes as files
 #[derive(Args, Debug)]
 pub(super) struct PoolArgs {
     #[command(flatten)]
@@ -39,22 +39,23 @@ pub(super) struct PoolArgs {
 enum PoolCommand {
     /// Create a pool
     Create {
-        /// Name of the pool: a-z, 0-9 and dashes
+        /// Pool name: a-z, 0-9 and dashes
         name: String,
-        /// Directory of the pool, the same on every node that has it [default: one in each node's data directory]
+        /// Pool directory, the same path on every node that has the pool
+        /// [default: a directory in each node's data directory]
         #[arg(long, value_name = "DIR", requires = "kind")]
         path: Option<String>,
-        /// Whether each node has its own files there, or all nodes have the same [default without --path: local]
+        /// Whether the directory is local to each node or shared by all nodes [default without --path: local]
         #[arg(long, value_enum)]
         kind: Option<KindArg>,
     },
     /// List pools
     #[command(visible_alias = "ls")]
     List,
-    /// Delete an empty pool; its directory stays
+    /// Delete an empty pool; its directory is kept
     #[command(visible_alias = "rm")]
     Delete {
-        /// The pool, by name or id
+        /// Pool name or ID
         pool: String,
         #[command(flatten)]
         confirm: Confirm,
@@ -63,9 +64,9 @@ enum PoolCommand {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum KindArg {
-    /// Each node has its own files
+    /// Local storage: each node has separate files
     Local,
-    /// All nodes have the same files
+    /// Shared storage: all nodes see the same files
     Shared,
 }
 
@@ -140,7 +141,7 @@ pub(super) fn pool_for(session: &mut Session, named: Option<&str>) -> Result<Poo
     }
 }
 
-/// Manage networks: bridges to which guests are attached
+/// Manage networks, the bridges that VMs attach to
 #[derive(Args, Debug)]
 pub(super) struct NetworkArgs {
     #[command(flatten)]
@@ -153,23 +154,23 @@ pub(super) struct NetworkArgs {
 enum NetworkCommand {
     /// Create a network
     Create {
-        /// Name of the network: a-z, 0-9 and dashes
+        /// Network name: a-z, 0-9 and dashes
         name: String,
-        /// Name of the bridge, the same on every node that has it
+        /// Bridge name, the same on every node that has the network
         #[arg(long, value_name = "NAME", required_unless_present = "nat")]
         bridge: Option<String>,
-        /// Let every node make the network: guests get an address and names, and reach what their node reaches. Needs
-        /// daemons that run as root, and nftables
+        /// Create a NAT network on every node: VMs get an address, DNS, and access to whatever their node can reach.
+        /// Requires nftables and daemons running as root
         #[arg(long, conflicts_with = "bridge")]
         nat: bool,
     },
     /// List networks
     #[command(visible_alias = "ls")]
     List,
-    /// Delete a network to which no guest is attached; its bridge stays
+    /// Delete a network that has no VMs attached; its bridge is kept
     #[command(visible_alias = "rm")]
     Delete {
-        /// The network, by name or id
+        /// Network name or ID
         network: String,
         #[command(flatten)]
         confirm: Confirm,

@@ -16,14 +16,14 @@ Examples:
   godwit restore snaps/0001
   godwit restore snaps/0001 --eager --disk disk0=/srv/copy.img --serial file:guest.log
 
-A snapshot does not contain the content of disks: give the guest its disks as they
-were at the snapshot. Exit codes are listed by `godwit --help`.";
+A snapshot does not include disk contents. The disks must be in the same state as
+when the snapshot was taken. See `godwit --help` for exit codes.";
 
-/// Run a guest from a snapshot, from the point at which it was taken
+/// Resume a VM from a snapshot
 #[derive(Args, Debug)]
 #[command(after_help = format!("{KEYS}\n\n{EXAMPLES}"))]
 pub(super) struct Restore {
-    /// Directory of the snapshot
+    /// Snapshot directory
     dir: PathBuf,
     #[command(flatten)]
     options: RestoreArgs,
@@ -49,26 +49,25 @@ impl Restore {
 /// Options of a restore.
 #[derive(Args, Clone, Debug)]
 pub(super) struct RestoreArgs {
-    /// Run the guest at once, and read memory when the guest touches it [default]
+    /// Start the VM immediately and load memory on demand [default]
     #[arg(long, conflicts_with = "eager")]
     lazy: bool,
-    /// Read and check all memory before the guest runs
+    /// Load and verify all memory before starting the VM
     #[arg(long)]
     eager: bool,
-    /// Let the guest's clocks continue from the time of the snapshot, instead of showing the
-    /// present time
+    /// Resume guest clocks from the time of the snapshot instead of advancing them to the current time
     #[arg(long)]
     keep_time: bool,
-    /// Another path for a disk of the snapshot; may be repeated
+    /// Override the path of a disk; repeatable
     #[arg(long = "disk", value_name = "ID=PATH")]
     disks: Vec<Assignment>,
-    /// Another tap for a network card of the snapshot; may be repeated
+    /// Override the tap interface of a NIC; repeatable
     #[arg(long = "net", value_name = "ID=TAP")]
     nets: Vec<Assignment>,
-    /// Another end for the serial port: stdio, null, file:PATH or socket:PATH
+    /// Override the serial port backend: stdio, null, file:PATH or socket:PATH
     #[arg(long, value_name = "END")]
     serial: Option<SerialArg>,
-    /// Another end for the virtio console: stdio, null, file:PATH or socket:PATH
+    /// Override the virtio console backend: stdio, null, file:PATH or socket:PATH
     #[arg(long, value_name = "END")]
     console: Option<SerialArg>,
 }

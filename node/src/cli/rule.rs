@@ -19,7 +19,7 @@ Examples:
   godwit rule create web-near-cache --guests app=web --together failure-domain --prefer 10
   godwit rule create on-ssd --guests disk=fast --on disk=ssd";
 
-/// Manage placement rules: on which nodes guests can run
+/// Manage placement rules, which control where VMs can run
 #[derive(Args, Debug)]
 pub(super) struct RuleArgs {
     #[command(flatten)]
@@ -37,35 +37,35 @@ enum Command {
     /// Delete a placement rule
     #[command(visible_alias = "rm")]
     Delete {
-        /// The rule, by name or id
+        /// Rule name or ID
         rule: String,
         #[command(flatten)]
         confirm: Confirm,
     },
 }
 
-/// Create a placement rule. It holds for guests that are placed from now on; others stay where they
-/// are
+/// Create a placement rule
+///
+/// The rule applies to future placements. VMs that are already placed stay where they are.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 #[command(group = ArgGroup::new("kind").required(true).args(["apart", "together", "on"]))]
 struct Create {
-    /// Name of the rule: a-z, 0-9 and dashes
+    /// Rule name: a-z, 0-9 and dashes
     name: String,
-    /// Label of the guests to which the rule applies; may be repeated
+    /// Apply the rule to VMs with this label; repeatable
     #[arg(long, value_name = "KEY=VALUE", required = true)]
     guests: Vec<Assignment>,
-    /// Keep these guests apart: no two of them on one node, or in one failure domain
+    /// Anti-affinity: never place two of these VMs on the same node, or in the same failure domain
     #[arg(long, value_enum, value_name = "SCOPE")]
     apart: Option<ScopeArg>,
-    /// Keep these guests together: on one node, or in one failure domain
+    /// Affinity: place these VMs on the same node, or in the same failure domain
     #[arg(long, value_enum, value_name = "SCOPE")]
     together: Option<ScopeArg>,
-    /// Place these guests only on nodes with this label; may be repeated
+    /// Place these VMs only on nodes with this label; repeatable
     #[arg(long, value_name = "KEY=VALUE")]
     on: Vec<Assignment>,
-    /// Only prefer nodes that follow the rule, with this weight, 1 to 100. Without this option no
-    /// guest is placed against the rule
+    /// Make the rule a preference with this weight, 1 to 100. Without this option, the rule is mandatory
     #[arg(long, value_name = "WEIGHT")]
     prefer: Option<u8>,
 }

@@ -30,14 +30,14 @@ use godwit_system::socket::Socket;
 
 /// The keys, for help texts.
 pub(super) const KEYS: &str = "\
-Keys (also when stdin is not a terminal):
-  Ctrl-A x       stop the guest and leave
-  Ctrl-A s       write a snapshot into --snapshot-dir, as DIR/0001 and so on
+Keys (even if stdin is not a terminal):
+  Ctrl-A x       stop the VM and exit
+  Ctrl-A s       save a snapshot in --snapshot-dir, as DIR/0001 and so on
   Ctrl-A p       press the power button
-  Ctrl-A r       reset the guest
+  Ctrl-A r       reset the VM
   Ctrl-A h       show these keys
   Ctrl-A Ctrl-A  send Ctrl-A to the guest
-The guest runs on when stdin ends, and ends when the reader of stdout is gone.";
+The VM keeps running when stdin closes, and stops when the reader of stdout exits.";
 
 /// The memory of a guest that runs a whole distribution, if no size is given, in bytes.
 const IMAGE_MEMORY: u64 = 1 << 30;
@@ -45,24 +45,24 @@ const IMAGE_MEMORY: u64 = 1 << 30;
 const EXAMPLES: &str = "\
 Examples:
   godwit run
-      the built-in test guest, with a heartbeat every 100 ms
+      run the built-in test guest, with a heartbeat every 100 ms
   godwit run --cmdline 'heartbeat=1000 dirty=64M,rate:1000'
-      the same guest, which also writes memory
+      run the test guest and make it dirty memory
   godwit run debian-13-genericcloud-amd64.qcow2
-      a cloud image as it was downloaded, logged in on this terminal; nothing is kept
+      boot an unmodified cloud image and log in on this terminal; changes are discarded
   godwit run debian-13-genericcloud-amd64.qcow2 --keep web.img --memory 4G --cpus 4
-      the same, and what the guest writes is there again next time
+      the same, but keep disk changes for the next run
   godwit run debian-13-genericcloud-amd64.qcow2 --firmware auto
-      the same image, started by its own boot loader
+      boot the same image with its own boot loader
   godwit run --kernel vmlinuz --initrd initrd.img --memory 1G --cpus 2 \\
       --disk root.img --net tap=tap0 --cmdline 'console=ttyS0 root=/dev/vda1'
-      a Linux guest
+      boot a Linux kernel directly
   godwit run --snapshot-dir snaps     (Ctrl-A s, Ctrl-A x, and then)
   godwit restore snaps/0001
 
-Exit codes are listed by `godwit --help`.";
+See `godwit --help` for exit codes.";
 
-/// Run a guest in the foreground, with its console on this terminal
+/// Run a standalone VM in the foreground, with its console on this terminal
 #[derive(Args, Debug)]
 #[command(after_help = format!("{KEYS}\n\n{EXAMPLES}"))]
 pub(super) struct Run {
@@ -74,8 +74,8 @@ pub(super) struct Run {
     guest: GuestArgs,
     #[command(flatten)]
     foreground: ForegroundArgs,
-    /// Do not put this process into a jail. It enters one if it needs only the guest's own files, that is, without
-    /// --socket, --snapshot-dir and --net
+    /// Do not jail this process. By default it is jailed if it needs only the VM's files, that is, if none of --socket,
+    /// --snapshot-dir and --net is used
     #[arg(long)]
     no_jail: bool,
 }
@@ -123,11 +123,11 @@ impl Run {
 /// How the pages that a guest writes are found.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 enum DirtyLogArg {
-    /// The method that suits the host's kernel best
+    /// The best method for the host kernel
     Auto,
-    /// A bit for each page
+    /// Dirty bitmap, with one bit per page
     Bitmap,
-    /// A ring for each vCPU
+    /// Dirty ring, with one ring per vCPU
     Ring,
 }
 
@@ -144,23 +144,22 @@ impl From<DirtyLogArg> for DirtyTracking {
 /// How a guest runs in the foreground.
 #[derive(Args, Clone, Debug)]
 pub(super) struct ForegroundArgs {
-    /// Directory in which Ctrl-A s writes snapshots; created if missing
+    /// Directory for snapshots taken with Ctrl-A s; created if missing
     #[arg(long, value_name = "DIR")]
     snapshot_dir: Option<PathBuf>,
-    /// Serve this Unix socket, through which `godwit migrate` and `godwit vmm-ctl` control the
-    /// guest
+    /// Listen on this Unix socket so that `godwit migrate` and `godwit vmm-ctl` can control the VM
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Let VNC viewers of this machine's user see the screen of a guest with firmware, on this port of 127.0.0.1 or the first
-    /// free one from 5900 on. Given by itself with --cdrom
+    /// Serve the screen of a UEFI VM over VNC, to the current user only, on this port of 127.0.0.1 or the first free
+    /// port from 5900. Implied by --cdrom
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true)]
     screen: Option<Option<u16>>,
-    /// How to find the pages that the guest writes while it is being moved away
+    /// How to track dirty pages during migration
     #[arg(long, value_enum, default_value_t = DirtyLogArg::Auto, value_name = "KIND")]
     dirty_log: DirtyLogArg,
     #[command(flatten)]
     processor: ProcessorArg,
-    /// End when the guest resets itself
+    /// Exit when the guest reboots
     #[arg(long)]
     no_reboot: bool,
     /// Log level on stderr: off, error, warn, info, debug or trace
@@ -168,8 +167,8 @@ pub(super) struct ForegroundArgs {
     log: LevelFilter,
     #[command(flatten)]
     format: FormatArgs,
-    /// Allow faults to be injected into migrations of the guest, which can also kill this process (see
-    /// --inject of `godwit migrate`)
+    /// Allow fault injection into migrations of this VM, which can also kill this process (see
+    /// `godwit migrate --inject`)
     #[arg(long, help_heading = chaos::HEADING)]
     chaos: bool,
 }

@@ -17,12 +17,12 @@ const VARIABLES: u64 = 1 << 20;
 /// Options for a guest with firmware.
 #[derive(Args, Clone, Debug)]
 pub(super) struct FirmwareArgs {
-    /// Start the guest by UEFI with this firmware, which boots what it finds on the disks: OVMF_CODE.fd of the host's
-    /// package ovmf, or `auto` to look for it, or CLOUDHV.fd of Cloud Hypervisor
+    /// Boot from the disks with this UEFI firmware: OVMF_CODE.fd from the host's ovmf package, `auto` to search for that
+    /// file, or Cloud Hypervisor's CLOUDHV.fd
     #[arg(long, value_name = "auto|FILE", num_args = 0..=1, default_missing_value = "auto",
         conflicts_with_all = ["kernel", "initrd", "cmdline"])]
     firmware: Option<Firmware>,
-    /// Image of a CD, such as an installer, for a drive of its own; may be repeated. The guest is started by UEFI, as with
+    /// Attach an ISO image, such as an installer, in a separate drive; repeatable. The VM boots with UEFI, as with
     /// --firmware auto
     #[arg(long = "cdrom", value_name = "FILE", conflicts_with_all = ["kernel", "initrd", "cmdline"])]
     cdroms: Vec<String>,

@@ -24,21 +24,21 @@ pub(super) const SMALLEST: u64 = 10 << 30;
 /// A system image to run.
 #[derive(Args, Clone, Debug)]
 pub(super) struct ImageArgs {
-    /// Image of an installed system, as distributions offer them for clouds: qcow2, raw, VMDK, VHD, compressed or not.
-    /// The guest boots the system's own kernel from a copy that is gone at the end
+    /// OS disk image, such as a distribution's cloud image: qcow2, raw, VMDK or VHD, optionally compressed. The VM boots
+    /// the image's kernel from a temporary copy that is discarded on exit
     #[arg(value_name = "IMAGE", conflicts_with_all = ["kernel", "initrd"])]
     image: Option<PathBuf>,
-    /// Keep the guest's disk in this file, its configuration for cloud-init in FILE.seed, and its UEFI variables in
-    /// FILE.uefi. If the file exists, the guest continues with it, and needs no IMAGE
+    /// Persist the VM's disk in this file, its cloud-init configuration in FILE.seed, and its UEFI variables in
+    /// FILE.uefi. If the file exists, the VM boots from it and IMAGE is not needed
     #[arg(long, value_name = "FILE", conflicts_with_all = ["kernel", "initrd"])]
     keep: Option<PathBuf>,
-    /// Size of the guest's disk [default: that of the image, and at least 10G; only what is written takes room]
+    /// Disk size; only written data uses space [default: the image size, at least 10G]
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Size>,
-    /// Public key that may log in over SSH as the image's own user; may be repeated
+    /// SSH public key to authorize for the image's default user; repeatable
     #[arg(long = "ssh-key", value_name = "FILE")]
     ssh_keys: Vec<PathBuf>,
-    /// Configuration for cloud-init
+    /// User data for cloud-init
     #[arg(long, value_name = "FILE")]
     user_data: Option<PathBuf>,
     #[command(flatten)]

@@ -30,11 +30,11 @@ const LONGEST_INTERRUPTION: Duration = Duration::from_secs(30);
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Daemon")]
 pub(super) struct Reach {
-    /// Socket of the daemon [default: $GODWIT_SOCKET, else /run/godwit/godwit.sock; for users other
-    /// than root $XDG_RUNTIME_DIR/godwit/godwit.sock]
+    /// Daemon socket [default: $GODWIT_SOCKET if set, otherwise /run/godwit/godwit.sock for root and
+    /// $XDG_RUNTIME_DIR/godwit/godwit.sock for other users]
     #[arg(long, value_name = "PATH", global = true)]
     socket: Option<PathBuf>,
-    /// Node to use over TLS instead of this machine's daemon [default: $GODWIT_API]
+    /// Connect to this node over TLS instead of the local daemon [default: $GODWIT_API]
     #[arg(
         long,
         value_name = "https://HOST:PORT",
@@ -42,13 +42,13 @@ pub(super) struct Reach {
         conflicts_with = "socket"
     )]
     api: Option<String>,
-    /// Identity file of this client, from `godwit cluster client` [default: $GODWIT_IDENTITY]
+    /// Client identity file from `godwit cluster client` [default: $GODWIT_IDENTITY]
     #[arg(long, value_name = "FILE", global = true)]
     identity: Option<PathBuf>,
     /// Output format
     #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table, global = true)]
     output: Format,
-    /// Read the state that this node has, even if it is old: for a cluster without a majority
+    /// Read this node's local state, which may be out of date; works without quorum
     #[arg(long, global = true)]
     stale: bool,
 }

@@ -11,52 +11,50 @@ use godwit_system::size::Size;
 /// The terms of a migration.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Terms {
-    /// Longest predicted blackout with which to switch to the target, in milliseconds [default:
-    /// 300]
+    /// Maximum predicted downtime at which to switch to the target, in milliseconds [default: 300]
     #[arg(long, value_name = "MS")]
     downtime_limit: Option<u64>,
-    /// When to copy memory: before the guest runs at the target (pre-copy), after that (post-copy),
-    /// or before as long as the rounds shrink (hybrid). Or move to another process of this host
-    /// without copying memory (local) [default: hybrid]
+    /// When to copy memory: before the VM runs on the target (pre-copy), afterward (post-copy), or before for as long as
+    /// the rounds keep shrinking, then afterward (hybrid). Use local to migrate to another process on this host without
+    /// copying memory [default: hybrid]
     #[arg(long, value_enum, value_name = "MODE")]
     mode: Option<ModeArg>,
-    /// Longest time until the guest must run at the target, in seconds [default: 3600]
+    /// Time limit for the VM to be running on the target, in seconds [default: 3600]
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,
-    /// What to do after that time: keep the guest at the source, copy the rest after the switch, or
-    /// pause the guest for the rest [default: cancel]
+    /// Action on timeout: keep the VM on the source (cancel), switch and then copy the remaining memory (post-copy), or
+    /// pause the VM while copying it (pause) [default: cancel]
     #[arg(long, value_enum, value_name = "ACTION")]
     timeout_action: Option<TimeoutActionArg>,
-    /// If pre-copy does not converge: percent of their time first taken from the vCPUs [default: 20, at most
-    /// --throttle-max]
+    /// Initial vCPU throttling if pre-copy does not converge, in percent of CPU time
+    /// [default: 20, at most --throttle-max]
     #[arg(long, value_name = "PERCENT")]
     throttle_start: Option<u8>,
-    /// Percent to add with each further step [default: 10]
+    /// Throttling increase per step, in percent [default: 10]
     #[arg(long, value_name = "PERCENT")]
     throttle_step: Option<u8>,
-    /// Most percent to take; 0: never slow the vCPUs down [default: 99]
+    /// Maximum throttling, in percent; 0 disables throttling [default: 99]
     #[arg(long, value_name = "PERCENT")]
     throttle_max: Option<u8>,
-    /// Compression of pages: auto, off, or a zstd level from -5 to 3; -7 to 19 count as the nearest of these [default: auto]
+    /// Page compression: auto, off, or a zstd level from -5 to 3; other levels from -7 to 19 are clamped to that range
+    /// [default: auto]
     #[arg(long, value_name = "HOW", allow_hyphen_values = true)]
     compression: Option<CompressionArg>,
-    /// Compare all memory while the guest is paused, and keep the guest at the source if a page
-    /// differs
+    /// Compare all memory while the VM is paused, and keep the VM on the source if any page differs
     #[arg(long)]
     verify: bool,
-    /// How long to try to reconnect if the link breaks after the handover, in seconds [default:
-    /// 300]
+    /// How long to try to reconnect if the connection fails after the handover, in seconds [default: 300]
     #[arg(long, value_name = "SECONDS")]
     recovery_window: Option<u64>,
-    /// Most bytes per second on the network: bytes, or with K, M or G
+    /// Network bandwidth limit, in bytes per second; accepts K, M or G
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
-    /// Number of streams for pages, 1 to 16; a move uses at most as many processors for them [default: one
-    /// for each processor, 4 to 8]
+    /// Number of parallel page streams, 1 to 16; also limits the number of CPUs used for them
+    /// [default: one per CPU, 4 to 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
     streams: Option<u16>,
-    /// Keep the guest's memory at the source for this many seconds after the move, so that the guest
-    /// can move back quickly [default: 0]
+    /// Retain the VM's memory on the source for this many seconds after the migration, so that the VM can migrate back
+    /// quickly [default: 0]
     #[arg(long, value_name = "SECONDS")]
     retain: Option<u64>,
 }
@@ -78,8 +76,8 @@ pub(super) fn mode_between_hosts(mode: Arg) -> Arg {
     let parser = PossibleValuesParser::new(names.collect::<Vec<_>>());
     mode.value_parser(parser.try_map(|name| ModeArg::from_str(&name, false)))
         .help(
-            "When to copy memory: before the guest runs at the target (pre-copy), after that (post-copy), or \
-             before as long as the rounds shrink (hybrid) [default: hybrid]",
+            "When to copy memory: before the VM runs on the target (pre-copy), afterward (post-copy), or \
+             before for as long as the rounds keep shrinking, then afterward (hybrid) [default: hybrid]",
         )
 }
 

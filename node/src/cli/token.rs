@@ -24,11 +24,10 @@ const LONGEST: usize = 4096;
 /// The token that a `godwit receive` printed.
 #[derive(Args, Debug)]
 pub(super) struct TokenArgs {
-    /// Token that `godwit receive` printed; `-` reads it from standard input, where other users of this machine
-    /// cannot see it
+    /// Token printed by `godwit receive`; `-` reads it from stdin, which hides it from other users on this host
     #[arg(long, value_name = "TOKEN", required_unless_present = "token_file")]
     token: Option<String>,
-    /// File that contains the token, such as the one that `godwit receive --token-file` writes
+    /// Read the token from this file, such as one written by `godwit receive --token-file`
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
 }

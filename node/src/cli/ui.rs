@@ -18,18 +18,18 @@ use tokio::sync::watch;
 use super::client::Endpoint;
 use super::session::{Reach, Session};
 
-/// Show the cluster in a web browser, and steer it there
+/// Open the web dashboard to view and manage the cluster
 ///
-/// Serves the dashboard on this machine alone, until Ctrl-C. It has the rights of the user who runs the command, and
-/// lets in one browser: the one that first opens the printed address.
+/// Serves the dashboard on localhost only, until Ctrl-C. The dashboard has the permissions of the user who runs this
+/// command. Only the first browser to open the printed URL gets access.
 #[derive(Args, Debug)]
 pub(super) struct Ui {
     #[command(flatten)]
     reach: Reach,
-    /// Port on 127.0.0.1 [default: a free one]
+    /// Port on 127.0.0.1 [default: any free port]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Only print the address, and open no browser
+    /// Print the URL without opening a browser
     #[arg(long)]
     no_browser: bool,
 }

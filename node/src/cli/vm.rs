@@ -52,7 +52,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// How long a guest may take to start or stop, unless the user says otherwise.
 const LONGEST: Duration = Duration::from_secs(120);
 
-/// Create, run, move and inspect the guests of the cluster
+/// Create, run, migrate and inspect VMs in the cluster
 #[derive(Args, Debug)]
 pub(super) struct Vm {
     #[command(flatten)]
@@ -64,26 +64,26 @@ pub(super) struct Vm {
 #[derive(Debug, Subcommand)]
 enum Command {
     Create(Box<Create>),
-    /// List guests
+    /// List VMs
     #[command(visible_alias = "ls")]
     List {
-        /// List only the guests on this node, by name or id
+        /// List only VMs on this node (name or ID)
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// List only guests with these labels
+        /// List only VMs with these labels
         #[arg(long, value_name = "KEY=VALUE[,KEY=VALUE...]")]
         label: Option<String>,
     },
-    /// Show a guest
+    /// Show a VM
     Show(Name),
-    /// Start a guest, and wait until it runs
+    /// Start a VM and wait until it is running
     Start {
         #[command(flatten)]
         guest: Name,
-        /// Node to start the guest on, by name or id [default: chosen by the scheduler]
+        /// Node to start the VM on (name or ID) [default: chosen by the scheduler]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// Start the guest even if the cluster keeps room for the loss of a node and that room is then missing
+        /// Start the VM even if this uses capacity reserved for failover (N+1)
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -94,7 +94,7 @@ enum Command {
     Eject(Eject),
     #[command(visible_alias = "rm")]
     Delete(Delete),
-    /// Connect this terminal to a guest's console; Ctrl-A x leaves it
+    /// Attach this terminal to a VM's console; press Ctrl-A x to detach
     Console {
         #[command(flatten)]
         guest: Name,
@@ -107,14 +107,14 @@ enum Command {
     Forward(Forward),
     Migrate(Migrate),
     Forecast(Forecast),
-    /// Show which node would get a guest, and why the others would not
+    /// Show which node the scheduler would choose for a VM, and why not the others
     Explain(Name),
 }
 
 /// A guest by name or id.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Name {
-    /// The guest, by name or id
+    /// VM name or ID
     #[arg(value_name = "GUEST")]
     pub(super) name: String,
 }

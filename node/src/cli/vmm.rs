@@ -34,42 +34,40 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Time between two checks of the log's length while there is a guest. Each message checks it too.
 const LOOK_AT_LOG: Duration = Duration::from_secs(10);
 
-/// Run one guest, controlled through a Unix socket
+/// Run a single VM, controlled through a Unix socket
 ///
-/// The process ends with its guest, with the exit code of that end, and outlives the process that
-/// started it. Without a guest and a client it ends by itself after a while.
+/// The process outlives its parent and exits when the VM stops, with the corresponding exit code. It also exits after
+/// being idle with no VM and no client.
 #[derive(Args, Debug)]
 pub(super) struct Vmm {
-    /// Unix socket to listen on, for this user only; removed at the end
+    /// Unix socket to listen on, accessible to this user only; removed on exit
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
-    /// Append the log to this file instead of stderr. If the log, here or on stderr, is a file longer than 4 MiB,
-    /// only its first and last MiB are kept
+    /// Append the log to this file instead of stderr. If the log file, or a file that stderr is redirected to, exceeds 4
+    /// MiB, only its first and last MiB are kept
     #[arg(long, value_name = "FILE")]
     log_file: Option<PathBuf>,
     /// Log level: off, error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log: LevelFilter,
-    /// End when the guest resets itself
+    /// Exit when the guest reboots
     #[arg(long)]
     no_reboot: bool,
-    /// End after this time without a guest and a client
+    /// Exit after this many seconds with no VM and no client
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     idle: u64,
-    /// Write the reason of the guest's end to this file, as the response that clients get, for those
-    /// that are not connected
+    /// Write the VM's exit reason to this file, in the client response format, for clients that are not connected
     #[arg(long, value_name = "FILE")]
     end_file: Option<PathBuf>,
-    /// Leave the session of the parent process, so that neither the hang-up of its terminal nor its
-    /// end reaches the guest
+    /// Start a new session, so that the VM is not affected by a terminal hangup or by the parent process exiting
     #[arg(long)]
     own_session: bool,
-    /// Run only the guest of this file, which a node's daemon wrote, and open the guest's files at once
+    /// Run only the VM described in this file, written by the node daemon, and open the VM's files immediately
     #[arg(long, value_name = "FILE", hide = true)]
     assignment: Option<PathBuf>,
     #[command(flatten)]
     processor: ProcessorArg,
-    /// Allow clients to inject faults into migrations of the guest
+    /// Allow clients to inject faults into migrations of the VM
     #[arg(long, help_heading = chaos::HEADING)]
     chaos: bool,
 }

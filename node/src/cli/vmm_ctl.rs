@@ -29,11 +29,11 @@ Examples:
   godwit vmm-ctl --socket g.sock snapshot snap
   godwit vmm-ctl --socket g.sock stop";
 
-/// Control a guest process through its socket
+/// Control a VM process through its socket
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct VmmCtl {
-    /// Socket of the guest process
+    /// Control socket of the VM process
     #[arg(long, value_name = "PATH")]
     socket: PathBuf,
     #[command(subcommand)]
@@ -42,26 +42,26 @@ pub(super) struct VmmCtl {
 
 #[derive(Debug, Subcommand)]
 enum Request {
-    /// Show the version of the protocol in use
+    /// Show the protocol version in use
     Hello,
-    /// Build a guest, ready to start
+    /// Create a VM without starting it
     Create(Box<GuestArgs>),
-    /// Build a guest from a snapshot, ready to start
+    /// Restore a VM from a snapshot without starting it
     Restore {
-        /// Directory of the snapshot
+        /// Snapshot directory
         dir: PathBuf,
         #[command(flatten)]
         options: RestoreArgs,
     },
-    /// Start a new guest
+    /// Start a newly created VM
     Start,
-    /// Pause a running guest
+    /// Pause a running VM
     Pause,
-    /// Resume a paused guest
+    /// Resume a paused VM
     Resume,
-    /// Write the state of a paused guest, without its memory, to a file
+    /// Write the state of a paused VM, excluding memory, to a file
     Save {
-        /// File to write, or `-` for stdout
+        /// Output file, or `-` for stdout
         file: PathBuf,
     },
     /// Write a snapshot to a new directory
@@ -69,13 +69,13 @@ enum Request {
         /// Directory to create
         dir: PathBuf,
     },
-    /// Show the guest's counters
+    /// Show the VM's counters
     Stats {
         /// Output format
         #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table)]
         output: Format,
     },
-    /// Connect stdin and stdout to a console, until the console closes
+    /// Attach stdin and stdout to a console until it closes
     Console {
         /// Use the virtio console instead of the serial port
         #[arg(long)]
@@ -83,9 +83,9 @@ enum Request {
     },
     /// Press the power button
     PowerButton,
-    /// Reset the guest
+    /// Reset the VM
     Reset,
-    /// Stop the guest and its process
+    /// Stop the VM and its process
     Stop,
 }
 

@@ -34,7 +34,7 @@ const LONGEST: Duration = Duration::from_secs(60);
 /// The longest time that a node may take to fetch and copy an image.
 const LONGEST_COPY: Duration = Duration::from_hours(6);
 
-/// Manage volumes: disk images in pools
+/// Manage volumes, the virtual disks stored in pools
 #[derive(Args, Debug)]
 pub(super) struct VolumeArgs {
     #[command(flatten)]
@@ -47,36 +47,36 @@ pub(super) struct VolumeArgs {
 enum VolumeCommand {
     /// Create a volume, empty or from an image
     Create {
-        /// Name of the volume: a-z, 0-9 and dashes
+        /// Volume name: a-z, 0-9 and dashes
         name: String,
-        /// Pool of the volume, by name or id [default: the one named default, or the only one]
+        /// Pool for the volume (name or ID) [default: the pool named default, or the only pool]
         #[arg(long, value_name = "POOL")]
         pool: Option<String>,
-        /// Size: bytes, or with K, M, G or T [default: that of the image]
+        /// Size, in bytes or with a K, M, G or T suffix [default: the image size]
         #[arg(long, value_name = "SIZE", required_unless_present_any = ["from", "image"])]
         size: Option<Size>,
-        /// Node that has the volume, by name or id, if the pool is local [default: the node that this command speaks to]
+        /// Node that stores the volume (name or ID), for a local pool [default: the node this command connects to]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// Image of the cluster whose content the volume gets, by name or id: `godwit image list`
+        /// Create the volume from this image (name or ID; see `godwit image list`)
         #[arg(long, value_name = "IMAGE", conflicts_with = "from")]
         image: Option<String>,
-        /// Raw image or block device of this machine to copy into the pool
+        /// Raw image or block device on this machine to copy into the pool
         #[arg(long, value_name = "FILE")]
         from: Option<PathBuf>,
-        /// `raw`: copy it as it is, though it begins like an archive or an image for another program
+        /// With `raw`, copy the file as is, even if its header looks like an archive or another image format
         #[arg(long, value_name = "FORMAT", value_parser = ["raw"], requires = "from")]
         format: Option<String>,
     },
     /// List volumes
     #[command(visible_alias = "ls")]
     List,
-    /// Delete a volume that no guest uses, and its image
+    /// Delete a volume that no VM uses, including its image file
     #[command(visible_alias = "rm")]
     Delete {
-        /// The volume, by name or id
+        /// Volume name or ID
         volume: String,
-        /// Keep the image in the pool, and delete only the volume
+        /// Delete the volume but keep its image file in the pool
         #[arg(long)]
         keep_image: bool,
         #[command(flatten)]

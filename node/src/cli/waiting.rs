@@ -12,10 +12,10 @@ use super::output::Output;
 /// Whether to wait for the work.
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct Detach {
-    /// Wait until the work is done, which is the default
+    /// Wait for the operation to complete (default)
     #[arg(long, conflicts_with = "detach")]
     wait: bool,
-    /// Return when the work has begun, not when it is done
+    /// Return once the operation has started, without waiting for it to complete
     #[arg(long, visible_alias = "no-wait")]
     detach: bool,
 }
@@ -31,7 +31,7 @@ impl Detach {
 pub(super) struct Wait {
     #[command(flatten)]
     detach: Detach,
-    /// Give up waiting after so many seconds; the work goes on [default: 120 for a VM to start or stop, more
+    /// Stop waiting after this many seconds; the operation continues [default: 120 for starting or stopping a VM, more
     /// with a long grace period]
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u64>,

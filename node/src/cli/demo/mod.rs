@@ -26,16 +26,16 @@ use super::ui::{Background, open_browser};
 use cluster::Cluster;
 use report::Report;
 
-/// Show a cluster at work on this machine: form it, move guests, kill nodes, and check
+/// Run a demo on this host: create a cluster, migrate VMs, kill nodes, and verify the results
 ///
-/// Starts three nodes on loopback in a directory of its own, and removes them at the end. Takes less than
-/// a minute and needs about 1 GiB of free memory.
+/// Starts three nodes on the loopback interface in a dedicated directory, and removes them afterward. Takes less than a
+/// minute and needs about 1 GiB of free memory.
 #[derive(Args, Debug)]
 pub(super) struct Demo {
-    /// Leave the cluster running, and print commands to use it
+    /// Leave the cluster running, and print commands for using it
     #[arg(long)]
     keep: bool,
-    /// Show it in a web browser: the demo goes on when its dashboard is open there, and the cluster runs until Ctrl-C
+    /// Show the demo in a web browser. The demo continues once the dashboard is open, and the cluster runs until Ctrl-C
     #[arg(long, conflicts_with_all = ["keep", "json", "output"])]
     ui: bool,
     #[command(flatten)]

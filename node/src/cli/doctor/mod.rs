@@ -41,23 +41,23 @@ const PATIENCE: Duration = Duration::from_secs(8);
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
-Lines begin with `ok`, with `note` for what works but could be better, or with
-`problem` for what fails. The exit code is 0 without a problem, else that of the
-first one, as `godwit --help` lists them.
+Each line starts with `ok`, `note` (works, but could be improved) or `problem`
+(does not work). The exit code is that of the first problem, or 0 if there is none.
+See `godwit --help` for exit codes.
 
 Examples:
   sudo godwit doctor
   sudo godwit doctor -o json";
 
-/// Look for what keeps Godwit from working well on this machine, and say what to do about it
+/// Check this host for problems and suggest fixes
 ///
-/// For a new host, before and after it is a node. Changes nothing. Root sees more than other users.
+/// Run this on a new host, before and after it becomes a node. It changes nothing. Some checks need root.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Doctor {
     #[command(flatten)]
     reach: Reach,
-    /// Directory of the node's files
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
 }

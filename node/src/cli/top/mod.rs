@@ -28,28 +28,30 @@ const LONGEST_INTERRUPTION: Duration = Duration::from_secs(5);
 const INTERRUPT: u8 = 3;
 
 const KEYS: &str = "\
-LOAD is the load average of a node ON so many processors, and AVAILABLE its memory.
-BUSY counts the processors that work for a guest, MEMORY what it has touched OF its
-own. DISKS and NETWORKS are bytes of guests in both directions; -o json tells them
-apart. On a terminal the tables follow the cluster. Keys there: q leaves; p, m, d, n
-and a sort by processor, memory, disk, network and name.";
+Nodes: LOAD is the load average, ON the number of CPUs, and AVAILABLE the available
+memory. VMs: BUSY is the number of CPUs in use, MEMORY the memory the guest has
+touched, and OF its memory size. DISKS and NETWORKS show VM traffic in bytes, both
+directions combined; -o json reports each direction separately.
 
-/// Show what nodes and guests use: processors, memory, disks and networks
+On a terminal, the tables refresh continuously. Press q to quit, or p, m, d, n or a
+to sort by CPU, memory, disk, network or name.";
+
+/// Show CPU, memory, disk and network usage of nodes and VMs
 #[derive(Args, Debug)]
 #[command(after_help = KEYS)]
 pub(super) struct Top {
     #[command(flatten)]
     reach: Reach,
-    /// Print the tables once, as without a terminal
+    /// Print the tables once and exit; this is the default without a terminal
     #[arg(long)]
     once: bool,
-    /// What to sort by
+    /// Sort order
     #[arg(long, value_enum, value_name = "WHAT", default_value_t = SortBy::Processor)]
     sort: SortBy,
     /// Show only nodes
     #[arg(long, conflicts_with = "guests")]
     nodes: bool,
-    /// Show only guests
+    /// Show only VMs
     #[arg(long)]
     guests: bool,
 }

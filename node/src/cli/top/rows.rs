@@ -12,14 +12,14 @@ use super::super::table::Table;
 /// What rows are sorted by.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum SortBy {
-    /// The busiest processors first
+    /// Highest CPU usage first
     #[default]
     Processor,
-    /// The most memory in use first
+    /// Highest memory usage first
     Memory,
-    /// The most bytes to and from disks first
+    /// Highest disk throughput first
     Disk,
-    /// The most bytes to and from networks first
+    /// Highest network throughput first
     Network,
     /// By name
     Name,

@@ -36,81 +36,80 @@ Examples:
       --kernel /srv/vmlinuz --initrd /srv/initrd --disk web-root --net lan
   godwit vm create big --memory 512G --dry-run";
 
-/// Create a guest and start it
+/// Create and start a VM
 ///
-/// The scheduler chooses a node. If no node can take the guest, the guest is not created, and the
-/// command prints the reasons of every node.
+/// The scheduler chooses a node. If no node is eligible, the VM is not created, and the command prints the reasons for
+/// each node.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Create {
-    /// Name of the guest: a-z, 0-9 and dashes
+    /// VM name: a-z, 0-9 and dashes
     name: String,
     /// Number of vCPUs, 1 to 64
     #[arg(long, visible_alias = "cpus", value_name = "N", default_value_t = 1)]
     vcpus: u32,
-    /// Memory: bytes, or with K, M, G or T [default: 512M, and 1G with --image, --cdrom or --firmware]
+    /// Memory size, in bytes or with a K, M, G or T suffix [default: 512M, or 1G with --image, --cdrom or --firmware]
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
-    /// Kind of host pages for the guest's memory
+    /// Type of host pages backing guest memory
     #[arg(long, value_enum, default_value_t = HugePagesArg::None, value_name = "KIND")]
     huge_pages: HugePagesArg,
-    /// CPU that the guest sees: the features that all nodes have in common, all features of its
-    /// first node, or a level
+    /// CPU features presented to the guest: those common to all nodes, all features of the VM's first node, or an x86-64
+    /// microarchitecture level
     #[arg(long, value_enum, default_value_t = CpuArg::Cluster, value_name = "CPU")]
     cpu: CpuArg,
-    /// Kernel, at the same path on every node: an x86-64 ELF or a bzImage [default: the built-in
-    /// test guest]
+    /// Kernel, at the same path on every node: an x86-64 ELF or a bzImage [default: the built-in test guest]
     #[arg(long, value_name = "FILE")]
     kernel: Option<String>,
     /// Boot the built-in test guest, which is the default without --kernel
     #[arg(long, conflicts_with_all = ["kernel", "initrd"])]
     payload: bool,
-    /// Initial RAM disk for the kernel
+    /// Initrd for the kernel
     #[arg(long, value_name = "FILE", requires = "kernel")]
     initrd: Option<String>,
-    /// Command line for the kernel, or words for the test guest
+    /// Kernel command line, or options for the test guest
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = one_line)]
     cmdline: Option<String>,
-    /// Disk: a volume by name or id; may be repeated
+    /// Attach a volume (name or ID) as a disk; repeatable
     #[arg(long = "disk", value_name = "VOLUME[,id=ID][,readonly]")]
     disks: Vec<DiskArg>,
-    /// Network card on a network, by name or id; may be repeated
+    /// Attach a NIC to a network (name or ID); repeatable
     #[arg(
         long = "net",
         visible_alias = "network",
         value_name = "NETWORK[,mac=MAC][,id=ID]"
     )]
     nets: Vec<NetArg>,
-    /// Let a port of the guest's node lead to a port of the guest, on a NAT network; may be repeated. It becomes a label
+    /// Forward a host port to the VM (NAT networks only); repeatable. Stored as a label
     #[arg(long = "publish", value_name = "PORT:GUEST-PORT[/udp]")]
     published: Vec<PublishArg>,
-    /// Leave out the virtio entropy device
+    /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
-    /// Label of the guest, by which placement rules select it; may be repeated
+    /// VM label, which placement rules can match; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<Assignment>,
-    /// Label that a node must have to run the guest; may be repeated
+    /// Run the VM only on nodes with this label; repeatable
     #[arg(long = "node-selector", value_name = "KEY=VALUE")]
     node_selector: Vec<Assignment>,
-    /// What to do when the guest's node is lost: never (nothing), or restart[=PRIORITY] to start it on another
-    /// node; PRIORITY is 0 to 255, higher ones first
+    /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
+    /// on another node. PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY", default_value = "never")]
     failover: FailoverArg,
-    /// Time for the VM to shut down before it is forced off, by `vm stop` or at host shutdown; stored as the label
-    /// stop-grace [default: 30]
+    /// Time allowed for a graceful shutdown before the VM is forced off, on `vm stop` or host shutdown; stored as the
+    /// stop-grace label [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = parse_grace)]
     stop_grace: Option<Duration>,
-    /// Node to start the guest on, by name or id [default: chosen by the scheduler]
+    /// Node to start the VM on (name or ID) [default: chosen by the scheduler]
     #[arg(long, value_name = "NODE", conflicts_with = "no_start")]
     node: Option<String>,
-    /// Do not start the guest
+    /// Create the VM without starting it
     #[arg(long)]
     no_start: bool,
-    /// Start the guest even if the cluster keeps room for the loss of a node and that room is then missing
+    /// Start the VM even if this uses capacity reserved for failover (N+1)
     #[arg(long)]
     force: bool,
-    /// Do not create the guest, but show which node would get it, and why the others would not
+    /// Show which node the scheduler would choose, and why not the others, without creating the VM
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -200,17 +199,17 @@ pub(in super::super) fn map(labels: &[Assignment]) -> LabelMap {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum CpuArg {
-    /// The features that all nodes have in common
+    /// The features common to all nodes
     Cluster,
-    /// All features of the node on which the guest is first started
+    /// All features of the node where the VM first starts
     Host,
-    /// A level of the x86-64 psABI
+    /// Level 2 of the x86-64 psABI
     #[value(name = "x86-64-v2")]
     V2,
-    /// The next level
+    /// Level 3 of the x86-64 psABI
     #[value(name = "x86-64-v3")]
     V3,
-    /// The highest level
+    /// Level 4 of the x86-64 psABI
     #[value(name = "x86-64-v4")]
     V4,
 }

@@ -11,12 +11,12 @@ use super::super::session::Session;
 use super::super::volume::erase;
 use super::Name;
 
-/// Delete a stopped guest; its volumes stay, unless --volumes is given
+/// Delete a stopped VM; its volumes are kept unless --volumes is given
 #[derive(Args, Debug)]
 pub(super) struct Delete {
     #[command(flatten)]
     guest: Name,
-    /// Delete its volumes too, with all that the guest has written
+    /// Also delete the VM's volumes and all data on them
     #[arg(long)]
     volumes: bool,
     #[command(flatten)]

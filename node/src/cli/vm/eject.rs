@@ -11,7 +11,7 @@ use super::super::volume::erase;
 use super::Name;
 use super::new_volumes::is_made_for;
 
-/// Take the CDs out of a stopped guest, and delete the volumes that `vm create --cdrom` made for them
+/// Eject the ISO images from a stopped VM, and delete the volumes that `vm create --cdrom` created for them
 #[derive(Args, Debug)]
 pub(super) struct Eject {
     #[command(flatten)]

@@ -22,15 +22,15 @@ const MOST: usize = 128;
 /// The pause after a connection that could not be accepted, for want of file descriptors for instance.
 const AGAIN: Duration = Duration::from_millis(200);
 
-/// Carry connections to a TCP port of a guest on a NAT network
+/// Forward connections to a TCP port of a VM on a NAT network
 ///
-/// With a local port, as in 8080:80, this command listens there until Ctrl-C, for programs of this machine alone unless an
-/// address is given. With only the guest's port it connects standard input and output, once.
+/// With a local port, as in 8080:80, listens on that port until Ctrl-C, on localhost only unless an address is given.
+/// With only a VM port, opens a single connection and attaches it to stdin and stdout.
 #[derive(Args, Debug)]
 pub(super) struct Forward {
     #[command(flatten)]
     guest: Name,
-    /// Port of the guest, and before it the local one; 0 there stands for any free one
+    /// VM port, optionally preceded by a local port; local port 0 picks a free port
     #[arg(value_name = "[[ADDRESS:]LOCAL:]PORT")]
     port: Ports,
 }

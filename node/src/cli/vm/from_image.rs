@@ -38,29 +38,29 @@ const NEW: u64 = 10;
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Image")]
 pub(super) struct FromImage {
-    /// Image of an installed system, by name or id (`godwit image list`). The guest gets a disk with its content, boots
-    /// the kernel that is installed there, and is configured by cloud-init
+    /// OS image (name or ID; see `godwit image list`). The VM gets a disk created from the image, boots the kernel
+    /// installed in it, and is configured by cloud-init
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["kernel", "initrd", "payload"])]
     image: Option<String>,
-    /// Image of a CD, such as an installer, by name or id; may be repeated. Firmware starts the guest, which gets an empty
-    /// disk if it has no other. `godwit vm eject` takes the CD out
+    /// Attach an ISO image (name or ID), such as an installer; repeatable. The VM boots with UEFI firmware and gets an
+    /// empty disk if it has no other. Remove the ISO image with `godwit vm eject`
     #[arg(long = "cdrom", value_name = "IMAGE", conflicts_with_all = ["kernel", "initrd", "payload", "cmdline"])]
     cdroms: Vec<String>,
-    /// Start the system on the disks by UEFI firmware: the one that is installed on the guest's node (package ovmf), or
-    /// FILE, at the same path on every node. For systems whose kernel cannot be taken out of the image
+    /// Boot from the disks with UEFI firmware: the one installed on the VM's node (ovmf package), or FILE, at the same
+    /// path on every node. Use this if the kernel cannot be extracted from the image
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "auto", value_parser = firmware,
         conflicts_with_all = ["kernel", "initrd", "payload", "cmdline"])]
     firmware: Option<Firmware>,
-    /// Pool for the guest's disks, by name or id [default: the one named default, or the only one]
+    /// Pool for the VM's disks (name or ID) [default: the pool named default, or the only pool]
     #[arg(long, value_name = "POOL")]
     pool: Option<String>,
-    /// Size of the guest's disk [default: that of the image, and at least 10G; only what is written takes room]
+    /// Disk size; only written data uses space [default: the image size, at least 10G]
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Size>,
-    /// Public key that may log in over SSH as the image's own user; may be repeated
+    /// SSH public key to authorize for the image's default user; repeatable
     #[arg(long = "ssh-key", value_name = "FILE", requires = "image")]
     ssh_keys: Vec<PathBuf>,
-    /// Configuration for cloud-init
+    /// User data for cloud-init
     #[arg(long, value_name = "FILE", requires = "image")]
     user_data: Option<PathBuf>,
     #[command(flatten)]

@@ -21,19 +21,19 @@ use super::super::waiting::{Detach, tell_on_interrupt};
 use super::{Name, explained as explain};
 use godwit_system::size::bytes;
 
-/// Move a running guest to another node, and show the progress
+/// Live-migrate a VM to another node and show the progress
 ///
-/// Ending this command does not end the migration: `godwit migration cancel` does. Exit code 0
-/// means that the guest runs at the target.
+/// Interrupting this command does not cancel the migration; use `godwit migration cancel` for that. Exit code 0 means
+/// that the VM is running on the target.
 #[derive(Args, Debug)]
 #[command(mut_arg("mode", mode_between_hosts))]
 pub(super) struct Migrate {
     #[command(flatten)]
     guest: Name,
-    /// Node to move the guest to, by name or id [default: chosen by the scheduler]
+    /// Target node (name or ID) [default: chosen by the scheduler]
     #[arg(long, visible_alias = "to", value_name = "NODE")]
     target: Option<String>,
-    /// Do not move the guest, but show where it would go and why, and forecast its move
+    /// Show the target node, why it was chosen and a forecast, without migrating the VM
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -204,14 +204,14 @@ fn tell_ended(session: &mut Session, migration: &Migration) -> Result<(), CodedE
     }
 }
 
-/// Forecast the migration of a guest, without moving it
+/// Forecast a VM's migration without running it
 ///
-/// Measures for a few seconds how fast the guest writes memory and how fast the link is.
+/// Measures the VM's dirty rate and the link speed for a few seconds.
 #[derive(Args, Debug)]
 pub(super) struct Forecast {
     #[command(flatten)]
     guest: Name,
-    /// Node to which the guest would move, by name or id [default: chosen by the scheduler]
+    /// Target node (name or ID) [default: chosen by the scheduler]
     #[arg(long, visible_alias = "to", value_name = "NODE")]
     target: Option<String>,
 }

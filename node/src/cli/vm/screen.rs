@@ -21,18 +21,18 @@ const VIEWERS: [(&str, &str); 3] = [
     ("xtigervncviewer", "127.0.0.1::"),
 ];
 
-/// Show the screen of a guest with firmware, in a VNC viewer
+/// Show the screen of a UEFI VM in a VNC viewer
 ///
-/// Listens on a port of 127.0.0.1, for viewers of the same user, until Ctrl-C. On a desktop with a viewer installed
-/// (remote-viewer or vncviewer), opens it. A viewer has to connect again when the guest has moved.
+/// Listens on 127.0.0.1 until Ctrl-C, and accepts connections from the current user only. On a desktop, opens
+/// remote-viewer or vncviewer if one is installed. The viewer must reconnect after the VM migrates.
 #[derive(Args, Debug)]
 pub(super) struct Screen {
     #[command(flatten)]
     guest: Name,
-    /// Listen on this port [default: the first free one from 5900 on]
+    /// Port to listen on [default: the first free port from 5900]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
-    /// Open no viewer
+    /// Do not open a viewer
     #[arg(long)]
     no_viewer: bool,
 }

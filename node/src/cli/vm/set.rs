@@ -19,29 +19,29 @@ use godwit_system::size::Size;
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
 
-/// Change a guest: its labels, failover policy and grace period at any time, its vCPUs and memory while it is stopped
+/// Change a VM's labels, failover policy or grace period, or a stopped VM's vCPUs or memory
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
     guest: Name,
-    /// Number of vCPUs, 1 to 64; the guest must be stopped
+    /// Number of vCPUs, 1 to 64; the VM must be stopped
     #[arg(long, visible_alias = "cpus", value_name = "N")]
     vcpus: Option<u32>,
-    /// Memory: bytes, or with K, M, G or T; the guest must be stopped
+    /// Memory size, in bytes or with a K, M, G or T suffix; the VM must be stopped
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
-    /// What to do when the guest's node is lost: never (nothing), or restart[=PRIORITY] to start it on another
-    /// node; PRIORITY is 0 to 255, higher ones first
+    /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
+    /// on another node. PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY")]
     failover: Option<FailoverArg>,
-    /// Time for the VM to shut down before it is forced off, by `vm stop` or at host shutdown; stored as the label
-    /// stop-grace
+    /// Time allowed for a graceful shutdown before the VM is forced off, on `vm stop` or host shutdown; stored as the
+    /// stop-grace label
     #[arg(long, value_name = "SECONDS", value_parser = parse_grace)]
     stop_grace: Option<Duration>,
-    /// Label to add or change; may be repeated
+    /// Label to add or change; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<Assignment>,
-    /// Label to remove; may be repeated
+    /// Label to remove; repeatable
     #[arg(long = "no-label", value_name = "KEY")]
     no_labels: Vec<String>,
 }

@@ -18,15 +18,15 @@ pub(super) const IMAGE_LABEL: &str = "image";
 /// The options of ssh(1) that take a value.
 const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
 
-/// Log in to a guest over SSH
+/// Log in to a VM over SSH
 ///
-/// The connection goes through the cluster's own links, so the guest needs no address that this machine reaches.
+/// The connection is tunneled through the cluster, so the VM does not need an address reachable from this machine.
 #[derive(Args, Debug)]
 pub(super) struct Ssh {
     #[command(flatten)]
     guest: Name,
-    /// Arguments of ssh: options, and a command to run in the guest. Without `-l` the user is that of the image, such as
-    /// debian or ubuntu
+    /// Arguments for ssh: options, and a command to run in the guest. Without `-l`, logs in as the image's default user,
+    /// such as debian or ubuntu
     #[arg(
         value_name = "ARGUMENTS",
         trailing_var_arg = true,

@@ -17,9 +17,9 @@ use super::{LONGEST, Name, read_guest, wait_for};
 /// How long the command waits beyond the grace period, unless `--timeout` is given.
 const AFTER_GRACE: Duration = Duration::from_secs(90);
 
-/// Stop a VM, and wait until it has stopped
+/// Stop a VM and wait until it has stopped
 ///
-/// Presses the VM's power button. If the VM still runs after its grace period, it is forced off.
+/// Presses the VM's power button. If the VM is still running after its grace period, it is forced off.
 #[derive(Args, Debug)]
 pub(super) struct Stop {
     #[command(flatten)]
