@@ -53,8 +53,8 @@ if [[ -n $is_static ]]; then
 ==== GNU C Library $(ldd --version | sed -n '1s/.* //p')
 
 The program contains this library, under the GNU Lesser General Public License, version 2.1 or later. Its source is at
-https://ftp.gnu.org/gnu/glibc/, and that of Godwit at $(sed -n 's/^repository = "\(.*\)"/\1/p' Cargo.toml):
-\`deploy/archive/build.sh\` there links the program with the C library of the machine that it runs on.
+https://ftp.gnu.org/gnu/glibc/. In Godwit's source, \`deploy/archive/build.sh\` links the program with the C library of
+the machine that it runs on.
 
 END
 fi

@@ -1,6 +1,6 @@
-# Alerts about Godwit clusters. docs/guide/monitoring.md says how to use this file.
-# Targets may have a label `cluster`; without it, all nodes count as one cluster. What a node knows of the cluster is used
-# only while it has a quorum, since it may be old otherwise.
+# Prometheus alerts for Godwit clusters; see docs/guide/monitoring.md.
+# Targets may have a `cluster` label; without it, all nodes count as one cluster. A node's view of the cluster is used only
+# while it has a quorum, because it may be stale otherwise.
 groups:
   - name: godwit
     rules:
@@ -10,8 +10,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No node of the cluster reaches a majority of the voters.
-          description: Nothing can be changed, and guests are not restarted on other nodes. Start the voters, or mend the network between them; `godwit cluster status` lists them.
+          summary: The cluster has lost its quorum.
+          description: The cluster accepts no changes, and VMs do not fail over. Start the voters, or fix the network between them; `godwit cluster status` lists them.
 
       - alert: GodwitQuorumAtRisk
         expr: |
@@ -25,7 +25,7 @@ groups:
           severity: critical
         annotations:
           summary: The cluster loses its quorum if one more voter fails.
-          description: '{{ $value }} voters do not answer the leader. `godwit cluster status` names them. Start them, or remove a node that is lost for good with `godwit node remove --force`.'
+          description: '{{ $value }} voters are unreachable from the leader. `godwit cluster status` names them. Start them, or remove a permanently lost node with `godwit node remove --force`.'
 
       - alert: GodwitNodeUnreachable
         expr: up{job=~"godwit.*"} == 0
@@ -33,8 +33,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Prometheus does not reach {{ $labels.instance }}.
-          description: The host, its daemon or the network between is down. On the host, `systemctl status godwit` tells more.
+          summary: Prometheus cannot reach {{ $labels.instance }}.
+          description: The host, its daemon or the network is down. Check `systemctl status godwit` on the host.
 
       - alert: GodwitNodeLost
         expr: max by (cluster) (godwit_nodes{state="lost"} and ignoring (state) godwit_raft_has_quorum == 1) > 0
@@ -42,8 +42,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} nodes of the cluster are lost.'
-          description: Their leases have ended. Guests with `--failover restart` are started on other nodes, the others wait. `godwit node list` names the nodes.
+          summary: '{{ $value }} nodes are lost.'
+          description: Their leases have expired. VMs with `--failover restart` restart on other nodes; the others wait. `godwit node list` names the nodes.
 
       - alert: GodwitNodeWithoutLease
         expr: godwit_lease_remaining_seconds == 0
@@ -51,8 +51,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.instance }} runs and has no lease.
-          description: It starts no guests, and those that other nodes may start are paused. Look at its network to the leader, and at `journalctl -u godwit` there.
+          summary: Node {{ $labels.instance }} is running without a lease.
+          description: It starts no VMs, and VMs that may fail over are paused. Check its connection to the leader, and `journalctl -u godwit` on the host.
 
       - alert: GodwitLeaseLate
         expr: increase(godwit_lease_late_renewals_total[10m]) > 2
@@ -60,15 +60,15 @@ groups:
           severity: warning
         annotations:
           summary: Node {{ $labels.instance }} renews its lease late.
-          description: If a renewal misses the end of the lease, other nodes start its guests. The network, the host or a voter's disk stalls. `godwit cluster settings --leases default` gives more time than fast leases.
+          description: If the lease expires, its HA VMs fail over. The cause is a stall of the network, the host or a voter's disk. `godwit cluster settings --leases default` allows more time than fast leases.
 
       - alert: GodwitStoreFailed
         expr: godwit_store_failed == 1
         labels:
           severity: critical
         annotations:
-          summary: Node {{ $labels.instance }} cannot write its copy of the cluster's state.
-          description: It does not vote until its data directory can be written again. Mostly the disk is full; its guests run on.
+          summary: Node {{ $labels.instance }} cannot write its copy of the cluster state.
+          description: It does not vote until its data directory is writable again; its VMs keep running. Usually the disk is full.
 
       - alert: GodwitDataDirNearlyFull
         expr: godwit_data_dir_free_bytes < 10e9 and godwit_data_dir_free_bytes / godwit_data_dir_capacity_bytes < 0.1
@@ -76,8 +76,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The disk with the data directory of node {{ $labels.instance }} is nearly full.
-          description: '{{ $value | humanize1024 }}B are free. When the disk is full, the node does not vote.'
+          summary: The data directory of node {{ $labels.instance }} is nearly full.
+          description: '{{ $value | humanize1024 }}B are free. A node with a full disk does not vote.'
 
       - alert: GodwitPoolNearlyFull
         expr: godwit_pool_free_bytes / godwit_pool_capacity_bytes < 0.1
@@ -113,8 +113,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} guests would find no place if a node died.'
-          description: '`godwit cluster status` names the node and what is missing. Add a node, or stop or shrink guests.'
+          summary: '{{ $value }} VMs lack failover capacity (N+1).'
+          description: '`godwit cluster status` names the node and the missing resources. Add a node, or stop or shrink VMs.'
 
       - alert: GodwitGuestsNotRunning
         expr: max by (cluster) (godwit_guests_not_running and godwit_raft_has_quorum == 1) > 0
@@ -122,16 +122,16 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value }} guests are to run and do not.'
-          description: '`godwit vm list` names them, and `godwit vm show` has the reason for each.'
+          summary: '{{ $value }} VMs should be running but are not.'
+          description: '`godwit vm list` names them, and `godwit vm show` gives the reason for each.'
 
       - alert: GodwitMoveFailed
         expr: max by (cluster) (increase(godwit_migrations_ended_total{result="failed"}[30m])) > 0
         labels:
           severity: warning
         annotations:
-          summary: A guest could not be moved.
-          description: It runs on where it was. `godwit migration list` has the reason.
+          summary: A migration failed.
+          description: '`godwit migration list` gives the reason, and `godwit vm list` shows where the VM is.'
 
       - alert: GodwitMoveDoesNotConverge
         expr: godwit_migration_data_remaining_bytes > 0 and godwit_migration_dirty_bytes_per_second >= godwit_migration_transfer_bytes_per_second
@@ -139,8 +139,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Guest {{ $labels.guest }} writes its memory faster than it can be moved.
-          description: Move it when it has less to do, with `--mode post-copy`, or over a faster network.
+          summary: VM {{ $labels.guest }} dirties memory faster than its migration can transfer it.
+          description: Migrate it under less load, with `--mode post-copy`, or over a faster network.
 
       - alert: GodwitClockOff
         expr: |
@@ -153,15 +153,15 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The clock of node {{ $labels.instance }} is {{ $value | humanizeDuration }} off.
-          description: Tokens and certificates may be refused there. Look at its time synchronisation, with `timedatectl` or `chronyc tracking`.
+          summary: The clock of node {{ $labels.instance }} is off by {{ $value | humanizeDuration }}.
+          description: It may reject valid tokens and certificates. Check its time synchronization with `timedatectl` or `chronyc tracking`.
 
       - alert: GodwitClientCertificateEnds
         expr: max by (cluster, client) (godwit_client_certificate_expiration_timestamp_seconds) - time() < 7 * 86400
-        # Certificates that are made for a day or less end before this time.
+        # Certificates that are valid for a day or less expire before the alert fires.
         for: 1d
         labels:
           severity: warning
         annotations:
-          summary: The certificate of API client {{ $labels.client }} ends in {{ $value | humanizeDuration }}.
-          description: Make a new one with `godwit cluster client {{ $labels.client }}`.
+          summary: The certificate of API client {{ $labels.client }} expires in {{ $value | humanizeDuration }}.
+          description: Issue a new one with `godwit cluster client {{ $labels.client }}`.
