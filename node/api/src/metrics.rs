@@ -60,13 +60,13 @@ impl Metrics {
         let answered = Family::default();
         registry.register(
             "http_requests",
-            "Requests to the API, by method, route and status",
+            "API requests, by method, route and status",
             answered.clone(),
         );
         let times = Family::new_with_constructor(Times);
         registry.register(
             "http_request_seconds",
-            "Time until the response to a request began",
+            "API latency until the response starts, by method and route",
             times.clone(),
         );
         let certificates = Certificates::default();

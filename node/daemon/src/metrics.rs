@@ -71,7 +71,7 @@ impl Collector for OfGuests {
         };
         of_guest(
             "guest_resident",
-            "Resident memory of a guest on this node",
+            "Resident memory of each VM on this node",
             Unit::Bytes,
         )
         .gauges(
@@ -82,7 +82,7 @@ impl Collector for OfGuests {
         )?;
         let (name, help) = (
             "guest_processor",
-            "CPU time of a guest's process on this node, including its migrations",
+            "CPU time of each VM process on this node, including migrations",
         );
         let kind = MetricType::Counter;
         let mut time = encoder.encode_descriptor(name, help, Some(&Unit::Seconds), kind)?;
@@ -93,12 +93,14 @@ impl Collector for OfGuests {
         }
         of_guest(
             "guest_dirty",
-            "Memory that a guest on this node dirties per second, in whole pages, estimated from a sample",
+            "Dirty rate of each VM on this node, in whole pages, estimated by sampling",
             bytes_per_second(),
         )
         .gauges(
             &mut encoder,
-            usage.iter().filter_map(|(guest, usage)| Some((guest.as_str(), usage.dirty_bytes_per_second?))),
+            usage
+                .iter()
+                .filter_map(|(guest, usage)| Some((guest.as_str(), usage.dirty_bytes_per_second?))),
         )?;
         let (name, help) = (
             "guest_stalled",
@@ -121,7 +123,7 @@ impl Collector for OfGuests {
         };
         of_guest(
             "migration_data_remaining",
-            "Memory that is left to send in this round of a guest's migration away from this node",
+            "Memory left to send in the current round of each outgoing migration",
             Unit::Bytes,
         )
         .gauges(
@@ -130,7 +132,7 @@ impl Collector for OfGuests {
         )?;
         of_guest(
             "migration_transfer",
-            "What the link takes per second in a guest's migration away from this node",
+            "Transfer rate of each outgoing migration",
             bytes_per_second(),
         )
         .gauges(
@@ -139,7 +141,7 @@ impl Collector for OfGuests {
         )?;
         of_guest(
             "migration_dirty",
-            "Memory that a guest dirties per second while it migrates away from this node, in whole pages",
+            "Dirty rate of the VM in each outgoing migration, in whole pages",
             bytes_per_second(),
         )
         .gauges(
@@ -169,12 +171,12 @@ impl Collector for OfHost {
         for (name, help, value) in [
             (
                 "lease_remaining",
-                "How long this node's lease is valid; 0 without one",
+                "Time until this node's lease expires; 0 without a lease",
                 renewals.left(boot_time()),
             ),
             (
                 "clock_timestamp",
-                "This node's time of day, in seconds since 1970",
+                "This node's wall clock, as Unix time",
                 now.unwrap_or_default(),
             ),
         ] {
@@ -184,7 +186,7 @@ impl Collector for OfHost {
         }
         let (name, help) = (
             "lease_late_renewals",
-            "Renewals of this node's lease that came when less than half of it was left",
+            "Lease renewals that arrived with less than half of the lease left",
         );
         let late = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         ConstCounter::new(renewals.late()).encode(late)?;

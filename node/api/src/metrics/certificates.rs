@@ -42,7 +42,7 @@ impl Collector for Certificates {
         ends.retain(|_, ends_at| *ends_at > now);
         let (name, help) = (
             "client_certificate_expiration_timestamp",
-            "When the certificate ends that a client of the API has shown to this node, in seconds since 1970",
+            "Expiry of each API client certificate that this node has seen, as Unix time",
         );
         let mut metric =
             encoder.encode_descriptor(name, help, Some(&Unit::Seconds), MetricType::Gauge)?;

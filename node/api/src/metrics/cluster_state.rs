@@ -58,55 +58,55 @@ impl Collector for ClusterState {
             .iter()
             .filter(|(_, answers)| *answers == Some(false));
         let plain = [
+            ("raft_term", "Current Raft term on this node", status.term),
             (
-                "raft_term",
-                "Term of the election that this node knows of",
-                status.term,
+                "raft_voters",
+                "Number of Raft voters",
+                status.voters.len() as u64,
             ),
-            ("raft_voters", "Nodes that vote", status.voters.len() as u64),
             (
                 "raft_has_leader",
-                "Whether this node knows of a leader",
+                "1 if this node knows the leader",
                 u64::from(status.leader.is_some()),
             ),
             (
                 "raft_is_leader",
-                "Whether this node is the leader",
+                "1 if this node is the leader",
                 u64::from(status.leader == Some(status.node)),
             ),
             (
                 "raft_has_quorum",
-                "Whether a majority of the voters can be reached, as far as this node knows",
+                "1 if the cluster has a quorum, in this node's view",
                 u64::from(status.quorum),
             ),
             (
                 "raft_voters_unreachable",
-                "Voters that do not answer, as the leader knows; other nodes do not ask",
+                "Unreachable voters; only the leader counts them",
                 unreachable.count() as u64,
             ),
             (
                 "store_failed",
-                "Whether this node cannot write its copy of the cluster's state, and so does not vote",
+                "1 if this node cannot write its copy of the cluster state, and therefore does not vote",
                 u64::from(status.fault.is_some()),
             ),
             (
                 "state_revision",
-                "Revision of the state that is applied here",
+                "Cluster state revision that this node has applied",
                 status.revision.get(),
             ),
             (
                 "migrations_under_way",
-                "Migrations that have not ended",
+                "Migrations in progress",
                 counts.migrations,
             ),
             (
                 "guests_not_running",
-                "Guests that are to run and do not",
+                "VMs that should be running but are not",
                 counts.not_running,
             ),
             (
                 "node_loss_unplaced_guests",
-                "Guests to be restarted that would find no place if the node died whose loss is the worst",
+                "HA VMs that would lack failover capacity after the worst single node failure",
                 counts.unplaced,
             ),
         ];
@@ -118,7 +118,7 @@ impl Collector for ClusterState {
         gauge_by_state(&mut encoder, "nodes", "Nodes by state", nodes)?;
         let guests = GuestState::ALL.map(GuestState::name).into_iter();
         let guests = guests.zip(counts.guests);
-        gauge_by_state(&mut encoder, "guests", "Guests by state", guests)?;
+        gauge_by_state(&mut encoder, "guests", "VMs by state", guests)?;
         ended.encode(&mut encoder)
     }
 }
@@ -205,7 +205,7 @@ impl Ended {
     }
 
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let (name, help) = ("migrations_ended", "Migrations that have ended, by result");
+        let (name, help) = ("migrations_ended", "Finished migrations, by result");
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (result, count) in [
             ("completed", self.completed),
