@@ -10,6 +10,7 @@ use godwit_control_plane::state::check_identity;
 use godwit_proto::cluster::Pool;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_vmm::processor::ProcessorChoice;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::membership_record::MembershipRecord;
@@ -20,20 +21,20 @@ const CONFIG: &str = "config.json";
 /// The bit of directories that all users share (`S_ISVTX` of inode(7)).
 const EVERYBODY_S: u32 = 0o1000;
 /// The settings of a node. They are read at each start of the daemon, and can be edited in between.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// The name of the node, unique in the cluster.
+    /// The node's name, unique in the cluster.
     pub name: String,
-    /// The address on which the node listens for other nodes (UDP).
+    /// The UDP address for traffic from other nodes.
     pub listen: SocketAddr,
     /// The host and port at which other nodes reach the node. The default is `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
-    /// The address on which the node offers the API over TLS (TCP). By default it does not.
+    /// The TCP address of the API over TLS. Off by default.
     #[serde(default)]
     pub listen_api: Option<SocketAddr>,
-    /// The address on which the node offers its metrics to everybody who reaches it (TCP). By default it does not.
+    /// The TCP address of the metrics endpoint, which has no authentication. Off by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_metrics: Option<SocketAddr>,
     /// The failure domain: nodes in the same one may fail together. Empty if the node is in none.
@@ -42,11 +43,10 @@ pub struct NodeConfig {
     /// The labels that the node gets when it joins.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// The directories that guests may use files from: pools, kernels and initrds. If absent, the usual places are
-    /// allowed, as in builds that do not know this field.
+    /// The allowed paths for pools, kernels and initrds. If absent, the default paths are allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_files: Option<Vec<PathBuf>>,
-    /// What happens to the node's VMs when the host shuts down. Omitted by default, as older versions reject it.
+    /// What happens to the node's VMs when the host shuts down. Released versions reject this field.
     #[serde(default, skip_serializing_if = "host_shutdown::Settings::is_default")]
     pub host_shutdown: host_shutdown::Settings,
     /// The cluster to create. Only set on its first node.
@@ -58,16 +58,22 @@ pub struct NodeConfig {
 }
 
 /// The settings of a new cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewCluster {
     /// The name of the cluster.
     pub name: String,
-    /// Whether leases are short: 3 s, renewed each second, instead of 10 s, renewed every 2 s.
+    /// Use 3 s leases that are renewed every second, instead of 10 s leases that are renewed every 2 s.
     pub fast_leases: bool,
 }
 
 impl NodeConfig {
+    /// The JSON schema of the file, from which its reference page is generated.
+    #[must_use]
+    pub fn schema() -> serde_json::Value {
+        schemars::schema_for!(Self).into()
+    }
+
     /// Returns the host and port at which other nodes reach the node.
     #[must_use]
     pub fn address(&self) -> String {

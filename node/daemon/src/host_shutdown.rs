@@ -15,6 +15,7 @@ use godwit_proto::cluster::{Command, NodeCommand, Scheduling};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::NodeId;
 use godwit_proto::migrate::Terms;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::cluster_log::ClusterLog;
@@ -30,7 +31,7 @@ const DRAIN_REASONS: [&str; 2] = ["drained", "its drain was aborted"];
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The `host_shutdown` section of a node's configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
     /// What happens to the node's VMs.
@@ -55,7 +56,7 @@ impl Settings {
 }
 
 /// What happens to a node's VMs when its host shuts down.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Policy {
     /// They are shut down.

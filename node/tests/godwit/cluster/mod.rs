@@ -25,6 +25,7 @@ mod pools;
 mod post_copy;
 mod private;
 mod processors;
+mod reference;
 mod released;
 mod remote;
 mod room;
