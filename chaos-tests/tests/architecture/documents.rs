@@ -98,25 +98,27 @@ fn check_links(documents: &[Source], paths: &BTreeSet<String>) -> Violations {
     violations
 }
 
-/// Decisions are sections `## N. Title` with a text. Their numbers rise; some may be missing.
+/// Decisions are sections `### N. Title` with a text, grouped under `## Subsystem` headings.
+/// Their numbers are unique, in any order, and may have gaps.
 fn check_decisions(page: &str) -> Violations {
     let mut violations = Vec::new();
-    let sections: Vec<_> = page.split("\n## ").skip(1).collect();
+    let sections: Vec<_> = page.split("\n### ").skip(1).collect();
     if sections.is_empty() {
         violations.push(format!("{DECISIONS} has no decisions"));
     }
-    let mut last = 0;
+    let mut numbers = BTreeSet::new();
     for section in sections {
+        // The next subsystem's heading is not part of this decision.
+        let (section, _) = section.split_once("\n## ").unwrap_or((section, ""));
         let (heading, text) = section.split_once('\n').unwrap_or((section, ""));
         let (number, title) = heading.split_once(". ").unwrap_or((heading, ""));
         let Ok(number) = number.parse::<u32>() else {
             violations.push(format!("{DECISIONS}: {heading:?} has no number"));
             continue;
         };
-        if number <= last {
-            violations.push(format!("{DECISIONS}: {number} comes after {last}"));
+        if !numbers.insert(number) {
+            violations.push(format!("{DECISIONS}: {number} is used more than once"));
         }
-        last = number;
         if title.trim().is_empty() {
             violations.push(format!("{DECISIONS}: {number} has no title"));
         }
@@ -189,16 +191,16 @@ fn a_link_that_leads_nowhere_is_found() {
 
 #[test]
 fn a_decision_that_is_misnumbered_untitled_or_empty_is_found() {
-    let good = "# Decisions\n\n## 1. One\n\nText.\n\n## 3. Three\n\nText.\n";
+    let good = "# Decisions\n\n## A\n\n### 3. Three\n\nText.\n\n## B\n\n### 1. One\n\nText.\n";
     assert_none(&check_decisions(good));
     for bad in [
-        "# Decisions\n\nText.\n",
-        "# Decisions\n\n## One\n\nText.\n",
-        "# Decisions\n\n## 1. \n\nText.\n",
-        "# Decisions\n\n## 1. One\n\n## 2. Two\n\nText.\n",
-        "# Decisions\n\n## 1. One\n",
-        "# Decisions\n\n## 2. Two\n\nText.\n\n## 1. One\n\nText.\n",
-        "# Decisions\n\n## 1. One\n\nText.\n\n## 1. Again\n\nText.\n",
+        "# Decisions\n\n## A\n\nText.\n",
+        "## A\n\n### One\n\nText.\n",
+        "## A\n\n### 1. \n\nText.\n",
+        "## A\n\n### 1. One\n\n### 2. Two\n\nText.\n",
+        "## A\n\n### 1. One\n\n## B\n\n### 2. Two\n\nText.\n",
+        "## A\n\n### 1. One\n",
+        "## A\n\n### 1. One\n\nText.\n\n## B\n\n### 1. Again\n\nText.\n",
     ] {
         assert_eq!(check_decisions(bad).len(), 1, "{bad}");
     }
