@@ -98,7 +98,7 @@ fn a_demo_that_is_interrupted_cleans_up() {
     let mut demo = Running::start(dir.path(), &["demo", "--dir", lab.to_str().unwrap()]);
     // Each guest is explained.
     for guest in ["web-1", "web-2", "db"] {
-        demo.line(&format!("         {guest} goes to "));
+        demo.line(&format!("         {guest} is placed on "));
     }
     kill_process(Pid::from_raw(demo.pid()).unwrap(), Signal::INT).unwrap();
     let ended = demo.end();

@@ -86,7 +86,7 @@ impl Cluster {
 
     /// Waits until all VMs run. On a busy machine one may pause until its node's lease is renewed.
     pub(super) fn until_all_run(&self) -> Result<(), CodedError> {
-        self.until("all VMs run", |cluster| {
+        self.until("all VMs are running", |cluster| {
             Ok(cluster.missing().is_empty().then_some(()))
         })
     }
@@ -110,8 +110,8 @@ impl Cluster {
         let commands = ["cluster status", "vm list", "node list", "event watch"];
         let commands = commands.map(|command| format!("  {} {command}\n", program.display()));
         format!(
-            "\nThe cluster keeps running. Use it with:\n  export GODWIT_SOCKET={}\n{}\
-             Its processes and files are below {}.",
+            "\nThe cluster is still running. To use it:\n  export GODWIT_SOCKET={}\n{}\
+             Its processes and files are in {}.",
             socket.display(),
             commands.concat(),
             self.lab.dir().display()

@@ -84,7 +84,7 @@ impl Demo {
         let ok = report.end();
         match &told {
             Ok(Some(_dashboard)) => {
-                println!("\nThe cluster and its dashboard run until Ctrl-C.");
+                println!("\nThe cluster and dashboard keep running until you press Ctrl-C.");
                 while cluster.lab.sleep(Duration::from_secs(3600)).is_ok() {}
             }
             Ok(None) if self.keep => {
@@ -100,7 +100,7 @@ impl Demo {
             _ => {
                 cluster.lab.keep_files();
                 eprintln!(
-                    "the nodes' files are left in {}",
+                    "the nodes' files were kept in {}",
                     cluster.lab.dir().display()
                 );
             }
@@ -113,7 +113,7 @@ impl Demo {
 fn show(cluster: &Cluster, report: &Report) -> Result<Background, CodedError> {
     let dashboard = Background::start(cluster.endpoints())?;
     report.say(&format!(
-        "The demo goes on when you have opened its dashboard:\n{}",
+        "Open the dashboard to continue the demo:\n{}",
         dashboard.address
     ));
     open_browser(&dashboard.address);

@@ -14,14 +14,17 @@ pub(super) struct Report {
     format: Format,
     begun: Instant,
     steps: Vec<Value>,
+    /// The title of each entry of `steps`, for the summary table.
+    titles: Vec<&'static str>,
     migration: Value,
     invariants: Value,
     ok: bool,
 }
 
-/// A step under way.
+/// A step in progress.
 pub(super) struct Step {
     name: &'static str,
+    title: &'static str,
     begun: Instant,
 }
 
@@ -31,19 +34,20 @@ impl Report {
             format,
             begun: Instant::now(),
             steps: Vec::new(),
+            titles: Vec::new(),
             migration: Value::Null,
             invariants: Value::Null,
             ok: true,
         }
     }
 
-    /// Begins a step.
-    pub(super) fn begin(&self, name: &'static str, what: &str) -> Step {
+    /// Begins a step. `name` identifies it in JSON and must not change; `title` is shown in the summary table.
+    pub(super) fn begin(&self, name: &'static str, title: &'static str, what: &str) -> Step {
         if self.format.is_for_people() {
             println!("\n{:5.1} s  {what}", self.begun.elapsed().as_secs_f64());
         }
         let begun = Instant::now();
-        Step { name, begun }
+        Step { name, title, begun }
     }
 
     /// Prints `text`, unless the report is for programs.
@@ -59,6 +63,7 @@ impl Report {
     pub(super) fn done(&mut self, step: &Step, detail: &str) {
         let seconds = step.begun.elapsed().as_secs_f64();
         self.say(&format!("=> {detail} ({seconds:.2} s)"));
+        self.titles.push(step.title);
         self.steps.push(json!({
             "name": step.name,
             "ok": true,
@@ -103,6 +108,7 @@ impl Report {
     pub(super) fn failed(&mut self, error: &CodedError) {
         self.ok = false;
         self.say(&format!("=> FAILED: {error}"));
+        self.titles.push("Failed");
         self.steps.push(json!({
             "name": "failed",
             "ok": false,
@@ -124,42 +130,41 @@ impl Report {
             println!("{}", self.format.document(&document));
             return self.ok;
         }
-        println!("\nWhat was done                              seconds  what came of it");
-        for step in &self.steps {
+        println!("\nStep                                       Seconds  Result");
+        for (title, step) in self.titles.iter().zip(&self.steps) {
             println!(
-                "  {:<40} {:>7.2}  {}",
-                step["name"].as_str().unwrap_or_default(),
+                "  {title:<40} {:>7.2}  {}",
                 step["seconds"].as_f64().unwrap_or_default(),
                 step["detail"].as_str().unwrap_or_default()
             );
         }
         let number = |key: &str| self.invariants[key].as_u64().unwrap_or_default();
-        println!("\nWhat must hold");
+        println!("\nSafety checks");
         println!(
-            "  guests that ran twice at one moment      {:>7}  in {} samples of VM processes",
+            "  VMs running on two nodes at once         {:>7}  in {} samples of VM processes",
             number("dual_run"),
             number("looks")
         );
         println!(
-            "  guests that were lost                    {:>7}",
+            "  Lost VMs                                 {:>7}",
             number("lost")
         );
         println!(
-            "  wrong pages                              {:>7}  in {} checks of all that guests wrote",
+            "  Corrupted memory pages                   {:>7}  in {} checks of all memory written by the VMs",
             number("wrong_pages"),
             number("memory_checks")
         );
         println!(
-            "  lost disk writes                         {:>7}  of {} flushed writes",
+            "  Lost disk writes                         {:>7}  of {} flushed writes",
             number("lost_writes"),
             number("flushed_writes")
         );
         let verdict = if self.ok {
-            "All of it holds"
+            "All checks passed"
         } else {
-            "NOT all of it holds"
+            "The demo FAILED"
         };
-        println!("\n{verdict}, after {seconds:.1} s.");
+        println!("\n{verdict} after {seconds:.1} s.");
         self.ok
     }
 }

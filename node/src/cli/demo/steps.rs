@@ -42,18 +42,23 @@ pub(super) fn after_forming(cluster: &mut Cluster, report: &mut Report) -> Resul
 /// # Errors
 /// The nodes did not form one.
 pub(super) fn form(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
-    let step = report.begin("form a cluster", "Three nodes form a cluster.");
+    let step = report.begin(
+        "form a cluster",
+        "Create a cluster",
+        "Creating a three-node cluster.",
+    );
     let status = cluster.lab.form()?;
     cluster.lab.create_shared_pool()?;
     let leader = text(&status["leader"]["name"]);
-    report.done(&step, &format!("3 nodes, 3 votes, {leader} leads"));
+    report.done(&step, &format!("3 nodes, 3 voters, leader {leader}"));
     Ok(())
 }
 
 fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin(
         "place four guests",
-        "Four VMs are created and placed: three with shared disks, and batch with a local one.",
+        "Create four VMs",
+        "Creating four VMs: three with shared disks, and batch with a local disk.",
     );
     let guests = [
         ("web-1", json!({ "restart": { "priority": 10 } })),
@@ -89,7 +94,7 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
 
 /// Waits until every guest runs. Returns where they run.
 fn running(cluster: &Cluster, ask: usize) -> Result<String, CodedError> {
-    let guests = cluster.until("every guest runs", |cluster| {
+    let guests = cluster.until("all VMs are running", |cluster| {
         let guests = cluster.client(ask)?.get("/v1/guests")?;
         let items = guests["items"].as_array().cloned().unwrap_or_default();
         let run = items.iter().filter(|guest| guest["state"] == "running");
@@ -111,18 +116,19 @@ fn explained(guest: &str, explanation: &Value) -> String {
     let chosen = nodes.into_iter().flatten();
     let mut chosen = chosen.filter(|node| node["verdict"] == "chosen");
     let Some(chosen) = chosen.next() else {
-        return format!("{guest} goes nowhere");
+        return format!("{guest} cannot be placed on any node");
     };
     let reasons = chosen["reasons"].as_array().into_iter().flatten();
     let reasons: Vec<String> = reasons.map(text).collect();
     let (node, why) = (text(&chosen["name"]), reasons.join("; "));
-    format!("{guest} goes to {node}: {why}")
+    format!("{guest} is placed on {node}: {why}")
 }
 
 fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin(
         "move a guest under load",
-        "Guest db moves to another node while it writes memory.",
+        "Live-migrate a VM under load",
+        "Live-migrating VM db to another node while it writes to memory.",
     );
     let mut client = cluster.client(2)?;
     let db = text(&client.get("/v1/guests/db")?["id"]);
@@ -133,7 +139,7 @@ fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError>
     let id = text(&begun["id"]);
     let path = format!("/v1/migrations/{id}/progress?stale=true");
     let mut said = String::new();
-    let migration = cluster.until("the guest has moved", |cluster| {
+    let migration = cluster.until("the migration completes", |cluster| {
         cluster.lab.sleep(PROGRESS_INTERVAL)?;
         let now = client.get(&path)?;
         let copies = now["progress"]["phase"] != "preparing" && !now["progress"].is_null();
@@ -149,14 +155,16 @@ fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError>
         Ok(over.then(|| now["migration"].clone()))
     })?;
     if migration["phase"] != "completed" {
-        let text = format!("the guest did not move: {}", migration["failure"]);
+        let text = format!("the migration failed: {}", migration["failure"]);
         return Err(CodedError::new(ErrorCode::Other, text));
     }
     let path = format!("/v1/migrations/{id}/receipt");
-    let receipt = cluster.until("there is a receipt", |_| client.get(&path).map(Some))?;
+    let receipt = cluster.until("the migration report is available", |_| {
+        client.get(&path).map(Some)
+    })?;
     let blackout = find(&receipt, "blackout").and_then(|blackout| blackout["total_ms"].as_f64());
     let detail = format!(
-        "{} to {}, {} ms of blackout",
+        "{} to {}, {} ms downtime",
         text(&migration["source"]["name"]),
         text(&migration["target"]["name"]),
         blackout.map_or("?".to_owned(), |ms| format!("{ms:.1}"))
@@ -169,7 +177,8 @@ fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError>
 fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin(
         "migrate a VM with its disk",
-        "VM batch migrates with its local disk while it writes, and then reboots from the copy.",
+        "Live-migrate a VM with its local disk",
+        "Live-migrating VM batch with its local disk while it writes, then rebooting it from the copy.",
     );
     let mut client = cluster.client(0)?;
     let path = "/v1/guests/batch";
@@ -182,12 +191,12 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
     };
     writes_beyond(0)?;
     let begun = change(&mut client, &format!("{path}/migrate"), &json!({}))?;
-    let migration = cluster.until("the migration ends", |_| {
+    let migration = cluster.until("the migration completes", |_| {
         let migration = client.get(&format!("/v1/migrations/{}", text(&begun["id"])))?;
         Ok((!migration["ended"].is_null()).then_some(migration))
     })?;
     if migration["phase"] != "completed" {
-        let text = format!("the VM did not migrate: {}", migration["failure"]);
+        let text = format!("the migration failed: {}", migration["failure"]);
         return Err(CodedError::new(ErrorCode::Other, text));
     }
     let flushed = writes_beyond(cluster.canaries.progress(&id).flushed_writes)?;
@@ -219,18 +228,19 @@ fn empty(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let name = NODES[node_of(&mut client, "db")?];
     let step = report.begin(
         "empty a node",
-        &format!("Node {name} is emptied for maintenance."),
+        "Drain a node",
+        &format!("Draining node {name} for maintenance."),
     );
     let before = guests_on(&mut client, name)?;
     let path = format!("/v1/nodes/{name}/drain");
     client.change::<()>(&Method::POST, &path, None)?;
-    cluster.until("the node is empty", |_| {
+    cluster.until("the node is drained", |_| {
         let left = guests_on(&mut client, name)?;
         Ok((left == 0).then_some(()))
     })?;
     client.change::<()>(&Method::POST, &format!("/v1/nodes/{name}/uncordon"), None)?;
     let places = running(cluster, 0)?;
-    report.done(&step, &format!("{before} guests moved away; {places}"));
+    report.done(&step, &format!("{} migrated; {places}", vms(before)));
     Ok(())
 }
 
@@ -244,7 +254,7 @@ fn node_of(client: &mut Client, guest: &str) -> Result<usize, CodedError> {
     let found = client.get(&format!("/v1/guests/{guest}"))?;
     let name = text(&found["node"]["name"]);
     let index = NODES.iter().position(|node| **node == name);
-    index.ok_or_else(|| CodedError::new(ErrorCode::Other, format!("{guest} is on no node")))
+    index.ok_or_else(|| CodedError::new(ErrorCode::Other, format!("VM {guest} is not on any node")))
 }
 
 fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
@@ -257,13 +267,14 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
     let name = NODES[victim];
     let step = report.begin(
         "lose a node",
-        &format!("Node {name} dies: its daemon and its guests are killed with -9."),
+        "Fail over from a dead node",
+        &format!("Simulating a failure of node {name}: killing its daemon and VMs with SIGKILL."),
     );
     let ask = cluster.other(victim);
     let lost = guests_on(&mut cluster.client(ask)?, name)?;
     cluster.lab.kill_node(victim);
     let died = Instant::now();
-    let elsewhere = cluster.until("its guests run elsewhere", |cluster| {
+    let elsewhere = cluster.until("the VMs are running on other nodes", |cluster| {
         let mut client = cluster.client(ask)?;
         let guests = client.get("/v1/guests")?;
         let items = guests["items"].as_array().cloned().unwrap_or_default();
@@ -277,15 +288,22 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
     report.say(&places);
     report.done(
         &step,
-        &format!("{lost} guests ran elsewhere after {seconds:.2} s (first the node's lease expires, then those on the disks)"),
+        &format!(
+            "{} failed over in {seconds:.2} s (the node lease expires first, then the disk leases)",
+            vms(lost)
+        ),
     );
-    let step = report.begin("the node returns", &format!("Node {name} comes back."));
+    let step = report.begin(
+        "the node returns",
+        "Restart the dead node",
+        &format!("Restarting node {name}."),
+    );
     cluster.lab.start(victim)?;
-    cluster.until("it is ready again", |cluster| {
+    cluster.until("the node is ready", |cluster| {
         let node = cluster.client(ask)?.get(&format!("/v1/nodes/{name}"))?;
         Ok((node["state"] == "ready").then_some(()))
     })?;
-    report.done(&step, "ready again, and none of its old guests run there");
+    report.done(&step, "the node is ready and runs none of its former VMs");
     Ok(())
 }
 
@@ -294,7 +312,8 @@ fn lose_daemon(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedEr
     let name = NODES[victim];
     let step = report.begin(
         "lose a daemon",
-        &format!("The daemon of {name} is killed alone, and started again."),
+        "Kill and restart a daemon",
+        &format!("Killing only the daemon on node {name}, then restarting it."),
     );
     let before = cluster.vm_processes(victim);
     cluster.lab.kill_daemon(victim);
@@ -304,19 +323,27 @@ fn lose_daemon(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedEr
     let after = cluster.vm_processes(victim);
     report.say(&places);
     if before != after {
-        let text = format!("the guest processes were {before:?} and are {after:?}");
+        let text = format!("the VM process IDs changed from {before:?} to {after:?}");
         return Err(CodedError::new(ErrorCode::Other, text));
     }
     let checks = cluster.canaries.total().memory_checks;
-    cluster.until("a guest has checked its memory again", |cluster| {
+    cluster.until("a VM has verified its memory again", |cluster| {
         Ok((cluster.canaries.total().memory_checks > checks).then_some(()))
     })?;
-    report.done(&step, &format!("{} guests never noticed", after.len()));
+    report.done(&step, &format!("{} kept running", vms(after.len() as u64)));
     Ok(())
 }
 
 fn change(client: &mut Client, path: &str, document: &Value) -> Result<Value, CodedError> {
     client.change(&Method::POST, path, Some(document))
+}
+
+/// A number of VMs, such as `1 VM` or `2 VMs`.
+fn vms(count: u64) -> String {
+    match count {
+        1 => "1 VM".to_owned(),
+        _ => format!("{count} VMs"),
+    }
 }
 
 fn text(value: &Value) -> String {

@@ -12,13 +12,17 @@ pub(super) fn look() -> Vec<Finding> {
 
 fn clock(is_synchronised: io::Result<bool>) -> Finding {
     match is_synchronised {
-        Ok(true) => Finding::ok("clock", "synchronised"),
+        Ok(true) => Finding::ok("clock", "synchronized"),
         Ok(false) => {
-            let text = "not synchronised: tokens and certificates can be refused when it is wrong";
+            let text =
+                "not synchronized: tokens and certificates may be rejected if the clock is wrong";
             Finding::note("clock", text)
                 .with_fix("sudo timedatectl set-ntp true    # or install chrony")
         }
-        Err(error) => Finding::note("clock", format!("the kernel does not tell: {error}")),
+        Err(error) => Finding::note(
+            "clock",
+            format!("cannot read the synchronization status: {error}"),
+        ),
     }
 }
 

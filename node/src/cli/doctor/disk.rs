@@ -30,7 +30,7 @@ pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
         _ => None,
     };
     let Some((free, kind)) = sizes else {
-        let text = format!("{at} cannot be looked at");
+        let text = format!("cannot inspect {at}");
         return vec![Finding::note("disk", text).with_fix("sudo godwit doctor")];
     };
     let times = time_writes(&place);
@@ -49,12 +49,12 @@ fn existing(path: &Path) -> PathBuf {
 }
 
 fn room(at: &str, free: u64) -> Finding {
-    let text = format!("{} are free at {at}", bytes(free));
+    let text = format!("{} free in {at}", bytes(free));
     match free {
         ..LEAST_FREE => Finding::problem("disk", ErrorCode::Store, text)
-            .with_fix("make room: a node that cannot write takes no part in the cluster"),
+            .with_fix("free up space: a node that cannot write cannot participate in the cluster"),
         LEAST_FREE..LITTLE_FREE => Finding::note("disk", text)
-            .with_fix("make room for images and volumes, or have pools elsewhere"),
+            .with_fix("free up space for images and volumes, or put pools on another disk"),
         _ => Finding::ok("disk", text),
     }
 }
@@ -65,17 +65,16 @@ fn medium(at: &str, kind: u64) -> Finding {
     match kind {
         0x0102_1994 | 0x8584_58f6 => {
             let text = format!(
-                "{at} is in memory: a reboot would lose the node, and its guests could run twice"
+                "{at} is in RAM: a reboot would erase the node's state, and its VMs could run twice"
             );
             Finding::problem(subject, ErrorCode::Store, text)
-                .with_fix("use a directory on a disk, with --data-dir")
+                .with_fix("set --data-dir to a directory on a disk")
         }
         0x6969 | 0xff53_4d42 | 0xfe53_4d42 | 0x00c3_6400 | 0x0102_1997 => {
             let text = format!(
-                "{at} is on another machine: the node takes no part in the cluster while that is away"
+                "{at} is on a network file system: the node cannot participate in the cluster while the file server is down"
             );
-            Finding::note(subject, text)
-                .with_fix("use a directory on a local disk, with --data-dir")
+            Finding::note(subject, text).with_fix("set --data-dir to a directory on a local disk")
         }
         _ => Finding::ok(subject, "local"),
     }
@@ -99,9 +98,9 @@ fn writes(times: io::Result<Vec<Duration>>) -> Finding {
     let subject = "writes";
     let mut times = match times {
         Ok(times) if !times.is_empty() => times,
-        Ok(_) => return Finding::note(subject, "could not be timed"),
+        Ok(_) => return Finding::note(subject, "cannot measure latency"),
         Err(error) => {
-            return Finding::note(subject, format!("could not be timed: {error}"))
+            return Finding::note(subject, format!("cannot measure latency: {error}"))
                 .with_fix("sudo godwit doctor");
         }
     };
@@ -109,12 +108,11 @@ fn writes(times: io::Result<Vec<Duration>>) -> Finding {
     let (usual, longest) = (times[times.len() / 2], times[times.len() - 1]);
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let text = format!(
-        "on disk after {:.1} ms, {:.1} ms at most (fdatasync)",
+        "fdatasync latency: median {:.1} ms, maximum {:.1} ms",
         ms(usual),
         ms(longest)
     );
-    let fix =
-        "use a faster disk for the node's directory, or one that others do not fill with writes";
+    let fix = "put the data directory on a faster disk, or on one with less write load";
     match usual {
         usual if usual >= TOO_SLOW => {
             Finding::problem(subject, ErrorCode::Store, text).with_fix(fix)

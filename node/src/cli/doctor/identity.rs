@@ -11,7 +11,7 @@ use super::finding::Finding;
 /// How long before its end a certificate is told of.
 const SOON: Duration = Duration::from_secs(7 * 86_400);
 const SUBJECT: &str = "identity";
-const FIX: &str = "godwit cluster client NAME    # on a node that votes";
+const FIX: &str = "godwit cluster client NAME    # run on a voter";
 
 pub(super) fn look(path: &Path) -> Finding {
     let at = path.display();
@@ -21,14 +21,17 @@ pub(super) fn look(path: &Path) -> Finding {
     };
     if let Err(error) = identity.check() {
         let mut error = CodedError::from_error(ErrorCode::CertificateInvalid, &error);
-        error.message = format!("nodes refuse the certificate in {at}: {}", error.message);
+        error.message = format!(
+            "nodes will reject the certificate in {at}: {}",
+            error.message
+        );
         return Finding::error(SUBJECT, error).with_fix(FIX);
     }
     match identity.check_after(SOON) {
         Ok(()) => Finding::ok(SUBJECT, format!("the certificate in {at} is valid")),
         Err(_) => {
             let text = format!(
-                "the certificate in {at} ends within {} days",
+                "the certificate in {at} expires within {} days",
                 SOON.as_secs() / 86_400
             );
             Finding::note(SUBJECT, text).with_fix(FIX)

@@ -39,13 +39,14 @@ fn open_files(limits: &str, is_daemon: bool) -> Option<Finding> {
     };
     Some(match most < ENOUGH_FILES {
         true => {
-            let text =
-                format!("{whose} may have {most}: too few for hundreds of guests or clients");
+            let text = format!(
+                "{whose} may have {most} open files: too few for hundreds of VMs or clients"
+            );
             Finding::note("open files", text).with_fix(
-                "LimitNOFILE=1048576 in the unit of systemd, or `ulimit -n 1048576` before `godwit node`",
+                "set LimitNOFILE=1048576 in the systemd unit, or run `ulimit -n 1048576` before `godwit node`",
             )
         }
-        false => Finding::ok("open files", format!("{whose} may have {most}")),
+        false => Finding::ok("open files", format!("{whose} may have {most} open files")),
     })
 }
 
@@ -58,11 +59,11 @@ fn locked_memory(limits: &str, release: &str) -> Option<Finding> {
     let version = (parts.next()?, parts.next()?);
     Some(match version < (5, 12) && most < ENOUGH_LOCKED {
         true => {
-            let text = "low, which makes guests' disks slower on this kernel";
-            let fix = "LimitMEMLOCK=infinity in the unit of systemd, or a kernel from 5.12 on";
+            let text = "the limit is low, which slows VM disk I/O on this kernel";
+            let fix = "set LimitMEMLOCK=infinity in the systemd unit, or use Linux 5.12 or newer";
             Finding::note("locked memory", text).with_fix(fix)
         }
-        false => Finding::ok("locked memory", "enough"),
+        false => Finding::ok("locked memory", "the limit is sufficient"),
     })
 }
 

@@ -54,7 +54,7 @@ fn some<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 
 fn jail(lacks: &[String]) -> Finding {
     match lacks {
-        [] => Finding::ok("jail", "whole: guests are kept apart from this machine"),
+        [] => Finding::ok("jail", "complete: VMs are isolated from the host"),
         lacks => {
             let text = format!("incomplete: {}", lacks.join("; "));
             Finding::note("jail", text).with_fix("run the node as root, on Linux 6.7 or newer")
@@ -67,7 +67,7 @@ fn unexplained(files: &[String]) -> Option<Finding> {
         "files that are not volumes of this node: {}",
         some(files.iter().map(String::as_str))
     );
-    let fix = "check each before you delete it: it may be another node's disk, or the last copy of a volume, which `godwit volume create NAME --from FILE` imports";
+    let fix = "check each file before deleting it: it may be another node's disk or the last copy of a volume; import it with `godwit volume create NAME --from FILE`";
     (!files.is_empty()).then(|| Finding::note("pools", text).with_fix(fix))
 }
 
@@ -78,28 +78,28 @@ fn reached(others: &[&Node], usage: &Usage) -> Finding {
         .collect();
     if silent.is_empty() {
         let names = some(others.iter().map(|node| &*node.name));
-        return Finding::ok("members", format!("{names} can be reached"));
+        return Finding::ok("members", format!("reachable: {names}"));
     }
     let lost = silent.iter().all(|node| node.state == NodeState::Lost);
     let text = format!(
-        "no answer from {}{}",
+        "no response from {}{}",
         some(silent.iter().map(|node| &*node.name)),
         if lost {
-            ", which others do not reach either"
+            " (also unreachable from other nodes)"
         } else {
             ""
         }
     );
     let address = &silent[0].address;
     Finding::problem("members", ErrorCode::NodeNotReady, text).with_fix(format!(
-        "look at `systemctl status godwit` there, and whether firewalls let UDP through to {address} and back"
+        "check `systemctl status godwit` on that node, and that firewalls allow UDP to and from {address}"
     ))
 }
 
 fn versions(nodes: &[Node], usage: &Usage) -> Option<Finding> {
     let known = nodes.iter().filter_map(|node| {
         let version = usage.nodes.get(&node.id)?.version.as_deref();
-        Some((version.unwrap_or("an older one"), &*node.name))
+        Some((version.unwrap_or("an older version"), &*node.name))
     });
     let mut by_version = std::collections::BTreeMap::<_, Vec<_>>::new();
     for (version, name) in known {
@@ -107,13 +107,13 @@ fn versions(nodes: &[Node], usage: &Usage) -> Option<Finding> {
     }
     match by_version.len() {
         0 => None,
-        1 => Some(Finding::ok("versions", "all members have the same")),
+        1 => Some(Finding::ok("versions", "all nodes run the same version")),
         _ => {
             let parts = by_version.into_iter();
             let parts = parts.map(|(version, names)| format!("{version} on {}", some(names)));
-            let text = format!("they differ: {}", parts.collect::<Vec<_>>().join("; "));
+            let text = format!("mixed versions: {}", parts.collect::<Vec<_>>().join("; "));
             Some(Finding::note("versions", text).with_fix(
-                "upgrade one node after the other; guests may not move between versions until then",
+                "upgrade the nodes one at a time; until then, migration between versions may fail",
             ))
         }
     }
@@ -133,11 +133,11 @@ fn clocks(nodes: &[Node], usage: &Usage) -> Option<Finding> {
     });
     let (furthest, _) = known.clone().max()?;
     if furthest < CLOCKS_APART {
-        return Some(Finding::ok("clocks", "those of all members agree"));
+        return Some(Finding::ok("clocks", "in sync on all nodes"));
     }
     let wrong = known.filter(|(apart, _)| *apart >= CLOCKS_APART);
     let text = format!(
-        "up to {} s from that of this node: {}",
+        "up to {} s of skew from this node: {}",
         furthest.as_secs(),
         some(wrong.map(|(_, name)| name))
     );
@@ -145,7 +145,7 @@ fn clocks(nodes: &[Node], usage: &Usage) -> Option<Finding> {
         true => Finding::note("clocks", text),
         false => Finding::problem("clocks", ErrorCode::CertificateInvalid, text),
     };
-    Some(finding.with_fix("sudo timedatectl set-ntp true    # on each of them"))
+    Some(finding.with_fix("sudo timedatectl set-ntp true    # run on each of these nodes"))
 }
 
 /// The largest packets that the kernel sends to each of the other members, by their names. None is sent.
@@ -180,18 +180,18 @@ pub(super) fn mtu(ways: &[(String, u32)]) -> Option<Finding> {
     Some(match (least, most) {
         (..LEAST_MTU, _) => {
             let text =
-                format!("packets to {to} have {least} bytes at most, and nodes need {LEAST_MTU}");
-            Finding::problem("mtu", ErrorCode::LinkLost, text).with_fix(
-                "raise the MTU of the interface or the tunnel: ip link set DEVICE mtu 1500",
-            )
+                format!("the path MTU to {to} is {least} bytes; at least {LEAST_MTU} is required");
+            Finding::problem("mtu", ErrorCode::LinkLost, text)
+                .with_fix("raise the MTU of the interface or tunnel: ip link set DEVICE mtu 1500")
         }
         (least, most) if least < most => {
-            let text =
-                format!("{least} bytes to {to}, and {most} to others: moves to them are slower");
+            let text = format!(
+                "{least} bytes to {to}, but up to {most} to other nodes: a lower MTU slows migrations"
+            );
             Finding::note("mtu", text)
-                .with_fix("give the interfaces of all nodes on one network the same MTU")
+                .with_fix("set the same MTU on all nodes that share a network")
         }
-        (least, _) => Finding::ok("mtu", format!("{least} bytes to all others")),
+        (least, _) => Finding::ok("mtu", format!("{least} bytes to all other nodes")),
     })
 }
 

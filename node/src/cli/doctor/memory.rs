@@ -22,9 +22,9 @@ pub(super) fn look(host: &Host) -> Vec<Finding> {
         ));
     }
     findings.push(match post_copy::check() {
-        Ok(()) => Finding::ok("post-copy", "guests can run here while their memory still arrives"),
+        Ok(()) => Finding::ok("post-copy", "available for migrations to this host"),
         Err(_) => {
-            let text = "guests run here only when all their memory has arrived: this user has no userfaultfd";
+            let text = "unavailable for migrations to this host: this user cannot use userfaultfd";
             Finding::note("post-copy", text)
                 .with_fix("run the node as root, or: sudo sysctl vm.unprivileged_userfaultfd=1")
         }
@@ -37,14 +37,14 @@ fn memory(meminfo: &str) -> Option<Finding> {
     let available = memory_of(meminfo, "MemAvailable:")?;
     let for_guests = total.saturating_sub(reserved(total));
     let text = format!(
-        "{}, of which a node gives guests {}; {} are available now",
+        "{} total, {} allocatable to VMs, {} currently available",
         bytes(total),
         bytes(for_guests),
         bytes(available)
     );
     Some(match for_guests.min(available) < LEAST {
         true => {
-            Finding::note("memory", text).with_fix("end programs that need much, or add memory")
+            Finding::note("memory", text).with_fix("stop memory-intensive processes, or add memory")
         }
         false => Finding::ok("memory", text),
     })
@@ -62,11 +62,11 @@ fn huge_pages(meminfo: &str, transparent: &str) -> Option<Finding> {
             .iter()
             .any(|off| transparent.contains(off));
     Some(match (all, is_off) {
-        (0, true) => Finding::note("huge pages", "none: large guests run slower than they could").with_fix(
+        (0, true) => Finding::note("huge pages", "not enabled: large VMs run slower without them").with_fix(
             "echo advise | sudo tee /sys/kernel/mm/transparent_hugepage/shmem_enabled    # for --huge-pages transparent",
         ),
-        (0, false) => Finding::ok("huge pages", "transparent ones, for --huge-pages transparent"),
-        (all, _) => Finding::ok("huge pages", format!("{all} reserved, {free} of them free")),
+        (0, false) => Finding::ok("huge pages", "transparent huge pages are enabled (use --huge-pages transparent)"),
+        (all, _) => Finding::ok("huge pages", format!("{all} reserved, {free} free")),
     })
 }
 

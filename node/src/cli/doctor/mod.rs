@@ -75,8 +75,8 @@ impl Doctor {
             [] => Ok(()),
             [first, ..] => {
                 let text = match problems.len() {
-                    1 => "there is a problem".to_owned(),
-                    count => format!("there are {count} problems"),
+                    1 => "found 1 problem".to_owned(),
+                    count => format!("found {count} problems"),
                 };
                 Err(CodedError::new(ErrorCode::Other, text).with_number(first))
             }
@@ -144,9 +144,9 @@ impl Group {
                 Ok(more) => findings.extend(more),
                 Err(RecvTimeoutError::Disconnected) => return findings,
                 Err(RecvTimeoutError::Timeout) => {
-                    let text = format!("no answer within {} s", PATIENCE.as_secs());
+                    let text = format!("check timed out after {} s", PATIENCE.as_secs());
                     let late = Finding::problem(self.subject, ErrorCode::Busy, text);
-                    findings.push(late.with_fix("look for a file server or a program that hangs"));
+                    findings.push(late.with_fix("check for a hung file server or process"));
                     return findings;
                 }
             }

@@ -12,18 +12,15 @@ use super::finding::Finding;
 
 /// What is looked at.
 const SUBJECT: &str = "network";
-const WITHOUT: &str = "guests get no network card here";
+const WITHOUT: &str = "VMs on this host cannot have a NIC";
 
 pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
     let taps = may_make_taps().map_err(|error| CodedError::from_error(ErrorCode::Tap, &error));
     if let Err(error) = taps {
         return vec![match rustix::process::geteuid().is_root() {
             true => Finding::lack(SUBJECT, told(error)).with_fix("sudo modprobe tun"),
-            false => Finding::note(
-                SUBJECT,
-                "only root can make cards for guests, and have this looked at",
-            )
-            .with_fix("sudo godwit doctor"),
+            false => Finding::note(SUBJECT, "not checked: only root can create NICs for VMs")
+                .with_fix("sudo godwit doctor"),
         }];
     }
     let identity = Credentials::load(&DataDir::untouched(data_dir).identity());
@@ -35,10 +32,11 @@ pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
 /// `is_member`: the network of this machine's own cluster was looked for.
 fn nat(checked: Result<(), NetworkError>, is_member: bool) -> Finding {
     match checked {
-        Ok(()) => Finding::ok(SUBJECT, "guests can have a NAT network here"),
+        Ok(()) => Finding::ok(SUBJECT, "NAT networking is available for VMs"),
         Err(NetworkError::Taken { owner, .. }) if !is_member => {
-            let text = format!("the host has a NAT network already, of {owner}");
-            Finding::note(SUBJECT, text).with_fix("a host can have that of one cluster")
+            let text = format!("this host already has a NAT network, owned by {owner}");
+            Finding::note(SUBJECT, text)
+                .with_fix("only one cluster per host can have a NAT network")
         }
         Err(error) => Finding::lack(SUBJECT, told(error.coded())),
     }
@@ -67,7 +65,10 @@ mod tests {
             format!("{found:?}").contains("install the package nftables"),
             "{found:?}"
         );
-        for (is_member, fix) in [(true, "a bridge of your own"), (false, "of one cluster")] {
+        for (is_member, fix) in [
+            (true, "a bridge of your own"),
+            (false, "one cluster per host"),
+        ] {
             let taken = NetworkError::Taken {
                 part: "bridge",
                 name: "godwit0".into(),

@@ -66,12 +66,12 @@ impl Setup {
         };
         let config = match self {
             Self::Absent => {
-                let text = "this machine is none yet";
-                let fix = "godwit cluster init --listen ADDRESS:7400    # or `godwit cluster join`, with a token of a member";
+                let text = "this host is not a node yet";
+                let fix = "godwit cluster init --listen ADDRESS:7400    # or `godwit cluster join` with a token from an existing node";
                 return vec![Finding::note(SUBJECT, text).with_fix(fix)];
             }
             Self::Hidden => {
-                let text = "this user may not look at its files";
+                let text = "this user cannot read the data directory";
                 return vec![Finding::note(SUBJECT, text).with_fix("sudo godwit doctor")];
             }
             Self::Present(Err(error)) => return vec![Finding::error(SUBJECT, error.clone())],
@@ -82,9 +82,9 @@ impl Setup {
         if let Some(error) = missing(listen) {
             findings.push(Finding::error("address", error));
         } else if is_taken(host, listen.port()) {
-            let text = format!("another program uses UDP port {}", listen.port());
+            let text = format!("UDP port {} is in use by another process", listen.port());
             let fix = format!(
-                "stop it (`ss -lunp 'sport = {}'` names it), or change `listen` in config.json",
+                "stop it (`ss -lunp 'sport = {}'` shows which one), or change `listen` in config.json",
                 listen.port()
             );
             findings.push(Finding::problem("port", ErrorCode::Other, text).with_fix(fix));
@@ -103,10 +103,11 @@ impl Setup {
         is_its.then(|| match is_taken(host, listen.port()) {
             true => Finding::ok(
                 "port",
-                format!("other nodes are answered at {listen} (UDP)"),
+                format!("listening for other nodes on {listen} (UDP)"),
             ),
             false => {
-                let text = format!("the daemon does not listen at {listen}, as config.json says");
+                let text =
+                    format!("the daemon is not listening on {listen}, the address in config.json");
                 Finding::problem("port", ErrorCode::NodeNotReady, text)
                     .with_fix("sudo systemctl restart godwit")
             }
@@ -133,26 +134,27 @@ fn running(status: &ClusterStatus, own_version: &str) -> Vec<Finding> {
     let (name, cluster, version) = (&status.node.name, &status.name, &status.version);
     let mut findings = vec![Finding::ok(
         SUBJECT,
-        format!("the daemon answers, as node {name} of cluster {cluster}"),
+        format!("the daemon is running as node {name} in cluster {cluster}"),
     )];
     if version != own_version {
-        let text = format!("the daemon is of version {version}, this program of {own_version}");
+        let text =
+            format!("the daemon runs version {version}, but this binary is version {own_version}");
         findings.push(Finding::note("version", text).with_fix("sudo systemctl restart godwit"));
     }
     if let Some(fault) = &status.fault {
         findings.push(Finding::problem("store", ErrorCode::Store, fault));
     } else if !status.quorum {
-        let text = "no majority of the voters is reached: nothing can be changed";
+        let text = "cannot reach a majority of voters: the cluster cannot accept changes";
         let fix =
-            "start the voters that `godwit cluster status` shows, or mend the network between them";
+            "start the voters listed by `godwit cluster status`, or fix the network between them";
         findings.push(Finding::problem("quorum", ErrorCode::NoQuorum, text).with_fix(fix));
     }
     let held_up = status.held_up.as_deref().unwrap_or("it was removed");
     if status.standing == Standing::Removed {
-        let text = format!("this node is no member any more: {held_up}");
+        let text = format!("this node is no longer a cluster member: {held_up}");
         findings.push(
             Finding::problem("member", ErrorCode::NotMember, text)
-                .with_fix("let the machine join as a new node: `godwit cluster join`"),
+                .with_fix("rejoin this host as a new node with `godwit cluster join`"),
         );
     }
     findings
@@ -162,7 +164,7 @@ fn running(status: &ClusterStatus, own_version: &str) -> Vec<Finding> {
 pub(super) fn firewall(found: Vec<(String, String)>, port: u16) -> Vec<Finding> {
     let hints = found.into_iter().map(|(table, command)| {
         let text = format!(
-            "{table} may keep other nodes away from UDP port {port}, and guests that move here from further ports"
+            "{table} may block cluster traffic on UDP port {port} and incoming migrations on other ports"
         );
         Finding::note("firewall", text).with_fix(command)
     });
@@ -170,7 +172,7 @@ pub(super) fn firewall(found: Vec<(String, String)>, port: u16) -> Vec<Finding> 
     match hints.is_empty() {
         true => vec![Finding::ok(
             "firewall",
-            format!("none before UDP port {port}"),
+            format!("none found that blocks UDP port {port}"),
         )],
         false => hints,
     }
@@ -264,7 +266,7 @@ mod tests {
         assert_eq!(codes, [74, 1]);
         let answers = Ok(status());
         let found = Setup::of(dir.path()).look(&host, &answers);
-        assert!(format!("{found:?}").contains("other nodes are answered at 127.0.0.1"));
+        assert!(format!("{found:?}").contains("listening for other nodes on 127.0.0.1"));
         fs::write(dir.path().join("proc/net/udp"), "sl local\n").unwrap();
         let found = Setup::of(dir.path()).look(&host, &answers);
         assert_eq!(found.last().unwrap().code(), Some(69));

@@ -4,23 +4,24 @@ use super::finding::Finding;
 use super::host::Host;
 
 const SUBJECT: &str = "priority";
-const RISK: &str = "with many busy guests the cluster may lose its leader";
+const RISK: &str = "the cluster may lose its leader if many VMs are busy";
 
 /// `daemon` is the process of this machine's daemon.
 pub(super) fn look(host: &Host, daemon: i32) -> Option<Finding> {
     let of_daemon = |file: &str| host.read(&format!("proc/{daemon}/{file}"));
     if nice(&of_daemon("stat")?)? >= 0 {
-        let text = format!("the daemon does not come before guests: {RISK}");
+        let text = format!("the daemon has no CPU priority over VMs: {RISK}");
         let fix = "start the daemon as root, without `nice` or `Nice=`";
         return Some(Finding::note(SUBJECT, text).with_fix(fix));
     }
     let is_usual = of_daemon("autogroup").is_some_and(|session| !session.contains(" nice -"));
     if is_usual && is_shared_by_session(host, &of_daemon("cgroup").unwrap_or_default()) {
-        let text = format!("the daemon shares its session with other programs: {RISK}");
-        let fix = "start the daemon by its systemd unit, or with `setsid godwit node`";
+        let text =
+            format!("the daemon shares its session (autogroup) with other processes: {RISK}");
+        let fix = "start the daemon with its systemd unit or with `setsid godwit node`";
         return Some(Finding::note(SUBJECT, text).with_fix(fix));
     }
-    Some(Finding::ok(SUBJECT, "the daemon comes before guests"))
+    Some(Finding::ok(SUBJECT, "the daemon has CPU priority over VMs"))
 }
 
 /// Field 19 of proc_pid_stat(5). Field 2, the program's name in parentheses, may have spaces.
@@ -29,7 +30,7 @@ fn nice(stat: &str) -> Option<i32> {
     from_third.split_whitespace().nth(19 - 3)?.parse().ok()
 }
 
-/// Whether a process's session decides its share of the processors. A control group for processors overrides that
+/// Whether a process's session decides its share of the processors. A cgroup with the CPU controller overrides that
 /// (sched(7)). `groups` is the process's file `cgroup`.
 fn is_shared_by_session(host: &Host, groups: &str) -> bool {
     let unified = host.read("sys/fs/cgroup/cgroup.subtree_control");

@@ -56,11 +56,11 @@ impl Flags {
 fn kvm(error: Option<&CodedError>, has_device: bool, flags: Flags) -> Finding {
     match error {
         None if flags.is_guest => {
-            let text = "this machine is virtual itself: guests are slower, and on some such machines Linux does not boot in them";
+            let text = "nested virtualization: VMs run slower, and on some such hosts Linux guests do not boot";
             Finding::note("kvm", text)
-                .with_fix("if a guest stays silent, try `--processor software`, or another host")
+                .with_fix("if a VM produces no output, try `--accel software` or another host")
         }
-        None => Finding::ok("kvm", "guests run on KVM"),
+        None => Finding::ok("kvm", "VMs run on KVM"),
         Some(error) if has_device => {
             let finding = Finding::error("kvm", error.clone());
             match std::fs::File::open(DEVICE).err().map(|error| error.kind()) {
@@ -71,14 +71,14 @@ fn kvm(error: Option<&CodedError>, has_device: bool, flags: Flags) -> Finding {
             }
         }
         Some(_) => {
-            let text = "there is no /dev/kvm: guests run on a processor in software, many times slower and less isolated";
+            let text = "/dev/kvm not found: VMs use software emulation, which is much slower and less isolated";
             Finding::note("kvm", text).with_fix(match flags {
                 Flags { has_vmx: true, .. } => "sudo modprobe kvm_intel",
                 Flags { has_svm: true, .. } => "sudo modprobe kvm_amd",
                 Flags { is_guest: true, .. } => {
-                    "turn nested virtualization on for this machine, where it is run"
+                    "enable nested virtualization for this host in its hypervisor"
                 }
-                _ => "turn virtualization (VT-x, AMD-V) on in the setup of the machine's firmware",
+                _ => "enable virtualization (VT-x or AMD-V) in the host's firmware settings",
             })
         }
     }
@@ -89,11 +89,11 @@ fn processors(count: usize, cpu: Result<NodeCpu, CodedError>) -> Finding {
         Ok(cpu) => {
             let level = cpu.level.map_or("x86-64", |level| level.name());
             let vendor = cpu.features.vendor;
-            let text = format!("{count}, which show guests {level} of {vendor}");
+            let text = format!("{count} available; VMs see {level} ({vendor})");
             Finding::ok("processors", text)
         }
         Err(error) => Finding::error("processors", error)
-            .with_fix("use a host with a processor of Intel, AMD or Hygon"),
+            .with_fix("use a host with an Intel, AMD or Hygon CPU"),
     }
 }
 
