@@ -98,7 +98,7 @@ pub fn migrate(
     mut tell: impl FnMut(&str),
 ) -> Result<Measured, CodedError> {
     if request.terms.mode == Some(Mode::Local) {
-        let text = "a benchmark measures moves between two hosts, and mode local stays on one";
+        let text = "the benchmark measures migrations between two hosts; mode local uses only one";
         return Err(CodedError::new(ErrorCode::Usage, text));
     }
     let mut receipts = Vec::new();
@@ -143,7 +143,7 @@ fn move_one(
             let errors = outcome.as_ref().map_or(&[][..], Outcome::errors);
             let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
             let code = errors.first().map_or(ErrorCode::Other, CodedError::code);
-            let text = format!("a guest was not moved: {}", texts.join("; "));
+            let text = format!("a VM was not migrated: {}", texts.join("; "));
             Err(CodedError::new(code, text))
         }
     }
@@ -168,7 +168,7 @@ fn run_until_steady(machine: &GuestSlot) -> Result<(), CodedError> {
         stream.set_read_timeout(Some(left)).map_err(failed)?;
         line.clear();
         if lines.read_line(&mut line).map_err(failed)? == 0 {
-            let text = "the test guest ended before it was moved";
+            let text = "the test guest exited before it was migrated";
             return Err(CodedError::new(ErrorCode::WrongState, text));
         }
         if line.starts_with("error ") {

@@ -45,7 +45,7 @@ pub(crate) fn usual() {
     if getpriority_process(None).is_ok_and(|nice| nice < USUAL)
         && let Err(error) = setpriority_process(None, USUAL)
     {
-        tracing::debug!(%error, "cannot reset a guest process to the usual priority; it keeps the daemon's");
+        tracing::debug!(%error, "cannot reset a VM process to the usual priority; it keeps the daemon's");
     }
 }
 

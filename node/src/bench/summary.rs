@@ -135,7 +135,7 @@ impl fmt::Display for Measured {
 /// One trip in one line.
 pub(super) fn line(receipt: &Receipt) -> String {
     format!(
-        "blackout {:.2} ms, {:.0} ms in total, {:.1} MiB sent",
+        "downtime {:.2} ms, {:.0} ms in total, {:.1} MiB sent",
         receipt
             .blackout
             .map_or(0.0, |blackout| blackout.total.as_secs_f64() * 1e3),

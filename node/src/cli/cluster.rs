@@ -200,7 +200,7 @@ impl Init {
             .save(&data.identity(), Some(&authority))
             .map_err(|error| error.coded())?;
         eprintln!(
-            "cluster {} is made; this machine is its first node, {}",
+            "created cluster {}; this machine is its first node, {}",
             self.cluster_name, config.name
         );
         self.node.say_how_to_go_on();
@@ -236,10 +236,7 @@ impl Token {
             tokens.issue(authority.certificate(), lifetime, vec![config.address()])
         });
         println!("{}", issued.map_err(|error| error.coded())?.to_text());
-        eprintln!(
-            "on the machine that is to join, run\n  \
-             godwit cluster join - --listen ADDRESS:PORT"
-        );
+        eprintln!("on the joining machine, run\n  godwit cluster join - --listen ADDRESS:PORT");
         Ok(())
     }
 }
@@ -297,7 +294,7 @@ fn host_name() -> Result<String, CodedError> {
     match check_identity(&name, &Default::default(), "") {
         Ok(()) => Ok(name),
         Err(_) => {
-            let text = format!("this host's name {name:?} cannot be the name of a node");
+            let text = format!("the hostname {name:?} is not a valid node name");
             Err(CodedError::new(ErrorCode::Usage, text).with_fix("choose a name with --name"))
         }
     }

@@ -33,7 +33,7 @@ impl Leave {
     }
 
     fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let question = "Move all guests away from this node, and take it out of its cluster?";
+        let question = "Migrate all VMs off this node and remove it from its cluster?";
         self.confirm.ask(question)?;
         let begun = session
             .client
@@ -44,7 +44,7 @@ impl Leave {
             return session.done(&begun, &format!("node {name} is leaving"));
         }
         let how =
-            "`godwit cluster status` shows how far it is, and `godwit node uncordon` cancels it";
+            "`godwit cluster status` shows the progress, and `godwit node uncordon` cancels it";
         let _words = tell_on_interrupt(session.output, how);
         let (since, mut told) = (Instant::now(), String::new());
         loop {
@@ -77,7 +77,7 @@ impl Leave {
         let guests = session.fetch::<Node>(&path).map(|node| node.guests);
         let left = match guests {
             Ok(0) => "leaving the list of nodes".into(),
-            Ok(guests) => format!("guests left on node {name}: {guests}"),
+            Ok(guests) => format!("VMs left on node {name}: {guests}"),
             // The node is no longer in the list.
             Err(_) => "giving up its vote".into(),
         };

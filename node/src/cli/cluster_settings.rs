@@ -150,8 +150,8 @@ fn facts(settings: &Settings) -> String {
     let ratio = |permille: u32| f64::from(permille) / 1e3;
     let seconds = |ms: u32| f64::from(ms) / 1e3;
     let strategy = match settings.strategy {
-        Strategy::Pack => "pack: the fullest node that can take a guest",
-        Strategy::Spread => "spread: the emptiest node that can take a guest",
+        Strategy::Pack => "pack: the fullest node that fits the VM",
+        Strategy::Spread => "spread: the emptiest node that fits the VM",
         Strategy::Balanced => {
             "balanced: of the emptiest nodes, the one that is then used most evenly"
         }
@@ -163,7 +163,7 @@ fn facts(settings: &Settings) -> String {
         .add(
             "overcommit",
             format!(
-                "{} vCPUs for each processor, {} times the memory",
+                "{} vCPUs per CPU, {} times the memory",
                 ratio(settings.overcommit.cpu_permille),
                 ratio(settings.overcommit.memory_permille)
             ),
@@ -186,8 +186,10 @@ fn facts(settings: &Settings) -> String {
         .add(
             "node loss",
             match settings.keep_room_for_node_loss {
-                true => "room for it is kept: what would take that room is refused",
-                false => "no room is kept for it",
+                true => {
+                    "failover capacity is reserved (N+1): requests that would use it are rejected"
+                }
+                false => "no failover capacity is reserved",
             },
         )
         .add(

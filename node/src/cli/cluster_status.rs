@@ -44,7 +44,7 @@ fn facts(status: &ClusterStatus) -> String {
         false => "",
     };
     let voters = status.voters.iter().map(|voter| match voter.reachable {
-        Some(false) => format!("{} (does not answer)", voter.name),
+        Some(false) => format!("{} (not responding)", voter.name),
         _ => voter.name.clone(),
     });
     let voters: Vec<String> = voters.collect();
@@ -63,7 +63,7 @@ fn facts(status: &ClusterStatus) -> String {
         .add("not joined", not_joined(&status.admitted))
         .add("without kvm", without_kvm(status).unwrap_or_default())
         .add("guests", counts(&status.guests))
-        .add("migrations", format!("{} under way", status.migrations))
+        .add("migrations", format!("{} in progress", status.migrations))
         .add("node loss", node_loss(status));
     let facts = match &status.fault {
         Some(fault) => facts.add("FAULT", fault),
@@ -93,9 +93,9 @@ fn node_loss(status: &ClusterStatus) -> String {
     };
     match (status.keep_room_for_node_loss, loss.survives_loss) {
         (false, _) => survival(loss),
-        (true, true) => format!("{}; room for that is kept", survival(loss)),
+        (true, true) => format!("{}; failover capacity is reserved", survival(loss)),
         (true, false) => format!(
-            "{}; that room is to be kept, so nothing is accepted that needs more of it",
+            "{}; failover capacity is reserved, so requests that need more of it are rejected",
             survival(loss)
         ),
     }
@@ -110,7 +110,7 @@ pub(super) fn without_kvm(status: &ClusterStatus) -> Option<String> {
         others => format!(" and {others} others"),
     };
     (!nodes.is_empty())
-        .then(|| format!("{shown}{others}: guests run there in software, many times slower"))
+        .then(|| format!("{shown}{others}: VMs there run on the much slower emulator"))
 }
 
 /// Machines that were admitted and have not joined: the first few, one per line.

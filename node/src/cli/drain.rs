@@ -83,7 +83,7 @@ fn path(node: &str, rest: &str) -> String {
 fn time_is_up(begun: Instant, timeout: Option<u64>, what: &str) -> Result<(), CodedError> {
     match timeout {
         Some(seconds) if begun.elapsed() >= Duration::from_secs(seconds) => {
-            let text = format!("{what} after {seconds} s; it goes on");
+            let text = format!("{what} after {seconds} s; the operation continues");
             Err(CodedError::new(ErrorCode::TimedOut, text))
         }
         _ => Ok(()),
@@ -98,7 +98,7 @@ impl Drain {
         }
         for (asked, verb, done) in [
             (self.pause, "pause", "is paused"),
-            (self.resume, "resume", "goes on"),
+            (self.resume, "resume", "has resumed"),
             (self.abort, "abort", "is aborted; the node stays cordoned"),
         ] {
             if asked {
@@ -155,7 +155,7 @@ impl Drain {
     }
 
     fn follow(&self, session: &mut Session, name: &str) -> Result<(), CodedError> {
-        let how = format!("`godwit node drain {name}` follows it, and with --abort ends it");
+        let how = format!("follow it with `godwit node drain {name}`, or add --abort to abort it");
         let _words = tell_on_interrupt(session.output, how);
         let begun = Instant::now();
         let (mut told, mut moved_at) = (String::new(), begun);
@@ -217,18 +217,19 @@ fn held_up(name: &str, node: &Node, operation: &Operation) -> CodedError {
     let left = node.guests;
     let total = operation.guests_total.unwrap_or(left);
     if operation.state == OperationState::Paused {
-        let text =
-            format!("the drain of node {name} is paused, with {left} of {total} guests left");
-        return CodedError::new(ErrorCode::WrongState, text)
-            .with_fix(format!("go on: `godwit node drain {name} --resume`"));
+        let text = format!("the drain of node {name} is paused, with {left} of {total} VMs left");
+        return CodedError::new(ErrorCode::WrongState, text).with_fix(format!(
+            "resume it with `godwit node drain {name} --resume`"
+        ));
     }
     let code = operation.blockers.first().map(|first| first.failure.code);
     let code = code.and_then(ErrorCode::from_number);
-    let text = format!("{left} of {total} guests stay on node {name}, and run on there");
+    let text = format!("{left} of {total} VMs are still running on node {name}");
     let mut error = CodedError::new(code.unwrap_or(ErrorCode::Unschedulable), text);
     error.causes = held_up_by(Some(operation)).collect();
     error.with_fix(format!(
-        "remove what holds them up: the drain goes on by itself, and `godwit node drain {name}` watches it; or end it with --abort"
+        "resolve the blockers; the drain then continues automatically. Follow it with \
+         `godwit node drain {name}`, or add --abort to abort it"
     ))
 }
 
@@ -238,14 +239,11 @@ fn left_of(node: &Node, drain: Option<&Operation>) -> String {
     let total = drain.and_then(|drain| drain.guests_total);
     let mut text = match (node.guests, node.serves, total) {
         (0, serves, _) => {
-            format!("guests that have left node {name} but not all of their memory: {serves}")
+            format!("migrated VMs that still have memory on node {name}: {serves}")
         }
-        (guests, _, None) => format!("guests left on node {name}: {guests}"),
+        (guests, _, None) => format!("VMs left on node {name}: {guests}"),
         (guests, _, Some(total)) => {
-            format!(
-                "guests left on node {name}: {guests} of {}",
-                total.max(guests)
-            )
+            format!("VMs left on node {name}: {guests} of {}", total.max(guests))
         }
     };
     for departure in drain.into_iter().flat_map(|drain| &drain.departures) {
@@ -273,7 +271,7 @@ pub(super) fn held_up_by(drain: Option<&Operation>) -> impl Iterator<Item = Stri
 fn plan_text(plan: &DrainPlan) -> String {
     let node = &plan.node.name;
     let mut text = match plan.steps.len() {
-        0 if plan.blocked.is_empty() => format!("node {node} has no guests\n"),
+        0 if plan.blocked.is_empty() => format!("node {node} has no VMs\n"),
         0 => String::new(),
         _ => {
             let mut table = Table::new(&[
@@ -293,7 +291,7 @@ fn plan_text(plan: &DrainPlan) -> String {
         Some(total) if !plan.steps.is_empty() => {
             text.push_str(&format!("together about {}\n", span(total)));
         }
-        None => text.push_str("times are not known before a guest of the cluster has moved\n"),
+        None => text.push_str("no time estimates until a VM in this cluster has migrated\n"),
         Some(_) => {}
     }
     if plan.steps.len() + plan.blocked.len() > 0 {
@@ -345,10 +343,10 @@ pub(super) fn survival(survival: &Survival) -> String {
     if survival.survives_loss {
         let node = &worst.name;
         return match survival.waiting {
-            0 => "if a node died, its guests would find a place".into(),
-            1 => format!("if {node} died, 1 of its guests would wait until it is back"),
+            0 => "the VMs of any one failed node can restart elsewhere".into(),
+            1 => format!("if {node} failed, 1 of its VMs would wait until it is back"),
             waiting => {
-                format!("if {node} died, {waiting} of its guests would wait until it is back")
+                format!("if {node} failed, {waiting} of its VMs would wait until it is back")
             }
         };
     }
@@ -358,7 +356,7 @@ pub(super) fn survival(survival: &Survival) -> String {
         more => format!(" and {more} more"),
     };
     format!(
-        "if {} died, there would be NO place for {}{more}: {} of memory are missing",
+        "if {} failed, there would be NO capacity for {}{more}: {} of memory short",
         worst.name,
         names(&survival.homeless[..shown], ", "),
         bytes(survival.missing_bytes),
@@ -376,11 +374,12 @@ impl BringBack {
         if self.wait.is_detached() {
             return session.done(
                 &changed,
-                &format!("the guests of node {name} are coming back"),
+                &format!("the VMs of node {name} are migrating back"),
             );
         }
         let how = format!(
-            "`godwit node restore {name}` follows it, and `godwit node cordon {name}` ends it"
+            "follow it with `godwit node restore {name}`, or cancel it with `godwit node \
+             cordon {name}`"
         );
         let _words = tell_on_interrupt(session.output, how);
         let begun = Instant::now();
@@ -390,7 +389,7 @@ impl BringBack {
             let count = |state| now.guests.iter().filter(|one| one.state == state).count();
             let home = count(ReturnState::Home);
             let called = now.guests.len() - count(ReturnState::Elsewhere);
-            let standing = format!("guests back on node {name}: {home} of {called}");
+            let standing = format!("VMs back on node {name}: {home} of {called}");
             if standing != told {
                 session.output.say(&standing);
                 told = standing;
@@ -398,11 +397,11 @@ impl BringBack {
             }
             let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
             if is_over && home == called {
-                return session.done(&now, &format!("node {name} has its guests back: {home}"));
+                return session.done(&now, &format!("node {name} has its VMs back: {home}"));
             }
             if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
                 let text = format!(
-                    "{} of {called} guests do not come back to node {name}",
+                    "{} of {called} VMs cannot migrate back to node {name}",
                     called - home
                 );
                 let mut error = CodedError::new(ErrorCode::Unschedulable, text);
@@ -411,10 +410,10 @@ impl BringBack {
                     .map(|failure| CodedError::from(failure).to_string())
                     .collect();
                 return Err(
-                    error.with_fix("remove what holds them up: they come then by themselves")
+                    error.with_fix("resolve the blockers; the VMs then migrate back automatically")
                 );
             }
-            let how_far = || format!("not all guests are back on node {name}");
+            let how_far = || format!("not all VMs are back on node {name}");
             self.wait.check(begun, how_far)?;
             std::thread::sleep(LOOK_EVERY);
         }
@@ -448,7 +447,7 @@ mod tests {
         };
         assert_eq!(
             survival(&loss),
-            "if n1 died, there would be NO place for web, db: 8 GiB of memory are missing"
+            "if n1 failed, there would be NO capacity for web, db: 8 GiB of memory short"
         );
     }
 }

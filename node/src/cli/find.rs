@@ -141,7 +141,7 @@ fn choose(items: &[Named], kind: Kind, typed: &str, by_name: bool) -> Result<Str
             if found.len() > MAX_TOLD {
                 text += ", ...";
             }
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("write more of it"))
+            Err(CodedError::new(ErrorCode::Usage, text).with_fix("use a longer prefix"))
         }
     }
 }

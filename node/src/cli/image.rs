@@ -26,7 +26,7 @@ pub(super) struct Image {
 enum ImageError {
     #[error("cannot read the image {path}")]
     Read { path: String, source: io::Error },
-    #[error("the image {path} has {image} bytes, and the volume shall have {volume}")]
+    #[error("the image {path} has {image} bytes, but the volume size is {volume}")]
     Larger {
         path: String,
         image: u64,
@@ -45,7 +45,7 @@ impl ImageError {
             Self::Read { .. } => error.with_fix("check the path and its permissions"),
             Self::Larger { image, .. } => error.with_fix(format!("give it --size {image} or more")),
             Self::Write { .. } => {
-                error.with_fix("check that the directory has room and is writable")
+                error.with_fix("check that the directory has free space and is writable")
             }
             Self::Used { .. } => error.with_fix("delete the volume and create it again"),
         }

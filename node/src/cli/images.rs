@@ -141,7 +141,7 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
         (Some(name), _) => name.to_owned(),
         (None, Some(guessed)) if from != "-" => guessed,
         _ => {
-            let text = "the name of the image does not follow from that of the file";
+            let text = "cannot derive an image name from the file name";
             return Err(usage(text, "give it one with --name".into()));
         }
     };
@@ -178,17 +178,14 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
     clear(shows);
     let made = session.warned(sent?);
     let image: Written<Value> = read(made)?;
-    session.done(
-        &image,
-        &format!("image {name} is imported, {}", bytes(size)),
-    )
+    session.done(&image, &format!("imported image {name}, {}", bytes(size)))
 }
 
 fn told(startup: Startup) -> &'static str {
     match startup {
-        Startup::Firmware => "its guests are started by UEFI firmware, from the package ovmf",
+        Startup::Firmware => "its VMs boot with UEFI firmware, from the package ovmf",
         Startup::Nothing => {
-            "no guest can start from it: it has neither a Linux kernel that can be read nor a boot loader for UEFI"
+            "no VM can boot from it: it has neither a readable Linux kernel nor a UEFI boot loader"
         }
     }
 }
@@ -277,7 +274,7 @@ fn unwritable(error: &std::io::Error) -> CodedError {
         "cannot write a temporary file in {}: {error}",
         scratch().display()
     );
-    CodedError::new(ErrorCode::Disk, text).with_fix("name a directory with room in TMPDIR")
+    CodedError::new(ErrorCode::Disk, text).with_fix("set TMPDIR to a directory with free space")
 }
 
 /// Where images are unpacked. `/tmp` is often memory.

@@ -46,7 +46,7 @@ impl Login {
         match name.len() <= 64 && name.split('.').all(is_label) {
             true => Ok(name.clone()),
             false => {
-                let text = format!("{name:?} is no host name");
+                let text = format!("{name:?} is not a valid hostname");
                 Err(CodedError::new(ErrorCode::Usage, text).with_fix(
                     "use up to 64 letters, digits and dashes, with dots between the parts",
                 ))
@@ -78,7 +78,7 @@ fn first_line(from: impl Read, path: &Path) -> Result<String, CodedError> {
     let mut bytes = Vec::new();
     let read = from.take(MOST).read_to_end(&mut bytes);
     read.map_err(|error| unreadable(path, &error))?;
-    let text = String::from_utf8(bytes).map_err(|_| unreadable(path, &"it is no text"))?;
+    let text = String::from_utf8(bytes).map_err(|_| unreadable(path, &"it is not text"))?;
     match text.lines().next().unwrap_or_default() {
         "" => Err(unreadable(path, &"its first line is empty")),
         line => Ok(line.into()),
@@ -91,7 +91,7 @@ fn typed() -> Result<String, CodedError> {
     let failed = |error: io::Error| CodedError::from_error(ErrorCode::Other, &error);
     let terminal = RawTerminal::enter(&io::stdin()).map_err(failed)?;
     if terminal.is_none() {
-        let text = "standard input is no terminal on which a password could be typed";
+        let text = "cannot prompt for a password: standard input is not a terminal";
         return Err(usage(text).with_fix("use --password-file FILE, or - for standard input"));
     }
     let ask = |question: &str| {
@@ -100,8 +100,8 @@ fn typed() -> Result<String, CodedError> {
         let _ = write!(io::stderr(), "\r\n");
         line?.ok_or_else(|| usage("no password was typed"))
     };
-    let password = ask("password of the guest's user")?;
-    match ask("the same again")? == password {
+    let password = ask("password for the guest user")?;
+    match ask("repeat the password")? == password {
         true => Ok(password),
         false => Err(usage("the two passwords differ").with_fix("try again")),
     }

@@ -142,7 +142,7 @@ impl Migrate {
         socket.map(Some).map_err(|_| {
             CodedError::new(
                 ErrorCode::Usage,
-                "the path of the guest's socket is not valid UTF-8",
+                "the path of the VM's socket is not valid UTF-8",
             )
         })
     }
@@ -159,9 +159,9 @@ fn lost(error: &ClientError) -> CodedError {
     match error {
         ClientError::Connection(error) => CodedError::new(
             ErrorCode::Unconfirmed,
-            format!("the guest's process was lost during the migration: {error}"),
+            format!("the VM's process was lost during the migration: {error}"),
         )
-        .with_fix("check whether the guest runs at the target before you start it anywhere"),
+        .with_fix("check whether the VM is running on the target before you start it anywhere"),
         other => other.coded(),
     }
 }
@@ -243,7 +243,7 @@ pub(super) fn summary(receipt: &Value) -> String {
         bytes => format!(" and {:.0} MiB of disks", bytes / 1048576.0),
     };
     format!(
-        "{outcome} in {:.1} ms, blackout {blackout:.2} ms, {} rounds, {:.1} MiB on the wire of {:.0} MiB of memory{disks}",
+        "{outcome} in {:.1} ms, downtime {blackout:.2} ms, {} rounds, {:.1} MiB on the wire of {:.0} MiB of memory{disks}",
         number(receipt, "total_ms"),
         number(receipt, "rounds_total"),
         bytes / 1048576.0,
@@ -274,7 +274,7 @@ fn stayed(receipt: &Value) -> CodedError {
         .unwrap_or(ErrorCode::Other);
     CodedError::new(
         code,
-        format!("the guest was not moved: {}", errors.join("; ")),
+        format!("the VM was not migrated: {}", errors.join("; ")),
     )
 }
 

@@ -69,10 +69,7 @@ impl MigrationArgs {
                 let migration = migration.find(session, Purpose::End)?;
                 let path = migration.path("/cancel");
                 let told: Value = session.client.change::<()>(&Method::POST, &path, None)?;
-                let line = format!(
-                    "the source was asked to cancel migration {}",
-                    migration.name
-                );
+                let line = format!("requested cancellation of migration {}", migration.name);
                 session.done(&told, &line)
             }
             Command::Receipt(migration) => {

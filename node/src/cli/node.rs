@@ -140,7 +140,7 @@ impl NodeArgs {
                 let node = node.find(session, Purpose::Use)?;
                 let path = node.path("/uncordon");
                 let changed = session.client.change::<()>(&Method::POST, &path, None)?;
-                session.done(&changed, &format!("node {} accepts guests", node.name))
+                session.done(&changed, &format!("node {} accepts VMs", node.name))
             }
             Command::Set {
                 node,
@@ -164,14 +164,14 @@ impl NodeArgs {
                 }
                 confirm.ask(&match force {
                     true => format!(
-                        "Remove node {}, and start its guests elsewhere? The machine must be off, and stay off.",
+                        "Remove node {} and restart its VMs elsewhere? The machine must be off, and stay off.",
                         node.name
                     ),
-                    false => format!("Remove node {}? It cannot come back under its id.", node.name),
+                    false => format!("Remove node {}? It cannot rejoin with the same ID.", node.name),
                 })?;
                 let path = node.path(if *force { "?force=true" } else { "" });
                 let changed = session.client.change::<()>(&Method::DELETE, &path, None)?;
-                session.done(&changed, &format!("node {} is removed", node.name))
+                session.done(&changed, &format!("removed node {}", node.name))
             }
         })
     }
@@ -187,7 +187,7 @@ fn set(
     no_labels: &[String],
 ) -> Result<(), CodedError> {
     if labels.is_empty() && no_labels.is_empty() {
-        let error = CodedError::new(ErrorCode::Usage, "no change is given");
+        let error = CodedError::new(ErrorCode::Usage, "no changes specified");
         return Err(error.with_fix("use --label or --no-label"));
     }
     let mut tries = 1;
@@ -202,7 +202,7 @@ fn set(
             // Another property of the node has changed meanwhile.
             Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => tries += 1,
             changed => {
-                return session.done(&changed?, &format!("node {} is changed", node.name));
+                return session.done(&changed?, &format!("updated node {}", node.name));
             }
         }
     }
@@ -310,7 +310,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
             "guests",
             match node.serves {
                 0 => node.guests.to_string(),
-                serves => format!("{}, and memory of {serves} that moved away", node.guests),
+                serves => format!("{}, and memory of {serves} that migrated away", node.guests),
             },
         )
         .add(

@@ -76,7 +76,7 @@ impl Output {
             return self.write(&snapshot_json(dir, report));
         }
         self.say(&format!(
-            "snapshot written to {} ({} MiB, guest paused for {} ms)",
+            "snapshot written to {} ({} MiB, VM paused for {} ms)",
             dir.display(),
             report.bytes_written >> 20,
             report.pause_ns / 1_000_000

@@ -32,7 +32,7 @@ Examples:
 See `godwit --help` for exit codes.";
 
 /// The consequence for guests that come here, where they would run on the software processor.
-const IN_SOFTWARE: &str = "; a guest that has seen a CPU beyond x86-64-v2 is refused";
+const IN_SOFTWARE: &str = "; a VM that has seen a CPU beyond x86-64-v2 is rejected";
 /// The most addresses of this host that its user is shown to choose from.
 const MOST_CHOICES: usize = 8;
 
@@ -159,7 +159,7 @@ impl Receive {
             .and_then(|signals| migrate::receive_for_bench(door, here, signals, invite));
         match taken {
             Ok(taken) => {
-                output.say(&format!("{taken} guests came"));
+                output.say(&format!("received {taken} VMs"));
                 ExitCode::SUCCESS
             }
             Err(error) => output.fail(&error),
@@ -168,7 +168,7 @@ impl Receive {
 
     /// Tells how a guest is moved here.
     fn invite(&self, at: &Addresses, token: &str) {
-        let what = "waiting for a guest; move one here with\n  godwit migrate --from SOCKET";
+        let what = "waiting for a VM; migrate one here with\n  godwit migrate --from SOCKET";
         self.tell(what, at, token);
     }
 

@@ -129,7 +129,7 @@ pub(super) fn pool_for(session: &mut Session, named: Option<&str>) -> Result<Poo
         (None, _) => {
             let text = "the cluster has no pool for volumes";
             Err(CodedError::new(ErrorCode::NotFound, text)
-                .with_fix("make one in the nodes' data directories: godwit pool create default"))
+                .with_fix("create one in the nodes' data directories: godwit pool create default"))
         }
         (Some(_), _) => {
             let text = format!(
@@ -230,7 +230,7 @@ fn create_place<T: Serialize>(
         }
         thread::sleep(POLL);
     }
-    session.done(&made, &format!("{kind} {name} is made"))
+    session.done(&made, &format!("created {kind} {name}"))
 }
 
 /// Creates an object of `kind`.
@@ -242,7 +242,7 @@ pub(super) fn create<T: Serialize>(
 ) -> Result<(), CodedError> {
     let path = format!("/v1/{kind}s");
     let made = session.change(&Method::POST, &path, request)?;
-    session.done(&made, &format!("{kind} {name} is made"))
+    session.done(&made, &format!("created {kind} {name}"))
 }
 
 /// Deletes an object of `kind`.
@@ -254,12 +254,12 @@ pub(super) fn delete(
 ) -> Result<(), CodedError> {
     let name = session.find(kind, name, Purpose::End)?;
     let left = match kind {
-        Kind::Pool => "; its directory stays",
+        Kind::Pool => "; its directory is kept",
         _ => "",
     };
     let kind = kind.name();
     confirm.ask(&format!("Delete {kind} {name}?"))?;
     let path = format!("/v1/{kind}s/{}", segment(&name));
     let deleted = session.client.change::<()>(&Method::DELETE, &path, None)?;
-    session.done(&deleted, &format!("{kind} {name} is deleted{left}"))
+    session.done(&deleted, &format!("deleted {kind} {name}{left}"))
 }

@@ -102,7 +102,7 @@ impl Run {
         self.guest.check_disks()?;
         let may_leave = self.foreground.socket.is_some() || self.foreground.snapshot_dir.is_some();
         if self.image.is_scratch() && may_leave {
-            let text = "the copy of the image is gone with this process, so no snapshot or move could find it again";
+            let text = "the image copy is deleted when this process exits, so a snapshot or migration cannot use it";
             return Err(CodedError::new(ErrorCode::Usage, text)
                 .with_fix("keep the disk in a file, with --keep FILE"));
         }

@@ -229,7 +229,7 @@ impl ImageArgs {
             let key = read(path)?;
             let key = godwit_system::encoding::decode(&key);
             let key = key.map_err(|error| {
-                let text = format!("{} is no public key: {error}", path.display());
+                let text = format!("{} is not a public key: {error}", path.display());
                 CodedError::new(ErrorCode::ConfigInvalid, text)
             });
             Ok(key?.into_owned())
@@ -311,8 +311,7 @@ fn path_of(file: &File) -> String {
 }
 
 fn no_image(why: &str) -> CodedError {
-    let example =
-        "name the image of a system, as in: godwit run debian-13-genericcloud-amd64.qcow2";
+    let example = "specify an OS image, as in: godwit run debian-13-genericcloud-amd64.qcow2";
     CodedError::new(ErrorCode::Usage, why).with_fix(example)
 }
 
@@ -326,7 +325,7 @@ pub(super) fn text(path: &Path) -> Result<String, CodedError> {
 fn unwritable(error: &io::Error) -> CodedError {
     CodedError::new(
         ErrorCode::Disk,
-        format!("cannot write the guest's disk: {error}"),
+        format!("cannot write the VM's disk: {error}"),
     )
-    .with_fix("check that its directory has room; TMPDIR names another one")
+    .with_fix("check that its directory has free space, or set TMPDIR to another one")
 }

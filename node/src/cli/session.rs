@@ -238,7 +238,7 @@ impl Session {
             table.row(row(&read(item)?));
         }
         if page.stale {
-            self.output.say("this list may be old");
+            self.output.say("this list may be out of date");
         }
         print(&table.to_string())
     }

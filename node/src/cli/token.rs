@@ -53,7 +53,7 @@ pub(super) fn read(given: Option<&str>, file: Option<&Path>) -> Result<String, C
             }
             let go_on = || {
                 if is_typed {
-                    eprintln!("the token goes on; paste the rest of it, or nothing:");
+                    eprintln!("the token is incomplete; paste the rest of it, or nothing:");
                 }
             };
             told(find(io::stdin().lock(), go_on), "standard input")
@@ -144,7 +144,7 @@ fn told(found: io::Result<Option<String>>, place: &str) -> Result<String, CodedE
         Ok(None) => format!("there is no token in {place}"),
         Err(error) => format!("cannot read a token from {place}: {error}"),
     };
-    let fix = "give the text that begins with \"godwit1_\" or \"godwit-join1_\", as the command wrote it that made the token";
+    let fix = "give the text that begins with \"godwit1_\" or \"godwit-join1_\", exactly as it was printed";
     Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix))
 }
 
@@ -181,7 +181,7 @@ mod tests {
             format!("192.0.2.7:7401\n{token} \n"),
             format!("\u{feff}{token}\r\n"),
             format!(
-                "godwit: waiting for a guest; move one here with\n  godwit migrate --token -\n\
+                "godwit: waiting for a VM; migrate one here with\n  godwit migrate --token -\n\
                  which asks for this token\n  {token}\n"
             ),
             format!("Use `{token}`, please."),

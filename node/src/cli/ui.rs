@@ -49,7 +49,8 @@ impl Ui {
             let dashboard = Dashboard::bind(self.port.unwrap_or(0), connect).await?;
             let address = dashboard.address();
             let text = format!(
-                "The dashboard of cluster {} is at\n  {address}\nIt lets one browser in, and ends with Ctrl-C.",
+                "The dashboard of cluster {} is at\n  {address}\nThe link admits one \
+                 browser. Press Ctrl-C to stop.",
                 cluster.name
             );
             session.done(&json!({"address": address}), &text)?;

@@ -354,8 +354,11 @@ pub(super) fn explained(explanation: &Explanation) -> String {
         ]);
     }
     let mut text = match &explanation.chosen {
-        Some(node) => format!("guest {} goes to node {}\n", explanation.guest, node.name),
-        None => format!("guest {} goes nowhere\n", explanation.guest),
+        Some(node) => format!(
+            "VM {} would be placed on node {}\n",
+            explanation.guest, node.name
+        ),
+        None => format!("VM {} cannot be placed\n", explanation.guest),
     };
     text.push_str(&table.to_string());
     for remedy in &explanation.remedies {
@@ -387,17 +390,17 @@ pub(super) fn tell_started(
     }
     let (name, node) = (&guest.name, place(&guest));
     let line = match (guest.state, node.as_str()) {
-        (GuestState::Starting, node) => format!("guest {name} is starting on node {node}"),
-        (GuestState::Stopped, _) => format!("guest {name} has ended"),
-        (state, node) => format!("guest {name} is {} on node {node}", state.name()),
+        (GuestState::Starting, node) => format!("VM {name} is starting on node {node}"),
+        (GuestState::Stopped, _) => format!("VM {name} has exited"),
+        (state, node) => format!("VM {name} is {} on node {node}", state.name()),
     };
     session.done(&guest, &line)
 }
 
 fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     let (name, nodes) = (&guest.name, names(&guest.failed_on, " and "));
-    error.message = format!("guest {name} failed on {nodes}: {}", error.message);
-    let fix = format!("the cluster tries again by itself; `godwit vm delete {name}` ends that");
+    error.message = format!("VM {name} failed on {nodes}: {}", error.message);
+    let fix = format!("the cluster retries automatically; `godwit vm delete {name}` stops that");
     error.fix.get_or_insert(fix);
     error
 }
@@ -423,7 +426,8 @@ fn wait_for(
 ) -> Result<Guest, CodedError> {
     let (began, mut told) = (Instant::now(), false);
     let how = format!(
-        "`godwit vm show {id}` shows how far it is, and `godwit vm stop --force {id}` ends the guest"
+        "`godwit vm show {id}` shows the progress, and `godwit vm stop --force {id}` \
+         forces the VM off"
     );
     let _words = tell_on_interrupt(session.output, how);
     loop {
@@ -436,14 +440,14 @@ fn wait_for(
             told = true;
             session
                 .output
-                .say(&format!("guest {} is {}", guest.name, state(&guest)));
+                .say(&format!("VM {} is {}", guest.name, state(&guest)));
             if let Some(hint) = hint {
                 session.output.say(hint);
             }
         }
         if began.elapsed() >= patience {
             let message = format!(
-                "after {} s guest {} is still {}",
+                "after {} s VM {} is still {}",
                 patience.as_secs(),
                 guest.name,
                 state(&guest)

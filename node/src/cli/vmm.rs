@@ -155,10 +155,7 @@ impl Vmm {
                 break;
             }
             if machine.is_empty() && server.idle_for(Duration::from_secs(self.idle)) {
-                let message = format!(
-                    "the guest process had no guest and no client for {} s",
-                    self.idle
-                );
+                let message = format!("the VM process had no VM and no client for {} s", self.idle);
                 let error = CodedError::new(ErrorCode::Other, message);
                 machine.end(ExitReason::Failed(error));
                 break;
@@ -170,7 +167,7 @@ impl Vmm {
                 .map_err(Into::into)
                 .and_then(|file| write_end(file, &reason))
         {
-            tracing::warn!(%error, path = %path.display(), "cannot write the reason of the guest's end");
+            tracing::warn!(%error, path = %path.display(), "cannot write the VM's exit reason");
         }
         drop(server);
         Ok(reason)
@@ -186,7 +183,7 @@ fn shut_down_guest(machine: &GuestSlot) {
     machine.holder().set_terminating();
     machine.cancel_migration();
     let seconds = grace::DEFAULT.as_secs();
-    tracing::info!("received a signal to exit; the guest has {seconds} s to shut down");
+    tracing::info!("received a signal to exit; the VM has {seconds} s to shut down");
     let deadline = Instant::now() + grace::DEFAULT;
     // A guest that is still booting misses the first press.
     while Instant::now() < deadline && machine.press_power_button().is_ok() {

@@ -169,7 +169,7 @@ fn print(text: &str) -> Result<(), CodedError> {
 
 fn broken(what: &str, error: &io::Error) -> CodedError {
     CodedError::new(ErrorCode::Other, format!("cannot write to {what}: {error}"))
-        .with_fix("check that its reader still runs, or that its disk has room")
+        .with_fix("check that its reader is still running, or that its disk has free space")
 }
 
 fn write_file(path: &Path, bytes: &[u8]) -> Result<(), CodedError> {

@@ -129,7 +129,7 @@ impl VolumeArgs {
                 let volume = session.find(Kind::Volume, volume, Purpose::End)?;
                 confirm.ask(&match keep_image {
                     true => format!("Delete volume {volume}, and keep its image?"),
-                    false => format!("Delete volume {volume}, with all that is on it?"),
+                    false => format!("Delete volume {volume} and all its data?"),
                 })?;
                 delete(session, &volume, *keep_image, *wait)
             }
@@ -189,7 +189,7 @@ fn create(session: &mut Session, mut request: CreateVolume, pool: &Pool) -> Resu
     let node = made.object.as_ref();
     let node = node.and_then(|volume| volume["node"]["name"].as_str());
     let place = node.map_or_else(String::new, |node| format!(" on node {node}"));
-    session.done(&made, &format!("volume {} is made{place}", request.name))
+    session.done(&made, &format!("created volume {}{place}", request.name))
 }
 
 /// Copies an image into the directory of a pool, and then creates a volume from it, so that no guest finds a
@@ -214,7 +214,7 @@ fn import(
         }
     }
     if !pool.nodes.contains(&here) {
-        let text = format!("node {} does not reach pool {}", here.name, pool.name);
+        let text = format!("node {} cannot access pool {}", here.name, pool.name);
         let fix = "check that its directory is mounted, or run this on a node that `godwit pool list` shows";
         return Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix));
     }
@@ -260,7 +260,7 @@ fn import(
         let _ = session.client.change::<()>(&Method::DELETE, &path, None);
         return Err(error);
     }
-    let line = format!("volume {name} is made from {}", from.display());
+    let line = format!("created volume {name} from {}", from.display());
     session.done(&made, &line)
 }
 
@@ -284,17 +284,14 @@ fn delete(
     let path = format!("/v1/volumes/{}{how}", segment(name));
     let deleted: Written<Value> = session.client.write::<()>(&Method::DELETE, &path, None)?;
     if keep_image {
-        let line = format!(
-            "volume {name} is deleted; its image stays, as {}",
-            deleted.id
-        );
+        let line = format!("deleted volume {name}; its image is kept as {}", deleted.id);
         return session.done(&deleted, &line);
     }
     if wait.is_detached() {
         return session.done(&deleted, &format!("volume {name} is being deleted"));
     }
     await_removal(session, &deleted.id, name, wait.limit(LONGEST))?;
-    session.done(&deleted, &format!("volume {name} is deleted"))
+    session.done(&deleted, &format!("deleted volume {name}"))
 }
 
 /// Deletes a volume, and waits until its image is gone.
@@ -312,7 +309,8 @@ fn await_removal(
     longest: Duration,
 ) -> Result<(), CodedError> {
     let path = format!("/v1/volumes/{}", segment(id));
-    let how = "`godwit volume list` shows the volume until it is gone, and nothing brings it back";
+    let how =
+        "`godwit volume list` shows the volume until it is gone; the deletion cannot be undone";
     let _words = tell_on_interrupt(session.output, how);
     let (began, mut told) = (Instant::now(), false);
     loop {

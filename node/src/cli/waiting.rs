@@ -58,7 +58,7 @@ impl Wait {
     ) -> Result<(), CodedError> {
         match self.timeout {
             Some(seconds) if begun.elapsed() >= Duration::from_secs(seconds) => {
-                let text = format!("{} after {seconds} s; it goes on", how_far());
+                let text = format!("{} after {seconds} s; the operation continues", how_far());
                 Err(CodedError::new(ErrorCode::TimedOut, text))
             }
             _ => Ok(()),
@@ -68,7 +68,10 @@ impl Wait {
 
 /// Has Ctrl-C say how to follow the work and how to cancel it, as long as the result exists.
 pub(super) fn tell_on_interrupt(output: Output, how_to_go_on: impl Into<String>) -> LastWords {
-    let text = format!("this goes on without the command; {}", how_to_go_on.into());
+    let text = format!(
+        "the operation continues in the background; {}",
+        how_to_go_on.into()
+    );
     LastWords::new(move || {
         if output.shows_progress() {
             // Behind the mark for Ctrl-C, and in place of a line that shows progress.

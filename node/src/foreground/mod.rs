@@ -34,10 +34,10 @@ const CHUNK: usize = 1024;
 /// The most snapshots in one directory.
 const MAX_SNAPSHOTS: u32 = 9999;
 
-const HELP: &str = "Ctrl-A x  stop the guest and leave\n\
+const HELP: &str = "Ctrl-A x  stop the VM and exit\n\
                     Ctrl-A s  write a snapshot into --snapshot-dir\n\
                     Ctrl-A p  press the power button\n\
-                    Ctrl-A r  reset the guest\n\
+                    Ctrl-A r  reset the VM\n\
                     Ctrl-A h  this help\n\
                     Ctrl-A Ctrl-A  send Ctrl-A to the guest";
 
@@ -123,7 +123,7 @@ impl Foreground {
     fn attach(&mut self) -> Result<Option<RawTerminal>, CodedError> {
         let failed = |error: io::Error| {
             CodedError::from_error(ErrorCode::Console, &error)
-                .with_fix("run the guest without the terminal: --serial null")
+                .with_fix("run the VM without the terminal: --serial null")
         };
         self.input.guest = self.machine.stdin()?;
         self.input.open = terminal::is_ours(&self.input.stdin);
@@ -199,7 +199,7 @@ impl Foreground {
                 Input::Do(Action::PowerButton) => {
                     self.report(self.machine.press_power_button(), "power button pressed");
                 }
-                Input::Do(Action::Reset) => self.report(self.machine.reset(), "guest reset"),
+                Input::Do(Action::Reset) => self.report(self.machine.reset(), "VM reset"),
             }
         }
         Ok(false)
@@ -227,7 +227,7 @@ impl Foreground {
             );
             return self
                 .output
-                .error(&error.with_fix("start the guest with --snapshot-dir DIR"));
+                .error(&error.with_fix("start the VM with --snapshot-dir DIR"));
         };
         let (machine, output) = (self.machine.clone(), self.output);
         let writer = move || match snapshot_into(&machine, &parent) {

@@ -39,7 +39,7 @@ pub(crate) fn bind(port: Option<u16>) -> Result<OwnPort, CodedError> {
 pub(crate) fn serve(port: OwnPort, machine: Arc<GuestSlot>, output: Output) -> io::Result<()> {
     let address = port.address();
     output.say(&format!(
-        "the guest's screen: vncviewer {}::{}",
+        "the VM's screen: vncviewer {}::{}",
         address.ip(),
         address.port()
     ));

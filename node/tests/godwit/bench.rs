@@ -44,7 +44,7 @@ fn test_guests_are_moved_as_often_as_asked_and_measured() {
     );
     let ended = target.end();
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    assert!(ended.stderr.contains("4 guests came"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("received 4 VMs"), "{}", ended.stderr);
 }
 
 #[test]

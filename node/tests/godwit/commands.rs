@@ -186,7 +186,7 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     let made = daemon.ok(&[
         "vm", "create", "web", "--vcpus", "2", "--memory", "1G", "--label", "tier=web",
     ]);
-    assert_eq!(made.trim(), "guest web is running on node a");
+    assert_eq!(made.trim(), "VM web is running on node a");
     let table = daemon.ok(&["vm", "list"]);
     let lines: Vec<&str> = table.lines().collect();
     assert!(
@@ -218,7 +218,7 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     );
     assert_eq!(
         daemon.ok(&["vm", "stop", "web"]).trim(),
-        "guest web has stopped"
+        "VM web has stopped"
     );
     daemon.ok(&["vm", "set", "web", "--vcpus", "4", "--memory", "3G"]);
     let json = daemon.json(&["vm", "show", "web"]);
@@ -231,7 +231,7 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     assert!(refused.contains("stopped"), "{refused}");
     assert_eq!(
         daemon.ok(&["vm", "start", "web", "--node", "b"]).trim(),
-        "guest web is running on node b"
+        "VM web is running on node b"
     );
     let refused = daemon.fails(24, &["vm", "delete", "web"]);
     assert!(refused.contains("(stop it first)"), "{refused}");
@@ -283,7 +283,7 @@ fn placement_is_explained_by_commands() {
         "zone=a",
     ]);
     assert!(
-        explained.starts_with("guest web goes to node a\n"),
+        explained.starts_with("VM web would be placed on node a\n"),
         "{explained}"
     );
     assert!(explained.contains("it is cordoned (fan)"), "{explained}");
@@ -296,7 +296,7 @@ fn placement_is_explained_by_commands() {
     daemon.ok(&["vm", "create", "web"]);
     let explained = daemon.ok(&["vm", "explain", "web"]);
     assert!(
-        explained.starts_with("guest web goes nowhere\n"),
+        explained.starts_with("VM web cannot be placed\n"),
         "{explained}"
     );
     assert!(
@@ -319,7 +319,7 @@ fn placement_is_explained_by_commands() {
     assert!(shown.contains(uses), "{shown}");
     let explained = daemon.ok(&["vm", "explain", "web"]);
     assert!(
-        explained.starts_with("guest web goes to node b\n"),
+        explained.starts_with("VM web would be placed on node b\n"),
         "{explained}"
     );
 }
@@ -381,7 +381,7 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
     let moved = daemon.ok(&["vm", "migrate", "web"]);
     for part in [
-        "guest web runs on node b",
+        "VM web is running on node b",
         "completed in 361.1 ms",
         "blackout 6.25 ms",
         "copying at 1.5 ms",
@@ -400,14 +400,14 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     assert_eq!(back["receipt"]["mode"], "hybrid");
     let begun = daemon.ok(&["vm", "migrate", "web", "--no-wait"]);
     assert!(
-        begun.contains("guest web moves from node a to node b"),
+        begun.contains("migrating VM web from node a to node b"),
         "{begun}"
     );
     let cancelled = daemon.ok(&["migration", "cancel", "web-4"]);
     assert!(cancelled.contains("web-4"), "{cancelled}");
     let failed = daemon.fails(43, &["migration", "watch", "web-4"]);
     assert!(
-        failed.contains("guest web was not moved: somebody cancelled it"),
+        failed.contains("VM web was not migrated: somebody cancelled it"),
         "{failed}"
     );
     let forecast = daemon.ok(&["vm", "forecast", "web"]);
@@ -457,7 +457,7 @@ fn resources_and_rules_are_made_listed_and_deleted_by_commands() {
     daemon.fails(66, &["volume", "delete", "root"]);
     daemon.ok(&["vm", "delete", "db"]);
     let kept = daemon.ok(&["volume", "delete", "root", "--keep-image"]);
-    assert!(kept.contains("its image stays"), "{kept}");
+    assert!(kept.contains("its image is kept"), "{kept}");
     for (kind, name) in [("network", "dmz"), ("pool", "fast"), ("rule", "near")] {
         daemon.ok(&[kind, "delete", name]);
         daemon.fails(60, &[kind, "delete", name]);
@@ -509,7 +509,7 @@ fn without_a_majority_commands_say_so_and_read_old_news_when_asked() {
     daemon.fails(71, &["vm", "create", "web"]);
     let ran = daemon.run(&["node", "list", "--stale"]);
     assert_eq!(ran.code, 0);
-    assert!(ran.stderr.contains("may be old"), "{}", ran.stderr);
+    assert!(ran.stderr.contains("may be out of date"), "{}", ran.stderr);
     let status = daemon.ok(&["cluster", "status"]);
     assert!(status.contains("majority    NOT reachable"), "{status}");
     assert_eq!(daemon.json(&["cluster", "status"])["quorum"], false);

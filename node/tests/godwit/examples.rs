@@ -73,12 +73,12 @@ fn the_example_of_a_cluster_moves_a_guest_and_drains_a_node() {
     let (port, held) = free_port();
     drop(held);
     run("cluster.sh", &port).showed(&[
-        "guest web is running on node alpha",
-        "guest web runs on node bravo",
+        "VM web is running on node alpha",
+        "VM web is running on node bravo",
         "node bravo is empty",
         "\ncheck ",
         " wrong=0 ",
-        "guest web is deleted",
+        "deleted VM web",
     ]);
 }
 

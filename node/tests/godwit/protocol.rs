@@ -315,7 +315,7 @@ fn a_process_that_nobody_wants_ends() {
     let ended = godwit(dir.path(), &["vmm", "--socket", "g.sock", "--idle", "0"]);
     assert_eq!(ended.code, Some(1), "{ended:?}");
     assert!(
-        ended.stderr.contains("had no guest and no client"),
+        ended.stderr.contains("had no VM and no client"),
         "{}",
         ended.stderr
     );

@@ -51,7 +51,7 @@ impl Endpoint {
     /// `url` is invalid, or the identity is missing or not valid now.
     pub(in super::super) fn tls(url: &str, identity: &Path) -> Result<Self, CodedError> {
         let address = address(url).map_err(|fix| {
-            let text = format!("{url:?} does not say where the API is");
+            let text = format!("{url:?} is not a valid API address");
             CodedError::new(ErrorCode::Usage, text).with_fix(fix)
         })?;
         let coded = |error: &dyn Error| {

@@ -67,9 +67,9 @@ enum SendError {
         #[source]
         source: io::Error,
     },
-    #[error("the daemon at {at} does not run: {}", why.message)]
+    #[error("the daemon at {at} is not running: {}", why.message)]
     NotRunning { at: String, why: Box<CodedError> },
-    #[error("{at} is not spoken to")]
+    #[error("cannot use {at}")]
     Refused {
         at: String,
         #[source]
@@ -81,7 +81,7 @@ enum SendError {
     TimedOut,
     #[error("the daemon's response is too long")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
-    #[error("the request cannot be written")]
+    #[error("cannot encode the request")]
     Request(#[source] hyper::http::Error),
 }
 

@@ -90,7 +90,7 @@ async fn carry<S: tokio::io::AsyncRead + tokio::io::AsyncWrite>(
     if escapes {
         let _ = writeln!(
             io::stderr(),
-            "godwit: press Ctrl-A x to leave the console; the guest runs on"
+            "godwit: press Ctrl-A x to leave the console; the VM keeps running"
         );
     }
     let mut asked_to_end = watch_signals().map_err(failed)?;
@@ -103,7 +103,7 @@ async fn carry<S: tokio::io::AsyncRead + tokio::io::AsyncWrite>(
             read = from.read(&mut chunk) => match read {
                 Ok(0) => {
                     if escapes {
-                        let what = "godwit: the console has ended: the guest stopped, or moved to another node";
+                        let what = "godwit: the console closed: the VM stopped, or migrated to another node";
                         let _ = write!(io::stderr(), "\r\n{what}\r\n");
                     }
                     return Ok(());

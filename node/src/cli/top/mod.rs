@@ -64,11 +64,11 @@ impl Top {
             let cluster: ClusterStatus = session.fetch("/v1/cluster")?;
             if !cluster.offers.iter().any(|offer| offer == "usage") {
                 let text = format!(
-                    "node {} is of a build that does not tell this",
+                    "node {} runs a version that does not report usage",
                     cluster.node.name
                 );
                 return Err(CodedError::new(ErrorCode::PeerProtocol, text)
-                    .with_fix("upgrade it, or ask another node"));
+                    .with_fix("upgrade it, or connect to another node"));
             }
             match is_watched {
                 true => self.watch(session, &cluster.name),

@@ -144,7 +144,7 @@ impl Create {
             return Ok(());
         }
         let guest = read_guest(session, &made)?;
-        session.done(&guest, &format!("guest {} is made", guest.name))
+        session.done(&guest, &format!("created VM {}", guest.name))
     }
 
     fn request(&self) -> Result<CreateGuest, CodedError> {
@@ -287,7 +287,7 @@ impl FromStr for PublishArg {
         };
         let port = |text: &str| {
             let port = text.parse::<NonZeroU16>();
-            port.map_err(|_| format!("{text:?} is no port; write it as in 8080:80"))
+            port.map_err(|_| format!("{text:?} is not a port; write it as in 8080:80"))
         };
         let (host, guest) = ports.split_once(':').unwrap_or((ports, ports));
         let key = publish_label(protocol, port(host)?.get());

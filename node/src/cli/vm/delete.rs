@@ -35,10 +35,10 @@ impl Delete {
             .collect();
         self.confirm.ask(&match self.volumes && !names.is_empty() {
             true => format!(
-                "Delete guest {name}, and all that it has written to its volumes {}?",
+                "Delete VM {name} and all data on its volumes {}?",
                 names.join(", ")
             ),
-            false => format!("Delete guest {name}?"),
+            false => format!("Delete VM {name}?"),
         })?;
         let deleted = session.client.change::<()>(&Method::DELETE, &path, None)?;
         if self.volumes {
@@ -46,7 +46,7 @@ impl Delete {
                 let erased = erase(session, &disk.volume.id, &disk.volume.name);
                 erased.map_err(|mut error| {
                     error.message = format!(
-                        "guest {name} is deleted, and not all of its volumes: {}",
+                        "deleted VM {name}, but not all of its volumes: {}",
                         error.message
                     );
                     error
@@ -54,10 +54,10 @@ impl Delete {
             }
         }
         let line = match (names.join(", "), self.volumes) {
-            (none, _) if none.is_empty() => format!("guest {name} is deleted"),
-            (names, true) => format!("guest {name} is deleted, with its volumes: {names}"),
+            (none, _) if none.is_empty() => format!("deleted VM {name}"),
+            (names, true) => format!("deleted VM {name} and its volumes: {names}"),
             (names, false) => format!(
-                "guest {name} is deleted; its volumes stay, until `godwit volume delete`: {names}"
+                "deleted VM {name}; its volumes are kept until `godwit volume delete`: {names}"
             ),
         };
         session.done(&deleted, &line)

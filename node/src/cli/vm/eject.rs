@@ -34,10 +34,10 @@ impl Eject {
         for volume in made {
             erase(session, &volume.id, &volume.name)?;
         }
-        let mut line = format!("guest {} has no CD any more", guest.name);
+        let mut line = format!("ejected the CD of VM {}", guest.name);
         if !others.is_empty() {
             let names: Vec<_> = others.iter().map(|volume| &*volume.name).collect();
-            line += &format!("; its volumes stay: {}", names.join(", "));
+            line += &format!("; its volumes are kept: {}", names.join(", "));
         }
         session.done(&ejected, &line)
     }

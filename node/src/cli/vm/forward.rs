@@ -55,7 +55,7 @@ impl FromStr for Ports {
             let port = local.parse::<u16>();
             let loopback = port.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
             loopback.or_else(|_| local.parse::<SocketAddr>()).map_err(|_| {
-                format!("{local:?} is no port of this machine; an address is a number, as in 192.0.2.1:8080 or [::1]:8080")
+                format!("{local:?} is not a local port; an address must be numeric, as in 192.0.2.1:8080 or [::1]:8080")
             })
         });
         Ok(Self {
@@ -80,7 +80,7 @@ impl Forward {
         let listener = TcpListener::bind(local).map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
         session.output.say(&format!(
-            "{local} leads to port {} of guest {}; Ctrl-C ends that",
+            "forwarding {local} to port {} of VM {}; press Ctrl-C to stop",
             self.port.guest, guest.name
         ));
         // The name may belong to another guest later, the id never does.

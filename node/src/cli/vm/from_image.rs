@@ -77,8 +77,7 @@ pub(super) struct Images {
 fn firmware(text: &str) -> Result<Firmware, String> {
     match text.into() {
         Firmware::File(path) if !path.contains('/') => Err(
-            "write a path with a slash, as in ./OVMF.fd; the guest's name goes before --firmware"
-                .into(),
+            "write a path with a slash, as in ./OVMF.fd; the VM name goes before --firmware".into(),
         ),
         Firmware::File(path) => absolute(&path)
             .map(Firmware::File)
@@ -101,7 +100,8 @@ impl FromImage {
     pub(super) fn tell_of_cdrom(&self, session: &Session, guest: &str) {
         if !self.cdroms.is_empty() {
             session.output.say(&format!(
-                "`godwit vm screen {guest}` shows its screen; `godwit vm eject {guest}` takes the CD out when it has stopped"
+                "`godwit vm screen {guest}` shows its screen; `godwit vm eject {guest}` \
+                 ejects the CD once the VM has stopped"
             ));
         }
     }
@@ -181,12 +181,12 @@ impl FromImage {
             return usage(text, "name one with --image");
         }
         if !self.is_given() && (self.pool.is_some() || self.disk_size.is_some()) {
-            let text = "--pool and --disk-size are for the disk that a guest gets with its system";
+            let text = "--pool and --disk-size apply only to a VM's system disk";
             return usage(text, "add --image, --cdrom or --firmware");
         }
         let is_empty = self.image.is_none() && self.cdroms.is_empty();
         if self.firmware.is_some() && is_empty && guest.disks.is_empty() {
-            let text = "firmware would find no system: the guest has no disk";
+            let text = "the firmware has nothing to boot: the VM has no disk";
             return usage(text, "name one with --image, --cdrom or --disk");
         }
         Ok(())
@@ -297,23 +297,23 @@ fn start_from(
     match image.startup {
         Some(Startup::Nothing) => {
             let text = format!(
-                "no guest can start from image {}: it has neither a Linux kernel that can be read nor a boot loader for \
-                 UEFI, and guests have no BIOS",
+                "no VM can boot from image {}: it has neither a readable Linux kernel nor \
+                 a UEFI boot loader, and VMs have no BIOS",
                 image.name
             );
-            let fix = "use an image for UEFI; a disk with data alone is made by `godwit volume create --image`";
+            let fix = "use a UEFI image; create a data disk with `godwit volume create --image`";
             Err(CodedError::new(ErrorCode::KernelImage, text).with_fix(fix))
         }
         Some(Startup::Firmware) if guest.boot.cmdline.is_some() => {
             let text = format!(
-                "UEFI firmware starts image {}, and the system there has its own command line",
+                "image {} boots with UEFI firmware and has its own kernel command line",
                 image.name
             );
             Err(CodedError::new(ErrorCode::Usage, text).with_fix("leave out --cmdline"))
         }
         Some(Startup::Firmware) if guest.firmware.is_none() => {
             session.output.say(&format!(
-                "UEFI firmware starts guest {}: no Linux kernel can be taken out of image {}",
+                "VM {} boots with UEFI firmware: cannot extract a Linux kernel from image {}",
                 guest.name, image.name
             ));
             guest.boot = Boot::default();
@@ -335,8 +335,8 @@ fn default_network(
         let network: Network = match session.fetch(&path) {
             Err(error) if error.code() == ErrorCode::NotFound => {
                 session.output.say(&format!(
-                    "guest {guest} has no network: make one with `godwit network create {DEFAULT} --nat`, or name one \
-                     with --net"
+                    "VM {guest} has no network: create one with `godwit network create \
+                     {DEFAULT} --nat`, or name one with --net"
                 ));
                 return Ok(None);
             }
@@ -351,8 +351,9 @@ fn default_network(
     };
     if network.nodes.is_empty() {
         session.output.say(&format!(
-            "guest {guest} has no network card, because no node has the network {DEFAULT}: for that, `godwit node` has to \
-             run as root, with nftables installed. `godwit vm console {guest}` works without, if the guest has a --password"
+            "VM {guest} has no NIC, because no node has the network {DEFAULT}: for that, \
+             `godwit node` has to run as root, with nftables installed. `godwit vm console \
+             {guest}` works without a NIC, if the VM has a --password"
         ));
         return Ok(None);
     }

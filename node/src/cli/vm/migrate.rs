@@ -61,7 +61,7 @@ impl Migrate {
                 None => session.fetch(&format!("/v1/migrations/{}", segment(&begun.id)))?,
             };
             let line = format!(
-                "migration {}: guest {} moves from node {} to node {}",
+                "migration {}: migrating VM {} from node {} to node {}",
                 migration.name, migration.guest.name, migration.source.name, migration.target.name
             );
             return session.done(&migration, &line);
@@ -170,12 +170,12 @@ fn tell_ended(session: &mut Session, migration: &Migration) -> Result<(), CodedE
     } else {
         if migration.phase == MigrationPhase::Completed {
             print(&format!(
-                "guest {} runs on node {}",
+                "VM {} is running on node {}",
                 migration.guest.name, migration.target.name
             ))?;
             if follows {
                 session.output.say(&format!(
-                    "its memory is still arriving from node {}; until then the guest needs both nodes (see `godwit vm show`)",
+                    "its memory is still arriving from node {}; until then the VM needs both nodes (see `godwit vm show`)",
                     migration.source.name
                 ));
             }
@@ -192,13 +192,13 @@ fn tell_ended(session: &mut Session, migration: &Migration) -> Result<(), CodedE
         (_, Some(failure)) => {
             let mut error = CodedError::from(failure.clone());
             error.message = format!(
-                "guest {} was not moved: {}",
+                "VM {} was not migrated: {}",
                 migration.guest.name, error.message
             );
             Err(error)
         }
         (_, None) => {
-            let message = format!("guest {} was not moved", migration.guest.name);
+            let message = format!("VM {} was not migrated", migration.guest.name);
             Err(CodedError::new(ErrorCode::Other, message))
         }
     }

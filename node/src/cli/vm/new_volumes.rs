@@ -81,7 +81,7 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
     match chosen.or_else(|| other.map(|node| node.id.clone())) {
         Some(node) => Ok(node),
         None if explained.nodes.iter().any(|node| node.score.is_some()) => {
-            let text = format!("no node that can take the guest has pool {}", pool.name);
+            let text = format!("no node that can run the VM has pool {}", pool.name);
             Err(CodedError::new(ErrorCode::Unschedulable, text)
                 .with_fix("name another pool with --pool, or create its directory on the nodes"))
         }
@@ -91,11 +91,7 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
                 format!("{}: {reasons}", node.name)
             });
             let reasons: Vec<_> = reasons.collect();
-            let text = format!(
-                "no node can take guest {}: {}",
-                guest.name,
-                reasons.join("; ")
-            );
+            let text = format!("no node can run VM {}: {}", guest.name, reasons.join("; "));
             Err(CodedError::new(ErrorCode::Unschedulable, text)
                 .with_fix(explained.remedies.join("; ")))
         }

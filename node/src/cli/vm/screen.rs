@@ -42,14 +42,14 @@ impl Screen {
         let named = self.guest.find(session, Purpose::Use)?;
         let guest: Guest = session.fetch(&named.path(""))?;
         if guest.firmware.is_none() {
-            let text = format!("guest {} has no screen: it has no firmware", guest.name);
+            let text = format!("VM {} has no screen: it has no firmware", guest.name);
             return Err(CodedError::new(ErrorCode::Console, text)
                 .with_fix("use its serial port: `godwit vm console`"));
         }
         let port = screen::bind(self.port)?;
         let address = port.address();
         session.output.say(&format!(
-            "the screen of guest {}: vncviewer {}::{}; Ctrl-C ends that",
+            "the screen of VM {}: vncviewer {}::{}; press Ctrl-C to stop",
             guest.name,
             address.ip(),
             address.port()

@@ -53,7 +53,7 @@ impl Set {
         let changes_size = self.vcpus.is_some() || self.memory.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
         if !changes_size && !changes_policy {
-            let error = CodedError::new(ErrorCode::Usage, "no change is given");
+            let error = CodedError::new(ErrorCode::Usage, "no changes specified");
             let fix = "use --vcpus, --memory, --failover, --stop-grace, --label or --no-label";
             return Err(error.with_fix(fix));
         }
@@ -72,7 +72,7 @@ impl Set {
         if changes_policy {
             changed = self.set_policy(session, &guest, changes_labels)?;
         }
-        session.done(&changed, &format!("guest {} is changed", guest.name))
+        session.done(&changed, &format!("updated VM {}", guest.name))
     }
 
     fn set_policy(

@@ -41,8 +41,7 @@ impl Ssh {
         let guest: Guest = session.fetch(&named.path(""))?;
         if guest.networks.iter().all(|card| card.address.is_none()) {
             let name = &guest.name;
-            let text =
-                format!("guest {name} has no card on a NAT network, through which SSH reaches it");
+            let text = format!("VM {name} has no NIC on a NAT network for SSH to use");
             let fix = format!(
                 "use `godwit vm console {name}`, or ssh with its address on its own network"
             );

@@ -63,8 +63,8 @@ impl Stop {
             }
         }
         let line = match has_stopped(&guest) {
-            true => format!("guest {} has stopped", guest.name),
-            false => format!("guest {} is being stopped", guest.name),
+            true => format!("VM {} has stopped", guest.name),
+            false => format!("VM {} is being stopped", guest.name),
         };
         session.done(&guest, &line)
     }

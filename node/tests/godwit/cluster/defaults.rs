@@ -161,7 +161,7 @@ fn a_guest_from_an_image_starts_where_no_network_can_be_and_takes_its_volumes_al
     ];
     let made = cluster.answered(0, &[&create[..], &login].concat());
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    assert!(made.stderr.contains("no network card"), "{}", made.stderr);
+    assert!(made.stderr.contains("has no NIC"), "{}", made.stderr);
     assert_eq!(made.document["networks"], json!([]));
     // Its name is in the volume for cloud-init, and its password nowhere: no log, no state, no volume.
     let holds = |text: &str| {

@@ -130,7 +130,7 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
 
     let drained = cluster.answered(1, &["node", "drain", "a", "--retain", "0"]);
     assert_ne!(drained.code, Some(0), "{}", drained.stderr);
-    let told = format!("3 of {} guests stay on node a, and run on there", guests());
+    let told = format!("3 of {} VMs are still running on node a", guests());
     assert!(drained.stderr.contains(&told), "{}", drained.stderr);
     let reasons = [
         "it does not reach pool nvme",

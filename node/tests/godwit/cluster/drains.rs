@@ -18,7 +18,10 @@ fn a_drain_does_what_its_plan_says_names_who_stays_and_is_undone() {
     assert_eq!(steps.len(), 3, "{plan:#}");
     assert_eq!(plan["blocked"][0]["guest"]["name"], "pinned");
     let refused = cluster.refused(1, &["node", "drain", "a", "--retain", "60"], 63);
-    assert!(refused.contains("1 of 4 guests stay"), "{refused}");
+    assert!(
+        refused.contains("1 of 4 VMs are still running"),
+        "{refused}"
+    );
     assert!(refused.contains("with disk=fast"), "{refused}");
     for step in steps {
         let name = step["guest"]["name"].as_str().unwrap();

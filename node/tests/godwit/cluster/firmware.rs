@@ -64,7 +64,7 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     let create = ["vm", "create", "web", "--firmware", &path];
     let refused = cluster.refused(0, &[&create[..], &["--image", "data"]].concat(), 11);
     assert!(
-        refused.contains("no guest can start from image data"),
+        refused.contains("no VM can boot from image data"),
         "{refused}"
     );
     // The name is that of a volume of somebody else.

@@ -62,7 +62,7 @@ fn scripts_get_an_object_by_its_whole_name_or_by_six_digits_of_its_id() {
         );
     }
     let stopped = daemon.ok(&["vm", "stop", &id[..8]]);
-    assert_eq!(stopped.trim(), "guest web-2 has stopped");
+    assert_eq!(stopped.trim(), "VM web-2 has stopped");
     daemon.ok(&["vm", "delete", &id[..8]]);
 }
 
@@ -90,7 +90,7 @@ fn a_person_is_asked_before_something_is_deleted_and_a_script_is_not() {
     let delete = ["vm", "delete", "one"];
     let (code, shown) = typed(&daemon, &delete, "n\n");
     assert!(
-        code == 43 && shown.contains("Delete guest one? [y/N]"),
+        code == 43 && shown.contains("Delete VM one? [y/N]"),
         "{shown}"
     );
     daemon.ok(&["vm", "show", "one"]);

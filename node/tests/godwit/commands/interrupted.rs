@@ -68,7 +68,7 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
         .next()
         .unwrap();
     let moved = daemon.ok(&["migration", "watch", id]);
-    assert!(moved.contains("guest web runs on node b"), "{moved}");
+    assert!(moved.contains("VM web is running on node b"), "{moved}");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_command_that_ignores_interrupts_does_not_say_that_it_ends() {
         .unwrap();
     assert!(ended.status.success(), "{ended:?}");
     let said = String::from_utf8(ended.stderr).unwrap();
-    assert!(!said.contains("without the command"), "{said}");
+    assert!(!said.contains("continues in the background"), "{said}");
 }
 
 #[test]
@@ -90,7 +90,10 @@ fn a_move_is_tried_without_moving_the_guest() {
     let daemon = Daemon::start();
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
     let plan = daemon.ok(&["vm", "migrate", "web", "--dry-run"]);
-    assert!(plan.starts_with("guest web goes to node b\n"), "{plan}");
+    assert!(
+        plan.starts_with("VM web would be placed on node b\n"),
+        "{plan}"
+    );
     assert!(plan.contains("converges    yes"), "{plan}");
     let plan = daemon.json(&["vm", "migrate", "web", "--dry-run", "--to", "b"]);
     assert_eq!(plan["forecast"]["converges"], true);
