@@ -25,20 +25,20 @@ const MAX_ITEMS: usize = 1000;
 /// The number of objects on a page by default.
 const DEFAULT_ITEMS: usize = 500;
 
-/// The query of a list.
+/// Query parameters for a list.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ListQuery {
-    /// Whether old data is acceptable.
+    /// Allow stale data: read the local state of the responding node, even without quorum.
     #[serde(default)]
     stale: bool,
-    /// The most objects, 1 to 1000.
+    /// Maximum number of objects to return, 1 to 1000.
     limit: Option<usize>,
-    /// The id after which the page begins.
+    /// Return the objects after this ID.
     after: Option<String>,
-    /// Labels that the objects must have, as in `tier=web,zone=a`.
+    /// Return only objects with these labels, for example `tier=web,zone=a`.
     label: Option<String>,
-    /// The node of the guests, by name or id.
+    /// Return only the VMs on this node, given by name or ID.
     pub(super) node: Option<String>,
 }
 

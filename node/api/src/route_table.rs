@@ -34,16 +34,16 @@ fn of_guests(routes: Routes) -> Routes {
         .get(
             "/v1/guests",
             guests::list,
-            lists::<Guest>("listGuests", "Lists guests.").fails(&[NotFound]),
+            lists::<Guest>("listGuests", "Lists VMs.").fails(&[NotFound]),
         )
         .post(
             "/v1/guests",
             guests::create,
-            creates::<Guest>("createGuest", "Creates a guest, and starts it.")
+            creates::<Guest>("createGuest", "Creates and starts a VM.")
                 .note(
-                    "The guest is started on the named node, or where the scheduler chooses. If \
-                     no node can take it, it is not created, and the error has the obstacles of \
-                     each node.",
+                    "The VM starts on the specified node, or on a node that the scheduler \
+                     chooses. If no node can host the VM, it is not created, and the error lists \
+                     the reasons for each node.",
                 )
                 .fails(&[
                     NotFound,
@@ -60,27 +60,27 @@ fn of_guests(routes: Routes) -> Routes {
             guests::explain_new,
             shows::<Explanation>(
                 "explainNewGuest",
-                "Explains where a guest would be placed, without creating it.",
+                "Explains where a new VM would be placed, without creating it.",
             )
             .fails(&[NotFound]),
         )
         .get(
             "/v1/guests/{guest}",
             guests::show,
-            shows::<Guest>("showGuest", "Shows a guest, with what it uses now.")
-                .note("`usage` is measured by the guest's node. It is absent with `stale=true`."),
+            shows::<Guest>("showGuest", "Shows a VM and its current resource usage.")
+                .note("`usage` is measured by the VM's node. It is absent with `stale=true`."),
         )
         .delete(
             "/v1/guests/{guest}",
             guests::delete,
-            changes::<Guest>("deleteGuest", "Deletes a stopped guest.")
-                .note("Its volumes stay.")
+            changes::<Guest>("deleteGuest", "Deletes a stopped VM.")
+                .note("The VM's volumes are kept.")
                 .fails(&[Conflict, WrongState]),
         )
         .post(
             "/v1/guests/{guest}/start",
             guests::start,
-            changes::<Guest>("startGuest", "Starts a guest.").fails(&[
+            changes::<Guest>("startGuest", "Starts a VM.").fails(&[
                 Conflict,
                 WrongState,
                 NodeNotReady,
@@ -91,36 +91,40 @@ fn of_guests(routes: Routes) -> Routes {
         .post(
             "/v1/guests/{guest}/stop",
             guests::stop,
-            changes::<Guest>("stopGuest", "Asks a guest to power off.")
+            changes::<Guest>("stopGuest", "Requests a graceful shutdown of a VM.")
                 .note(
-                    "The guest's `state` tells when it has. With `force=true` it is ended without \
-                     being asked.",
+                    "The VM's `state` shows when it has stopped. With `force=true`, the VM is \
+                     forced off without a graceful shutdown.",
                 )
                 .fails(&[Conflict, WrongState, NodeNotReady]),
         )
         .put(
             "/v1/guests/{guest}/policy",
             guests::set_policy,
-            changes::<Guest>("setGuestPolicy", "Changes a guest's labels and failover.")
-                .note(
-                    "`labels` replaces all labels of the guest: send those that are to stay, too.",
-                )
-                .fails(&[Conflict, NoRoomForNodeLoss]),
+            changes::<Guest>(
+                "setGuestPolicy",
+                "Changes a VM's labels and failover policy.",
+            )
+            .note(
+                "`labels` replaces all labels of the VM, so include the labels you want to \
+                 keep.",
+            )
+            .fails(&[Conflict, NoRoomForNodeLoss]),
         )
         .put(
             "/v1/guests/{guest}/size",
             guests::set_size,
             changes::<Guest>(
                 "setGuestSize",
-                "Changes the vCPUs and memory of a stopped guest.",
+                "Changes the vCPU count and memory size of a stopped VM.",
             )
             .fails(&[Conflict, WrongState, NoRoomForNodeLoss]),
         )
         .post(
             "/v1/guests/{guest}/eject",
             guests::eject,
-            changes::<Guest>("ejectGuest", "Takes all CDs out of a stopped guest.")
-                .note("Their volumes stay.")
+            changes::<Guest>("ejectGuest", "Ejects all CD-ROMs from a stopped VM.")
+                .note("Their volumes are kept.")
                 .fails(&[Conflict, WrongState]),
         )
         .get(
@@ -128,7 +132,7 @@ fn of_guests(routes: Routes) -> Routes {
             guests::explain_guest,
             shows::<Explanation>(
                 "explainGuest",
-                "Explains where a guest would be started, or moved if it runs.",
+                "Explains where a VM would be started or, if it is running, migrated.",
             ),
         )
         .post(
@@ -136,9 +140,9 @@ fn of_guests(routes: Routes) -> Routes {
             migrations::begin,
             creates::<Migration>(
                 "migrateGuest",
-                "Begins to move a running guest to another node.",
+                "Starts a live migration of a running VM to another node.",
             )
-            .note("The migration's `phase` tells when it has ended.")
+            .note("The migration's `phase` shows when it has finished.")
             .fails(&[
                 Conflict,
                 WrongState,
@@ -154,29 +158,26 @@ fn of_guests(routes: Routes) -> Routes {
             answers::<Forecast>(
                 200,
                 "forecastMigration",
-                "Predicts how a guest would move, without moving it.",
+                "Forecasts a VM's migration without migrating it.",
             )
-            .note("The guest's node measures it for some seconds.")
+            .note("The VM's node measures the VM for a few seconds.")
             .reads()
             .fails(&[WrongState, NodeNotReady, Unschedulable, PeerProtocol]),
         )
         .get(
             "/v1/guests/{guest}/console",
             console::connect,
-            About::new(
-                "connectConsole",
-                "Connects to a console of a running guest.",
-            )
-            .upgrades(CONSOLE_PROTOCOL)
-            .reads()
-            .fails(&[WrongState, Console, NodeNotReady]),
+            About::new("connectConsole", "Connects to a console of a running VM.")
+                .upgrades(CONSOLE_PROTOCOL)
+                .reads()
+                .fails(&[WrongState, Console, NodeNotReady]),
         )
         .get(
             "/v1/guests/{guest}/connect",
             console::forward,
             About::new(
                 "connectPort",
-                "Connects to a TCP port of a running guest on a NAT network.",
+                "Connects to a TCP port of a running VM on a NAT network.",
             )
             .upgrades(CONSOLE_PROTOCOL)
             .reads()
@@ -190,7 +191,7 @@ fn of_migrations(routes: Routes) -> Routes {
             "/v1/migrations",
             migrations::list,
             lists::<Migration>("listMigrations", "Lists migrations.")
-                .note("The cluster remembers the last 1000 that have ended.")
+                .note("The cluster keeps the last 1000 finished migrations.")
                 .without("node"),
         )
         .get(
@@ -204,12 +205,12 @@ fn of_migrations(routes: Routes) -> Routes {
             answers::<migrations::Progress>(
                 200,
                 "showProgress",
-                "Shows a migration and how far it is.",
+                "Shows a migration and its progress.",
             )
             .note(
-                "With `watch=true` the answer has a `Progress` in each line: all readings since \
-                 the migration began, then new ones until it ends. Of a long migration some of \
-                 the earlier readings are left out.",
+                "With `watch=true`, the response is a stream with one `Progress` per line: all \
+                 samples since the migration started, then new samples until it finishes. For a \
+                 long migration, some earlier samples are omitted.",
             )
             .or::<Progress>("application/x-ndjson")
             .reads()
@@ -228,17 +229,16 @@ fn of_migrations(routes: Routes) -> Routes {
             answers::<Option<Migration>>(
                 202,
                 "cancelMigration",
-                "Asks the source of a migration to cancel it.",
+                "Requests that the source node cancel a migration.",
             )
-            .note("The migration's `phase` tells whether it still could.")
+            .note("The migration's `phase` shows whether it was canceled in time.")
             .reads()
             .fails(&[WrongState]),
         )
         .get(
             "/v1/operations",
             operations::list,
-            lists::<Operation>("listOperations", "Lists operations: drains of nodes.")
-                .without("node"),
+            lists::<Operation>("listOperations", "Lists operations (node drains).").without("node"),
         )
         .get(
             "/v1/operations/{operation}",
@@ -248,34 +248,34 @@ fn of_migrations(routes: Routes) -> Routes {
         .post(
             "/v1/operations/{operation}/pause",
             drains::pause,
-            changes::<Operation>("pauseOperation", "Begins no further move.")
-                .note("Moves that have begun are finished.")
+            changes::<Operation>("pauseOperation", "Pauses an operation.")
+                .note("No new migrations start. Migrations in progress continue.")
                 .fails(&[WrongState]),
         )
         .post(
             "/v1/operations/{operation}/resume",
             drains::resume,
-            changes::<Operation>("resumeOperation", "Goes on with a paused operation.")
+            changes::<Operation>("resumeOperation", "Resumes a paused operation.")
                 .fails(&[WrongState]),
         )
         .post(
             "/v1/operations/{operation}/abort",
             drains::abort,
-            changes::<Operation>("abortOperation", "Ends an operation.")
+            changes::<Operation>("abortOperation", "Aborts an operation.")
                 .note(
-                    "Moves that have begun are finished. Guests that have moved stay where they are, \
-                     and the node stays cordoned.",
+                    "Migrations in progress continue. VMs that have already migrated stay on \
+                     their new nodes, and the node remains cordoned.",
                 )
                 .fails(&[WrongState]),
         )
         .get(
             "/v1/events",
             events::list,
-            lists::<Event>("listEvents", "Lists the latest events, or watches them.")
+            lists::<Event>("listEvents", "Lists or watches the latest events.")
                 .note(
-                    "With `watch=true` the answer has a `WatchLine` in each line and no end. A \
-                     client goes on where a watch broke off with `from`, the last `revision` that \
-                     it got.",
+                    "With `watch=true`, the response is an endless stream with one `WatchLine` \
+                     per line. To resume an interrupted watch, set `from` to the last `revision` \
+                     received.",
                 )
                 .or::<WatchLine>("application/x-ndjson")
                 .fails(&[NotFound]),
@@ -292,10 +292,10 @@ fn of_images(routes: Routes) -> Routes {
         .post(
             "/v1/images",
             images::import,
-            creates::<Image>("importImage", "Creates a disk image from its raw content.")
+            creates::<Image>("importImage", "Imports a raw disk image.")
                 .note(
-                    "The body is a raw disk of `size_bytes` bytes. The request may take as long as \
-                     the client goes on sending.",
+                    "The body is a raw disk image of `size_bytes` bytes. The request does not \
+                     time out as long as the client keeps sending data.",
                 )
                 .fails(&[Busy, Disk]),
         )
@@ -308,7 +308,7 @@ fn of_images(routes: Routes) -> Routes {
             "/v1/images/{image}",
             images::delete,
             changes::<Image>("deleteImage", "Deletes a disk image.")
-                .note("Volumes that were made from it stay as they are."),
+                .note("Volumes created from the image are not affected."),
         )
 }
 
@@ -322,14 +322,14 @@ fn of_resources(routes: Routes) -> Routes {
         .post(
             "/v1/pools",
             resources::create_pool,
-            creates::<Pool>("createPool", "Creates a pool from a directory that exists on nodes.")
-                .note("`nodes` of the pool fills with the nodes that reach the directory."),
+            creates::<Pool>("createPool", "Creates a pool from an existing directory.")
+                .note("Nodes that can access the directory are added to the pool's `nodes`."),
         )
         .get("/v1/pools/{pool}", pool::show, shows::<Pool>("showPool", "Shows a pool."))
         .delete(
             "/v1/pools/{pool}",
             pool::delete,
-            changes::<Pool>("deletePool", "Deletes a pool without volumes.").fails(&[InUse]),
+            changes::<Pool>("deletePool", "Deletes a pool that has no volumes.").fails(&[InUse]),
         )
         .get(
             "/v1/volumes",
@@ -341,7 +341,8 @@ fn of_resources(routes: Routes) -> Routes {
             resources::create_volume,
             creates::<Volume>("createVolume", "Creates a volume, empty or from a disk image.")
                 .note(
-                    "With `image` or `seed` the answer comes when the volume has its content.",
+                    "With `image` or `seed`, the response is sent after the volume's content has \
+                     been written.",
                 )
                 .fails(&[NotFound, NodeNotReady, Disk, ConfigInvalid, PeerProtocol]),
         )
@@ -353,11 +354,11 @@ fn of_resources(routes: Routes) -> Routes {
         .delete(
             "/v1/volumes/{volume}",
             resources::delete_volume,
-            changes::<Volume>("deleteVolume", "Deletes a volume and its image.")
+            changes::<Volume>("deleteVolume", "Deletes a volume and its image file.")
                 .note(
-                    "The volume is `deleting` until a node has removed the image. With \
-                     `keep_image=true` the cluster forgets the volume at once, and the image \
-                     stays in the pool.",
+                    "The volume is `deleting` until a node has removed the image file. With \
+                     `keep_image=true`, the volume is removed from the cluster immediately, and \
+                     the file stays in the pool.",
                 )
                 .fails(&[InUse]),
         )
@@ -365,27 +366,27 @@ fn of_resources(routes: Routes) -> Routes {
             "/v1/networks",
             network::list,
             lists::<Network>("listNetworks", "Lists networks.")
-                .note("`nodes` of a network names the nodes that have it.")
+                .note("A network's `nodes` lists the nodes that have it.")
                 .without("node"),
         )
         .post(
             "/v1/networks",
             resources::create_network,
-            creates::<Network>("createNetwork", "Creates a network from bridges of the nodes.").note(
-    "Each node looks for the bridge and reports whether it has it; `nodes` of the network names \
-     those that do. Guests on the network run only there.",
+            creates::<Network>("createNetwork", "Creates a network from a bridge on the nodes.").note(
+    "Each node reports whether it has the bridge, and the network's `nodes` lists those that do. \
+     VMs on the network run only on those nodes.",
 ),
         )
         .get(
             "/v1/networks/{network}",
             network::show,
-            shows::<Network>("showNetwork", "Shows a network, and the nodes that have it."),
+            shows::<Network>("showNetwork", "Shows a network and the nodes that have it."),
         )
         .delete(
             "/v1/networks/{network}",
             network::delete,
-            changes::<Network>("deleteNetwork", "Deletes a network without guests.")
-                .note("The bridges stay.")
+            changes::<Network>("deleteNetwork", "Deletes a network that no VM uses.")
+                .note("The bridges are not removed.")
                 .fails(&[InUse]),
         )
         .get(
@@ -397,7 +398,7 @@ fn of_resources(routes: Routes) -> Routes {
             "/v1/rules",
             rules::create,
             creates::<Rule>("createRule", "Creates a placement rule.")
-                .note("It counts for guests that are placed from now on; none is moved for it."),
+                .note("The rule applies to future placements. It does not trigger migrations."),
         )
         .get(
             "/v1/rules/{rule}",
@@ -421,7 +422,7 @@ fn of_nodes(routes: Routes) -> Routes {
         .get(
             "/v1/nodes/{node}",
             nodes::show,
-            shows::<Node>("showNode", "Shows a node, with its load.")
+            shows::<Node>("showNode", "Shows a node and its load.")
                 .note("`usage` is measured by the node. It is absent with `stale=true`."),
         )
         .delete(
@@ -429,25 +430,25 @@ fn of_nodes(routes: Routes) -> Routes {
             nodes::remove,
             changes::<Node>(
                 "removeNode",
-                "Removes a node from the cluster, or a machine that was admitted.",
+                "Removes a node or an admitted host from the cluster.",
             )
             .note(
-                "A node with guests, or with volumes in a local pool, is removed only with \
-                     `force=true`, and one with guests only after its lease has lapsed. By \
-                     `force` the client states that the machine is off and stays off: other nodes \
-                     start its guests, and would run them twice otherwise. A node that was \
-                     removed never comes back under its id.\n\n\
-                     A machine that was admitted and has not joined is removed by its id, which \
-                     `admitted` of `/v1/cluster` has; it can no longer join then.",
+                "Removing a node that has VMs, or volumes in a local pool, requires `force=true`. \
+                 A node that has VMs can be removed only after its lease has expired. By setting \
+                 `force`, you confirm that the host is powered off and will stay off. Other nodes \
+                 start its VMs, so those VMs would otherwise run twice. A removed node can never \
+                 rejoin with the same ID.\n\n\
+                 To remove a host that was admitted but has not joined, use its ID from \
+                 `admitted` in `/v1/cluster`. The host can then no longer join.",
             )
             .fails(&[InUse, WrongState, NodeNotReady, NoRoomForNodeLoss]),
         )
         .get(
             "/v1/nodes/{node}/drain",
             drains::plan,
-            shows::<DrainPlan>("planDrain", "Shows what a drain of a node would do.").note(
-                "Times and blackouts are reckoned from the receipts of earlier moves and from what \
-                 the guests write now. No guest is touched.",
+            shows::<DrainPlan>("planDrain", "Shows the plan for draining a node.").note(
+                "Durations and downtimes are estimated from earlier migration reports and the \
+                 VMs' current dirty rates. No VM is affected.",
             ),
         )
         .post(
@@ -456,21 +457,27 @@ fn of_nodes(routes: Routes) -> Routes {
             commits::<Operation>(
                 202,
                 "drainNode",
-                "Begins to move all guests away from a node.",
+                "Starts draining a node: migrates all its VMs to other nodes.",
             )
             .note(
-                "The operation's `state` tells when it is done, its `blockers` which guests \
-                     cannot move. With the `id` of a plan the drain begins only if it does what that \
-                     plan says.",
+                "The operation's `state` shows when the drain is done, and `blockers` lists the \
+                 VMs that cannot migrate. If the request includes a plan's `id`, the drain starts \
+                 only if it still matches that plan.",
             )
-            .fails(&[InUse, LimitReached, Conflict, NoRoomForNodeLoss, ErrorCode::Usage]),
+            .fails(&[
+                InUse,
+                LimitReached,
+                Conflict,
+                NoRoomForNodeLoss,
+                ErrorCode::Usage,
+            ]),
         )
         .get(
             "/v1/nodes/{node}/restore",
             drains::returns,
             shows::<Restore>(
                 "showRestore",
-                "Shows how the guests stand that are called back to a node.",
+                "Shows the status of the VMs that migrate back to a drained node.",
             ),
         )
         .post(
@@ -479,11 +486,11 @@ fn of_nodes(routes: Routes) -> Routes {
             commits::<Restore>(
                 202,
                 "restoreNode",
-                "Places guests on a node again, and brings back those that its latest drain moved.",
+                "Uncordons a node and migrates back the VMs that its latest drain moved.",
             )
             .note(
-                "Guests that were stopped, started or moved since stay where they are. A cordon ends \
-                 the way back.",
+                "VMs that were stopped, started or migrated after the drain stay where they are. \
+                 Cordoning the node cancels the restore.",
             )
             .fails(&[WrongState, ErrorCode::Usage]),
         )
@@ -492,7 +499,7 @@ fn of_nodes(routes: Routes) -> Routes {
             nodes::cordon,
             changes::<Node>(
                 "cordonNode",
-                "Places no more guests on a node; those that it has stay.",
+                "Cordons a node: no new VMs are placed on it, and existing VMs stay.",
             )
             .fails(&[InUse, NoRoomForNodeLoss]),
         )
@@ -501,7 +508,7 @@ fn of_nodes(routes: Routes) -> Routes {
             nodes::uncordon,
             changes::<Node>(
                 "uncordonNode",
-                "Places guests on a node again, and ends its drain.",
+                "Uncordons a node and stops its drain, so that VMs can be placed on it again.",
             ),
         )
         .put(
@@ -509,8 +516,8 @@ fn of_nodes(routes: Routes) -> Routes {
             nodes::replace_labels,
             changes::<Node>("replaceNodeLabels", "Replaces all labels of a node.")
                 .note(
-                    "Labels that are not in the request are gone: send those that are to stay, \
-                     too.",
+                    "Labels that are not in the request are removed, so include the labels you \
+                     want to keep.",
                 )
                 .fails(&[Conflict]),
         )
@@ -524,21 +531,25 @@ fn of_the_cluster(routes: Routes) -> Routes {
             answers::<ClusterStatus>(
                 200,
                 "showCluster",
-                "Shows the cluster as the asked node knows it.",
+                "Shows the cluster status as seen by the responding node.",
             )
-            .note("The node asks no other, so this works without a majority of the voters.")
+            .note("The node does not contact other nodes, so this works without quorum.")
             .tells_age(),
         )
         .get(
             "/v1/usage",
             usage::show,
-            answers::<Usage>(200, "showUsage", "Shows what all nodes and guests use.")
-                .note(
-                    "The nodes are asked at most every 5 s, for all clients together: `at` tells \
-                     when. With `watch=true` the answer has such a document in each line and no \
-                     end.",
-                )
-                .or::<Usage>("application/x-ndjson"),
+            answers::<Usage>(
+                200,
+                "showUsage",
+                "Shows the resource usage of all nodes and VMs.",
+            )
+            .note(
+                "Nodes are polled at most once every 5 s, and all clients share the result. \
+                 `at` is the time of the poll. With `watch=true`, the response is an endless \
+                 stream with one such object per line.",
+            )
+            .or::<Usage>("application/x-ndjson"),
         )
         .post(
             "/v1/cluster/leave",
@@ -546,11 +557,11 @@ fn of_the_cluster(routes: Routes) -> Routes {
             answers::<ClusterStatus>(
                 202,
                 "leaveCluster",
-                "Takes the asked node out of the cluster.",
+                "Makes the responding node leave the cluster.",
             )
             .note(
-                "The node begins to leave. `standing` and `held_up` of `/v1/cluster` tell how \
-                     far it is.",
+                "The node starts to leave. `standing` and `held_up` in `/v1/cluster` show its \
+                 progress.",
             )
             .tells_age()
             .reads()
@@ -561,27 +572,27 @@ fn of_the_cluster(routes: Routes) -> Routes {
             cluster::raise_baseline,
             changes::<Settings>(
                 "raiseBaseline",
-                "Promises new guests all CPU features that the members share.",
+                "Raises the CPU baseline to the features that all members share.",
             )
             .note(
-                "Guests with the CPU `cluster` see the features of the baseline, \
-                     `cpu_baseline` of the settings, and so can move to every member. The \
-                     baseline does not rise by itself when the last node that lacks a feature has \
-                     gone: this raises it to what all present members have in common. Guests that \
-                     exist keep what they were promised. A machine that has less than the new \
-                     baseline can no longer join, unless its daemon is started with `--lower-cpu- \
-                     baseline`.",
+                "VMs with the `cluster` CPU model see the features of the baseline \
+                 (`cpu_baseline` in the settings), so they can migrate to any member. The \
+                 baseline does not rise automatically when the last node that lacks a feature \
+                 leaves. This request raises it to the features common to all current members. \
+                 Existing VMs keep their CPU features. A host that lacks a feature of the new \
+                 baseline can no longer join, unless its daemon is started with \
+                 `--lower-cpu-baseline`.",
             ),
         )
         .get(
             "/v1/cluster/settings",
             cluster::settings,
-            shows::<Settings>("showSettings", "Shows the settings of the cluster."),
+            shows::<Settings>("showSettings", "Shows the cluster settings."),
         )
         .patch(
             "/v1/cluster/settings",
             cluster::configure,
-            changes::<Settings>("changeSettings", "Changes settings of the cluster.")
+            changes::<Settings>("changeSettings", "Changes the cluster settings.")
                 .fails(&[Conflict]),
         )
 }
@@ -591,25 +602,29 @@ fn of_this_node(routes: Routes) -> Routes {
         .get(
             "/v1/openapi.json",
             openapi::show,
-            answers::<BTreeMap<String, Value>>(200, "showOpenApi", "Shows this document."),
+            answers::<BTreeMap<String, Value>>(200, "showOpenApi", "Shows this OpenAPI document."),
         )
         .get(
             "/healthz",
             health::live,
-            answers::<health::Live>(200, "isLive", "Tells that the daemon answers."),
+            answers::<health::Live>(200, "isLive", "Checks that the daemon is responding."),
         )
         .get(
             "/readyz",
             health::ready,
-            answers::<health::Ready>(200, "isReady", "Tells whether the node can read and write.")
-                .answers::<health::Ready>(503, "It cannot."),
+            answers::<health::Ready>(
+                200,
+                "isReady",
+                "Checks whether the node can read and write.",
+            )
+            .answers::<health::Ready>(503, "The node is not ready."),
         )
         .get(
             "/metrics",
             show_metrics,
             About::new(
                 "showMetrics",
-                "Shows metrics of the node, and of the cluster as it knows it.",
+                "Shows metrics for the node and its view of the cluster.",
             )
             .text("application/openmetrics-text"),
         )

@@ -65,20 +65,20 @@ pub(super) struct Api {
     pub(super) usage: Arc<UsageReadings>,
 }
 
-/// The query of a read.
+/// Query parameters for a read.
 #[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ReadQuery {
-    /// Whether old data is acceptable.
+    /// Allow stale data: read the local state of the responding node, even without quorum.
     #[serde(default)]
     pub(super) stale: bool,
 }
 
-/// The query of a change that is refused if it leaves too little room for the loss of a node.
+/// Query parameters for a change that is rejected if it leaves too little failover capacity (N+1).
 #[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ForceQuery {
-    /// Make the change even if too little room is left for the loss of a node.
+    /// Apply the change even if it leaves too little failover capacity (N+1).
     #[serde(default)]
     pub(super) force: bool,
 }

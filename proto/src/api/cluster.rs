@@ -17,65 +17,63 @@ pub const OFFERS: &[&str] = &[
     "pause",
 ];
 
-/// `GET /v1/cluster`: the status of the cluster as the responding node knows it. Never waits for
-/// other nodes.
+/// `GET /v1/cluster`: the cluster status as seen by the responding node. The request never waits for other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterStatus {
-    /// The cluster's name.
+    /// The cluster name.
     pub name: String,
     /// The responding node.
     pub node: Named,
-    /// The version of its program.
+    /// The Godwit version of the responding node.
     pub version: String,
-    /// Parts of the API that this node has and older builds lack, by name: `usage` is `/v1/usage`, `progress` the watch of
-    /// a migration.
+    /// The names of the API features that this node supports and some versions lack. For example, `usage` is `/v1/usage`,
+    /// and `progress` is the migration progress watch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offers: Vec<String>,
-    /// Its data directory, in which the relative path of a pool begins.
+    /// The data directory of the responding node. Relative pool paths are resolved against it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_dir: Option<String>,
-    /// The leader, as far as this node knows.
+    /// The leader, as seen by this node.
     pub leader: Option<Named>,
-    /// The term of the latest election that this node knows of.
+    /// The latest election term known to this node.
     pub term: u64,
     /// The voting nodes.
     pub voters: Vec<Voter>,
-    /// Whether the set of voters is changing, as far as this node knows. Until that is done, decisions need
-    /// majorities of both sets.
+    /// Whether the set of voters is changing, as seen by this node. Until the change completes, decisions require a
+    /// majority of both the old and the new set.
     #[serde(default)]
     pub voters_changing: bool,
-    /// Nodes that replicate the log without a vote.
+    /// Nodes that replicate the log but do not vote.
     pub learners: Vec<Named>,
-    /// The revision of the state on this node.
+    /// The revision of the cluster state on this node.
     pub revision: u64,
-    /// Whether a majority of the voters can be reached, as far as this node knows.
+    /// Whether a majority of the voters is reachable, as seen by this node.
     pub quorum: bool,
     /// The number of nodes by state.
     pub nodes: Counts,
-    /// Machines that were admitted and have not joined yet.
+    /// Hosts that were admitted but have not joined yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub admitted: Vec<Admitted>,
-    /// Nodes whose guests run on the software processor, since they have no KVM or may not use it.
+    /// Nodes that run VMs in the emulator because KVM is unavailable or not permitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without_kvm: Vec<Named>,
-    /// The number of guests by state.
+    /// The number of VMs by state.
     pub guests: Counts,
-    /// The number of migrations under way.
+    /// The number of migrations in progress.
     pub migrations: u64,
-    /// Whether every guest would find a place if a node died.
+    /// Failover capacity (N+1): whether the remaining nodes could host every VM if one node failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub survival: Option<super::Survival>,
-    /// Whether changes are refused that would leave too little room for the guests of a lost node.
+    /// Whether the cluster rejects changes that would leave too little failover capacity (N+1).
     #[serde(default)]
     pub keep_room_for_node_loss: bool,
-    /// The membership of the responding node, as far as it knows.
+    /// The membership status of the responding node, as seen by that node.
     pub standing: Standing,
-    /// The reason why the responding node cannot leave yet, or why it is not a member.
+    /// The reason the responding node cannot leave yet, or is not a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_up: Option<String>,
-    /// The error because of which the responding node takes no part in the cluster's decisions: its
-    /// store cannot be written.
+    /// The error that keeps the responding node from taking part in cluster decisions: its store cannot be written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
 }
@@ -84,152 +82,155 @@ pub struct ClusterStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Voter {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name; its id if it was removed.
+    /// The node's name, or its ID if the node was removed.
     pub name: String,
-    /// Whether the voter answers. The leader knows that of all voters, every other node of itself and the leader.
-    /// Absent if the responding node does not know.
+    /// Whether the voter is reachable. The leader knows this for all voters; other nodes know it only for themselves and
+    /// the leader. Absent if the responding node does not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reachable: Option<bool>,
 }
 
-/// A machine that was admitted and has not joined yet. It can be removed by its id, as a node can.
+/// A host that was admitted but has not joined yet. Like a node, it can be removed by its ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Admitted {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// The name that the machine gave, if known.
+    /// The name that the host provided, if known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// When it was admitted.
+    /// When the host was admitted.
     pub since: Time,
 }
 
-/// The membership of a node in its cluster.
+/// The membership status of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Standing {
-    /// The node was never told that it is a member.
+    /// The node has not received confirmation of its membership.
     Invited,
     /// The node is a member.
     Member,
-    /// The node is a member and about to leave.
+    /// The node is a member and is about to leave.
     Leaving,
-    /// The node has left on its own request.
+    /// The node has left at its own request.
     Left,
-    /// The node was removed by others.
+    /// The node was removed from the cluster.
     Removed,
 }
 
 /// Numbers of objects by the name of their state; states without objects are left out.
 pub type Counts = std::collections::BTreeMap<String, u64>;
 
-/// `GET /v1/cluster/settings`: the settings of the cluster.
+/// `GET /v1/cluster/settings`: the cluster settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Settings {
-    /// The cluster's name.
+    /// The cluster name.
     pub name: String,
     /// The revision at which the settings last changed.
     pub revision: u64,
-    /// The overcommit of processors and memory.
+    /// The CPU and memory overcommit ratios.
     pub overcommit: Overcommit,
-    /// How to choose among the nodes that can take a guest.
+    /// The placement strategy: how the scheduler chooses among the nodes that can host a VM.
     pub strategy: Strategy,
-    /// The most migrations at once in which a node takes part.
+    /// Maximum number of concurrent migrations per node, as source or target, 1 to 10000.
     pub migrations_per_node: u32,
-    /// The most migrations at once in the cluster.
+    /// Maximum number of concurrent migrations in the cluster, 1 to 10000.
     pub migrations_per_cluster: u32,
-    /// How long newly granted leases last.
+    /// The duration and renewal interval of newly granted node leases.
     pub lease: Lease,
-    /// Whether changes are refused that would leave too little room for the guests of a lost node.
+    /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
+    /// capacity to restart the VMs of a failed node.
     #[serde(default)]
     pub keep_room_for_node_loss: bool,
-    /// The CPU features of guests that ask for the cluster's processor.
+    /// The CPU baseline: the CPU features given to new VMs that use the `cluster` CPU model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_baseline: Option<CpuBaseline>,
 }
 
-/// The CPU features that all members have.
+/// The CPU features common to all cluster members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct CpuBaseline {
-    /// Their vendor.
+    /// The CPU vendor.
     pub vendor: String,
-    /// Their features, by the names that Linux uses.
+    /// The CPU features, using their Linux names.
     pub features: Vec<String>,
 }
 
-/// `PATCH /v1/cluster/settings`: absent fields stay unchanged.
+/// `PATCH /v1/cluster/settings`: changes the cluster settings. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Configure {
-    /// The cluster's name.
+    /// The cluster name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The overcommit of processors and memory.
+    /// The CPU and memory overcommit ratios.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub overcommit: Option<Overcommit>,
-    /// How to choose among the nodes that can take a guest.
+    /// The placement strategy: how the scheduler chooses among the nodes that can host a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub strategy: Option<Strategy>,
-    /// The most migrations at once in which a node takes part.
+    /// Maximum number of concurrent migrations per node, as source or target, 1 to 10000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migrations_per_node: Option<u32>,
-    /// The most migrations at once in the cluster.
+    /// Maximum number of concurrent migrations in the cluster, 1 to 10000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migrations_per_cluster: Option<u32>,
-    /// How long newly granted leases last.
+    /// The duration and renewal interval of newly granted node leases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Lease>,
-    /// Whether to refuse changes that would leave too little room for the guests of a lost node.
+    /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
+    /// capacity to restart the VMs of a failed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_room_for_node_loss: Option<bool>,
-    /// The revision of the settings that the client read; the request is refused if they have
-    /// changed since.
+    /// The settings revision that the client last read. The request is rejected if the settings have changed since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
 
-/// The overcommit: how much may be promised to guests, in thousandths of what exists. 1000 is no
-/// overcommit.
+/// Overcommit ratios: how much can be allocated to VMs, in thousandths of a node's capacity. 1000 means no overcommit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Overcommit {
-    /// vCPUs per logical processor.
+    /// The vCPUs that can be allocated per logical CPU, in thousandths, 100 to 100000. For example, 4000 allows 4 vCPUs
+    /// per CPU.
     pub cpu_permille: u32,
-    /// Memory.
+    /// The memory that can be allocated to VMs, in thousandths of a node's memory capacity, 100 to 10000. 1000 means no
+    /// overcommit.
     pub memory_permille: u32,
 }
 
-/// How to choose among the nodes that can take a guest.
+/// The placement strategy: how the scheduler chooses among the nodes that can host a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Strategy {
-    /// The fullest node.
+    /// Choose the most loaded node, to keep other nodes empty.
     Pack,
-    /// The emptiest node.
+    /// Choose the least loaded node, so that a node failure affects the fewest VMs.
     Spread,
-    /// Among the emptiest nodes, the one whose resources are then used most evenly.
+    /// Among the least loaded nodes, choose the one whose CPU and memory would be allocated most evenly.
     Balanced,
 }
 
-/// The durations of leases.
+/// The timing of node leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Lease {
-    /// From a renewal to the end of the lease, in milliseconds.
+    /// Time from a renewal until the lease expires, in milliseconds, 1000 to 600000. A node whose lease expires is
+    /// considered lost.
     pub duration_ms: u32,
-    /// The interval of renewals, in milliseconds.
+    /// Interval between renewals, in milliseconds, from 100 to half of `duration_ms`.
     pub renew_ms: u32,
 }
 

@@ -5,150 +5,151 @@ use serde::{Deserialize, Serialize};
 use super::{Blocker, Failure, Named};
 use crate::migrate::Terms;
 
-/// `GET /v1/nodes/{node}/drain`: what a drain of the node would do.
+/// `GET /v1/nodes/{node}/drain`: the plan for draining a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainPlan {
-    /// The revision of the state that the plan was made for.
+    /// The revision of the cluster state that the plan is based on.
     pub revision: u64,
     /// The node.
     pub node: Named,
-    /// Stands for this plan when the drain begins.
+    /// The plan ID. Pass it as `plan` when starting the drain.
     pub id: String,
-    /// The guests that move, in this order.
+    /// The VMs to migrate, in order.
     pub steps: Vec<DrainStep>,
-    /// The guests that have no other place, with the reason.
+    /// The VMs that no other node can host, with the reasons.
     pub blocked: Vec<Blocker>,
-    /// The time until all have moved, in milliseconds. Absent if a forecast is missing.
+    /// Estimated time to migrate all VMs, in milliseconds. Absent if a forecast is missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total_ms: Option<f64>,
-    /// What the cluster could lose while the node is empty.
+    /// The failover capacity (N+1) of the cluster while the node is empty.
     pub after: Survival,
-    /// Why the drain is refused without `force`.
+    /// The reason the drain would be rejected without `force`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Failure>,
 }
 
-/// What happens to one guest in a drain.
+/// The planned migration of one VM in a drain.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct DrainStep {
-    /// The guest.
+    /// The VM.
     pub guest: Named,
-    /// Its memory in bytes.
+    /// The VM's memory size, in bytes.
     pub memory_bytes: u64,
-    /// The node that it goes to.
+    /// The target node.
     pub target: Named,
-    /// Why it goes there.
+    /// The reasons for choosing the target.
     pub reasons: Vec<String>,
-    /// How its move will probably go. Absent until a guest of the cluster has moved, since nothing is measured before.
+    /// The forecast for the migration. Absent until the cluster has migrated a VM, because there are no measurements
+    /// before that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<MoveForecast>,
 }
 
-/// How a move will probably go, reckoned from earlier moves and from what the guest writes.
+/// A migration forecast, estimated from earlier migrations and the VM's dirty rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct MoveForecast {
-    /// How it ends: `switch`, `post-copy` (memory follows the guest) or `time-up`.
+    /// The predicted outcome: `switch`, `post-copy` (memory is transferred after the handover) or `time-up` (timeout).
     pub ending: String,
-    /// Whether it ends without post-copy and without a slowed guest.
+    /// Whether the migration converges without post-copy or throttling.
     pub converges: bool,
-    /// The time in milliseconds.
+    /// Predicted duration, in milliseconds.
     pub total_ms: f64,
-    /// The blackout in milliseconds.
+    /// Predicted downtime, in milliseconds.
     pub blackout_ms: f64,
-    /// The highest throttle of the guest, in percent.
+    /// Predicted maximum vCPU throttle, in percent.
     pub throttle_percent: u8,
-    /// Measured in earlier moves: bytes a second on the wire.
+    /// Link throughput measured in earlier migrations, in bytes per second.
     pub link_rate: f64,
-    /// Measured: different pages a second that the guest writes.
+    /// Measured dirty rate, in distinct pages per second.
     pub dirty_rate: f64,
 }
 
-/// Whether every guest would find a place if a node died.
+/// Failover capacity (N+1): whether the remaining nodes could host every VM if one node failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Survival {
-    /// Whether all guests that are to be started elsewhere would fit, whichever node died.
+    /// Whether all VMs that are set to fail over would fit on the remaining nodes, whichever node failed.
     pub survives_loss: bool,
-    /// The node whose loss would hurt most.
+    /// The node whose failure would have the greatest impact.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub worst: Option<Named>,
-    /// Its guests that would find no place, the largest first; at most 64.
+    /// The VMs on that node that could not be placed, largest first. At most 64 are listed.
     pub homeless: Vec<Named>,
-    /// Bytes of memory that are missing for them.
+    /// Additional memory needed to place these VMs, in bytes.
     pub missing_bytes: u64,
-    /// The number of its guests that would wait until it is back, by their policy or because only that node has their
-    /// disk.
+    /// The number of VMs on that node that would stay down until it returns, because of their failover policy or because
+    /// only that node has their disk.
     #[serde(default)]
     pub waiting: u64,
 }
 
-/// `POST /v1/nodes/{node}/drain`.
+/// `POST /v1/nodes/{node}/drain`: starts a drain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct StartDrain {
-    /// The `id` of the plan that was looked at. If the drain would do something else by now, it is refused.
+    /// The `id` of a reviewed plan. The request is rejected if the drain would no longer match that plan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub plan: Option<String>,
-    /// The most guests that move at once. The settings of the cluster may allow fewer.
+    /// Maximum number of concurrent migrations. The cluster settings may impose a lower limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1)))]
     pub parallel: Option<u32>,
-    /// The options of every move.
+    /// Options for every migration.
     pub terms: Terms,
 }
 
-/// `POST /v1/nodes/{node}/restore`.
+/// `POST /v1/nodes/{node}/restore`: migrates VMs back to a drained node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct StartRestore {
-    /// The options of every move.
+    /// Options for every migration.
     pub terms: Terms,
 }
 
-/// `GET /v1/nodes/{node}/restore`: how the guests stand that are called back to a node after its drain.
+/// `GET /v1/nodes/{node}/restore`: the status of the VMs that migrate back to a node after a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Restore {
-    /// The revision of the state.
+    /// The revision of the cluster state.
     pub revision: u64,
     /// The node.
     pub node: Named,
-    /// The guests, in the order in which they move.
+    /// The VMs, in migration order.
     pub guests: Vec<Returning>,
 }
 
-/// A guest that is called back.
+/// A VM that migrates back to a drained node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Returning {
-    /// The guest.
+    /// The VM.
     pub guest: Named,
-    /// How it stands.
+    /// The restore state of the VM.
     pub state: ReturnState,
-    /// Why it does not come.
+    /// The reason the VM cannot migrate back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
 }
 
-/// How a guest stands that is called back.
+/// The state of a VM that migrates back to a drained node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum ReturnState {
-    /// It is back.
+    /// The VM is back on the node.
     Home,
-    /// It is on its way.
+    /// The VM is migrating.
     Moving,
-    /// Its turn comes.
+    /// The VM is queued for migration.
     Waiting,
-    /// It cannot come now.
+    /// The VM is blocked from migrating back.
     Held,
-    /// It was stopped, started or moved by others since, and is not called any more.
+    /// The VM was stopped, started or migrated after the drain, and is no longer part of the restore.
     Elsewhere,
 }
 

@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::codes::CodedError;
 
-/// An error: what failed, why, and how to fix it. The body of every response that is not a success.
+/// An error: what failed, why, and how to fix it. This is the body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Failure {
-    /// The number of the reason; also the exit code of a command that ends because of it.
+    /// The error code. A command that fails with this error uses it as its exit code.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Code"))]
     pub code: u8,
-    /// The code's name.
+    /// The name of the error code.
     pub name: String,
     /// The operation that failed.
     pub message: String,
-    /// The causes, nearest first.
+    /// The chain of causes, starting with the immediate cause.
     pub causes: Vec<String>,
     /// Advice on how to fix the problem.
     pub fix: Option<String>,

@@ -6,38 +6,38 @@ use super::{Named, Time};
 use crate::cluster;
 use crate::cluster::ObjectRef;
 
-/// An event.
+/// A cluster event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Event {
-    /// The revision that it caused; several events can have the same.
+    /// The revision that the event produced. Several events can share a revision.
     pub revision: u64,
-    /// The time, by the clock of the leader.
+    /// The time of the event, according to the leader's clock.
     pub at: Time,
-    /// The kind of event.
+    /// The event type.
     pub event: EventName,
-    /// The object that the event concerns.
+    /// The object that the event refers to.
     pub object: ObjectName,
     /// The user or component that caused the event.
     pub actor: String,
-    /// The full description, for people.
+    /// A human-readable description.
     pub message: String,
 }
 
-/// The name of an object: its kind, and its id if there are several of that kind.
+/// An object reference: the object's kind, and its ID if there can be several objects of that kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ObjectName {
-    /// `guest`, `node`, `migration`, `pool`, `volume`, `network`, `rule`, `operation`, `lease`,
+    /// The object kind: `guest`, `node`, `migration`, `pool`, `volume`, `network`, `rule`, `operation`, `lease`,
     /// `baseline` or `settings`.
     pub kind: String,
-    /// The object's id; for a lease, the id of the node.
+    /// The object ID. For a lease, this is the node ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::schema::Id>"))]
     pub id: Option<String>,
 }
 
-/// The kind of an event.
+/// The event type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -60,35 +60,36 @@ pub enum EventName {
     Elected,
 }
 
-/// A line of a watch.
+/// One line of a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum WatchLine {
     /// An event.
     Event(Event),
-    /// An object changed; its new state can be read.
+    /// An object changed. Read the object to get its new state.
     Change {
-        /// The revision that the change made.
+        /// The revision that the change produced.
         revision: u64,
         /// The object.
         object: ObjectName,
         /// Whether the object was deleted.
         deleted: bool,
     },
-    /// Everything up to this revision was sent; an interrupted watch can be resumed from here.
+    /// Everything up to this revision has been sent. An interrupted watch can resume from this revision.
     Heartbeat {
         /// The revision.
         revision: u64,
-        /// Whether a majority of the voters can be reached, as far as the responding node knows. Absent from older builds.
+        /// Whether a majority of the voters is reachable, as seen by the responding node. Version `0126b1b`
+        /// does not report it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         quorum: Option<bool>,
-        /// The leader, as far as that node knows.
+        /// The leader, as seen by the responding node.
         #[serde(default)]
         leader: Option<Named>,
     },
-    /// Too many changes were missed, or the revision does not belong to this cluster: the client
-    /// must read everything again. The watch continues from here.
+    /// The client missed too many changes, or the requested revision does not belong to this cluster. The client must
+    /// read all objects again. The watch continues from this revision.
     Resync {
         /// The revision.
         revision: u64,

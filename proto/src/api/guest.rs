@@ -10,56 +10,56 @@ use crate::firmware::Firmware;
 use crate::guest;
 use crate::migrate::Terms;
 
-/// `POST /v1/guests`: a guest to create.
+/// `POST /v1/guests`: the VM to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateGuest {
-    /// Its name.
+    /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
-    /// Its labels.
+    /// The labels.
     #[serde(default)]
     pub labels: LabelMap,
     /// Number of vCPUs.
     #[serde(default = "one")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1, max = limits::MAX_GUEST_VCPUS)))]
     pub vcpus: u32,
-    /// Memory in bytes.
+    /// Memory size, in bytes.
     #[serde(default = "default_memory_bytes")]
     pub memory_bytes: u64,
-    /// The host pages that back the memory.
+    /// The type of host pages that back guest memory.
     #[serde(default)]
     pub huge_pages: HugePages,
-    /// The processor that the guest sees.
+    /// The CPU model presented to the guest.
     #[serde(default)]
     pub cpu: Cpu,
-    /// The kernel, its initial RAM disk and its command line.
+    /// The kernel, initrd and kernel command line.
     #[serde(default)]
     pub boot: Boot,
-    /// UEFI firmware, which starts the system on the guest's disks: `auto` for the one that is installed on the guest's
-    /// node, or the absolute path of a file on every node. `boot` must be empty then.
+    /// UEFI firmware that boots the OS on the VM's disks: `auto` for the firmware installed on the VM's node, or the
+    /// absolute path of a file that exists on every node. If set, `boot` must be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<String>,
-    /// Its disks, in the order of their PCI slots.
+    /// The disks, in PCI slot order.
     #[serde(default)]
     pub disks: Vec<NewDisk>,
-    /// Its network cards, in the order of their PCI slots.
+    /// The NICs, in PCI slot order.
     #[serde(default)]
     pub networks: Vec<NewNetworkCard>,
-    /// Whether the guest has a virtio entropy device.
+    /// Whether the VM has a virtio entropy device.
     #[serde(default = "yes")]
     pub rng: bool,
-    /// Labels that a node must have to run it.
+    /// Labels that a node must have to run the VM.
     #[serde(default)]
     pub node_selector: LabelMap,
-    /// What happens when the guest's node is lost.
+    /// The high availability (HA) policy: what happens when the VM's node is lost.
     #[serde(default)]
     pub failover: Failover,
-    /// Whether to start the guest too.
+    /// Whether to start the VM after creating it.
     #[serde(default = "yes")]
     pub start: bool,
-    /// The node to start the guest on, by name or id; chosen by the cluster if absent.
+    /// The node to start the VM on, by name or ID. If omitted, the scheduler chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
@@ -72,42 +72,42 @@ const fn default_memory_bytes() -> u64 {
     512 << 20
 }
 
-/// A disk of a guest to create.
+/// A disk for a new VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewDisk {
-    /// The volume, by name or id.
+    /// The volume, by name or ID.
     pub volume: String,
-    /// Name of the device; `disk0` and so on if absent.
+    /// The device name. Defaults to `disk0`, `disk1` and so on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// Whether writes are refused.
+    /// Whether the disk is read-only.
     #[serde(default)]
     pub read_only: bool,
-    /// Whether it is a CD: read-only, named `cdrom0` and so on if `id` is absent, and ejected by
-    /// `POST /v1/guests/{guest}/eject`.
+    /// Whether the disk is a CD-ROM. A CD-ROM is read-only, is named `cdrom0`, `cdrom1` and so on if `id` is omitted, and
+    /// can be ejected with `POST /v1/guests/{guest}/eject`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cdrom: bool,
 }
 
-/// A network card of a guest to create.
+/// A NIC for a new VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct NewNetworkCard {
-    /// The network, by name or id.
+    /// The network, by name or ID.
     pub network: String,
-    /// Name of the device; `net0` and so on if absent.
+    /// The device name. Defaults to `net0`, `net1` and so on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The MAC address, as in `52:54:00:12:34:56`; random if absent.
+    /// The MAC address, for example `52:54:00:12:34:56`. If omitted, a random address is generated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::schema::Mac>"))]
     pub mac: Option<String>,
 }
 
-/// The host pages that back a guest's memory.
+/// The type of host pages that back guest memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
@@ -115,92 +115,92 @@ pub enum HugePages {
     /// 4 KiB pages.
     #[default]
     None,
-    /// 2 MiB pages where the host has them.
+    /// Transparent huge pages (2 MiB), where the host provides them.
     Transparent,
-    /// 2 MiB pages from the host's reserved pool.
+    /// 2 MiB pages from the host's reserved huge page pool.
     #[serde(rename = "2m")]
     Huge2M,
 }
 
-/// The processor that a guest sees.
+/// The CPU model presented to the guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum Cpu {
-    /// The features that all members have when the guest is created.
+    /// The CPU features common to all cluster members when the VM is created.
     #[default]
     #[serde(rename = "cluster")]
     Cluster,
-    /// All features of the node on which the guest is started.
+    /// All CPU features of the node on which the VM starts.
     #[serde(rename = "host")]
     Host,
-    /// The level `x86-64-v2` of the x86-64 psABI.
+    /// The `x86-64-v2` level of the x86-64 psABI.
     #[serde(rename = "x86-64-v2")]
     V2,
-    /// The level `x86-64-v3`.
+    /// The `x86-64-v3` level.
     #[serde(rename = "x86-64-v3")]
     V3,
-    /// The level `x86-64-v4`.
+    /// The `x86-64-v4` level.
     #[serde(rename = "x86-64-v4")]
     V4,
 }
 
-/// What a guest boots. Paths are absolute, and the same on every node that it may run on.
+/// The boot configuration of a VM. Paths must be absolute and identical on every node that can run the VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Boot {
-    /// The kernel, an ELF or a bzImage; `disk` for the kernel that is installed on the guest's first disk; the built-in
-    /// test guest if absent.
+    /// The path of the kernel (ELF or bzImage), or `disk` for the kernel installed on the VM's first disk. If omitted,
+    /// the VM boots the built-in test guest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<String>,
-    /// The initial RAM disk.
+    /// The path of the initrd.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initrd: Option<String>,
-    /// The kernel's command line; the kernel's default if absent.
+    /// The kernel command line. If omitted, the default for the kernel is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cmdline: Option<String>,
 }
 
-/// What happens to a guest whose node is lost: `"never"`, or `{"restart": {"priority": 10}}`.
+/// The high availability (HA) policy for a VM whose node is lost: `"never"` or `{"restart": {"priority": 10}}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Failover {
-    /// The guest is not started elsewhere.
+    /// The VM is not restarted on another node.
     #[default]
     Never,
-    /// The guest is started on another node. Guests of higher priority are started first.
+    /// The VM is restarted on another node. VMs with a higher priority start first.
     Restart {
-        /// The priority among guests; higher ones are started first.
+        /// The restart priority. VMs with a higher value start first.
         #[serde(default)]
         priority: u8,
     },
 }
 
-/// `POST /v1/guests/{guest}/start`.
+/// `POST /v1/guests/{guest}/start`: starts a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct StartGuest {
-    /// The node, by name or id; chosen by the cluster if absent.
+    /// The node, by name or ID. If omitted, the scheduler chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// `POST /v1/guests/{guest}/migrate`.
+/// `POST /v1/guests/{guest}/migrate`: starts a live migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct MigrateGuest {
-    /// The target node, by name or id; chosen by the cluster if absent.
+    /// The target node, by name or ID. If omitted, the scheduler chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
-    /// The options; absent ones have their defaults.
+    /// The migration options. Omitted options use their defaults.
     #[serde(default, skip_serializing_if = "Terms::is_default")]
     pub terms: Terms,
 }
 
-/// `PUT /v1/guests/{guest}/size`, for a stopped guest: absent fields stay unchanged.
+/// `PUT /v1/guests/{guest}/size`: resizes a stopped VM. Omitted fields are unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -209,162 +209,157 @@ pub struct SetSize {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1, max = limits::MAX_GUEST_VCPUS)))]
     pub vcpus: Option<u32>,
-    /// The new size of memory, in bytes.
+    /// The new memory size, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// The revision of the guest that the client read; the request is refused if it has changed
-    /// since.
+    /// The VM revision that the client last read. The request is rejected if the VM has changed since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
 
-/// `PUT /v1/guests/{guest}/policy`: absent fields stay unchanged. Also valid for a running guest.
+/// `PUT /v1/guests/{guest}/policy`: changes the policy of a running or stopped VM. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct SetPolicy {
-    /// The new labels; they replace all others.
+    /// The new labels, which replace all existing labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<LabelMap>,
-    /// What happens when the guest's node is lost.
+    /// The high availability (HA) policy: what happens when the VM's node is lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failover: Option<Failover>,
-    /// The revision of the guest that the client read; the request is refused if it has changed
-    /// since.
+    /// The VM revision that the client last read. The request is rejected if the VM has changed since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }
 
-/// A guest.
+/// A virtual machine (VM).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Guest {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its labels.
+    /// The labels.
     pub labels: LabelMap,
-    /// The revision at which the guest last changed.
+    /// The revision at which the VM last changed.
     pub revision: u64,
-    /// How often the desired state of the guest changed.
+    /// The number of times the VM's desired state has changed.
     pub generation: u64,
-    /// When the guest was created.
+    /// When the VM was created.
     pub created: Time,
-    /// Whether the guest is meant to run.
+    /// The desired state of the VM.
     pub intent: Intent,
-    /// The state of the guest, as far as known.
+    /// The last known state of the VM.
     pub state: GuestState,
-    /// The error, if the guest failed.
+    /// The error, if the VM failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
-    /// Why the VM is `paused`, if it waits for disk space or for memory from the source of its migration.
+    /// The reason the VM is `paused`, if it is waiting for disk space or for memory from its migration source.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stall: Option<super::Stall>,
-    /// Nodes on which the guest failed since it last ran, the latest last.
+    /// Nodes on which the VM has failed since it last ran, most recent last.
     pub failed_on: Vec<Named>,
-    /// When the guest's node last reported its state.
+    /// When the VM's node last reported the VM's state.
     pub observed: Time,
-    /// The node that owns the guest.
+    /// The node that owns the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Named>,
-    /// The epoch of that ownership.
+    /// The ownership epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// Why the guest is on that node. Absent if the cluster does not remember it.
+    /// Why the VM was placed on its node. Absent if the cluster has no record of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placed: Option<Placed>,
-    /// The migration under way.
+    /// The migration in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Moving>,
-    /// The node that may still have memory of the guest in post-copy. Until that memory has arrived, the guest is
-    /// lost with either node.
+    /// The source node of a post-copy migration, while it may still hold guest memory. Until all memory has arrived, the
+    /// VM is lost if either node fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_from: Option<Named>,
-    /// What runs the guest's vCPUs, as its node has it; absent while the guest has no node.
+    /// The accelerator that runs the VM's vCPUs, as reported by its node. Absent while the VM has no node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processor: Option<Processor>,
-    /// The current resource usage. Present only if one guest is requested, and if its node reports
-    /// it.
+    /// Current resource usage. Present only when a single VM is requested and its node reports usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<GuestUsage>,
-    /// What happens when the guest's node is lost.
+    /// The high availability (HA) policy: what happens when the VM's node is lost.
     pub failover: Failover,
     /// Number of vCPUs.
     pub vcpus: u32,
-    /// Memory in bytes.
+    /// Memory size, in bytes.
     pub memory_bytes: u64,
-    /// The host pages that back the memory.
+    /// The type of host pages that back guest memory.
     pub huge_pages: HugePages,
-    /// The processor that the guest sees.
+    /// The CPU model presented to the guest.
     pub cpu: Cpu,
-    /// The kernel, its initial RAM disk and its command line.
+    /// The kernel, initrd and kernel command line.
     pub boot: Boot,
-    /// Its UEFI firmware, if it has any: `auto` for the one that is installed on its node, or the path of a file.
+    /// The UEFI firmware, if any: `auto` for the firmware installed on the VM's node, or a file path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<String>,
-    /// Its disks.
+    /// The disks.
     pub disks: Vec<Disk>,
-    /// Its network cards.
+    /// The NICs.
     pub networks: Vec<NetworkCard>,
-    /// Whether the guest has a virtio entropy device.
+    /// Whether the VM has a virtio entropy device.
     pub rng: bool,
-    /// Labels that a node must have to run it.
+    /// Labels that a node must have to run the VM.
     pub node_selector: LabelMap,
 }
 
-/// Why a guest is on its node: what put it there last.
+/// The most recent placement of a VM: when, by whom and why.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Placed {
-    /// When.
+    /// When the VM was placed.
     pub at: Time,
-    /// The user or component that did it, as in events.
+    /// The user or component that placed the VM, as named in events.
     pub actor: String,
-    /// Why, a sentence each.
+    /// The reasons for the placement, one sentence each.
     pub reasons: Vec<String>,
 }
 
-/// The resources that a guest uses on its node. They are measured there and not part of the
-/// cluster's state.
+/// The resource usage of a VM. It is measured on the VM's node and is not part of the cluster state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GuestUsage {
-    /// Processor time in the last seconds, in thousandths of one processor: for vCPUs, devices and migrations.
+    /// CPU usage over the last few seconds, in thousandths of one CPU. Includes vCPUs, devices and migrations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processor_permille: Option<u32>,
-    /// Bytes of guest memory that are backed by host pages.
+    /// Guest memory backed by host pages, in bytes.
     pub resident_bytes: u64,
-    /// Bytes of memory that the guest writes in a second, in whole pages, each counted once. Estimated from a
-    /// sample.
+    /// Dirty rate, in bytes per second, estimated from a sample. Each page written counts once, at its full size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dirty_bytes_per_second: Option<u64>,
-    /// Bytes that the guest reads from its disks in a second.
+    /// Disk read rate, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_bytes_per_second: Option<u64>,
-    /// Bytes that it writes to its disks in a second.
+    /// Disk write rate, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written_bytes_per_second: Option<u64>,
-    /// Bytes that it receives by its network cards in a second.
+    /// Network receive rate, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received_bytes_per_second: Option<u64>,
-    /// Bytes that it sends by its network cards in a second.
+    /// Network transmit rate, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes_per_second: Option<u64>,
 }
 
-/// A disk of a guest.
+/// A VM disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Disk {
-    /// Name of the device.
+    /// The device name.
     pub id: String,
     /// The volume.
     pub volume: Named,
-    /// Whether writes are refused.
+    /// Whether the disk is read-only.
     pub read_only: bool,
-    /// Whether it is a CD.
+    /// Whether the disk is a CD-ROM.
     #[serde(default)]
     pub cdrom: bool,
 }
@@ -381,64 +376,64 @@ impl Disk {
     }
 }
 
-/// A network card of a guest.
+/// A VM network interface (NIC).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NetworkCard {
-    /// Name of the device.
+    /// The device name.
     pub id: String,
     /// The network.
     pub network: Named,
     /// The MAC address.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Mac"))]
     pub mac: String,
-    /// The IP address, if the cluster assigns it: on a NAT network.
+    /// The IP address, if the cluster assigns it (NAT networks only).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }
 
-/// A migration of the guest that is under way.
+/// A VM's migration in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Moving {
-    /// The migration's id.
+    /// The migration ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub migration: String,
-    /// The node that the guest migrates to.
+    /// The target node.
     pub target: Named,
-    /// The epoch under which the target will own the guest.
+    /// The epoch under which the target will own the VM.
     pub successor: u64,
-    /// Whether the guest may be handed over at any time.
+    /// Whether the handover can happen at any time.
     pub window_open: bool,
 }
 
-/// Whether a guest is meant to run.
+/// The desired state of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Intent {
-    /// The guest is meant to run.
+    /// The VM should be running.
     Running,
-    /// The guest is meant to be stopped.
+    /// The VM should be stopped.
     Stopped,
 }
 
-/// The state of a guest, as far as known.
+/// The last known state of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum GuestState {
-    /// The guest was never started, or has ended.
+    /// The VM was never started, or has stopped.
     Stopped,
-    /// The node was told to start the guest and has not reported back.
+    /// The node was instructed to start the VM and has not reported back yet.
     Starting,
-    /// The guest runs.
+    /// The VM is running.
     Running,
-    /// The vCPUs are stopped.
+    /// The vCPUs are paused.
     Paused,
-    /// The guest could not be started, or crashed.
+    /// The VM failed to start, or crashed.
     Failed,
-    /// The guest's node is lost.
+    /// The VM's node is lost.
     Unknown,
 }
 

@@ -6,31 +6,31 @@ use serde::{Deserialize, Serialize};
 
 use super::{Named, Time};
 
-/// A disk image from which volumes are made.
+/// A disk image from which volumes are created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Image {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The revision at which the image last changed.
     pub revision: u64,
     /// When the image was imported.
     pub created: Time,
-    /// Its size in bytes.
+    /// The size, in bytes.
     pub size_bytes: u64,
-    /// SHA-256 of its raw content, in hexadecimal digits.
+    /// The SHA-256 digest of the raw content, in hexadecimal.
     pub sha256: String,
-    /// The node at which it was imported.
+    /// The node on which the image was imported.
     pub home: Named,
-    /// What starts guests from the image, if it is known that the kernel in the image does not.
+    /// How VMs boot from the image. Present if the image is known not to support direct kernel boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub startup: Option<Startup>,
 }
 
-/// What starts the system of an image from which no Linux kernel can be taken.
+/// The boot method for an image from which no Linux kernel can be extracted.
 #[derive(
     rkyv::Archive,
     rkyv::Serialize,
@@ -46,9 +46,9 @@ pub struct Image {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Startup {
-    /// UEFI firmware, which finds a boot loader there.
+    /// UEFI firmware, which finds a boot loader in the image.
     Firmware,
-    /// Nothing that guests have: the image is made for BIOS, or has only data.
+    /// The image is not bootable: it requires BIOS, or contains only data.
     Nothing,
 }
 
@@ -73,8 +73,8 @@ impl Startup {
     }
 }
 
-/// What cloud-init reads at the first start of a guest. It may hold secrets, so it is kept in the volume alone, and
-/// debug output leaves out the content.
+/// The cloud-init data for a VM's first boot. It can contain secrets, so it is stored only in the volume and omitted from
+/// debug output.
 #[derive(
     rkyv::Archive,
     rkyv::Serialize,
@@ -89,16 +89,16 @@ impl Startup {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Seed {
-    /// The name that the guest gives itself [default: that of the volume].
+    /// The guest's hostname. Defaults to the volume name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
-    /// Public keys that may log in by SSH as the image's own user.
+    /// SSH public keys authorized for the image's default user.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
-    /// Configuration for cloud-init, such as a document that begins with `#cloud-config`.
+    /// The cloud-init user data, such as a document that starts with `#cloud-config`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_data: Option<String>,
-    /// A password for the image's own user.
+    /// A password for the image's default user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
 }

@@ -5,54 +5,53 @@ use serde::{Deserialize, Serialize};
 use super::{Failure, Named, Time};
 use crate::migrate::Terms;
 
-/// A migration.
+/// A live migration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Migration {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name: that of the guest and a number.
+    /// The name, formed from the VM name and a number.
     pub name: String,
     /// The revision at which the migration last changed.
     pub revision: u64,
-    /// When the migration began.
+    /// When the migration started.
     pub created: Time,
-    /// The guest.
+    /// The VM.
     pub guest: Named,
-    /// The node that the guest comes from.
+    /// The source node.
     pub source: Named,
-    /// The epoch under which the source owns the guest.
+    /// The epoch under which the source owns the VM.
     pub epoch: u64,
-    /// The node that the guest goes to.
+    /// The target node.
     pub target: Named,
-    /// The epoch under which the target will own the guest.
+    /// The epoch under which the target will own the VM.
     pub successor: u64,
     /// The reason for the migration.
     pub reason: Reason,
-    /// The user or component that asked for the migration: a user, a client's name, or `controller`
-    /// for the cluster itself.
+    /// The user or component that requested the migration: a user, a client name, or `controller` for the cluster itself.
     pub asked_by: String,
     /// The options that differ from their defaults.
     #[serde(default)]
     pub terms: Terms,
     /// The phase of the migration.
     pub phase: MigrationPhase,
-    /// When the migration ended.
+    /// When the migration finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<Time>,
     /// The error, if the migration was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
-    /// Whether there is a receipt.
+    /// Whether a migration report is available.
     pub has_receipt: bool,
-    /// How long the guest stood still, from its receipt.
+    /// The downtime in milliseconds, from the migration report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blackout_ms: Option<f64>,
-    /// Bytes of memory and disks on the wire, from its receipt.
+    /// Bytes of memory and disk data sent, from the migration report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<u64>,
-    /// Whether the guest runs at the target and may still need memory from the source.
+    /// Whether the VM is running on the target and may still need memory from the source (post-copy).
     pub memory_follows: bool,
 }
 
@@ -61,15 +60,15 @@ pub struct Migration {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Reason {
-    /// A user asked for the migration.
+    /// A user requested the migration.
     Asked,
-    /// The guest's node is being drained.
+    /// The VM's node is being drained.
     Drain {
-        /// The drain's id.
+        /// The ID of the drain operation.
         #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
         operation: String,
     },
-    /// The cluster balances the load of its nodes.
+    /// The cluster is rebalancing load across its nodes.
     Rebalance,
 }
 
@@ -78,13 +77,13 @@ pub enum Reason {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MigrationPhase {
-    /// The target prepares, and memory is copied.
+    /// The target is preparing, and memory is being copied.
     Prepared,
-    /// The guest may be handed over at any time.
+    /// The handover can happen at any time.
     WindowOpen,
-    /// The guest runs at the target.
+    /// The VM is running on the target.
     Completed,
-    /// The migration ended without a handover.
+    /// The migration finished without a handover.
     Aborted,
 }
 

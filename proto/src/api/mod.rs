@@ -92,10 +92,10 @@ pub const MAX_BODY_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Named {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "schema::Id"))]
     pub id: String,
-    /// The object's name; its id if it was deleted.
+    /// The object's name, or its ID if the object was deleted.
     pub name: String,
 }
 

@@ -5,121 +5,120 @@ use serde::{Deserialize, Serialize};
 use super::{LabelMap, Named, Time};
 use crate::cluster;
 
-/// A node.
+/// A cluster node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Node {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its labels.
+    /// The labels.
     pub labels: LabelMap,
     /// The revision at which the node last changed.
     pub revision: u64,
-    /// How often the desired state of the node changed.
+    /// The number of times the node's desired state has changed.
     pub generation: u64,
     /// When the node joined.
     pub created: Time,
-    /// The host and port at which other nodes reach it.
+    /// The host and port that other nodes connect to.
     pub address: String,
-    /// SHA-256 of its certificate, in hexadecimal digits.
+    /// The SHA-256 fingerprint of the node's certificate, in hexadecimal.
     pub certificate: String,
     /// Whether the node holds a lease.
     pub state: NodeState,
-    /// Its lease.
+    /// The node's lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseState>,
-    /// Whether guests may be placed on it.
+    /// Whether VMs can be placed on the node.
     pub scheduling: Scheduling,
-    /// The failure domain: nodes in the same one can fail together. Empty if there is none.
+    /// The failure domain. Nodes in the same failure domain can fail together. Empty if not set.
     pub failure_domain: String,
-    /// Its logical processors.
+    /// Number of logical CPUs.
     pub cpus: u32,
-    /// vCPUs of the guests that are on the node or will be.
+    /// Number of vCPUs allocated to VMs on the node, including incoming VMs.
     pub used_vcpus: u64,
-    /// Bytes of memory for guests.
+    /// Memory capacity for VMs, in bytes.
     pub memory_bytes: u64,
-    /// Bytes of memory of the guests that are on the node or will be.
+    /// Memory allocated to VMs on the node, including incoming VMs, in bytes.
     pub used_memory_bytes: u64,
-    /// The number of guests that are on the node or will be.
+    /// Number of VMs on the node, including incoming VMs.
     pub guests: u64,
-    /// The number of guests that run elsewhere in post-copy and may still need memory from this node.
+    /// Number of VMs that are running on other nodes in post-copy and may still need memory from this node.
     pub serves: u64,
-    /// The vendor of its processors.
+    /// The CPU vendor.
     pub cpu_vendor: String,
-    /// What runs the vCPUs of its guests.
+    /// The accelerator that runs vCPUs on the node.
     #[serde(default)]
     pub processor: Processor,
-    /// The highest level of the x86-64 psABI that guests can have on the node.
+    /// The highest x86-64 psABI level available to VMs on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_level: Option<String>,
     /// Pools that the node can access.
     pub pools: Vec<Named>,
     /// Networks that exist on the node.
     pub networks: Vec<Named>,
-    /// The current load. Present only if one node is requested, and if it reports it.
+    /// Current load. Present only when a single node is requested and that node reports its load.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<NodeUsage>,
 }
 
-/// The load of a machine with everything that runs on it, and the state of the jail around its
-/// guests. Measured on the node and not part of the cluster's state.
+/// The load of the whole host, and the state of the jail for its VMs. It is measured on the node and is not part of the
+/// cluster state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct NodeUsage {
-    /// Load average of the last minute, in thousandths: the number of tasks that ran or waited for a
-    /// processor or a disk.
+    /// The one-minute load average, in thousandths: the number of tasks running or waiting for a CPU or disk.
     pub load_permille: u32,
-    /// Bytes of memory that programs can allocate without swapping.
+    /// Memory that processes can allocate without swapping, in bytes.
     pub available_bytes: u64,
-    /// Missing parts of the jail around the processes of guests, a sentence for each; empty if the
-    /// jail is complete. Absent if not known.
+    /// Protections missing from the jail for VM processes, one sentence each. Empty if the jail is complete, and absent
+    /// if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jail_lacks: Option<Vec<String>>,
-    /// How much room the pools have that it reaches.
+    /// The capacity and free space of the pools that the node can access.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pools: Vec<PoolRoom>,
-    /// Files in its local pools that are none of its volumes, each as its path and a reason; at most 100. The node
-    /// never deletes them.
+    /// Files in the node's local pools that do not belong to any of its volumes, each with its path and a reason. At most
+    /// 100 are listed. The node never deletes them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unexplained_files: Vec<String>,
-    /// The version of its program. Absent if it is of a build that does not tell.
+    /// The node's Godwit version. Version `0126b1b` does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The time of day by its clock when it answered.
+    /// The node's wall-clock time when it responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock: Option<Time>,
 }
 
-/// How much room a pool has on a node.
+/// The capacity and free space of a pool on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PoolRoom {
-    /// The pool's id.
+    /// The pool ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub pool: String,
-    /// Bytes of its file system.
+    /// Size of the pool's file system, in bytes.
     pub total_bytes: u64,
-    /// Bytes that are free there.
+    /// Free space, in bytes.
     pub free_bytes: u64,
-    /// Bytes of the largest file that can be there. Absent when it is not known.
+    /// Maximum file size, in bytes. Absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub largest_file_bytes: Option<u64>,
 }
 
-/// The kinds of processor that run vCPUs.
+/// The accelerator that runs vCPUs.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Processor {
-    /// KVM, on the host's own processors.
+    /// KVM hardware virtualization.
     #[default]
     Kvm,
-    /// Godwit's software processor, many times slower.
+    /// Godwit's emulator, which is many times slower than KVM.
     Software,
 }
 
@@ -150,9 +149,9 @@ impl From<cluster::NodeProcessor> for Processor {
 pub enum NodeState {
     /// The node holds a lease.
     Ready,
-    /// The node was admitted and holds no lease yet.
+    /// The node was admitted and does not hold a lease yet.
     Joining,
-    /// The node's lease has lapsed.
+    /// The node's lease has expired.
     Lost,
 }
 
@@ -181,17 +180,17 @@ impl From<cluster::NodeState> for NodeState {
     }
 }
 
-/// The lease of a node.
+/// A node's lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LeaseState {
     /// Whether the node holds the lease.
     pub held: bool,
-    /// The incarnation of the lease.
+    /// The incarnation number of the lease.
     pub incarnation: u64,
-    /// From a renewal to the end of the lease, in milliseconds.
+    /// Time from a renewal until the lease expires, in milliseconds.
     pub duration_ms: u32,
-    /// The interval of renewals, in milliseconds.
+    /// Interval between renewals, in milliseconds.
     pub renew_ms: u32,
 }
 
@@ -206,22 +205,22 @@ impl From<&cluster::Lease> for LeaseState {
     }
 }
 
-/// Whether guests may be placed on a node: `"enabled"`, `{"cordoned": {"reason": "..."}}` or
+/// Whether VMs can be placed on a node: `"enabled"`, `{"cordoned": {"reason": "..."}}` or
 /// `{"draining": {"operation": "..."}}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Scheduling {
-    /// New guests may be placed on the node.
+    /// New VMs can be placed on the node.
     Enabled,
-    /// No new guests are placed on the node; its guests stay.
+    /// No new VMs are placed on the node. Existing VMs stay on it.
     Cordoned {
-        /// The reason that was given.
+        /// The reason given for the cordon.
         reason: String,
     },
-    /// No new guests are placed on the node, and its guests are migrated away.
+    /// No new VMs are placed on the node, and existing VMs are migrated to other nodes.
     Draining {
-        /// The drain's id.
+        /// The ID of the drain operation.
         #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
         operation: String,
     },
@@ -241,12 +240,12 @@ impl From<&cluster::Scheduling> for Scheduling {
     }
 }
 
-/// `POST /v1/nodes/{node}/cordon`.
+/// `POST /v1/nodes/{node}/cordon`: cordons a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Cordon {
-    /// The reason, for people.
+    /// A human-readable reason.
     #[serde(default)]
     pub reason: String,
 }
@@ -258,8 +257,7 @@ pub struct Cordon {
 pub struct ReplaceLabels {
     /// The labels.
     pub labels: LabelMap,
-    /// The revision of the node that the client read; the request is refused if it has changed
-    /// since.
+    /// The node revision that the client last read. The request is rejected if the node has changed since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
 }

@@ -8,51 +8,51 @@ use super::{Failure, Named, Time};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Operation {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The revision at which the operation last changed.
     pub revision: u64,
-    /// When the operation began.
+    /// When the operation started.
     pub created: Time,
-    /// The kind of operation: `drain`.
+    /// The operation type: `drain`.
     pub kind: String,
-    /// The node that the operation concerns.
+    /// The node that the operation applies to.
     pub node: Named,
     /// The state of the operation.
     pub state: OperationState,
-    /// When the operation ended.
+    /// When the operation finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<Time>,
-    /// The reason why the operation was aborted.
+    /// The reason the operation was aborted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// The first few guests that block the operation.
+    /// The first few VMs that block the operation.
     pub blockers: Vec<Blocker>,
-    /// The number of guests that the operation moves, with those that it has moved.
+    /// Total number of VMs to migrate, including those already migrated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guests_total: Option<u64>,
-    /// The number of guests that it has moved.
+    /// Number of VMs migrated so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guests_moved: Option<u64>,
-    /// Guests that go somewhere else than the plan had them at first.
+    /// VMs whose target node differs from the original plan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departures: Vec<Departure>,
 }
 
-/// A guest that goes somewhere else than planned.
+/// A VM whose target node differs from the original plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Departure {
-    /// The guest.
+    /// The VM.
     pub guest: Named,
-    /// The node of the first plan.
+    /// The originally planned target node.
     pub planned: Named,
-    /// The node that the guest goes to instead.
+    /// The actual target node.
     pub target: Named,
-    /// Why the first one could not take it.
+    /// The reason the planned node could not host the VM.
     pub reason: String,
 }
 
@@ -61,9 +61,9 @@ pub struct Departure {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum OperationState {
-    /// The operation is under way.
+    /// The operation is in progress.
     Running,
-    /// The operation is paused and begins nothing new.
+    /// The operation is paused and starts no new migrations.
     Paused,
     /// The operation has completed.
     Done,
@@ -71,11 +71,11 @@ pub enum OperationState {
     Aborted,
 }
 
-/// A guest that blocks an operation.
+/// A VM that blocks an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Blocker {
-    /// The guest.
+    /// The VM.
     pub guest: Named,
     /// The reason, and how to fix it.
     pub failure: Failure,

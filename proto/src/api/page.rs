@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::is_false;
 
-/// A part of a list, in order of ids.
+/// One page of a list, ordered by ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "schema",
@@ -14,18 +14,18 @@ use super::is_false;
 pub struct Page<T> {
     /// The revision at which the list was read.
     pub revision: u64,
-    /// Whether the data may be older than the request.
+    /// Whether the data may be stale (older than the request).
     #[serde(default, skip_serializing_if = "is_false")]
     pub stale: bool,
     /// The objects.
     pub items: Vec<T>,
-    /// The value of `after` in the request for the next part; absent in the last part.
+    /// The value to pass as `after` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::schema::Id>"))]
     pub next: Option<String>,
 }
 
-/// One object.
+/// A single object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "schema",
@@ -36,13 +36,13 @@ pub struct Read<T> {
     /// The object.
     #[serde(flatten)]
     pub object: T,
-    /// Whether the data may be older than the request.
+    /// Whether the data may be stale (older than the request).
     #[serde(default, skip_serializing_if = "is_false")]
     pub stale: bool,
 }
 
-/// The response to a successful change. With status 200 or 201 it includes the object; with 202 the
-/// responding node has not applied the change yet. Deleted objects are not included.
+/// The response to a successful change. With status 200 or 201, it includes the object. With status 202, the responding
+/// node has not applied the change yet. Deleted objects are not included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "schema",
@@ -50,14 +50,14 @@ pub struct Read<T> {
     schemars(rename = "{T}Written")
 )]
 pub struct Written<T> {
-    /// The revision that the change caused.
+    /// The revision that the change produced.
     pub revision: u64,
-    /// The object's id.
+    /// The object ID.
     pub id: String,
-    /// The object, after the change.
+    /// The object after the change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<T>,
-    /// Reasons why it may not work as wanted, a sentence each.
+    /// Warnings that the change may not work as intended, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

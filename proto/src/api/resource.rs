@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 use super::{Named, Seed, Time, is_zero};
 use crate::cluster;
 
-/// Whether the nodes share the files of a pool.
+/// Whether the pool is local to each node or shared between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum PoolKind {
     /// Each node has its own files.
     Local,
-    /// All nodes have the same files.
+    /// All nodes access the same files.
     Shared,
 }
 
@@ -34,68 +34,68 @@ impl From<PoolKind> for cluster::PoolKind {
     }
 }
 
-/// `POST /v1/pools`.
+/// `POST /v1/pools`: the storage pool to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreatePool {
-    /// Its name.
+    /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
-    /// Whether the nodes share its files.
+    /// Whether the pool is local to each node or shared between nodes.
     pub kind: PoolKind,
-    /// Its absolute path on every node that can access it. Or `guest-volumes`, for a local pool: the directory of that name
-    /// in each node's own data directory, which the nodes create.
+    /// The absolute path of the pool on every node that can access it. A local pool can use `guest-volumes` instead,
+    /// which is a directory that each node creates in its data directory.
     pub path: String,
 }
 
-/// A pool: a directory in which volumes are files.
+/// A storage pool: a directory that holds volumes as files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Pool {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The revision at which the pool last changed.
     pub revision: u64,
     /// When the pool was created.
     pub created: Time,
-    /// Whether the nodes share its files.
+    /// Whether the pool is local to each node or shared between nodes.
     pub kind: PoolKind,
-    /// Its path on every node that can access it. The relative path `guest-volumes` is in each node's own data directory;
-    /// `data_dir` of `GET /v1/cluster` has that of the responding node.
+    /// The path of the pool on every node that can access it. The relative path `guest-volumes` is resolved against each
+    /// node's data directory. `GET /v1/cluster` returns the responding node's data directory in `data_dir`.
     pub path: String,
-    /// The nodes that can access it.
+    /// The nodes that can access the pool.
     pub nodes: Vec<Named>,
 }
 
-/// `POST /v1/volumes`.
+/// `POST /v1/volumes`: the volume to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
-    /// Its name.
+    /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
-    /// Its pool, by name or id.
+    /// The pool, by name or ID.
     pub pool: String,
-    /// The node that stores the volume, by name or id. Required for a local pool, and only allowed
-    /// there.
+    /// The node that stores the volume, by name or ID. Required for a local pool, and not allowed for a shared pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Its size in bytes. With `image` it may be larger than the image, or 0 for the size of the image. With `seed` it
-    /// is 0.
+    /// The size, in bytes. With `image`, it can be larger than the image, or 0 to use the image size. With `seed`, it
+    /// must be 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub size_bytes: u64,
-    /// The image whose content the volume gets, by name or id.
+    /// The image to copy into the volume, by name or ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// What cloud-init reads at the first start of a guest. The volume holds that alone.
+    /// The cloud-init data for a VM's first boot. The volume contains only this data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<Seed>,
-    /// Whether the client puts the volume's file into the pool itself. No VM starts from the volume until it is there.
+    /// Whether the client will place the volume's file in the pool itself. No VM can start from the volume until the file
+    /// exists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub content_follows: bool,
 }
@@ -104,33 +104,34 @@ pub struct CreateVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Volume {
-    /// Its id, which is also its file's name.
+    /// The ID, which is also the name of the volume's file.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The revision at which the volume last changed.
     pub revision: u64,
     /// When the volume was created.
     pub created: Time,
-    /// Its pool.
+    /// The pool that contains the volume.
     pub pool: Named,
     /// The node that stores the volume, if its pool is local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Named>,
-    /// Its size in bytes.
+    /// The size, in bytes.
     pub size_bytes: u64,
-    /// The guest to which the volume is attached.
+    /// The VM that the volume is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<Named>,
-    /// Whether the volume is being deleted: a node still has to remove its image.
+    /// Whether the volume is being deleted. A node has yet to remove its image file.
     pub deleting: bool,
     /// Present while another node may have a newer copy after an interrupted migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_doubt: Option<VolumeDoubt>,
 }
 
-/// Why the cluster cannot tell which copy of a volume is current. Both copies are kept meanwhile.
+/// The reason the cluster cannot determine which copy of a volume is current. Both copies are kept until this is
+/// resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct VolumeDoubt {
@@ -140,32 +141,32 @@ pub struct VolumeDoubt {
     pub message: String,
 }
 
-/// `POST /v1/networks`.
+/// `POST /v1/networks`: the network to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateNetwork {
-    /// Its name.
+    /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
-    /// The name of the bridge on every node that has it.
+    /// The bridge name, which is the same on every node that has the network.
     pub bridge: String,
 }
 
-/// A network: a bridge that exists on nodes.
+/// A network, backed by a bridge on the nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Network {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The revision at which the network last changed.
     pub revision: u64,
     /// When the network was created.
     pub created: Time,
-    /// The name of the bridge on every node that has it.
+    /// The bridge name, which is the same on every node that has the network.
     pub bridge: String,
     /// The nodes that have the bridge.
     pub nodes: Vec<Named>,

@@ -5,17 +5,17 @@ use serde::{Deserialize, Serialize};
 use super::{LabelMap, Time, label_map, labels};
 use crate::cluster;
 
-/// `POST /v1/rules`.
+/// `POST /v1/rules`: the placement rule to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateRule {
-    /// Its name.
+    /// The name.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
     pub name: String,
-    /// Labels of the guests that the rule applies to.
+    /// Labels that select the VMs the rule applies to.
     pub guests: LabelMap,
-    /// The content of the rule.
+    /// The placement constraint.
     pub rule: RuleKind,
     /// Whether the rule is required or preferred.
     #[serde(default)]
@@ -26,67 +26,67 @@ pub struct CreateRule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Rule {
-    /// Its id.
+    /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The revision at which the rule last changed.
     pub revision: u64,
     /// When the rule was created.
     pub created: Time,
-    /// Labels of the guests that the rule applies to.
+    /// Labels that select the VMs the rule applies to.
     pub guests: LabelMap,
-    /// The content of the rule.
+    /// The placement constraint.
     pub rule: RuleKind,
     /// Whether the rule is required or preferred.
     pub strength: Strength,
 }
 
-/// The content of a rule, as in `{"anti-affinity": {"scope": "node"}}`.
+/// A placement constraint, for example `{"anti-affinity": {"scope": "node"}}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum RuleKind {
-    /// The guests run on nodes with these labels.
+    /// The VMs run on nodes with the given labels.
     NodeAffinity {
-        /// Labels of the nodes.
+        /// Labels that select the nodes.
         nodes: LabelMap,
     },
-    /// The guests run together.
+    /// The VMs run on the same node or in the same failure domain.
     Affinity {
-        /// The scope within which they are together.
+        /// Whether the rule applies to nodes or to failure domains.
         scope: Scope,
     },
-    /// No two of the guests run together.
+    /// No two of the VMs share a node or failure domain.
     AntiAffinity {
-        /// The scope within which they are together.
+        /// Whether the rule applies to nodes or to failure domains.
         scope: Scope,
     },
 }
 
-/// The scope within which guests count as together.
+/// The scope of an affinity or anti-affinity rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Scope {
-    /// On the same node.
+    /// VMs are co-located if they are on the same node.
     Node,
-    /// In the same failure domain.
+    /// VMs are co-located if they are in the same failure domain.
     FailureDomain,
 }
 
-/// Whether a rule is required or preferred: `"required"`, or `{"preferred": {"weight": 10}}`.
+/// Whether a rule is required or preferred: `"required"` or `{"preferred": {"weight": 10}}`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Strength {
-    /// No guest is placed against the rule.
+    /// No VM is placed in violation of the rule.
     #[default]
     Required,
-    /// Nodes that meet the rule are preferred.
+    /// Nodes that satisfy the rule are preferred.
     Preferred {
-        /// The weight against other rules, 1 to 100.
+        /// The weight relative to other rules, 1 to 100.
         weight: u8,
     },
 }

@@ -88,7 +88,7 @@ impl JsonSchema for Code {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        let mut meanings = "The reason of a failure. A newer build may send others.\n".to_owned();
+        let mut meanings = "The error code. Future versions may return other codes.\n".to_owned();
         for code in ErrorCode::ALL {
             let (number, meaning) = (code.exit_code(), code.meaning());
             meanings.push_str(&format!("\n- {number} `{code:?}`: {meaning}."));

@@ -4,15 +4,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Time;
 
-/// Why a VM that should run makes no progress. It resumes by itself when the cause is gone.
+/// The reason a VM that should be running is stalled. The VM resumes automatically when the cause is resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Stall {
     /// The cause.
     pub reason: StallReason,
-    /// The details and the fix, for people.
+    /// Human-readable details and a suggested fix.
     pub message: String,
-    /// When its node reported it.
+    /// When the VM's node reported the stall.
     pub since: Time,
 }
 
@@ -21,9 +21,9 @@ pub struct Stall {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum StallReason {
-    /// The pool of one of its disks is full.
+    /// The pool that holds one of the VM's disks is full.
     NoSpace,
-    /// The source of its post-copy migration does not send the missing memory.
+    /// The source of the VM's post-copy migration is not sending the missing memory.
     PostCopy,
 }
 

@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{GuestUsage, NodeUsage, Time};
 
-/// `GET /v1/usage`: what all nodes and guests use, and each line of a watch of it. Measured on the nodes and not part of
-/// the cluster's state.
+/// `GET /v1/usage`: the resource usage of all nodes and VMs. A watch returns one such object per line. Usage is measured
+/// on the nodes and is not part of the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(tag = "type", rename = "usage")]
 pub struct Usage {
-    /// When the nodes were asked, by the clock of the responding node.
+    /// When the nodes were polled, according to the responding node's clock.
     pub at: Time,
-    /// The load of each node, by its id. Nodes that did not answer at once are left out.
+    /// The load of each node, keyed by node ID. Nodes that did not respond promptly are omitted.
     pub nodes: BTreeMap<String, NodeUsage>,
-    /// What each guest uses, by its id. Guests that do not run are left out, and those of nodes that are.
+    /// The resource usage of each VM, keyed by VM ID. VMs that are not running, and VMs on omitted nodes, are omitted.
     pub guests: BTreeMap<String, GuestUsage>,
 }
 

@@ -10,7 +10,7 @@ use crate::state::vcpu::CpuidEntry;
 pub struct Offer {
     /// The id of this migration.
     pub migration: MigrationId,
-    /// The guest.
+    /// The VM.
     pub guest: GuestId,
     /// Display name of the guest.
     pub name: String,
@@ -63,7 +63,7 @@ pub struct OfferedDevice {
     pub id: String,
 }
 
-/// The mode of a migration.
+/// The migration mode.
 #[derive(
     Archive,
     Serialize,
@@ -79,13 +79,13 @@ pub struct OfferedDevice {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// All memory first, then the guest.
+    /// Copy all memory first, then hand the VM over.
     PreCopy,
-    /// The guest first, then its memory.
+    /// Hand the VM over first, then copy its memory.
     PostCopy,
-    /// Pre-copy that changes to post-copy if it cannot converge.
+    /// Start with pre-copy, and switch to post-copy if it cannot converge.
     Hybrid,
-    /// Within a host: the memory file is handed over, and no page is copied.
+    /// Migrate within one host: the memory file is handed over, and no pages are copied.
     Local,
 }
 

@@ -20,7 +20,7 @@ pub const MAX_THROTTLE: u8 = 99;
 /// The zstd levels that a user may ask for.
 pub const LEVELS: std::ops::RangeInclusive<i8> = -7..=19;
 
-/// The options of a migration. Absent options have their defaults.
+/// Migration options. Omitted options use their defaults.
 #[derive(
     Archive,
     rkyv::Serialize,
@@ -36,57 +36,56 @@ pub const LEVELS: std::ops::RangeInclusive<i8> = -7..=19;
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Terms {
-    /// The mode of the migration.
+    /// The migration mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<Mode>,
-    /// The longest predicted blackout at which the guest may switch, in milliseconds.
+    /// Maximum predicted downtime at which the VM may switch over, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1, max = MAX_DOWNTIME_LIMIT_MS)))]
     pub downtime_limit_ms: Option<u64>,
-    /// The longest time until the switch, in milliseconds.
+    /// Maximum time until the switchover, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = MIN_TIMEOUT_MS, max = MAX_TIMEOUT_MS)))]
     pub timeout_ms: Option<u64>,
-    /// What to do when that time is up.
+    /// The action to take when the timeout expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeout_action: Option<TimeoutAction>,
-    /// The most bytes a second on the wire.
+    /// Bandwidth limit, in bytes per second on the wire.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = MIN_BANDWIDTH_CAP)))]
     pub bandwidth_cap: Option<u64>,
-    /// The number of bulk streams.
+    /// Number of bulk data streams.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1, max = MAX_ASKED_STREAMS)))]
     pub streams: Option<u16>,
-    /// The first throttle, in percent of the vCPUs' time.
+    /// Initial throttle, in percent of vCPU time.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(max = MAX_THROTTLE)))]
     pub throttle_start: Option<u8>,
-    /// The percentage that each further step adds.
+    /// Throttle increase for each further step, in percentage points.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(max = MAX_THROTTLE)))]
     pub throttle_step: Option<u8>,
-    /// The highest throttle, in percent; with 0 the guest is never throttled.
+    /// Maximum throttle, in percent. 0 disables throttling.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(max = MAX_THROTTLE)))]
     pub throttle_max: Option<u8>,
     /// How pages are compressed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Whether source and target compare all memory at the switch.
+    /// Whether the source and target compare all memory at the switchover.
     #[serde(skip_serializing_if = "is_false")]
     pub verify: bool,
-    /// How long the source redials a cut link after the handover, in milliseconds.
+    /// How long the source tries to reconnect if the link drops after the handover, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = MIN_TIMEOUT_MS, max = MAX_TIMEOUT_MS)))]
     pub recovery_window_ms: Option<u64>,
-    /// How long the source retains the memory of the guest for a quick return, in milliseconds; 0:
-    /// not at all.
+    /// How long the source retains guest memory to speed up a migration back, in milliseconds. 0 disables retention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retain_ms: Option<u64>,
 }
 
-/// What to do with a guest that has not switched in time.
+/// The action to take if a VM has not switched over when the timeout expires.
 #[derive(
     Archive,
     rkyv::Serialize,
@@ -102,11 +101,11 @@ pub struct Terms {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum TimeoutAction {
-    /// The guest stays at the source.
+    /// Cancel the migration. The VM stays on the source.
     Cancel,
-    /// The guest switches to post-copy.
+    /// Switch to post-copy.
     PostCopy,
-    /// The guest is paused until the rest of its memory is sent.
+    /// Pause the VM until its remaining memory is sent.
     Pause,
 }
 
@@ -126,11 +125,11 @@ pub enum TimeoutAction {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Compression {
-    /// The fastest codec, by measurement.
+    /// Use the codec that is measured to be fastest.
     Auto,
     /// No compression.
     Off,
-    /// This level of zstd.
+    /// Use zstd at this level.
     Level(
         #[cfg_attr(feature = "schema", schemars(range(min = *LEVELS.start(), max = *LEVELS.end())))]
          i8,

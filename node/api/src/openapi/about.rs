@@ -70,7 +70,7 @@ impl Errors {
 /// The media type of JSON.
 const JSON: &str = "application/json";
 const AS_OF: (&str, &str) = (REVISION, "The revision at which the data was read.");
-const OLD: (&str, &str) = (STALE, "`true` if the data may be older than the request.");
+const OLD: (&str, &str) = (STALE, "`true` if the data may be stale.");
 
 /// A route that answers with a document of this type and status.
 pub(in super::super) fn answers<T: JsonSchema>(
@@ -78,7 +78,7 @@ pub(in super::super) fn answers<T: JsonSchema>(
     id: &'static str,
     summary: &'static str,
 ) -> About {
-    About::new(id, summary).answers::<T>(status, "The document.")
+    About::new(id, summary).answers::<T>(status, "The request succeeded.")
 }
 
 /// A route that answers with a part of a list.
@@ -107,7 +107,7 @@ pub(in super::super) fn commits<T: JsonSchema>(
     id: &'static str,
     summary: &'static str,
 ) -> About {
-    let later = "The change is committed; without `object`, this node has not applied it yet.";
+    let later = "The change is committed. If `object` is absent, this node has not applied it yet.";
     let about = About::new(id, summary).reads();
     match status {
         202 => about.answers::<Written<T>>(202, later).header(AS_OF),
@@ -156,7 +156,7 @@ impl About {
     pub(in super::super) fn text(mut self, media_type: &'static str) -> Self {
         self.answers.push(Answer {
             status: 200,
-            description: "The text.",
+            description: "The response as text.",
             content: vec![(media_type, Schemas::of_answer::<String>)],
             headers: Vec::new(),
         });
@@ -189,9 +189,9 @@ impl About {
         self.errors.add(426, ErrorCode::RequestInvalid);
         self.answers.push(Answer {
             status: 101,
-            description: "The connection carries the console both ways, until one side ends.",
+            description: "The connection carries data in both directions until one side closes it.",
             content: Vec::new(),
-            headers: vec![("upgrade", "The protocol.")],
+            headers: vec![("upgrade", "The protocol of the upgraded connection.")],
         });
         self
     }

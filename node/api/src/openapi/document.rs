@@ -10,16 +10,17 @@ use super::{Operation, about::Errors};
 
 /// What holds for all requests.
 const ABOUT: &str = "\
-Every node answers every request, over its Unix socket or over TLS to clients with a certificate of the cluster.
+Every node serves the whole API, on its Unix socket and over TLS to clients that have a certificate issued by the cluster.
 
-In a path, `{guest}` and its like are a name or an id. What a `PUT` or `PATCH` leaves out stays. A `revision` in a \
-request is the one of the object that the client has read: the request is refused with 409 if the object has changed \
-since.
+VMs are called `guest` in paths and schemas. Path parameters such as `{guest}` accept a name or an ID. Fields omitted \
+from a `PUT` or `PATCH` request are unchanged. A `revision` in a request is the object revision that the client last \
+read. If the object has changed since then, the request is rejected with status 409.
 
-A read is at least as new as its request. With `stale=true` it shows what the asked node knows, also without a \
-majority of the voters, and waits for no other node: it has no `usage`.
+A read returns data that is at least as recent as the request. With `stale=true`, it returns the local state of the \
+responding node instead. A stale read works without quorum, does not wait for other nodes and does not include `usage`.
 
-An error is a `Failure`. Requests that end with 429 or 503 may be tried again, after `Retry-After`.";
+The body of an error response is a `Failure`. Requests that fail with status 429 or 503 can be retried after the delay \
+in `Retry-After`.";
 
 /// The document for these operations.
 pub(super) fn of(operations: &[Operation]) -> Value {
@@ -45,7 +46,7 @@ pub(super) fn of(operations: &[Operation]) -> Value {
             "securitySchemes": {
                 "certificate": {
                     "type": "mutualTLS",
-                    "description": "A certificate by `godwit cluster client`. The Unix socket needs none.",
+                    "description": "A client certificate from `godwit cluster client`. Not required on the Unix socket.",
                 },
             },
         },
@@ -104,7 +105,7 @@ fn failures(errors: &Errors, failure: &Value) -> impl Iterator<Item = (String, V
         ];
         if later.iter().any(|later| later.as_u16() == status) {
             answer["headers"] = json!({
-                "retry-after": {"description": "Seconds to wait.", "schema": {"type": "integer"}},
+                "retry-after": {"description": "Seconds to wait before retrying.", "schema": {"type": "integer"}},
             });
         }
         (status.to_string(), answer)
@@ -122,7 +123,7 @@ fn name(of: &str) -> Value {
         "name": of,
         "in": "path",
         "required": true,
-        "description": format!("The {of}, by name or id."),
+        "description": format!("The {of}, by name or ID."),
         "schema": {"type": "string"},
     })
 }

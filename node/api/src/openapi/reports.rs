@@ -4,89 +4,89 @@
 
 use schemars::JsonSchema;
 
-/// How far a migration is.
+/// A progress sample of a migration.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 pub(in super::super) struct Progress {
-    /// Time since the migration began.
+    /// Time since the migration started, in milliseconds.
     at_ms: f64,
     phase: Phase,
-    /// The round, from 1; 0 before the first.
+    /// The current round, starting at 1. It is 0 before the first round.
     round: u32,
-    /// Pages left of this round; in post-copy, pages that are not sent yet.
+    /// Pages remaining in this round. In post-copy, pages not yet sent.
     remaining_pages: u64,
     /// Bytes sent so far.
     sent_bytes: u64,
-    /// Measured bytes a second; 0 before the first measurement.
+    /// Measured throughput, in bytes per second. It is 0 before the first measurement.
     link_rate: f64,
-    /// Pages a second that the guest writes.
+    /// Dirty rate, in pages per second.
     dirty_rate: f64,
-    /// Time taken from vCPUs, in percent.
+    /// The vCPU throttle, in percent of vCPU time.
     throttle_percent: u8,
-    /// The predicted blackout of a switch now.
+    /// Predicted downtime of an immediate switchover, in milliseconds.
     predicted_downtime_ms: Option<f64>,
-    /// The remaining time.
+    /// Estimated time remaining, in milliseconds.
     eta_ms: Option<f64>,
     /// Whether the remaining time is known to be longer than `eta_ms`.
     eta_late: bool,
 }
 
-/// The phase of a migration, as its source sees it.
+/// The phase of a migration, as seen by the source.
 #[derive(JsonSchema)]
 #[schemars(rename = "ProgressPhase", rename_all = "kebab-case")]
 #[expect(dead_code, reason = "only its schema is used")]
 enum Phase {
-    /// The target builds the guest.
+    /// The target is setting up the VM.
     Preparing,
-    /// Memory is copied while the guest runs.
+    /// Memory is being copied while the VM runs.
     Copying,
-    /// Samples are sent for a forecast; the guest is not moved.
+    /// Samples are being sent for a forecast. The VM is not migrated.
     Forecasting,
-    /// The change of owner is announced, and the guest still runs at the source.
+    /// The ownership change is being announced. The VM is still running on the source.
     OpeningWindow,
-    /// The guest is paused.
+    /// The VM is paused for the switchover.
     Switching,
-    /// The source has given the guest up; the target is about to run it.
+    /// The source has handed the VM over, and the target is about to resume it.
     HandedOver,
-    /// The guest runs at the target, and its memory follows.
+    /// The VM is running on the target while its remaining memory is transferred.
     PostCopy,
-    /// The link was cut after the handover, and the source redials.
+    /// The link dropped after the handover, and the source is reconnecting.
     Recovering,
-    /// The migration failed, and the guest is being resumed at the source.
+    /// The migration failed, and the VM is being resumed on the source.
     Unwinding,
-    /// The migration has ended.
+    /// The migration has finished.
     Finished,
 }
 
-/// How a migration would go.
+/// A migration forecast.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 pub(in super::super) struct Forecast {
-    /// The mode of the migration: `pre-copy`, `post-copy` or `hybrid`.
+    /// The migration mode: `pre-copy`, `post-copy` or `hybrid`.
     mode: String,
-    /// How it would end: `switch`, `post-copy` or `time-up`.
+    /// The predicted outcome: `switch`, `post-copy` or `time-up`.
     ending: String,
-    /// Whether pre-copy converges without post-copy and without a slowed guest.
+    /// Whether pre-copy converges without post-copy or throttling.
     converges: bool,
-    /// Time until all memory is at the target, or until the timeout.
+    /// Predicted time until all memory is on the target or the timeout expires, in milliseconds.
     total_ms: f64,
-    /// The blackout.
+    /// Predicted downtime, in milliseconds.
     blackout_ms: f64,
-    /// Rounds before the switch.
+    /// Predicted number of rounds before the switchover.
     rounds: u32,
-    /// Bytes on the wire in all.
+    /// Predicted total bytes on the wire.
     wire_bytes: u64,
-    /// The highest throttle, in percent.
+    /// Predicted maximum vCPU throttle, in percent.
     throttle_percent: u8,
-    /// Measured: bytes a second on the wire.
+    /// Measured throughput, in bytes per second on the wire.
     link_rate: f64,
-    /// Measured: different pages a second that the guest writes.
+    /// Measured dirty rate, in distinct pages per second.
     dirty_rate: f64,
-    /// Measured: pages that are not zero.
+    /// Measured number of non-zero pages.
     content_pages: u64,
-    /// Measured: bytes on the wire for a page that is not zero.
+    /// Measured bytes on the wire per non-zero page.
     page_wire_bytes: f64,
-    /// Measured: bytes on the wire for such a page when it is sent again.
+    /// Measured bytes on the wire per non-zero page that is sent again.
     again_wire_bytes: f64,
 }
 
@@ -94,78 +94,78 @@ pub(in super::super) struct Forecast {
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 pub(in super::super) struct Receipt {
-    /// The migration's id.
+    /// The migration ID.
     migration: String,
-    /// The guest's id.
+    /// The VM ID.
     guest: String,
-    /// The guest's name.
+    /// The VM name.
     name: String,
-    /// The user or component that asked for the migration.
+    /// The user or component that requested the migration.
     asked_by: String,
-    /// The reason that was given for it.
+    /// The reason given for the migration.
     why: String,
-    /// The mode that was asked for: `pre-copy`, `post-copy` or `hybrid`.
+    /// The requested mode: `pre-copy`, `post-copy` or `hybrid`.
     mode: String,
-    /// How the migration ended.
+    /// The outcome of the migration.
     outcome: Option<Outcome>,
     /// Phases, in order.
     phases: Vec<PhaseTime>,
-    /// Rounds, in order. The earliest of very many are left out.
+    /// Rounds, in order. If there are very many, the earliest are omitted.
     rounds: Vec<Round>,
-    /// The number of rounds, with those that are left out.
+    /// Total number of rounds, including omitted rounds.
     rounds_total: u32,
     /// Guest memory, in bytes.
     memory_bytes: u64,
-    /// Disks whose content moves with the guest, in bytes.
+    /// Size of the disks that are copied with the VM, in bytes.
     disk_bytes: u64,
     /// Bytes sent.
     bytes: BytesByKind,
-    /// Bytes sent, by address of the target. The address of the control connection is first.
+    /// Bytes sent to each address of the target. The address of the control connection comes first.
     endpoints: Vec<Endpoint>,
-    /// The parts of the blackout; `null` if the source does not know that the guest runs at the target.
+    /// The downtime breakdown. `null` if the source has no confirmation that the VM is running on the target.
     blackout: Option<Blackout>,
-    /// Pages that were sent because the target requested them.
+    /// Number of pages sent at the target's request.
     requested_pages: u64,
-    /// How often the link was redialled.
+    /// Number of times the link was reconnected.
     recoveries: u32,
-    /// The highest throttle, in percent.
+    /// Maximum vCPU throttle, in percent.
     throttle_max_percent: u8,
-    /// Deviations from the options that did not make the migration fail.
+    /// Deviations from the requested options that did not cause the migration to fail.
     warnings: Vec<String>,
-    /// From the start to the end of the migration.
+    /// Total duration of the migration, in milliseconds.
     total_ms: f64,
 }
 
-/// How a migration ended, seen from the source.
+/// The outcome of a migration, as seen by the source.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct Outcome {
     /// `completed`, `stayed-at-source`, `refused`, `source-stuck`, `never-started` or `unconfirmed`.
     result: String,
-    /// The codes of the errors that led to it.
+    /// The codes of the errors that caused this outcome.
     codes: Vec<u8>,
-    /// These errors.
+    /// The messages of those errors.
     errors: Vec<String>,
 }
 
-/// A phase and its start.
+/// A migration phase and its start time.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct PhaseTime {
     phase: Phase,
-    /// Its start, since the migration began.
+    /// Start time, in milliseconds since the migration started.
     began_ms: f64,
 }
 
-/// A finished round.
+/// A completed round.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct Round {
-    /// The round, from 1.
+    /// The round number, starting at 1.
     round: u32,
-    /// Its start, since the migration began.
+    /// Start time, in milliseconds since the migration started.
     began_ms: f64,
-    /// From its start to its acknowledgement.
+    /// Time from the start of the round to its acknowledgment, in milliseconds.
     duration_ms: f64,
     /// Pages sent.
     pages: u64,
@@ -173,15 +173,15 @@ struct Round {
     bytes: BytesByKind,
     /// Dirty pages at the end of the round.
     dirty_pages: u64,
-    /// Pages a second that the guest wrote.
+    /// Dirty rate, in pages per second.
     dirty_rate: f64,
-    /// Measured bytes a second.
+    /// Measured throughput, in bytes per second.
     link_rate: f64,
-    /// The throttle during the round, in percent.
+    /// The vCPU throttle during the round, in percent.
     throttle_percent: u8,
-    /// The predicted blackout of a switch after this round.
+    /// Predicted downtime of a switchover after this round, in milliseconds.
     predicted_downtime_ms: f64,
-    /// The reason for the decision after this round; `null` in the last one.
+    /// The reason for the decision made after this round. `null` for the last round.
     reason: Option<String>,
 }
 
@@ -193,7 +193,7 @@ struct BytesByKind {
     zero: u64,
     /// Ranges of pages that the target already has.
     unchanged: u64,
-    /// Deltas to an earlier copy.
+    /// Deltas against an earlier copy.
     delta: u64,
     /// Compressed blocks.
     zstd: u64,
@@ -211,23 +211,22 @@ struct Endpoint {
     sent_bytes: u64,
 }
 
-/// The parts of a blackout, measured at the source.
+/// The downtime breakdown, measured on the source. All times are in milliseconds.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "only its schema is used")]
 struct Blackout {
-    /// Until vCPUs and devices stood still.
+    /// Time to pause the vCPUs and devices.
     pause_ms: f64,
-    /// From then until all last pages were given to the link.
+    /// Time from the pause until the last pages were passed to the link.
     last_pages_ms: f64,
-    /// Saving and restoring the state.
+    /// Time to save and restore the VM state.
     state_ms: f64,
-    /// The time that messages took on the link.
+    /// Time that messages spent on the link.
     wire_ms: f64,
-    /// From the handover until the guest ran, measured at the target.
+    /// Time from the handover until the VM resumed, measured on the target.
     resume_ms: f64,
-    /// The whole blackout, until the source learnt that the guest runs.
+    /// Total downtime, until the source learned that the VM was running.
     total_ms: f64,
-    /// The blackout as the guest's network peers saw it, until its first frame left the target; `null`
-    /// if it sent none.
+    /// Downtime as seen from the network, until the VM's first frame left the target. `null` if the VM sent no frames.
     outside_ms: Option<f64>,
 }

@@ -125,7 +125,7 @@ impl Argument for Requester {
         request.parameters.push(json!({
             "name": IDEMPOTENCY_KEY,
             "in": "header",
-            "description": "Requests with the same key, path and document are carried out once and answered alike.",
+            "description": "Requests with the same key, path and body are executed once and get the same response.",
             "schema": {"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES},
         }));
         request.errors.add(400, ErrorCode::RequestInvalid);

@@ -24,7 +24,7 @@ use super::super::service::Api;
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct ConsoleQuery {
-    /// Which of the guest's consoles.
+    /// The console to connect to.
     #[serde(default)]
     which: Which,
 }
@@ -38,7 +38,7 @@ enum Which {
     Serial,
     /// The virtio console.
     Virtio,
-    /// The screen and the keyboard, by the RFB protocol of VNC viewers (RFC 6143). Only guests with firmware have them.
+    /// The display and keyboard, over the VNC protocol (RFB, RFC 6143). Available only for VMs with firmware.
     Screen,
 }
 

@@ -26,20 +26,21 @@ const DEFAULT_EVENTS: usize = 100;
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct EventsQuery {
-    /// Whether old data is acceptable.
+    /// Allow stale data: read the local state of the responding node, even without quorum.
     #[serde(default)]
     stale: bool,
-    /// The most events, 1 to 1000; by default 100.
+    /// Maximum number of events to return, 1 to 1000. Defaults to 100.
     limit: Option<usize>,
-    /// Send events from now on, without an end.
+    /// Stream new events indefinitely.
     #[serde(default)]
     watch: bool,
-    /// The revision after which the events begin. Without it a list has the latest events, and a watch only new ones.
+    /// Return the events after this revision. If omitted, a list returns the latest events and a watch returns only new
+    /// events.
     from: Option<u64>,
-    /// In a list: the object that the events are about, by its id, or as in `guest/web`. Those of a guest include its
-    /// migrations.
+    /// Return only events for this object, given by ID or in the form `guest/web` (lists only). A VM's events include
+    /// those of its migrations.
     object: Option<String>,
-    /// In a watch: also send which objects change.
+    /// Also report which objects change (watches only).
     #[serde(default)]
     changes: bool,
 }

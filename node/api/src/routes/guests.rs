@@ -158,15 +158,15 @@ async fn start_guest(
     .await
 }
 
-/// The query of a request to stop a guest.
+/// Query parameters for stopping a VM.
 #[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct StopQuery {
-    /// End the guest without waiting until it powers itself off.
+    /// Force the VM off without waiting for the guest to shut down.
     #[serde(default)]
     force: bool,
-    /// Seconds that the guest may take to power off before it is forced off, at most 86400. The default is its label
-    /// `stop-grace`, or 30.
+    /// Seconds to wait for the guest to shut down before the VM is forced off, at most 86400. Defaults to the VM's
+    /// `stop-grace` label, or 30.
     grace: Option<u32>,
 }
 

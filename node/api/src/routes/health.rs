@@ -9,21 +9,21 @@ use serde::Serialize;
 use super::super::answer::json;
 use super::super::service::Api;
 
-/// Whether the daemon answers.
+/// The liveness of the daemon.
 #[derive(Serialize, JsonSchema)]
 pub(in super::super) struct Live {
     /// Always true.
     live: bool,
 }
 
-/// Whether a node can serve requests.
+/// The readiness of a node to serve requests.
 #[derive(Serialize, JsonSchema)]
 pub(in super::super) struct Ready {
-    /// Whether it can read and write.
+    /// Whether the node can serve reads and writes.
     ready: bool,
-    /// Whether it knows a leader.
+    /// Whether the node knows of a leader.
     leader: bool,
-    /// Whether a majority of the voters can be reached, as far as it knows.
+    /// Whether a majority of the voters is reachable, as seen by the node.
     quorum: bool,
 }
 

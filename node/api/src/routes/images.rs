@@ -74,15 +74,15 @@ pub(in super::super) async fn delete(
     Ok(response.await)
 }
 
-/// The query of an import.
+/// Query parameters for importing an image.
 #[derive(Clone, Debug, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct Import {
-    /// The name of the image.
+    /// The image name.
     name: String,
-    /// The length of the body.
+    /// The length of the request body, in bytes.
     size_bytes: u64,
-    /// What starts guests from the image, if no Linux kernel can be taken out of it.
+    /// How VMs boot from the image, if no Linux kernel can be extracted from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     startup: Option<api::Startup>,
 }

@@ -133,7 +133,7 @@ pub(in super::super) async fn cancel(
 pub(in super::super) struct Progress {
     /// The migration.
     migration: godwit_proto::api::Migration,
-    /// The report of its source; `null` if there is none, as after the end.
+    /// The progress reported by the source. `null` if there is none, for example after the migration has finished.
     #[schemars(with = "Option<openapi::Progress>")]
     progress: Option<Box<RawValue>>,
 }
@@ -141,10 +141,10 @@ pub(in super::super) struct Progress {
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct ProgressQuery {
-    /// Whether old data is acceptable.
+    /// Allow stale data: read the local state of the responding node, even without quorum.
     #[serde(default)]
     stale: bool,
-    /// Send all readings since the migration began, and then new ones until it ends.
+    /// Stream all progress samples since the migration started, then new samples until it finishes.
     #[serde(default)]
     watch: bool,
 }
@@ -206,7 +206,7 @@ pub(in super::super) async fn receipt(
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct ForecastQuery {
-    /// The target, by name or id; by default the scheduler chooses.
+    /// The target node, by name or ID. If omitted, the scheduler chooses one.
     target: Option<String>,
 }
 

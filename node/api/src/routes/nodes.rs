@@ -79,12 +79,11 @@ pub(in super::super) async fn uncordon(
     .await
 }
 
-/// The query of a request to remove a node.
+/// Query parameters for removing a node.
 #[derive(Clone, Copy, Debug, Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct RemoveQuery {
-    /// Whether to remove the node even if it has guests. The user states that the node is off and
-    /// stays off.
+    /// Remove the node even if it has VMs. By setting this, you confirm that the node is powered off and will stay off.
     #[serde(default)]
     force: bool,
 }

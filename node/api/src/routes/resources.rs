@@ -233,11 +233,11 @@ pub(in super::super) async fn create_volume(
     Ok(response.await)
 }
 
-/// The query of a volume's deletion.
+/// Query parameters for deleting a volume.
 #[derive(Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct DeleteVolume {
-    /// Whether to keep the volume's image in the pool.
+    /// Keep the volume's image file in the pool.
     #[serde(default)]
     keep_image: bool,
 }

@@ -17,7 +17,7 @@ use super::super::usage::{UsageWatch, latest};
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(in super::super) struct UsageQuery {
-    /// Send a document every 5 s, without an end.
+    /// Stream an update every 5 s, indefinitely.
     #[serde(default)]
     watch: bool,
 }
