@@ -1,6 +1,6 @@
 #!/bin/sh
-# The HTTP API of a node, used with curl over the node's Unix socket: makes a guest, waits until it runs, stops it and
-# deletes it. Also shows a request that is safe to repeat, and an error. This takes a few seconds, and needs curl, but
+# Uses a node's HTTP API with curl over its Unix socket: creates a VM, waits until it runs, stops it and
+# deletes it. Also shows an idempotent request, and an error. This takes a few seconds, and needs curl, but
 # neither root nor KVM:
 #
 #     sh api.sh
@@ -13,10 +13,10 @@ processor=software # for users who may not use KVM
 [ ! -w /dev/kvm ] || processor=kvm
 processes=
 dir=$(mktemp -d)
-export TMPDIR="$dir" # for what the daemons put there
+export TMPDIR="$dir" # for the daemon's temporary files
 cd "$dir"
 
-# Leaves nothing behind, also after a failure. A guest outlives the daemon of its node, and is stopped after it.
+# Cleans up, also after a failure. A VM outlives its node's daemon, so it is stopped separately.
 clean_up() {
     status=$?
     trap - EXIT
@@ -35,7 +35,7 @@ trap 'exit 1' HUP INT TERM
 
 say() { printf '\n%s\n' "$*"; }
 
-# api PATH [OPTION...]: sends a request, with options of curl, and writes the answer. Without options it is a GET.
+# api PATH [OPTION...]: sends a request, with curl options, and prints the response. Without options it is a GET.
 api() {
     path=$1
     shift
@@ -50,7 +50,7 @@ post() {
     api "$path" --header 'Content-Type: application/json' --data "$document" "$@"
 }
 
-# A cluster of one node. Nodes that others are to reach need a port in place of 0.
+# A single-node cluster. A node that others must reach needs a fixed port instead of 0.
 godwit cluster init --data-dir node --name alpha --listen 127.0.0.1:0 2>>log
 godwit node --data-dir node --socket api.sock --processor "$processor" 2>>log &
 processes=$!
@@ -69,7 +69,7 @@ curl --silent --no-buffer --max-time 60 --unix-socket api.sock \
 processes="$processes $!"
 exec 3<changes
 
-# Reads the guest after each line of the watch, until its state is $1.
+# Reads the VM after each line of the watch, until its state is $1.
 wait_until() {
     until api guests/web | grep -o "\"state\":\"$1\""; do
         read -r line <&3
@@ -77,23 +77,23 @@ wait_until() {
     done
 }
 
-say 'A guest is made, and starts:'
+say 'Create and start a VM:'
 make() { post guests '{"name": "web", "memory_bytes": 67108864}' --header 'Idempotency-Key: web-1'; }
 made=$(make | grep '"name":"web"')
 printf '%s\n' "$made"
 wait_until running
 
-say 'The same request with the same key makes no second guest. The answer has the same revision and id:'
+say 'Repeating the request with the same key creates no second VM. The response has the same revision and ID:'
 make | grep -oF "${made%%,\"object\"*}"
 
-say 'An error has a code, the causes, and often a fix. This guest asks for a node with a label that none has:'
+say 'An error has a code, the causes, and often a fix. This VM requires a label that no node has:'
 post guests '{"name": "db", "node_selector": {"disk": "ssd"}}' | grep '"code":63,.*"fix":"'
 
-say 'The guest is stopped at once, as by a power failure:'
+say 'Force the VM off:'
 api 'guests/web/stop?force=true' --request POST | grep -o '"intent":"stopped"'
 wait_until stopped
 
-say 'It is deleted, and then there is no such guest:'
+say 'Delete the VM; it is then not found:'
 api guests/web --request DELETE
 echo
 api guests/web | grep '"code":60,'

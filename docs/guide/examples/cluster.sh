@@ -1,6 +1,6 @@
 #!/bin/sh
-# A cluster of three nodes on this machine. A guest moves from one node to another while it runs, and then leaves a node
-# that is drained. This takes a few seconds, and needs neither root nor KVM:
+# Starts a three-node cluster on this machine, live-migrates a VM, and then drains its
+# node. This takes a few seconds, and needs neither root nor KVM:
 #
 #     sh cluster.sh
 #
@@ -12,10 +12,10 @@ processor=software # for users who may not use KVM
 [ ! -w /dev/kvm ] || processor=kvm
 daemons=
 dir=$(mktemp -d)
-export TMPDIR="$dir" # for what the daemons put there
+export TMPDIR="$dir" # for the daemons' temporary files
 cd "$dir"
 
-# Leaves nothing behind, also after a failure. Guests outlive the daemons of their nodes, and are stopped after them.
+# Cleans up, also after a failure. VMs outlive their nodes' daemons, so they are stopped separately.
 clean_up() {
     status=$?
     trap - EXIT
@@ -53,7 +53,7 @@ start_node() {
     daemons="$daemons $!"
 }
 
-# A token of the cluster admits one machine.
+# A join token admits one host.
 join() {
     godwit cluster token --data-dir alpha 2>>log >token
     godwit cluster join --token-file token --data-dir "$1" --name "$1" --listen "$2" 2>>log
@@ -71,16 +71,16 @@ all_ready() { [ "$(godwit node list 2>>log | grep -c ' ready ')" = 3 ]; }
 await all_ready
 run godwit node list
 
-# Without a kernel, the guest is the built-in test guest. This one writes memory, and checks what it has written.
+# Without a kernel, the VM runs the built-in test guest, which here writes to its memory and verifies it.
 run godwit vm create web --memory 64M --node alpha --cmdline check=8M,rate:1000
 run godwit vm migrate web --target bravo
-# Without --retain 0, a process on bravo would keep the guest's memory for an hour, for a quick return.
+# Without --retain 0, bravo would retain the VM's memory for an hour, to speed up a migration back.
 run godwit node drain bravo --retain 0
 run godwit vm list
 
 printf '\nThe guest runs on, with no wrong page in its memory:\n'
 await grep -h '^check .* wrong=0 ' */guests/*/serial.log
 
-# The test guest ignores its power button, so it is not asked to power off.
+# The test guest ignores its power button, so it is forced off.
 run godwit vm stop --force web
 run godwit vm delete web --yes

@@ -1,18 +1,18 @@
 #!/bin/sh
-# Boots a Linux kernel in a guest, and shows the guest's console:
+# Boots a Linux kernel in a VM, and shows its console:
 #
-#     sh linux-guest.sh KERNEL            the guest has a tiny initial RAM disk made of busybox, greets and powers off
-#     sh linux-guest.sh KERNEL INITRD     the guest has the INITRD, and your terminal is its console; Ctrl-A x ends it
+#     sh linux-guest.sh KERNEL            with a tiny busybox initrd that prints a greeting and powers off
+#     sh linux-guest.sh KERNEL INITRD     with INITRD, and your terminal as the console; Ctrl-A x exits
 #
-# KERNEL is the vmlinuz of any distribution, in most of them under /boot. Debian's kernel for virtual machines, and a
-# busybox, can be had without installing them:
+# KERNEL is the vmlinuz of any distribution, usually under /boot. To get Debian's cloud kernel and busybox without
+# installing them:
 #
 #     apt-get download busybox-static "$(apt-cache depends linux-image-cloud-amd64 | sed -n 's/.*Depends: //p')"
 #     for package in *.deb; do dpkg -x "$package" debian; done
 #     PATH=$PWD/debian/bin:$PATH sh linux-guest.sh debian/boot/vmlinuz-*
 #
-# Neither root nor KVM is needed: this kernel boots in some seconds on the software processor too. PROCESSOR=software
-# chooses that one where there is KVM, PROCESSOR=kvm insists on KVM.
+# Neither root nor KVM is needed: this kernel boots in a few seconds on the emulator too. PROCESSOR=software
+# selects the emulator even if KVM is available; PROCESSOR=kvm requires KVM.
 set -eu
 
 [ $# = 1 ] || [ $# = 2 ] || { echo "usage: $0 KERNEL [INITRD]" >&2 && exit 2; }
@@ -30,7 +30,7 @@ dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 trap 'exit 1' HUP INT TERM
 
-# The kernel unpacks the initial RAM disk, a cpio archive, and runs /init in it. A busybox that is not static needs its
+# The kernel unpacks the initrd, a cpio archive, and runs /init in it. A busybox that is not static needs its
 # libraries there, too.
 mkdir -p "$dir/files/bin"
 cp "$busybox" "$dir/files/bin/busybox"
@@ -49,6 +49,6 @@ chmod 755 "$dir/files/init"
 # Linux writes to the first serial port, which is the standard output here.
 timeout 60 godwit run --kernel "$kernel" --initrd "$dir/initrd" --processor "$processor" </dev/null | tee "$dir/console"
 grep -q '^Hello from Linux' "$dir/console" || {
-    echo 'The guest has not greeted. If its console stayed empty, try PROCESSOR=software: some KVMs boot no Linux' >&2
+    echo 'The guest printed no greeting. If its console stayed empty, try PROCESSOR=software: some KVM implementations cannot boot Linux' >&2
     exit 1
 }
