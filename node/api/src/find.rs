@@ -57,10 +57,14 @@ find!(
     rule: PlacementRule, "placement rule", rule, State::rule_named
 );
 find!(
-    /// A migration; the latest if several have the name.
+    /// A migration; the latest if several have the name. Otherwise the latest migration of the VM with that name.
     migration: Migration, "migration", migration, |state: &'a State, name: &str| {
         let named = state.migrations().filter(|m| m.meta.name == name);
-        named.max_by_key(|m| m.meta.created)
+        named.max_by_key(|m| m.meta.created).or_else(|| {
+            let guest = state.guest_named(name)?.id;
+            let of_guest = state.migrations().filter(|m| m.guest == guest);
+            of_guest.max_by_key(|m| m.successor)
+        })
     }
 );
 find!(

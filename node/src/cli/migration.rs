@@ -40,7 +40,7 @@ enum Command {
 
 #[derive(Args, Clone, Debug)]
 struct Name {
-    /// Migration name or ID
+    /// Migration name or ID; otherwise a VM name, which stands for that VM's latest migration
     #[arg(value_name = "MIGRATION")]
     name: String,
 }

@@ -21,6 +21,21 @@ async fn moving(world: &World) -> (MigrationId, String) {
 }
 
 #[tokio::test]
+async fn the_name_of_a_vm_stands_for_its_latest_migration() {
+    let world = World::new();
+    let (first, _) = moving(&world).await;
+    let found = world.get("/v1/migrations/web").await.ok();
+    assert_eq!(found["id"], first.to_string());
+    world.fake.complete(first, "{}");
+    let second = world.post("/v1/guests/web/migrate", json!({})).await.ok();
+    let found = world.get("/v1/migrations/web").await.ok();
+    assert_eq!(found["id"], second["id"]);
+
+    world.post("/v1/guests", json!({"name": "db"})).await.ok();
+    world.get("/v1/migrations/db").await.refused(404, 60);
+}
+
+#[tokio::test]
 async fn a_migration_is_watched_from_its_beginning_until_it_ends_also_by_those_who_come_later() {
     let world = World::new();
     let (id, path) = moving(&world).await;
