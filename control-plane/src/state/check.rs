@@ -129,7 +129,10 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         return Err(Refusal::invalid("vCPUs", format!("must be 1 to {max}")));
     }
     if !limits::GUEST_MEMORY_BYTES.contains(&template.memory_bytes) {
-        return Err(Refusal::invalid("memory", "must be 16 MiB to 1 TiB"));
+        return Err(Refusal::invalid(
+            "memory",
+            "must be 16 MiB to 1 TiB; a size without a unit is in bytes",
+        ));
     }
     let page = match template.huge_pages {
         HugePages::Huge2M => 2 << 20,

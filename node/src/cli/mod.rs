@@ -37,6 +37,7 @@ mod migrate;
 mod migration;
 mod node;
 pub mod output;
+mod pool_space;
 mod prepare_shutdown;
 mod private;
 mod processor;

@@ -16,6 +16,7 @@ use serde_json::Value;
 use super::client::{read, segment};
 use super::confirm::Confirm;
 use super::find::{Kind, Purpose};
+use super::pool_space::PoolSpace;
 use super::session::{Reach, Session};
 use super::text::{age, names, sign};
 use super::vm::absolute;
@@ -88,15 +89,22 @@ impl PoolArgs {
                 create_place(session, "pool", name, &request)
             }
             PoolCommand::List => {
-                let columns = ["NAME", "KIND", "PATH", "NODES", "AGE"];
+                let columns = ["NAME", "KIND", "PATH", "NODES", "AGE", "USED", "FREE"];
+                let space = match session.output.is_for_people() {
+                    true => PoolSpace::query(session),
+                    false => PoolSpace::default(),
+                };
                 session.list("/v1/pools", &columns, |pool: &Pool| {
                     let (name, path) = (pool.name.clone(), shown_path(pool));
+                    let [used, free] = space.columns(pool);
                     vec![
                         name,
                         sign(&pool.kind),
                         path,
                         names(&pool.nodes, ","),
                         age(pool.created),
+                        used,
+                        free,
                     ]
                 })
             }

@@ -194,9 +194,15 @@ fn list(session: &mut Session, node: Option<&str>, label: Option<&str>) -> Resul
         false => format!("/v1/guests?{}", query.join("&")),
     };
     let columns = [
-        "NAME", "STATE", "NODE", "VCPUS", "MEMORY", "FAILOVER", "AGE",
+        "NAME", "STATE", "NODE", "VCPUS", "MEMORY", "FAILOVER", "AGE", "ADDRESS", "MAC",
     ];
     session.list(&path, &columns, |guest: &Guest| {
+        let nics = guest.networks.iter();
+        let addresses: Vec<_> = nics
+            .clone()
+            .filter_map(|nic| nic.address.as_deref())
+            .collect();
+        let macs: Vec<_> = nics.map(|nic| nic.mac.as_str()).collect();
         vec![
             guest.name.clone(),
             state(guest),
@@ -205,6 +211,8 @@ fn list(session: &mut Session, node: Option<&str>, label: Option<&str>) -> Resul
             bytes(guest.memory_bytes),
             failover(guest),
             age(guest.created),
+            addresses.join(","),
+            macs.join(","),
         ]
     })?;
     tell_of_slow_nodes(session);
@@ -269,7 +277,10 @@ fn facts(guest: &Guest) -> String {
     });
     let cards = guest.networks.iter();
     let cards = cards.map(|card| {
-        let address = card.address.as_deref().unwrap_or(&card.mac);
+        let address = match &card.address {
+            Some(address) => format!("{address}, {}", card.mac),
+            None => card.mac.clone(),
+        };
         format!("{}: network {}, {address}", card.id, card.network.name)
     });
     let boot = &guest.boot;

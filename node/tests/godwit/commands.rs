@@ -29,6 +29,7 @@ mod fake;
 mod finding;
 mod guests_ports;
 mod interrupted;
+mod listing;
 mod top;
 
 /// How long a made-up migration takes.

@@ -80,7 +80,7 @@ impl Forward {
         let listener = TcpListener::bind(local).map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
         session.output.say(&format!(
-            "forwarding {local} to port {} of VM {}; press Ctrl-C to stop",
+            "{local} forwards to port {} of VM {}; press Ctrl-C to stop",
             self.port.guest, guest.name
         ));
         // The name may belong to another guest later, the id never does.
