@@ -625,7 +625,14 @@ mod tests {
         fs::create_dir_all(&process).unwrap();
         revived::write(&process, Epoch::new(6)).unwrap();
         let guests = open(dir.path()).unwrap();
-        assert_eq!(guests.found()[0].epoch, Epoch::new(6));
+        let mut adopted = guests.found().remove(0);
+        assert_eq!(adopted.epoch, Epoch::new(6));
+        // The previous daemon may have died before the process received that epoch.
+        adopted.is_unread = true;
+        assert!(!supervisor::takes_proof(&adopted, Epoch::new(6)));
+        (adopted.is_unread, adopted.epoch) = (false, Epoch::new(4));
+        assert!(!supervisor::takes_proof(&adopted, Epoch::new(6)));
+        assert!(supervisor::takes_proof(&adopted, Epoch::new(4)));
         drop(guests);
         fs::write(process.join("epoch"), "six").unwrap();
         let refused = open(dir.path());

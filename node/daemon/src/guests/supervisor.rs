@@ -425,8 +425,7 @@ impl GuestSupervisor {
 
     fn carry_out(&self, client: &mut Client, order: Order) -> Result<(), ClientError> {
         match order {
-            // A proof of a later epoch would destroy the VM that is about to be revived under it.
-            Order::Prove(epoch, _) if epoch != self.shared.known().found.epoch => Ok(()),
+            Order::Prove(epoch, _) if !takes_proof(&self.shared.known().found, epoch) => Ok(()),
             Order::Prove(epoch, until) => {
                 client.prove(Proof {
                     epoch,
@@ -638,6 +637,12 @@ impl GuestSupervisor {
         });
         Ok(())
     }
+}
+
+/// Whether a lease proof for `epoch` may be sent to the process. A proof of a later epoch would destroy a VM that is about
+/// to be revived under it, and the epoch of an adopted process is certain only once the process has reported it.
+pub(super) fn takes_proof(process: &Found, epoch: Epoch) -> bool {
+    !process.is_unread && process.epoch == epoch
 }
 
 /// The stage of a migration away. `over`: the process has given the guest up.
