@@ -59,9 +59,9 @@ impl Connection {
     pub(super) fn stream(&self) -> Result<(), ApiError> {
         let counted = self.place.as_ref().map_or(Ok(()), |place| place.stream());
         counted.map_err(|most| {
-            let message = format!("{most} watches and consoles are open already");
+            let message = format!("limit of {most} open watches and consoles reached");
             let error = CodedError::new(ErrorCode::Busy, message)
-                .with_fix("end those that are not needed, or use another node");
+                .with_fix("close unused ones, or use another node");
             ApiError::from(error)
         })
     }

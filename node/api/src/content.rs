@@ -74,13 +74,13 @@ fn plan(
                 request.size_bytes = least;
             } else if request.size_bytes < least {
                 let text = format!(
-                    "volume {} is to have {}, and image {} has {}",
+                    "volume {} ({}) would be smaller than image {} ({})",
                     request.name,
                     bytes(request.size_bytes),
                     image.meta.name,
                     bytes(least)
                 );
-                return Err(invalid(text).with_fix(format!("give it {least} bytes or more")));
+                return Err(invalid(text).with_fix(format!("use a size of at least {least} bytes")));
             }
             VolumeSource::Image(image.id)
         }
@@ -92,12 +92,12 @@ fn plan(
             })
         }
         (None, _) => {
-            let text = "size_bytes must be 0 with seed: the volume gets the size of its content";
+            let text = "size_bytes must be 0 with seed: the volume is sized to fit its content";
             return Err(invalid(text.into()));
         }
         (Some(_), Some(_)) => {
-            let text = "image and seed exclude each other: a volume has one content";
-            return Err(invalid(text.into()).with_fix("create a volume for each"));
+            let text = "image and seed are mutually exclusive";
+            return Err(invalid(text.into()).with_fix("create a separate volume for each"));
         }
     };
     let pool = find::pool(state, &request.pool)?;
@@ -125,7 +125,7 @@ fn plan(
     request.node = node.map(|node| node.to_string());
     let maker = node.or_else(|| room::reached_from(state, pool, here));
     let maker = maker.ok_or_else(|| {
-        let text = format!("no node reaches pool {}", pool.meta.name);
+        let text = format!("no node can access pool {}", pool.meta.name);
         CodedError::new(ErrorCode::NodeNotReady, text)
             .with_fix("mount its file system on a node that is ready")
     })?;

@@ -40,7 +40,7 @@ impl From<CodedError> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         if self.status == StatusCode::INTERNAL_SERVER_ERROR {
-            tracing::warn!(error = %self.error, "a request to the API failed");
+            tracing::warn!(error = %self.error, "API request failed");
         }
         let mut response = json(self.status, &Failure::from(&*self.error));
         if self.status == StatusCode::SERVICE_UNAVAILABLE

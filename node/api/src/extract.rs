@@ -33,7 +33,7 @@ impl<S: Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Json<T> {
         if !is_json(&parts.headers) {
             // Browsers let any web page send requests of other types, but this type only with
             // permission.
-            let error = CodedError::new(ErrorCode::RequestInvalid, "the body is not JSON")
+            let error = CodedError::new(ErrorCode::RequestInvalid, "the request body is not JSON")
                 .with_fix("send it with the header Content-Type: application/json");
             return Err(ApiError::with_status(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -66,11 +66,11 @@ async fn collect(body: Body) -> Result<Vec<u8>, ApiError> {
             StatusCode::PAYLOAD_TOO_LARGE,
             CodedError::new(
                 ErrorCode::RequestInvalid,
-                format!("the body is longer than {MAX_BODY_BYTES} bytes"),
+                format!("the request body exceeds {MAX_BODY_BYTES} bytes"),
             ),
         )),
         Err(error) => Err(ApiError::invalid(format!(
-            "cannot read the whole body: {error}"
+            "cannot read the request body: {error}"
         ))),
     }
 }
@@ -124,7 +124,7 @@ fn array_for_object(path: &str, sent: &Value, meant: &Value) -> Option<String> {
 }
 
 fn invalid_body(why: &str) -> ApiError {
-    let mut error = CodedError::new(ErrorCode::RequestInvalid, "the body is not as documented");
+    let mut error = CodedError::new(ErrorCode::RequestInvalid, "invalid request body");
     error.causes.push(shorten(why));
     error.into()
 }
@@ -155,7 +155,9 @@ impl<S: Sync> FromRequestParts<S> for NoQuery {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         match parts.uri.query() {
             None | Some("") => Ok(Self),
-            Some(_) => Err(ApiError::invalid("this request must not have a query")),
+            Some(_) => Err(ApiError::invalid(
+                "this request must not have query parameters",
+            )),
         }
     }
 }

@@ -30,7 +30,7 @@ macro_rules! find {
 
 find!(
     /// A guest.
-    guest: Guest, "guest", guest, State::guest_named
+    guest: Guest, "VM", guest, State::guest_named
 );
 find!(
     /// A node.
@@ -105,7 +105,7 @@ pub(super) fn events_about(
         Some(_) => String::new(),
     };
     if id.parse::<GuestId>().is_err() {
-        let text = "object must be an id, or a kind and a name as in guest/web";
+        let text = "object must be an ID or KIND/NAME, such as guest/web";
         return Err(CodedError::new(ErrorCode::RequestInvalid, text));
     }
     let moves = state.migrations().filter(|one| one.guest.to_string() == id);
@@ -118,5 +118,5 @@ pub(super) fn events_about(
 
 fn missing(what: &str, name: impl Display) -> CodedError {
     let name: String = name.to_string().chars().take(MAX_TOLD).collect();
-    CodedError::new(ErrorCode::NotFound, format!("there is no {what} {name:?}"))
+    CodedError::new(ErrorCode::NotFound, format!("{what} {name:?} not found"))
 }

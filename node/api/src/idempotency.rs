@@ -119,7 +119,7 @@ impl ChangeRequest {
             if done.id.as_bytes()[..15] != wanted.as_bytes()[..15] {
                 return Err(CodedError::new(
                     ErrorCode::KeyReused,
-                    "the idempotency key was used for another request",
+                    "the idempotency key was already used for a different request",
                 )
                 .with_fix("use a new key for each request"));
             }

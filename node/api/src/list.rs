@@ -56,7 +56,7 @@ impl ListQuery {
             None => Ok(()),
             Some(_) => Err(CodedError::new(
                 ErrorCode::RequestInvalid,
-                "the parameter node works only for lists of guests",
+                "the node parameter is only valid when listing VMs",
             )),
         }
     }
@@ -65,10 +65,10 @@ impl ListQuery {
         let invalid = |message: String| CodedError::new(ErrorCode::RequestInvalid, message);
         let limit = self.limit.unwrap_or(DEFAULT_ITEMS);
         if !(1..=MAX_ITEMS).contains(&limit) {
-            return Err(invalid(format!("limit must be 1 to {MAX_ITEMS}")));
+            return Err(invalid(format!("limit must be between 1 and {MAX_ITEMS}")));
         }
         let after = self.after.as_ref().map(|after| {
-            let id = after.parse().map_err(|_| "after must be an id");
+            let id = after.parse().map_err(|_| "after must be an ID");
             id.map_err(|why| invalid(why.into()))
         });
         let labels = self.label.as_deref().map_or(Ok(Vec::new()), |text| {

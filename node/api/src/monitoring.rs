@@ -32,7 +32,7 @@ impl MonitoringSocket {
         let listener = TcpListener::bind(address).await.map_err(|error| {
             let text = format!("cannot listen on {address} (TCP) for monitoring: {error}");
             CodedError::new(ErrorCode::Other, text)
-                .with_fix("write another address to `listen_metrics` in the node's config.json")
+                .with_fix("set `listen_metrics` to another address in the node's config.json")
         })?;
         Ok(Self(listener))
     }
@@ -69,8 +69,8 @@ async fn only_monitoring(request: Request, next: Next) -> Response {
     if request.method() == Method::GET && PATHS.contains(&request.uri().path()) {
         return next.run(request).await;
     }
-    let text = format!("this port only has GET {}", PATHS.join(", "));
+    let text = format!("this port only serves GET {}", PATHS.join(", "));
     let error = CodedError::new(ErrorCode::RequestInvalid, text)
-        .with_fix("use the API at the node's socket, or at the address of --listen-api");
+        .with_fix("for the API, use the node's socket or the --listen-api address");
     ApiError::with_status(StatusCode::FORBIDDEN, error).into_response()
 }

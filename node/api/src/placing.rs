@@ -95,7 +95,7 @@ fn best(
     chosen.ok_or_else(|| {
         let explanation = explain(state, inventory, guest, purpose);
         explanation.to_error().unwrap_or_else(|| {
-            let message = format!("no node can take guest {}", guest.meta.name);
+            let message = format!("no node can run VM {}", guest.meta.name);
             CodedError::new(ErrorCode::Unschedulable, message)
         })
     })
@@ -162,13 +162,15 @@ pub(super) async fn boot(api: &Api, request: &CreateGuest) -> Result<(), CodedEr
             Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix(fix))
         };
         if *boot != Boot::default() {
-            let text = "firmware and boot exclude each other: firmware starts the system on the guest's disks";
-            return invalid(text, "leave out one of them");
+            let text =
+                "firmware and boot are mutually exclusive: firmware boots from the VM's disks";
+            return invalid(text, "omit one of them");
         }
         let memory = request.memory_bytes;
         if memory < LEAST_WITH_FIRMWARE || !memory.is_multiple_of(MIB) {
-            let text = "memory_bytes must be whole MiB with firmware, and at least 128 of them";
-            return invalid(text, "give the guest more memory");
+            let text =
+                "with firmware, memory_bytes must be a multiple of 1 MiB and at least 128 MiB";
+            return invalid(text, "give the VM more memory");
         }
         if let Firmware::File(file) = firmware.as_str().into() {
             path(api, "firmware", &file).await?;
@@ -202,9 +204,10 @@ fn disk_of(state: &State, index: u32, disk: &NewDisk) -> Result<VolumeAttachment
     let kind = if disk.cdrom { Disk::CDROM } else { "disk" };
     let id = disk.id.clone().unwrap_or_else(|| format!("{kind}{index}"));
     if disk.cdrom && !Disk::is_cdrom(&id) {
-        let text = format!("disks[{index}].id must be cdrom and a number for a CD, not {id:?}");
+        let text =
+            format!("disks[{index}].id of a CD-ROM must be cdrom followed by a number, not {id:?}");
         let error = CodedError::new(ErrorCode::RequestInvalid, text);
-        return Err(error.with_fix("leave it out"));
+        return Err(error.with_fix("omit the ID"));
     }
     Ok(VolumeAttachment {
         id,
@@ -228,15 +231,16 @@ fn card_of(
         Some(text) => {
             let mac = parse_mac(text).ok_or_else(|| {
                 invalid(format!(
-                    "networks[{index}].mac must be as in 52:54:00:12:34:56"
+                    "networks[{index}].mac must be a MAC address such as 52:54:00:12:34:56"
                 ))
             })?;
             let number = number_of(mac);
             if is_nat && (!Range::DEFAULT.guests().contains(&number) || taken().contains(&number)) {
                 let text = format!(
-                    "networks[{index}].mac: on a NAT network the last two bytes are the guest's number, and {number} is taken"
+                    "networks[{index}].mac: on a NAT network the last two bytes determine the VM's IP address, \
+                     and {number} is in use or out of range"
                 );
-                return Err(invalid(text).with_fix("leave out the MAC address, or use another one"));
+                return Err(invalid(text).with_fix("omit the MAC address, or use another one"));
             }
             mac
         }
@@ -272,9 +276,9 @@ fn free_card(taken: &BTreeSet<u16>) -> Result<[u8; 6], CodedError> {
         .chain(numbers)
         .find(|number| !taken.contains(number));
     free.map(godwit_network::mac).ok_or_else(|| {
-        let text = "all addresses of the network are taken";
+        let text = "the network has no free addresses";
         CodedError::new(ErrorCode::LimitReached, text)
-            .with_fix("delete guests, or use a second network")
+            .with_fix("delete unused VMs, or use another network")
     })
 }
 

@@ -54,18 +54,18 @@ fn fits(request: &CreateVolume, pool: &str, room: &PoolRoom) -> Result<Option<St
     let (name, size) = (&request.name, request.size_bytes);
     if let Some(most) = room.largest_file_bytes.filter(|most| size > *most) {
         let text = format!(
-            "volume {name} is to have {}, and a file in pool {pool} has at most {}",
+            "volume {name} ({}) exceeds the maximum file size in pool {pool} ({})",
             bytes(size),
             bytes(most)
         );
         return Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix(
-            "make it smaller, or make it in a pool on XFS or another file system for large files",
+            "use a smaller size, or a pool on a file system that supports larger files, such as XFS",
         ));
     }
     // Some file systems do not tell how large they are.
     Ok((size > room.free_bytes && room.total_bytes > 0).then(|| {
         format!(
-            "volume {name} may grow to {}, and pool {pool} has {} free of {}: when that is used up, VMs that write \
+            "volume {name} can grow to {}, but pool {pool} has only {} free of {}; if the pool fills up, VMs that write \
              to it are paused",
             bytes(size),
             bytes(room.free_bytes),

@@ -43,11 +43,11 @@ pub fn router(cluster: Arc<dyn Cluster>, options: Options) -> Router {
 
 async fn no_route(request: Request) -> ApiError {
     let path: String = request.uri().path().chars().take(200).collect();
-    CodedError::new(ErrorCode::NotFound, format!("the API has no path {path:?}")).into()
+    CodedError::new(ErrorCode::NotFound, format!("API path {path:?} not found")).into()
 }
 
 async fn no_method(request: Request) -> ApiError {
-    let message = format!("this path does not support the method {}", request.method());
+    let message = format!("method {} is not allowed for this path", request.method());
     let error = CodedError::new(ErrorCode::RequestInvalid, message);
     ApiError::with_status(StatusCode::METHOD_NOT_ALLOWED, error)
 }
@@ -65,9 +65,9 @@ async fn answer_in_time(Of(api): Of<Api>, mut request: Request, next: Next) -> R
     let response = match time.keep(limit, next.run(request)).await {
         Some(response) => response,
         None => {
-            let message = format!("the request was not complete after {} s", limit.as_secs());
+            let message = format!("the request timed out after {} s", limit.as_secs());
             let error = CodedError::new(ErrorCode::Busy, message).with_fix(
-                "check whether it was carried out before you repeat it, or repeat it with the same Idempotency-Key",
+                "check whether it took effect before retrying, or retry with the same Idempotency-Key",
             );
             ApiError::from(error).into_response()
         }

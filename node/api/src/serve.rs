@@ -148,7 +148,7 @@ pub(super) async fn serve_within<A: Accept>(
     if ended.await.is_err() {
         tracing::info!(
             left = connections.len(),
-            "closing connections whose responses are not complete"
+            "closing connections with unfinished responses"
         );
         connections.shutdown().await;
     }
@@ -204,9 +204,9 @@ async fn turn_away<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(limits: L
 }
 
 fn too_many(limits: Limits) -> Response {
-    let message = format!("{} connections are open already", limits.connections);
+    let message = format!("limit of {} connections reached", limits.connections);
     let error = CodedError::new(ErrorCode::Busy, message)
-        .with_fix("close those that are not needed, or use another node");
+        .with_fix("close unused connections, or use another node");
     ApiError::from(error).into_response()
 }
 

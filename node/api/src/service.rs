@@ -141,9 +141,9 @@ impl Api {
                 .map_err(|error| match error.code() {
                     ErrorCode::NoQuorum => {
                         let fix = error.fix.as_deref();
-                        let fix = fix.unwrap_or("bring back a majority of the voters");
+                        let fix = fix.unwrap_or("bring a majority of the voters back online");
                         let fix = format!(
-                            "{fix}; stale=true (--stale) reads the state that this node has"
+                            "{fix}; to read this node's local state, use stale=true (--stale)"
                         );
                         error.with_fix(fix)
                     }

@@ -54,8 +54,9 @@ impl TlsSocket {
     /// The address is in use, or the certificate is invalid.
     pub async fn bind(address: SocketAddr, credentials: &Credentials) -> Result<Self, CodedError> {
         let unusable = |error: VerifyError| {
-            CodedError::from_error(ErrorCode::CertificateInvalid, &error)
-                .with_fix("restore the node's identity, or remove the node and join it again")
+            CodedError::from_error(ErrorCode::CertificateInvalid, &error).with_fix(
+                "restore the node's identity, or remove the node and rejoin it to the cluster",
+            )
         };
         let clients = Clients::of_the_api(&credentials.authority).map_err(unusable)?;
         let clients = Arc::new(clients);
@@ -112,7 +113,7 @@ impl Accept for TlsSocket {
                 shaken = timeout(HANDSHAKE_TIME, handshake(acceptor, clients, stream)) => {
                     shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
                 }
-                () = place.lost() => Err(io::Error::other("its place went to another connection")),
+                () = place.lost() => Err(io::Error::other("handshake dropped in favor of another connection")),
             };
             shaken.inspect_err(|error| {
                 tracing::debug!(%address, %error, "refused a connection to the API");
@@ -143,8 +144,7 @@ async fn handshake(
     let (_, session) = stream.get_ref();
     let shown = session.peer_certificates().and_then(<[_]>::first);
     let named = shown.and_then(|shown| Some((client_in(shown)?, shown)));
-    let (client, shown) =
-        named.ok_or_else(|| io::Error::other("the certificate is not one of an API client"))?;
+    let (client, shown) = named.ok_or_else(|| io::Error::other("not an API client certificate"))?;
     let ends_at = clients.end_of(shown);
     let caller = Caller {
         name: format!("client {client}"),
@@ -156,7 +156,7 @@ async fn handshake(
 /// Responds to a client without TLS that it must use TLS.
 async fn say_what_is_spoken(stream: &mut TcpStream) -> io::Error {
     let error = CodedError::new(ErrorCode::RequestInvalid, "this port accepts only TLS")
-        .with_fix("use https:// and a client's certificate, which `godwit cluster client` creates");
+        .with_fix("use https:// with a client certificate from `godwit cluster client`");
     let failure = godwit_proto::api::Failure::from(&error);
     let body = serde_json::to_string(&failure).unwrap_or_default();
     let answer = format!("{PLAIN}{}\r\n\r\n{body}", body.len());

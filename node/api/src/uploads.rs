@@ -28,16 +28,16 @@ impl Uploads {
         let mut callers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let busy = |text: String| {
             let error = CodedError::new(ErrorCode::Busy, text);
-            Err(error.with_fix("wait until it is complete, or use another node"))
+            Err(error.with_fix("wait for the upload to finish, or use another node"))
         };
         if callers.contains(caller) {
             return busy(format!(
-                "{caller} is uploading an image to this node already"
+                "{caller} is already uploading an image to this node"
             ));
         }
         if callers.len() >= MAX_UPLOADS {
             return busy(format!(
-                "{MAX_UPLOADS} images are being uploaded to this node already"
+                "{MAX_UPLOADS} image uploads to this node are already in progress"
             ));
         }
         callers.insert(caller.into());

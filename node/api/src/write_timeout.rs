@@ -45,7 +45,7 @@ impl<S> WriteTimeout<S> {
         gives_up.as_mut().reset(Instant::now());
         Poll::Ready(Err(io::Error::new(
             io::ErrorKind::TimedOut,
-            "the other end does not read",
+            "write timed out: the client is not reading",
         )))
     }
 }

@@ -73,9 +73,9 @@ pub(crate) async fn check_host(request: Request, next: Next) -> Response {
     if host(request.headers()).is_some() {
         return next.run(request).await;
     }
-    let text = "this server answers only to 127.0.0.1 and localhost";
+    let text = "this server only accepts requests for 127.0.0.1 and localhost";
     let error = CodedError::new(ErrorCode::RequestInvalid, text)
-        .with_fix("open the address that `godwit ui` printed");
+        .with_fix("open the URL printed by `godwit ui`");
     ApiError::with_status(StatusCode::MISDIRECTED_REQUEST, error).into_response()
 }
 
@@ -122,8 +122,8 @@ fn of_websocket(headers: &HeaderMap) -> Option<&str> {
 }
 
 fn refused() -> ApiError {
-    let text = "this browser has not been let in, or the address was used already";
+    let text = "this browser is not signed in, or the sign-in URL has already been used";
     let error = CodedError::new(ErrorCode::TokenInvalid, text)
-        .with_fix("run `godwit ui` again, and open the address that it prints");
+        .with_fix("run `godwit ui` again and open the URL it prints");
     ApiError::with_status(StatusCode::UNAUTHORIZED, error)
 }

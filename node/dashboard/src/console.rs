@@ -37,7 +37,7 @@ pub(crate) async fn attach(
         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     let target = Uri::from_str(&format!("/v1/guests/{guest}/console"));
     let Some(target) = target.ok().filter(|_| is_name) else {
-        return Err(ApiError::invalid("that is not the name of a guest"));
+        return Err(ApiError::invalid("invalid VM name"));
     };
     upgrade(request, connection, async move |socket| {
         let headers = HeaderMap::from_iter([

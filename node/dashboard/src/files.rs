@@ -59,7 +59,7 @@ pub(crate) async fn serve(request: Request) -> Response {
     };
     let found = FILES.iter().find(|(path, _, _)| *path == name);
     let Some((_, kind, content)) = found.filter(|_| request.method() == Method::GET) else {
-        let text = format!("there is no {path:?} here");
+        let text = format!("path {path:?} not found");
         let error = CodedError::new(ErrorCode::NotFound, text);
         return ApiError::with_status(StatusCode::NOT_FOUND, error).into_response();
     };

@@ -108,11 +108,11 @@ impl Node {
 }
 
 fn broke(error: &hyper::Error) -> CodedError {
-    let mut coded = CodedError::new(ErrorCode::NoDaemon, "the connection to the node broke");
+    let mut coded = CodedError::new(ErrorCode::NoDaemon, "lost the connection to the node");
     let causes = CodedError::from_error(ErrorCode::NoDaemon, error);
     coded.causes.push(causes.message);
     coded.causes.extend(causes.causes);
-    coded.with_fix("check that the node's daemon runs, and that it admits this client")
+    coded.with_fix("check that the node's daemon is running and accepts this client")
 }
 
 /// Passes a request of the page to the node, and the answer back as it comes.
@@ -124,7 +124,7 @@ pub(crate) async fn pass_on(
     let (parts, body) = request.into_parts();
     let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
     let body = body.map_err(|_| {
-        let text = format!("a request is at most {} KiB long", MAX_BODY_BYTES >> 10);
+        let text = format!("the request body exceeds {} KiB", MAX_BODY_BYTES >> 10);
         let error = CodedError::new(ErrorCode::RequestInvalid, text);
         ApiError::with_status(StatusCode::PAYLOAD_TOO_LARGE, error)
     })?;
@@ -134,7 +134,8 @@ pub(crate) async fn pass_on(
         .ask(&parts.method, &parts.uri, headers, body.to_bytes());
     let answer = match parts.method {
         Method::GET => timeout(ANSWER_TIME, asked).await.unwrap_or_else(|_| {
-            let error = CodedError::new(ErrorCode::Busy, "the node did not answer in time");
+            let error =
+                CodedError::new(ErrorCode::Busy, "timed out waiting for the node to respond");
             Err(error.with_fix("check the network between this machine and the node"))
         }),
         _ => asked.await,

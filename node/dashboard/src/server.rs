@@ -51,10 +51,10 @@ impl Dashboard {
     /// The port is in use or reserved, or the kernel has no random bytes.
     pub async fn bind(port: u16, connect: Connect) -> Result<Self, CodedError> {
         let failed = |error: io::Error| {
-            let text = format!("cannot listen on port {port} of 127.0.0.1");
+            let text = format!("cannot listen on 127.0.0.1:{port}");
             let mut failed = CodedError::new(ErrorCode::Usage, text);
             failed.causes.push(error.to_string());
-            failed.with_fix("name another port with --port, or leave the choice to the program")
+            failed.with_fix("choose another port with --port, or omit --port to use a free one")
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.map_err(failed)?;

@@ -39,7 +39,7 @@ pub(crate) async fn follow(
         .starts_with("/v1/")
         .then(|| target.parse::<Uri>().ok());
     let Some(target) = target.flatten() else {
-        return Err(ApiError::invalid("only paths of the API have streams"));
+        return Err(ApiError::invalid("only API paths can be streamed"));
     };
     upgrade(request, connection, async move |socket| {
         let asked = app
@@ -66,7 +66,7 @@ pub(crate) async fn failure(answer: Response<Incoming>) -> Failure {
         .map(http_body_util::Collected::to_bytes)
         .unwrap_or_default();
     serde_json::from_slice(&body).unwrap_or_else(|_| {
-        let text = format!("the node answered with status {status} and gave no reason");
+        let text = format!("the node responded with status {status} and no error message");
         (&CodedError::new(ErrorCode::PeerProtocol, text)).into()
     })
 }

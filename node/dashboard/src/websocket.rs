@@ -35,7 +35,10 @@ pub(crate) fn upgrade<F: Future<Output = Result<(), Error>> + Send>(
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY).cloned();
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let (Some(key), Some(upgrade)) = (key, upgrade) else {
-        let error = CodedError::new(ErrorCode::RequestInvalid, "this path is for WebSockets");
+        let error = CodedError::new(
+            ErrorCode::RequestInvalid,
+            "this path requires a WebSocket connection",
+        );
         return Err(ApiError::with_status(StatusCode::UPGRADE_REQUIRED, error));
     };
     let proof = digest(

@@ -151,7 +151,7 @@ pub(in super::super) async fn configure(
 
 fn warnings_about_room(state: &State, survival: &KnownSurvival, kept: bool) -> Vec<String> {
     if state.keeps_room_for_node_loss() != kept {
-        let text = "the leader is of a build that does not know the setting for the loss of a node: upgrade it, then repeat this";
+        let text = "the leader runs an older version that does not support reserving failover capacity; upgrade it and retry";
         return vec![text.into()];
     }
     let survival = survival.of(state);
@@ -160,8 +160,8 @@ fn warnings_about_room(state: &State, survival: &KnownSurvival, kept: bool) -> V
         .filter(|_| kept && !survival.homeless.is_empty());
     let warning = worst.map(|worst| {
         format!(
-            "the cluster lacks that room already: if node {} died, {} of its guests would find no place. Changes that make \
-             it no worse stay possible",
+            "the cluster already lacks failover capacity: if node {} failed, {} of its VMs could not be restarted elsewhere; \
+             changes that do not worsen the shortfall are still allowed",
             named_node(state, worst).name,
             survival.homeless.len()
         )

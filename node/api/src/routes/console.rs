@@ -90,7 +90,7 @@ fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
     let wanted = request.headers().get(header::UPGRADE);
     if wanted.is_none_or(|protocol| protocol != CONSOLE_PROTOCOL) {
         let message = format!(
-            "a console needs the headers Connection: Upgrade and Upgrade: {CONSOLE_PROTOCOL}"
+            "a console request requires the headers Connection: Upgrade and Upgrade: {CONSOLE_PROTOCOL}"
         );
         let error = CodedError::new(ErrorCode::RequestInvalid, message);
         return Err(ApiError::with_status(StatusCode::UPGRADE_REQUIRED, error));

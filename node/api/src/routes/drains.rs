@@ -89,9 +89,9 @@ pub(in super::super) async fn begin(
         {
             let error = CodedError::new(
                 ErrorCode::Conflict,
-                format!("the drain of node {name} would do something else by now"),
+                format!("the drain plan for node {name} has changed"),
             );
-            return Err(error.with_fix("look at the plan again"));
+            return Err(error.with_fix("review the new plan"));
         }
         let moves = planned.moves.iter().map(|one| PlannedMove {
             guest: one.guest,
@@ -177,7 +177,7 @@ async fn change_operation(
         let operation = find::operation(state, name)?;
         if operation.state.is_finished() {
             let how = match operation.state {
-                OperationState::Done { .. } => "is done",
+                OperationState::Done { .. } => "has already completed",
                 _ => "was aborted",
             };
             let text = format!("operation {} {how}", operation.meta.name);
@@ -200,9 +200,11 @@ pub(in super::super) async fn restore(
     let decide = |state: &State| {
         let node = find::node(state, &name)?;
         let Some(plan) = call_home(state, node.id, request.terms.clone()) else {
-            let text = format!("no drain of node {name} is remembered");
+            let text = format!("no drain is recorded for node {name}");
             let error = CodedError::new(ErrorCode::WrongState, text);
-            return Err(error.with_fix("let the node take guests again: `godwit node uncordon`"));
+            return Err(
+                error.with_fix("to allow VMs on the node again, run `godwit node uncordon`")
+            );
         };
         let uncordon = Command::Node(NodeCommand::Uncordon { node: node.id });
         Ok(Decision::again(planned_as(uncordon, plan)))
@@ -225,7 +227,7 @@ pub(in super::super) async fn returns(
     api.show(query, |state| {
         let node = find::node(state, &name)?.id;
         returning(state, &space, node).ok_or_else(|| {
-            let text = format!("no guests are called back to node {name}");
+            let text = format!("no VMs are scheduled to migrate back to node {name}");
             CodedError::new(ErrorCode::NotFound, text)
         })
     })

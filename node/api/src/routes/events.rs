@@ -54,20 +54,18 @@ pub(in super::super) async fn list(
     if query.watch {
         if query.limit.is_some() || query.object.is_some() {
             return Err(ApiError::invalid(
-                "limit and object work only in a list: leave them out, or watch=true",
+                "limit and object cannot be used with watch=true; omit them, or omit watch",
             ));
         }
         connection.stream()?;
         return Ok(watch(&api, connection, &query));
     }
     if query.changes {
-        return Err(ApiError::invalid(
-            "changes works only in a watch: add watch=true",
-        ));
+        return Err(ApiError::invalid("changes requires watch=true"));
     }
     let limit = query.limit.unwrap_or(DEFAULT_EVENTS);
     if !(1..=MAX_EVENTS).contains(&limit) {
-        let message = format!("limit must be 1 to {MAX_EVENTS}");
+        let message = format!("limit must be between 1 and {MAX_EVENTS}");
         return Err(ApiError::invalid(message));
     }
     let (revision, items) = api.look(|state| {

@@ -67,7 +67,7 @@ pub(in super::super) async fn create(
 ) -> Result<Response, ApiError> {
     if request.node.is_some() && !request.start {
         return Err(ApiError::invalid(
-            "a node can be chosen only with start=true: a stopped guest is on no node",
+            "node requires start=true: a stopped VM is not assigned to a node",
         ));
     }
     check_grace(&request.labels)?;
@@ -113,7 +113,7 @@ fn check_grace(labels: &LabelMap) -> Result<(), CodedError> {
 
 /// The error when a guest was created but could not be started.
 fn not_started(mut error: CodedError, name: &str) -> CodedError {
-    error.message = format!("guest {name} was made but not started: {}", error.message);
+    error.message = format!("VM {name} was created but not started: {}", error.message);
     error
 }
 
@@ -140,7 +140,7 @@ async fn start_guest(
     api.commit(asked, START, |state| {
         let guest = find::guest(state, name)?;
         if guest.ownership.hosts().next().is_some() {
-            let message = format!("guest {} is started already", guest.meta.name);
+            let message = format!("VM {} is already started", guest.meta.name);
             return Err(CodedError::new(ErrorCode::WrongState, message));
         }
         let start = GuestCommand::Start {
@@ -181,7 +181,7 @@ pub(in super::super) async fn stop(
     let mut asked = requester.request(&());
     if let Some(seconds) = query.grace {
         if query.force {
-            return Err(ApiError::invalid("use either force or grace"));
+            return Err(ApiError::invalid("force and grace are mutually exclusive"));
         }
         asked.actor = grace::note_requested(&asked.actor, grace::parse(&seconds.to_string())?);
     }
@@ -207,10 +207,10 @@ pub(in super::super) async fn stop(
         api.cluster.end_guest(guest).await.map_err(|mut error| {
             error.message.insert_str(
                 0,
-                "the stop is recorded, but the VM was not forced off: ",
+                "the stop request was recorded, but the VM was not forced off: ",
             );
             error.with_fix(
-                "the VM shuts down when its node is reachable again; to force it off, repeat this request then",
+                "the VM will shut down once its node is reachable again; to force it off, retry at that point",
             )
         })?;
     }
@@ -287,7 +287,7 @@ pub(in super::super) async fn eject(
         let mut template = guest.template.clone();
         template.volumes.retain(|disk| !view::is_cdrom(disk));
         if template == guest.template {
-            let text = format!("guest {} has no CD", guest.meta.name);
+            let text = format!("VM {} has no CD-ROM", guest.meta.name);
             return Err(CodedError::new(ErrorCode::WrongState, text));
         }
         Ok(Decision::again(Command::Guest(GuestCommand::Update {

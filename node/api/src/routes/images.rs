@@ -134,7 +134,7 @@ async fn take(
     }
     api.refresh(false).await?;
     if let Some(id) = api.look(|state| state.image_named(&import.name).map(|image| image.id)) {
-        let text = format!("the name {:?} is taken by image {id}", import.name);
+        let text = format!("the name {:?} is already used by image {id}", import.name);
         let error = CodedError::new(ErrorCode::AlreadyExists, text);
         return Err(error.with_fix("choose another name").into());
     }
@@ -175,7 +175,7 @@ async fn take(
         });
         // The image is there, and can be used without that.
         if let Err(error) = set.await {
-            let text = "the cluster does not know what starts guests from this image";
+            let text = "cannot record how VMs boot from this image";
             warnings.push(format!("{text}: {error}"));
         }
     }
@@ -186,7 +186,7 @@ async fn take(
 fn check(import: &Import, headers: &HeaderMap, body: &Body) -> Result<(), ApiError> {
     let kind = headers.get(header::CONTENT_TYPE);
     if kind.is_none_or(|kind| kind != CONTENT) {
-        let text = "the body of this request is the raw content of an image";
+        let text = "the request body must be the raw image data";
         let fix = format!("send it with the header Content-Type: {CONTENT}");
         let error = CodedError::new(ErrorCode::RequestInvalid, text).with_fix(fix);
         return Err(ApiError::with_status(
@@ -201,7 +201,7 @@ fn check(import: &Import, headers: &HeaderMap, body: &Body) -> Result<(), ApiErr
     }
     match body.size_hint().exact() {
         Some(length) if length != size => Err(ApiError::invalid(format!(
-            "the body has {length} bytes, and size_bytes is {size}"
+            "the request body is {length} bytes, but size_bytes is {size}"
         ))),
         _ => Ok(()),
     }
@@ -221,11 +221,14 @@ async fn pass_on(
             () = to.closed() => return Ok(()),
         };
         let frame = frame.map_err(|_| {
-            let text = format!("the client sent nothing for {} s", pause.as_secs_f32());
+            let text = format!(
+                "upload timed out: no data received for {} s",
+                pause.as_secs_f32()
+            );
             invalid(text).with_fix("import the image again")
         })?;
         let Some(frame) = frame else { return Ok(()) };
-        let frame = frame.map_err(|error| invalid(format!("the body broke off: {error}")))?;
+        let frame = frame.map_err(|error| invalid(format!("upload interrupted: {error}")))?;
         if let Ok(data) = frame.into_data()
             && to.send(data).await.is_err()
         {

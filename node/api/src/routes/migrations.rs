@@ -98,10 +98,13 @@ pub(in super::super) async fn begin(
 fn movable(guest: &Guest) -> Result<(), CodedError> {
     let (found, fix) = match guest.ownership.owner {
         Owner::Node { .. } => return Ok(()),
-        Owner::Nobody => ("does not run", "start it with `godwit vm start`"),
-        Owner::Moving(_) => ("is being moved already", "wait for the migration to end"),
+        Owner::Nobody => ("is not running", "start it with `godwit vm start`"),
+        Owner::Moving(_) => (
+            "is already being migrated",
+            "wait for the migration to finish",
+        ),
     };
-    let message = format!("guest {} {found}", guest.meta.name);
+    let message = format!("VM {} {found}", guest.meta.name);
     Err(CodedError::new(ErrorCode::WrongState, message).with_fix(fix))
 }
 
@@ -115,7 +118,7 @@ pub(in super::super) async fn cancel(
     let (id, phase) =
         api.look(|state| find::migration(state, &name).map(|one| (one.id, one.phase.clone())))?;
     if phase.is_finished() {
-        let error = CodedError::new(ErrorCode::WrongState, "the migration has ended");
+        let error = CodedError::new(ErrorCode::WrongState, "the migration has already finished");
         return Err(error.into());
     }
     api.cluster.cancel_migration(id).await?;
@@ -188,18 +191,18 @@ pub(in super::super) async fn receipt(
     let receipt = api.look(|state| {
         let one = find::migration(state, &name)?;
         one.receipt.clone().ok_or_else(|| {
-            let message = format!("migration {} has no receipt", one.meta.name);
+            let message = format!("migration {} has no report", one.meta.name);
             let error = CodedError::new(ErrorCode::NotFound, message);
             match one.phase.is_finished() {
                 true => error,
-                false => error.with_fix("wait until it has ended"),
+                false => error.with_fix("wait for the migration to finish"),
             }
         })
     })?;
     // The receipt comes from another node, so it is checked.
     match serde_json::from_str::<IgnoredAny>(&receipt) {
         Ok(IgnoredAny) => Ok(raw_json(StatusCode::OK, receipt)),
-        Err(_) => Err(not_json("receipt").into()),
+        Err(_) => Err(not_json("report").into()),
     }
 }
 
@@ -233,6 +236,6 @@ pub(in super::super) async fn forecast(
 fn not_json(what: &str) -> CodedError {
     CodedError::new(
         ErrorCode::PeerProtocol,
-        format!("the {what} that a node sent is not JSON"),
+        format!("the migration {what} received from a node is not valid JSON"),
     )
 }

@@ -130,10 +130,10 @@ pub(in super::super) async fn create_pool(
         marked.map_err(|mut error| {
             let name = &request.name;
             error.message = format!(
-                "pool {name} was made, and no node reaches it: {}",
+                "pool {name} was created, but no node can access it: {}",
                 error.message
             );
-            error.with_fix("delete the pool, and make it again")
+            error.with_fix("delete the pool and create it again")
         })?;
     }
     Ok(pool::written(&api, StatusCode::CREATED, applied).await)
@@ -159,16 +159,16 @@ async fn make_way(
 /// Refuses a pool in the nodes' data directories that all nodes would have to share, and a second one there.
 fn check_own_pool(state: &State, kind: PoolKind) -> Result<(), CodedError> {
     if kind == PoolKind::Shared {
-        let text = "the data directory of a node is its own, and a pool in it is local";
+        let text = "a pool in a node's data directory is local and cannot be shared";
         return Err(CodedError::new(ErrorCode::RequestInvalid, text)
-            .with_fix("give a shared pool the absolute path of a directory that all nodes mount"));
+            .with_fix("specify the absolute path of a directory mounted on all nodes"));
     }
     let mut pools = state.pools();
     match pools.find(|pool| pool.path == Pool::IN_DATA_DIR) {
         None => Ok(()),
         Some(pool) => {
             let text = format!(
-                "pool {} is in the nodes' data directories already",
+                "pool {} already uses the nodes' data directories",
                 pool.meta.name
             );
             Err(CodedError::new(ErrorCode::AlreadyExists, text)

@@ -80,7 +80,7 @@ async fn a_drain_is_planned_begun_by_that_plan_and_undone() {
         .post("/v1/nodes/a/drain", begin)
         .await
         .refused(409, 62);
-    assert!(refused.error().contains("look at the plan again"));
+    assert!(refused.error().contains("review the new plan"));
     let plan = world.get("/v1/nodes/a/drain").await.ok();
     let begin = json!({"plan": plan["id"], "terms": {"retain_ms": 1000}});
     let begun = world.post("/v1/nodes/a/drain", begin).await.ok();

@@ -72,7 +72,7 @@ async fn a_guest_with_firmware_runs_where_there_is_some_and_its_cd_can_be_ejecte
 async fn what_firmware_cannot_start_is_refused() {
     let world = world(&["root"]).await;
     for (request, part) in [
-        (json!({"boot": {"cmdline": "quiet"}}), "exclude each other"),
+        (json!({"boot": {"cmdline": "quiet"}}), "mutually exclusive"),
         (json!({"memory_bytes": 64 << 20}), "at least 128"),
         (json!({"memory_bytes": (128 << 20) + 4096}), "whole MiB"),
         (
@@ -81,7 +81,7 @@ async fn what_firmware_cannot_start_is_refused() {
         ),
         (
             json!({"disks": [{"volume": "root", "cdrom": true, "id": "root"}]}),
-            "must be cdrom and a number",
+            "must be cdrom followed by a number",
         ),
     ] {
         let mut guest = json!({"name": "web", "firmware": "auto"});

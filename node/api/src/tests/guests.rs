@@ -229,7 +229,7 @@ async fn of_two_starts_at_once_one_wins() {
         assert_eq!(won.count(), 1, "{one:?} {other:?}");
         let lost = [one, other].into_iter().find(|a| !a.status.is_success());
         let lost = lost.unwrap().refused(409, 24);
-        assert!(lost.error().contains("started already"), "{}", lost.error());
+        assert!(lost.error().contains("already started"), "{}", lost.error());
         world.fake.report("web", ObservedState::Stopped);
     }
 }
@@ -333,7 +333,7 @@ async fn a_start_that_fails_after_the_guest_was_made_is_finished_by_asking_again
     assert!(
         refused
             .error()
-            .contains("guest web was made but not started")
+            .contains("VM web was created but not started")
     );
     world.fake.overtaken.store(0, Ordering::SeqCst);
     let made = world
@@ -382,7 +382,7 @@ async fn a_guest_that_gets_no_kvm_is_told_why() {
         explained["nodes"][1]["reasons"],
         json!([
             "the only node that can take it",
-            "it has no KVM; the guest fits on no node that has it, or failed there"
+            "it has no KVM, but the VM does not fit or has failed on every KVM node"
         ])
     );
     world.post("/v1/guests", request).await.ok();

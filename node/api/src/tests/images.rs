@@ -99,10 +99,10 @@ async fn an_image_that_does_not_arrive_whole_is_none() {
     for (body, part) in [
         (parts(&[b"ima"], End::Well), "3 bytes"),
         (parts(&[b"images"], End::Well), "6 bytes"),
-        (parts(&[b"ima"], End::Broken), "broke off"),
-        (parts(&[b"ima"], End::Never), "sent nothing for"),
-        (Body::from("images"), "the body has 6 bytes"),
-        (Body::empty(), "the body has 0 bytes"),
+        (parts(&[b"ima"], End::Broken), "upload interrupted"),
+        (parts(&[b"ima"], End::Never), "no data received for"),
+        (Body::from("images"), "body is 6 bytes"),
+        (Body::empty(), "body is 0 bytes"),
     ] {
         let refused = import(&world, query, body).await.refused(400, 65);
         assert!(
@@ -219,7 +219,7 @@ async fn a_volume_gets_the_content_of_an_image_and_at_least_its_size() {
     assert_eq!(files(&world), 5);
     let before = world.fake.state().revision();
     for (more, status, code, part) in [
-        (json!({"size_bytes": 512}), 400, 65, "1024 bytes or more"),
+        (json!({"size_bytes": 512}), 400, 65, "at least 1024 bytes"),
         (json!({"size_bytes": 1025}), 400, 65, "multiple of 512"),
         (json!({"image": "j"}), 404, 60, "image"),
         (json!({"pool": "moon"}), 404, 60, "pool"),

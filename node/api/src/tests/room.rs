@@ -52,7 +52,10 @@ async fn room_for_a_node_loss_is_kept_on_request_and_force_takes_it() {
     world.post(&format!("{path}?force=true"), start).await.ok();
     let again = world.with_body("PATCH", settings, &keep, None).await.ok();
     let warning = again["warnings"][0].as_str().unwrap();
-    assert!(warning.contains("lacks that room already"), "{warning}");
+    assert!(
+        warning.contains("already lacks failover capacity"),
+        "{warning}"
+    );
     world
         .with_body("PATCH", settings, r#"{"strategy": "pack"}"#, None)
         .await

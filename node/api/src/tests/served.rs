@@ -346,7 +346,7 @@ async fn streams_leave_room_for_short_requests_and_end_when_the_server_stops() {
     for too_many in [text, watch] {
         let answer = server.exchange(&too_many).await;
         assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
-        assert!(answer.contains("96 watches and consoles"), "{answer}");
+        assert!(answer.contains("96 open watches and consoles"), "{answer}");
     }
     let answer = server.exchange(&request("GET", "/healthz", close)).await;
     assert!(answer.contains("200 OK"), "{answer}");

@@ -51,7 +51,7 @@ async fn a_guest_is_migrated_to_where_the_scheduler_wants_it_and_leaves_a_receip
     assert_eq!(progress["migration"]["phase"], "prepared");
     let receipt = format!("/v1/migrations/{name}/receipt");
     let refused = world.get(&receipt).await.refused(404, 60);
-    assert!(refused.error().contains("wait until it has ended"));
+    assert!(refused.error().contains("wait for the migration to finish"));
     let end =
         r#"{"total_ms": 12.5, "blackout": {"total_ms": 4.5}, "bytes": {"zero": 8, "raw": 4096}}"#;
     world.fake.complete(id_of(&begun), end);
@@ -82,13 +82,13 @@ async fn a_guest_says_why_it_is_where_it_is() {
         guest["placed"].clone()
     };
     let started = placed().await;
-    assert_eq!(started["reasons"], json!(["it was started here"]));
+    assert_eq!(started["reasons"], json!(["started on this node"]));
     assert_eq!(started["actor"], "internal");
     let begun = world.post("/v1/guests/web/migrate", json!({})).await.ok();
     assert_eq!(placed().await, started, "it is still there");
     world.fake.complete(id_of(&begun), "{}");
     let moved = placed().await;
-    assert_eq!(moved["reasons"], json!(["it was moved here from node a"]));
+    assert_eq!(moved["reasons"], json!(["migrated from node a"]));
     let migration = world.get("/v1/migrations").await.ok()["items"][0].clone();
     assert_eq!(moved["at"], migration["ended"]);
     let stop = "/v1/guests/web/stop?force=true";
@@ -141,7 +141,7 @@ async fn what_cannot_be_migrated_says_why() {
         .post("/v1/guests/off/migrate", json!({}))
         .await
         .refused(409, 24);
-    assert!(refused.error().contains("does not run"));
+    assert!(refused.error().contains("is not running"));
     running(&world, "web").await;
     let here = world
         .post("/v1/guests/web/migrate", json!({"target": "a"}))

@@ -94,7 +94,7 @@ pub(in super::super) fn returns(
                 Return::Waiting => (ReturnState::Waiting, None),
                 Return::Elsewhere => (ReturnState::Elsewhere, None),
                 Return::Held(rejections) => {
-                    let text = format!("guest {} cannot come back now", guest.name);
+                    let text = format!("VM {} cannot migrate back yet", guest.name);
                     let mut error = CodedError::new(ErrorCode::Unschedulable, text);
                     error.causes = rejections.iter().map(ToString::to_string).collect();
                     (ReturnState::Held, Some((&error).into()))

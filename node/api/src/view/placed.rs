@@ -42,8 +42,8 @@ impl<'a> Placements<'a> {
         let mut starts = BTreeMap::new();
         for event in state.events().filter(|event| event.at >= known_since) {
             let reason = match event.kind {
-                EventKind::Started => "it was started here",
-                EventKind::FailedOver => "its node was lost, so it was started here",
+                EventKind::Started => "started on this node",
+                EventKind::FailedOver => "restarted on this node after its previous node failed",
                 _ => continue,
             };
             if let ObjectRef::Guest(guest) = event.object {
@@ -77,12 +77,12 @@ impl<'a> Placements<'a> {
         let why = match migration.reason {
             MigrationReason::Asked => "",
             MigrationReason::Drain(_) => ", which was drained",
-            MigrationReason::Rebalance => ", to balance the load of the nodes",
+            MigrationReason::Rebalance => " to balance the load",
         };
         Some(Placed {
             at: at.into(),
             actor: migration.asked_by.clone(),
-            reasons: vec![format!("it was moved here from node {source}{why}")],
+            reasons: vec![format!("migrated from node {source}{why}")],
         })
     }
 }

@@ -20,7 +20,7 @@ pub(in super::super) fn explanation(state: &State, explanation: &Explanation) ->
                 let mut verdict = verdict(explanation, node);
                 if explanation.chosen == Some(node.node) && is_last_resort(state, node.node) {
                     verdict.reasons.push(
-                        "it has no KVM; the guest fits on no node that has it, or failed there"
+                        "it has no KVM, but the VM does not fit or has failed on every KVM node"
                             .into(),
                     );
                 }
@@ -45,15 +45,15 @@ fn verdict(explanation: &Explanation, node: &NodeVerdict) -> api::Verdict {
         }
         Verdict::Fits { score, behind } => {
             let reason = match (behind, explanation.strategy) {
-                (Behind::Failure, _) => "the guest failed there",
-                (Behind::Software, _) => "it has no KVM, and another node has",
-                (Behind::Preference, _) => "preferred rules favour another node",
-                (Behind::Strategy, Strategy::Pack) => "another node is fuller",
-                (Behind::Strategy, Strategy::Spread) => "another node is emptier",
+                (Behind::Failure, _) => "the VM previously failed on this node",
+                (Behind::Software, _) => "it has no KVM, and a KVM node is available",
+                (Behind::Preference, _) => "preferred rules favor another node",
+                (Behind::Strategy, Strategy::Pack) => "another node has less free capacity",
+                (Behind::Strategy, Strategy::Spread) => "another node has more free capacity",
                 (Behind::Strategy, Strategy::Balanced) => {
-                    "another node is emptier, or would be used more evenly"
+                    "another node has more free capacity, or would be used more evenly"
                 }
-                (Behind::Id, _) => "another node is as good and comes first by id",
+                (Behind::Id, _) => "another node has the same score and a lower ID",
             };
             (api::VerdictKind::Fits, Some(*score), vec![reason.into()])
         }
