@@ -84,7 +84,7 @@ impl Admission {
                 address: node.address.clone(),
             }));
         });
-        tracing::info!(%node, "a machine was admitted to the cluster");
+        tracing::info!(%node, "admitted a host to the cluster");
         Ok(Joined {
             node,
             authority: self.certificate.clone(),
@@ -111,7 +111,7 @@ impl Admission {
                 ErrorCode::NodeNotReady,
                 "this node is not a member of its cluster yet",
             )
-            .with_fix("join again in a moment; the token stays good")
+            .with_fix("try to join again in a moment; the token is still valid")
         })?;
         let actor = format!("node {}", self.config.name);
         let noted = self.log.propose(command, actor, None).await;
@@ -121,14 +121,15 @@ impl Admission {
             if state.admitted_machine(id).is_some() {
                 Ok(())
             } else if state.former_node(id).is_some() {
-                Err(IdentityError::Token("the machine with this token was removed").coded())
+                Err(IdentityError::Token("the host that used this token was removed from the cluster").coded())
             } else if state.admitted().len() >= limits::MAX_ADMITTED {
                 Err(too_many())
             } else {
                 // An older build admits machines without recording them.
                 tracing::warn!(
                     node = %id,
-                    "a machine was admitted but not recorded: the leader runs an older build. It cannot be removed before it joins"
+                    "admitted a host, but could not record it because the leader runs an older version; the host \
+                     cannot be removed until it joins"
                 );
                 Ok(())
             }
@@ -148,7 +149,7 @@ impl Admission {
             };
             match self.log.commit_here(removal).await {
                 PeerResponse::Proposed(_) => {
-                    tracing::info!(%node, "removed a machine that was admitted and did not join in time");
+                    tracing::info!(%node, "removed an admitted host that did not join in time");
                 }
                 _ => return,
             }
@@ -170,7 +171,7 @@ impl Admission {
 fn unnoted(error: CodedError) -> CodedError {
     match error.code() {
         ErrorCode::NoQuorum => error.with_fix(
-            "start the voters, or check the network between them, and join again; the token stays good",
+            "start the voters or check the network between them, then try to join again; the token is still valid",
         ),
         _ => error,
     }
@@ -178,20 +179,20 @@ fn unnoted(error: CodedError) -> CodedError {
 
 fn too_many() -> CodedError {
     let text = format!(
-        "{} admitted machines have not joined yet, which is the limit",
+        "too many pending joins: {} admitted hosts have not joined yet",
         limits::MAX_ADMITTED
     );
     CodedError::new(ErrorCode::LimitReached, text).with_fix(
-        "start their daemons, or remove machines that will not join with `godwit node remove ID`; `godwit cluster \
-         status` lists them; the token stays good",
+        "start their daemons, or remove hosts that will not join with `godwit node remove ID` (`godwit cluster \
+         status` lists them); the token is still valid",
     )
 }
 
 /// The refusal of a name that a node already has. The token is not used up.
 fn name_taken(name: &str) -> CodedError {
-    let text = format!("the cluster already has a node named {name:?}");
+    let text = format!("a node named {name:?} already exists in the cluster");
     CodedError::new(ErrorCode::AlreadyExists, text).with_fix(
-        "if the other node is this machine before it lost its files, remove that node with `godwit node remove \
-         --force` on a member, and join again; otherwise choose another --name",
+        "if that node is this host and its data was lost, remove it with `godwit node remove --force` on a cluster \
+         member, then join again; otherwise choose a different --name",
     )
 }

@@ -112,7 +112,7 @@ impl AgentLoop {
                 Ok(answer) => {
                     let learned = self.agent().answered(asked, &answer);
                     if let Err(error) = learned {
-                        tracing::warn!(%error, "the agent ignores a desired state from the leader");
+                        tracing::warn!(%error, "ignoring a desired state received from the leader");
                     }
                     self.prove();
                     self.learned.notify_one();
@@ -233,7 +233,8 @@ impl AgentLoop {
                 Action::Record(ledger) => {
                     if let Err(error) = self.ledger.store(&ledger) {
                         // The remaining actions depend on the ledger, so they are not carried out.
-                        tracing::error!(%error, "cannot write the agent's ledger; the agent starts no guest until this succeeds");
+                        tracing::error!(%error, "cannot write the agent ledger; no VMs will start on this node until \
+                         the write succeeds");
                         return false;
                     }
                     self.agent().recorded(&ledger);
@@ -241,7 +242,7 @@ impl AgentLoop {
                 }
                 action => {
                     if let Err(error) = self.carry_out(log, volumes, revision, action) {
-                        tracing::error!(%error, "the agent cannot carry out an action on a guest process");
+                        tracing::error!(%error, "agent action on a VM process failed");
                     }
                 }
             }
@@ -356,7 +357,7 @@ impl AgentLoop {
                 command => format!("{command:?}"),
             };
             if let Err(error) = log.propose_once(command, actor).await {
-                tracing::info!(%error, command = shown, "a command of the agent was not committed");
+                tracing::info!(%error, command = shown, "agent command was not committed");
             }
         });
     }

@@ -55,8 +55,8 @@ impl Answers {
                 Err(error @ HandleError::NotVoter(_)) => {
                     let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
                     PeerResponse::Error(error.with_fix(
-                        "if the node does vote, this passes as soon as the node that refused reaches a voter that it \
-                         knows",
+                        "if the node is a voter, this resolves as soon as the node that rejected the request reaches \
+                         a known voter",
                     ))
                 }
                 Err(error) => {
@@ -125,7 +125,7 @@ impl Answers {
             },
             PeerRequest::Join(_) => PeerResponse::Error(CodedError::new(
                 ErrorCode::RequestInvalid,
-                "this machine is a node already",
+                "this host is already a cluster node",
             )),
         }
         .into()

@@ -15,27 +15,26 @@ use godwit_proto::id::{MigrationId, NodeId};
 pub(super) fn check(from: NodeId, command: &Command, state: &State) -> Result<(), CodedError> {
     let itself = |node: NodeId, what: &str| match node == from {
         true => Ok(()),
-        false => Err(refuse(format!("node {from} cannot {what} for node {node}"))),
+        false => Err(refuse(format!(
+            "node {from} cannot {what} on behalf of node {node}"
+        ))),
     };
     let source = |id: MigrationId| state.migration(id).map(|migration| migration.source);
     let target = |id: MigrationId| state.migration(id).map(|migration| migration.target);
     let end = |node: Option<NodeId>, what: &str| match node {
         Some(node) => itself(node, what),
-        None => Err(CodedError::new(
-            ErrorCode::NotFound,
-            "there is no such migration",
-        )),
+        None => Err(CodedError::new(ErrorCode::NotFound, "migration not found")),
     };
-    let leader = |what: &str| Err(refuse(format!("only the leader may decide that {what}")));
+    let leader = |what: &str| Err(refuse(format!("only the leader can {what}")));
     match command {
         Command::Node(NodeCommand::Join { report, .. }) => itself(report.id, "join"),
-        Command::Admit { by, .. } => itself(by.id, "admit a machine"),
-        Command::Node(NodeCommand::GrantLease { .. }) => leader("a lease is granted"),
-        Command::Node(NodeCommand::LapseLease { .. }) => leader("a lease has lapsed"),
+        Command::Admit { by, .. } => itself(by.id, "admit a host"),
+        Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
+        Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
         Command::Guest(GuestCommand::Report(report)) | Command::Noted { report, .. } => {
             itself(report.node, "report")
         }
-        Command::Guest(GuestCommand::FailOver { .. }) => leader("a guest is failed over"),
+        Command::Guest(GuestCommand::FailOver { .. }) => leader("fail over a VM"),
         Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
             end(target(*migration), "report a migration as ready")
         }
@@ -62,7 +61,7 @@ pub(super) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         | Command::WithRoom { command, .. }
         | Command::WithContent { command, .. } => check(from, command, state),
         Command::Cluster(ClusterCommand::Lead { .. } | ClusterCommand::ReportBlockers { .. }) => {
-            leader("a node leads")
+            leader("issue leader commands")
         }
         _ => Ok(()),
     }

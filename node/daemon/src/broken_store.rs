@@ -24,8 +24,8 @@ pub(super) async fn until_writable(replica: Replica, directory: &Path) -> CodedE
     let fault = fault_of(&replica).await;
     tracing::error!(
         %fault,
-        "the store of the cluster's state has failed; this node does not vote until it can be written again; its \
-         guests run on"
+        "the cluster state store failed; this node will not vote until the store is writable again; its VMs keep \
+         running"
     );
     let mut last = String::new();
     loop {
@@ -36,7 +36,7 @@ pub(super) async fn until_writable(replica: Replica, directory: &Path) -> CodedE
             Ok(()) => return ended(&fault),
             Err(error) if error.to_string() != last => {
                 last = error.to_string();
-                tracing::warn!(%error, "the store of the cluster's state still cannot be written");
+                tracing::warn!(%error, "the cluster state store is still not writable");
             }
             Err(_) => {}
         }
@@ -66,11 +66,11 @@ fn probe(directory: &Path) -> io::Result<()> {
 
 fn ended(fault: &CodedError) -> CodedError {
     let text = format!(
-        "the daemon ends to reopen its store, which had failed and can be written again: {}",
+        "the daemon is exiting to reopen its store, which is writable again after a failure: {}",
         fault.message
     );
     CodedError::new(ErrorCode::Store, text).with_fix(
-        "restart the daemon, unless a supervisor does it; the guests of this node run on meanwhile",
+        "restart the daemon if no service manager does so; the VMs on this node keep running",
     )
 }
 

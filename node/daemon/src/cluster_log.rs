@@ -194,7 +194,7 @@ impl ClusterLog {
             }
             Err(error) => PeerResponse::Error(
                 CodedError::from_error(ErrorCode::NoQuorum, &error).with_fix(
-                    "check the log of the leader's daemon; try again when another node leads",
+                    "check the daemon log on the leader; try again after a new leader is elected",
                 ),
             ),
         }
@@ -235,10 +235,10 @@ impl ClusterLog {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(CodedError::new(
                 ErrorCode::NoQuorum,
-                "this node's daemon is stopping",
+                "the daemon on this node is shutting down",
             )),
             Err(_) => {
-                let text = format!("this node's replica lags behind revision {wanted}");
+                let text = format!("this node's replica has not reached revision {wanted} yet");
                 Err(CodedError::new(ErrorCode::NoQuorum, text).with_fix("try again"))
             }
         }
@@ -326,5 +326,5 @@ fn sequence(record: &impl Record) -> Result<Vec<u8>, CodedError> {
 
 fn no_quorum(error: &dyn std::error::Error) -> CodedError {
     CodedError::from_error(ErrorCode::NoQuorum, error)
-        .with_fix("start the voters, or check the network between them and their disks")
+        .with_fix("start the voters, or check their disks and the network between them")
 }

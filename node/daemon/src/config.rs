@@ -91,12 +91,12 @@ impl NodeConfig {
         let text = fs::read(&path).map_err(|error| {
             let text = format!("cannot read {}: {error}", path.display());
             CodedError::new(ErrorCode::Usage, text).with_fix(
-                "set up this machine as a node first, with `godwit cluster init` or `godwit cluster join`",
+                "set up this host as a node first with `godwit cluster init` or `godwit cluster join`",
             )
         })?;
         let wrong = |error: &dyn std::fmt::Display| {
             let text = format!("{}: {error}", path.display());
-            CodedError::new(ErrorCode::ConfigInvalid, text).with_fix("mend the file")
+            CodedError::new(ErrorCode::ConfigInvalid, text).with_fix("correct the file")
         };
         let text = encoding::decode(&text).map_err(|error| wrong(&error))?;
         let mut json = serde_json::Deserializer::from_str(&text);
@@ -152,7 +152,10 @@ impl DataDir {
     /// The directory cannot be created.
     pub fn open(path: &Path) -> Result<Self, CodedError> {
         let failed = |error: std::io::Error| {
-            let text = format!("cannot use {} as data directory: {error}", path.display());
+            let text = format!(
+                "cannot use {} as the data directory: {error}",
+                path.display()
+            );
             CodedError::new(ErrorCode::Other, text)
                 .with_fix("choose another directory with --data-dir")
         };
@@ -176,7 +179,7 @@ impl DataDir {
         let own = self.own().into_iter().filter(|path| path.is_dir());
         for path in own.filter(|_| !closed) {
             if let Err(error) = close(&path) {
-                tracing::warn!(%error, path = %path.display(), "cannot close a directory to other users");
+                tracing::warn!(%error, path = %path.display(), "cannot restrict the permissions of a directory");
             }
         }
     }
@@ -193,10 +196,10 @@ impl DataDir {
     /// There is no node in the directory.
     pub fn existing(path: &Path) -> Result<Self, CodedError> {
         if !path.join(CONFIG).exists() {
-            let text = format!("{} is not the data directory of a node", path.display());
+            let text = format!("{} is not a node data directory", path.display());
             return Err(CodedError::new(ErrorCode::NotFound, text).with_fix(
-                "create a node with `godwit cluster init` or `godwit cluster join`, or give the right directory with \
-                 --data-dir",
+                "create a node with `godwit cluster init` or `godwit cluster join`, or specify the correct directory \
+                 with --data-dir",
             ));
         }
         Self::open(path)
@@ -370,7 +373,7 @@ fn close(path: &Path) -> std::io::Result<()> {
     if mode & 0o077 != 0 {
         fs::set_permissions(path, fs::Permissions::from_mode(0o700))?;
         let path = path.display();
-        tracing::warn!("closed {path} to other users: changed its mode from {mode:04o} to 0700");
+        tracing::warn!("restricted access to {path}: changed its mode from {mode:04o} to 0700");
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ impl Directory {
         let mut bytes = Vec::new();
         file.take(most + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > most {
-            let text = format!("{name} has more than {most} bytes");
+            let text = format!("{name} is larger than {most} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(Some(bytes))
@@ -104,7 +104,7 @@ impl Directory {
             |what: &str| io::Error::other(format!("{name} is {what}, not a regular file"));
         let file = match openat(&self.file, name, flags, mode) {
             Ok(file) => File::from(file),
-            Err(Errno::LOOP) => return Err(no_file("a link")),
+            Err(Errno::LOOP) => return Err(no_file("a symlink")),
             // A socket, or a pipe without a reader.
             Err(Errno::NXIO) => return Err(no_file("a socket or a pipe")),
             Err(error) => return Err(error.into()),
@@ -219,7 +219,7 @@ fn largest_file(kind: u64, block: u64) -> Option<u64> {
 fn open_to(found: &Metadata) -> Option<String> {
     let (mode, owner) = (found.permissions().mode(), found.uid());
     if mode & OTHERS_WRITE != 0 && mode & STICKY == 0 {
-        return Some("every user of this machine".into());
+        return Some("any user on this host".into());
     }
     let me = rustix::process::geteuid().as_raw();
     (owner != me).then(|| format!("the user with UID {owner}"))
@@ -301,8 +301,8 @@ mod tests {
         assert_eq!(directory.read("file", 10).unwrap().unwrap(), b"0123456789");
         let began = Instant::now();
         for (name, most, part) in [
-            ("file", 9, "more than 9 bytes"),
-            ("link", 10, "a link"),
+            ("file", 9, "larger than 9 bytes"),
+            ("link", 10, "a symlink"),
             ("pipe", 10, "a pipe"),
             ("folder", 10, "a directory"),
         ] {

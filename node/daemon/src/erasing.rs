@@ -35,7 +35,7 @@ pub(super) async fn keep(me: NodeId, log: Arc<ClusterLog>, files: Arc<Volumes>) 
         looked = revision;
         for (volume, has_file) in volumes {
             if let Err(error) = erase(&log, &files, volume, has_file).await {
-                tracing::warn!(%error, %volume, "cannot remove the image of a deleted volume; trying again");
+                tracing::warn!(%error, %volume, "cannot remove the disk image of a deleted volume; retrying");
                 looked = Revision::new(0);
             }
         }

@@ -69,7 +69,7 @@ impl Following {
                     tracing::debug!(%error, "cannot fetch the cluster's log from another node; trying again");
                 }
                 Err(_) => {
-                    tracing::warn!(node = %from.id, "fetching the cluster's log from another node takes too long; trying again");
+                    tracing::warn!(node = %from.id, "timed out fetching the cluster log from another node; retrying");
                 }
             }
         }

@@ -23,7 +23,9 @@ pub(super) async fn find(config: &NodeConfig) -> IpAddr {
     let mut found = found.into_iter().flatten().flatten().map(|at| at.ip());
     let own = found.find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
     own.unwrap_or_else(|| {
-        tracing::warn!("{advertise} is not an address of this host, so no guest can be moved here");
+        tracing::warn!(
+            "{advertise} is not an address of this host, so VMs cannot migrate to this node"
+        );
         listen
     })
 }

@@ -102,7 +102,7 @@ impl GuestAnswers {
             },
             _ => Err(CodedError::new(
                 ErrorCode::RequestInvalid,
-                "this request is not about the guests of a node",
+                "this is not a request about a node's VMs",
             )),
         };
         response.unwrap_or_else(PeerResponse::Error).into()
@@ -242,18 +242,18 @@ impl GuestAnswers {
                 .first()
                 .map(|(_, address)| *address);
             address.ok_or_else(|| {
-                let text = format!("guest {} has no card on a NAT network", guest.meta.name);
+                let text = format!("VM {} has no NIC on a NAT network", guest.meta.name);
                 CodedError::new(ErrorCode::WrongState, text)
-                    .with_fix("reach the guest by its address on its own network")
+                    .with_fix("connect to the VM directly at its address on its own network")
             })
         });
         let address = found?;
         let connected = timeout(CONNECT_TIME, TcpStream::connect((address, port))).await;
         let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
         let stream = connected.map_err(|error| {
-            let text = format!("the guest does not answer on port {port}: {error}");
+            let text = format!("cannot connect to port {port} of the VM: {error}");
             CodedError::new(ErrorCode::NodeNotReady, text).with_fix(
-                "wait until the guest has started the service; its console shows how far it is",
+                "wait for the service to start in the guest; check the VM's console for progress",
             )
         })?;
         Ok(Box::new(stream))
@@ -272,12 +272,12 @@ impl GuestAnswers {
 
 /// The refusal of a request about an unknown guest.
 pub(super) fn no_guest() -> CodedError {
-    CodedError::new(ErrorCode::NotFound, "there is no such guest")
+    CodedError::new(ErrorCode::NotFound, "VM not found")
 }
 
 /// The refusal of a request about an unknown migration.
 pub(super) fn no_migration() -> CodedError {
-    CodedError::new(ErrorCode::NotFound, "there is no such migration")
+    CodedError::new(ErrorCode::NotFound, "migration not found")
 }
 
 fn text<T: Serialize>(usage: Option<T>) -> PeerResponse {

@@ -59,8 +59,8 @@ const MAX_TOLD: usize = 1000;
 /// The most characters of a path that a message repeats.
 const MAX_SHOWN: usize = 300;
 /// The fix for a place that is not allowed.
-const ALLOW: &str = "list all directories that guests may use files from with `godwit node --guest-files DIR,DIR`, or \
-     as `guest_files` in the node's config.json";
+const ALLOW: &str = "list all allowed directories with `godwit node --guest-files DIR,DIR` or in `guest_files` in \
+                     the node's config.json";
 
 /// The places from which guests of this node may use files.
 #[derive(Debug)]
@@ -87,11 +87,11 @@ enum Usual {
 /// The reasons against a path.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("guests of this node may use files from {roots} only, not {path}")]
+    #[error("VMs on this node cannot use {path}: it is outside the allowed paths ({roots})")]
     Outside { path: String, roots: String },
-    #[error("guests of this node cannot use {path}: {place} is closed to them")]
+    #[error("VMs on this node cannot use {path}: {place} is not an allowed path")]
     Closed { path: String, place: String },
-    #[error("guests cannot use {path}: {place} is the node's own, or the system's")]
+    #[error("VMs cannot use {path}: {place} is reserved for the node or the system")]
     Never { path: String, place: String },
     #[error("cannot access {path}")]
     Unreadable { path: String, source: io::Error },
@@ -103,15 +103,15 @@ impl Refusal {
     /// The refusal as told to a client or a user.
     pub(super) fn coded(&self, code: ErrorCode) -> CodedError {
         let fix = match self {
-            Self::Outside { .. } => format!("use a file from there; or {ALLOW}"),
+            Self::Outside { .. } => format!("use a file under an allowed path, or {ALLOW}"),
             Self::Closed { .. } => {
-                format!("use a file from /srv, /var/lib or another place for data; or {ALLOW}")
+                format!("use a file under /srv, /var/lib or another data location, or {ALLOW}")
             }
-            Self::Never { .. } => "use a file from another place".into(),
+            Self::Never { .. } => "use a file in a different location".into(),
             Self::Unreadable { .. } => {
-                "check the path and the permissions of its directories".into()
+                "check the path and the permissions of its parent directories".into()
             }
-            Self::Absent { .. } => "check whether its file system is mounted".into(),
+            Self::Absent { .. } => "check that its file system is mounted".into(),
         };
         CodedError::from_error(code, self).with_fix(fix)
     }
@@ -127,11 +127,11 @@ impl GuestFiles {
         let relative = roots.into_iter().flatten().find(|root| !root.is_absolute());
         if let Some(root) = relative {
             let text = format!(
-                "{} is not an absolute path, so guests cannot use files from there",
+                "invalid allowed path {}: not an absolute path",
                 root.display()
             );
             let error = CodedError::new(ErrorCode::Usage, text);
-            return Err(error.with_fix("give absolute paths with --guest-files"));
+            return Err(error.with_fix("specify absolute paths with --guest-files"));
         }
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let all = |paths: &[&str], rule| {
@@ -182,7 +182,7 @@ impl GuestFiles {
         let named = || match real.as_os_str() == path {
             true => shown(path),
             false => format!(
-                "{}, which leads to {}",
+                "{} (resolves to {})",
                 shown(path),
                 shown(&real.to_string_lossy())
             ),
@@ -214,8 +214,8 @@ impl GuestFiles {
         };
         if let Ok(Some(others)) = directory.open_to() {
             self.tell_once(format!(
-                "{others} can replace the disks of guests in the pool {path}: make the daemon's user the owner of the \
-                 directory, with mode 0700 or 0755"
+                "{others} can replace VM disks in pool {path}; make the daemon's user the owner of the directory and \
+                 set its mode to 0700 or 0755"
             ));
         }
         Ok(directory)
@@ -261,7 +261,7 @@ impl GuestFiles {
             return within.then_some(()).ok_or_else(|| Refusal::Outside {
                 path: named(),
                 roots: match roots.collect::<Vec<_>>().join(", ") {
-                    none if none.is_empty() => "no directory".into(),
+                    none if none.is_empty() => "none".into(),
                     roots => roots,
                 },
             });
@@ -297,7 +297,7 @@ fn without_links(path: &Path) -> io::Result<PathBuf> {
     if !path.is_absolute() {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "it is not an absolute path",
+            "not an absolute path",
         ));
     }
     let mut absent = Vec::new();
@@ -455,7 +455,7 @@ mod tests {
         let told = told.coded(ErrorCode::RequestInvalid).to_string();
         let (root, led) = (roots[0].display(), path.join("closed/file"));
         for part in [
-            &*format!("from {root} only"),
+            &*format!("allowed paths ({root})"),
             led.to_str().unwrap(),
             "--guest-files",
             "config.json",

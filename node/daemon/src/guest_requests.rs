@@ -98,8 +98,10 @@ impl GuestRequests {
     ) -> Result<String, CodedError> {
         let source = self.replica.with_state(|state| owner(state, guest))?;
         if source == target {
-            let text = "the guest runs on that node already";
-            return Err(CodedError::new(ErrorCode::WrongState, text).with_fix("give another node"));
+            let text = "the VM is already running on that node";
+            return Err(
+                CodedError::new(ErrorCode::WrongState, text).with_fix("choose a different node")
+            );
         }
         let source = self.replica.with_state(|state| peer_of(state, source))?;
         let request = PeerRequest::Forecast { guest, target };
@@ -136,8 +138,7 @@ impl GuestRequests {
         request: PeerRequest,
     ) -> Result<Box<dyn Duplex>, CodedError> {
         let host = self.host_of(guest).ok_or_else(|| {
-            CodedError::new(ErrorCode::WrongState, "the guest runs nowhere")
-                .with_fix("start the guest")
+            CodedError::new(ErrorCode::WrongState, "the VM is not running").with_fix("start the VM")
         })?;
         self.stream(&host, request).await
     }
@@ -236,10 +237,10 @@ fn owner(state: &State, guest: GuestId) -> Result<NodeId, CodedError> {
     let wrong = |text: &str, fix: &str| CodedError::new(ErrorCode::WrongState, text).with_fix(fix);
     match state.guest(guest).ok_or_else(no_guest)?.ownership.owner {
         Owner::Node { node, .. } => Ok(node),
-        Owner::Nobody => Err(wrong("the guest runs nowhere", "start the guest")),
+        Owner::Nobody => Err(wrong("the VM is not running", "start the VM")),
         Owner::Moving(_) => Err(wrong(
-            "the guest is being moved",
-            "wait for the migration to end",
+            "the VM is being migrated",
+            "wait for the migration to finish",
         )),
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn capacity() -> Result<Capacity, CodedError> {
     let text = fs::read_to_string("/proc/meminfo")
         .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     let memory_bytes = memory_of(&text, "MemTotal:")
-        .ok_or_else(|| CodedError::new(ErrorCode::Other, "/proc/meminfo has no line MemTotal"))?;
+        .ok_or_else(|| CodedError::new(ErrorCode::Other, "MemTotal not found in /proc/meminfo"))?;
     let cpus = thread::available_parallelism()
         .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     Ok(Capacity {
@@ -70,7 +70,7 @@ pub(super) fn cpu(processor: ProcessorChoice) -> Result<NodeCpu, CodedError> {
     let host = hypervisor.host_cpu().map_err(unusable)?;
     node_cpu(&host, hypervisor.node_processor()).map_err(|error| {
         CodedError::from_error(ErrorCode::CpuIncompatible, &error)
-            .with_fix("use a host with a processor of Intel, AMD or Hygon")
+            .with_fix("use a host with an Intel, AMD or Hygon CPU")
     })
 }
 

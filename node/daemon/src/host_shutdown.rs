@@ -89,7 +89,8 @@ impl Step {
         if let Err(error) = fs::remove_file(self.file(data))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(%error, path = %self.file(data).display(), "cannot remove a record of the last host shutdown; remove the file");
+            tracing::error!(%error, path = %self.file(data).display(), "cannot remove a record of the last host shutdown; \
+                remove the file manually");
         }
     }
 }

@@ -46,7 +46,7 @@ impl Joining {
             return;
         }
         if let Err(error) = self.membership.record(MembershipRecord::Member) {
-            tracing::error!(%error, "cannot record on disk that this node is a member of its cluster");
+            tracing::error!(%error, "cannot save this node's cluster membership to disk");
         }
     }
 
@@ -91,12 +91,13 @@ impl Joining {
 fn removed(is_certain: bool) -> CodedError {
     let text = match is_certain {
         true => "this node was removed from the cluster",
-        false => "the leader does not know this node, which was a member",
+        false => "the leader does not recognize this node, although it was a cluster member",
     };
     let fix = match is_certain {
         true => JOIN_ANEW,
         false => {
-            "the node asks again by itself; if `godwit node list` on a voter does not name the node, make it a new one with `godwit cluster join`"
+            "the node retries automatically; if `godwit node list` on a voter does not show it, join it as a new node \
+             with `godwit cluster join`"
         }
     };
     CodedError::new(ErrorCode::NotMember, text).with_fix(fix)
@@ -106,8 +107,8 @@ fn removed(is_certain: bool) -> CodedError {
 fn advised(error: CodedError) -> CodedError {
     match error.code() {
         ErrorCode::AlreadyExists => error.with_fix(
-            "if the other node is this machine before it lost its files, remove that node with `godwit node remove \
-             --force` on a member; otherwise change the name of this node in config.json and restart the daemon",
+            "if that node is this host and its data was lost, remove it with `godwit node remove --force` on a \
+             cluster member; otherwise rename this node in config.json and restart the daemon",
         ),
         _ => error,
     }

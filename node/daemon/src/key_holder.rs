@@ -79,9 +79,7 @@ impl KeyHolder {
             .unwrap_or_else(PoisonError::into_inner);
         if authority.is_none() {
             sent.keep(&self.dir)?;
-            tracing::info!(
-                "this node has received the key of the cluster's authority, and can admit machines"
-            );
+            tracing::info!("received the cluster CA key; this node can now admit hosts");
             *authority = Some(Arc::new(sent));
         }
         Ok(())
@@ -150,13 +148,13 @@ impl KeyHolder {
                 let dir = self.dir.display();
                 return tracing::error!(
                     ?given, %dir,
-                    "no voter has taken the authority's key: copy authority.key to the identity directory of a voter"
+                    "no voter accepted the CA key; copy authority.key to a voter's identity directory"
                 );
             }
             tokio::time::sleep(LOOK).await;
         }
         if let Err(error) = forget_authority_key(&self.dir) {
-            tracing::error!(%error, "cannot delete the key of the cluster's authority from this node: delete authority.key");
+            tracing::error!(%error, "cannot delete the cluster CA key from this node; delete authority.key manually");
         }
     }
 

@@ -57,7 +57,7 @@ async fn wait(
         }
         if !told {
             told = true;
-            tracing::warn!("waiting for up to {} s: {error}", patience.as_secs());
+            tracing::warn!("waiting up to {} s: {error}", patience.as_secs());
             notify::notify(&format!("STATUS=waiting: {error}"));
             not_running::note(socket, &error);
         }
@@ -76,10 +76,10 @@ pub fn missing(mut address: SocketAddr) -> Option<CodedError> {
     address.set_port(0);
     let error = UdpSocket::bind(address).err()?;
     (error.kind() == io::ErrorKind::AddrNotAvailable).then(|| {
-        let text = format!("this machine does not have the address {} yet", address.ip());
+        let text = format!("address {} is not configured on this host yet", address.ip());
         CodedError::new(ErrorCode::Other, text).with_fix(
-            "check the network of this machine; if its address has changed, write the new one to `listen`, `listen_api` \
-             or `listen_metrics` in the node's config.json",
+            "check this host's network configuration; if its address has changed, update `listen`, `listen_api` or \
+             `listen_metrics` in the node's config.json",
         )
     })
 }
@@ -93,7 +93,7 @@ fn disk_of(data_dir: &Path) -> Option<CodedError> {
     let read = |path: &str| fs::read_to_string(path).ok();
     let place = unmounted(&read("/etc/fstab")?, &read("/proc/self/mountinfo")?, &path)?;
     let text = format!(
-        "{} has no node yet: /etc/fstab names a disk for {}, which is not mounted",
+        "no node data in {} yet: {} is listed in /etc/fstab but not mounted",
         path.display(),
         place.display()
     );

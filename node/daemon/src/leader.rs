@@ -135,7 +135,7 @@ impl Leadership {
             if self.reign().as_ref().is_none_or(|reign| reign.term != term) {
                 *self.reign() = None;
                 if let Err(error) = self.begin(term).await {
-                    tracing::info!(%error, term, "this node was elected but cannot begin to lead; trying again");
+                    tracing::info!(%error, term, "this node was elected leader but cannot take over yet; retrying");
                     sleep(RETRY).await;
                     continue;
                 }
@@ -168,7 +168,7 @@ impl Leadership {
         if let Some(next) = next {
             let moved = self.replica.transfer_leader(*next);
             if let Ok(Err(error)) = timeout(HAND_OVER_TIME, moved).await {
-                tracing::info!(%error, "cannot hand over the leadership before the daemon ends; the voters will elect a leader");
+                tracing::info!(%error, "cannot transfer leadership before shutdown; the voters will elect a new leader");
             }
         }
     }
@@ -203,14 +203,14 @@ impl Leadership {
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the new cluster gets no pool and no network of its own");
+                    tracing::warn!(%error, "cannot create the default pool and network for the new cluster");
                 }
             }
         }
         let elected = |state: &_| Controller::elected(boot_time(), ClockBound::DEFAULT, state);
         let mut controller = self.replica.with_state(elected);
         controller.set_space(None);
-        tracing::info!(term, "this node leads the cluster");
+        tracing::info!(term, "this node is now the cluster leader");
         *self.reign() = Some(Reign {
             term,
             controller,
@@ -269,7 +269,7 @@ impl Leadership {
         let outcomes = self.replica.propose_all(entries).await;
         for (command, outcome) in shown.into_iter().zip(outcomes) {
             if let Err(error) = outcome.map(told) {
-                tracing::info!(%error, command, "a command of the controller was not committed");
+                tracing::info!(%error, command, "controller command was not committed");
             }
         }
     }

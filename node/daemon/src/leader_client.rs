@@ -67,7 +67,7 @@ fn replied(
         Ok(PeerResponse::Raft(bytes)) => Ok(bytes),
         Ok(PeerResponse::Error(error)) => Err(LinkError::Refused(error.to_string())),
         Ok(_) => Err(LinkError::Refused(
-            "the node's answer does not fit the request".into(),
+            "unexpected response from the node".into(),
         )),
         Err(error) if error.unsent => Err(LinkError::Unreachable(error.to_string())),
         Err(_) => Err(LinkError::TimedOut(within)),
@@ -119,7 +119,7 @@ impl LeaderClient {
     where
         F: Future<Output = PeerResponse> + 'a,
     {
-        let mut reason = no_leader("no node is known to lead");
+        let mut reason = no_leader("no known leader");
         let mut next = 0;
         loop {
             let now = Instant::now();
@@ -155,11 +155,11 @@ impl LeaderClient {
                 }
                 Err(error) => {
                     let text = format!(
-                        "the leader did not answer, so the change may or may not have been made: {error}"
+                        "the leader did not respond, so the change may or may not have been applied: {error}"
                     );
                     return Err(CodedError::new(ErrorCode::NoQuorum, text).with_fix(
-                        "check whether the change was made before you repeat the request; a request with an \
-                         Idempotency-Key can be repeated safely",
+                        "check whether the change was applied before retrying; a request with an Idempotency-Key is \
+                         safe to retry",
                     ));
                 }
             }
@@ -226,7 +226,7 @@ impl LeaderClient {
 }
 
 fn no_leader(reason: &str) -> CodedError {
-    let text = format!("this node can reach no leader of the cluster ({reason})");
+    let text = format!("this node cannot reach a cluster leader ({reason})");
     CodedError::new(ErrorCode::NoQuorum, text)
         .with_fix("start the voters, or check the network between them")
 }

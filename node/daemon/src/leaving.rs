@@ -87,7 +87,7 @@ impl Leaving {
         }
         if self.membership.recorded() != MembershipRecord::Left {
             self.membership.record(MembershipRecord::Leaving)?;
-            tracing::info!("this node begins to leave its cluster");
+            tracing::info!("this node is leaving the cluster");
         }
         Ok(())
     }
@@ -141,7 +141,7 @@ impl Leaving {
         let is_out = role.wait_for(|role| !role.am_leader && !role.voters.contains(&self.me));
         if tokio::time::timeout(VOTE_TIME, is_out).await.is_err() {
             tracing::warn!(
-                "this node has left but still has its vote, which the leader has not taken in time"
+                "this node has left the cluster but is still a voter: timed out waiting for the leader to demote it"
             );
         }
     }
@@ -153,23 +153,25 @@ impl Leaving {
             return Some(CodedError::new(ErrorCode::NotMember, text));
         }
         if state.nodes().len() == 1 {
-            let text = format!("node {} is the last one of the cluster", self.name);
+            let text = format!("node {} is the last node in the cluster", self.name);
             return Some(
-                CodedError::new(ErrorCode::WrongState, text)
-                    .with_fix("to end the cluster, stop the daemon and remove its data directory"),
+                CodedError::new(ErrorCode::WrongState, text).with_fix(
+                    "to delete the cluster, stop the daemon and remove its data directory",
+                ),
             );
         }
         let mut volumes = state.volumes();
         if let Some(volume) = volumes.find(|volume| volume.node == Some(self.me)) {
-            let text = format!("volume {} is on this node only", volume.meta.name);
+            let text = format!("volume {} exists only on this node", volume.meta.name);
             return Some(CodedError::new(ErrorCode::InUse, text).with_fix(
-                "delete the volume; or stop the daemon and remove the node with its volumes: `godwit node remove --force`",
+                "delete the volume, or stop the daemon and remove the node and its volumes with `godwit node remove \
+                 --force`",
             ));
         }
         let refused = check_room_to_drain(state, self.me).err()?;
         let name = &self.name;
         Some(refused.with_fix(format!(
-            "add a node, or empty this one nevertheless before it leaves: `godwit node drain {name} --force`"
+            "add a node, or force a drain of this node before it leaves with `godwit node drain {name} --force`"
         )))
     }
 
@@ -187,7 +189,7 @@ impl Leaving {
                 Stage::InUse if has_begun => {
                     has_begun = false;
                     tracing::info!(
-                        "this node stays in its cluster: it was uncordoned while it was leaving"
+                        "this node is staying in the cluster: it was uncordoned while leaving"
                     );
                     self.membership.record(MembershipRecord::Member)
                 }
@@ -206,7 +208,7 @@ impl Leaving {
                 Stage::Removed => break,
             };
             if let Err(error) = stepped {
-                tracing::warn!(%error, "this node cannot leave its cluster yet; trying again");
+                tracing::warn!(%error, "this node cannot leave the cluster yet; retrying");
                 self.membership.hold_up(Some(error.to_string()));
                 tokio::time::sleep(AGAIN).await;
             }
@@ -215,13 +217,13 @@ impl Leaving {
         self.key.hand_on(VOTE_TIME).await;
         let deadline = Instant::now() + VOTE_TIME;
         while let Err(error) = self.membership.record(MembershipRecord::Left) {
-            tracing::error!(%error, "cannot record on disk that this node has left its cluster");
+            tracing::error!(%error, "cannot record on disk that this node has left the cluster");
             if Instant::now() >= deadline {
                 return;
             }
             tokio::time::sleep(AGAIN).await;
         }
-        tracing::info!("this node has left its cluster");
+        tracing::info!("this node has left the cluster");
         tokio::time::sleep(FAREWELL).await;
     }
 }

@@ -24,11 +24,11 @@ impl LedgerFile {
     /// The file cannot be read, or is damaged: then this node does not know what it has promised.
     pub(super) fn load(&self) -> Result<Ledger, CodedError> {
         let refuse = |what: String| {
-            let text = format!("cannot use the agent's ledger {}: {what}", self.0.display());
+            let text = format!("cannot use the agent ledger {}: {what}", self.0.display());
             CodedError::new(ErrorCode::Other, text).with_fix(
-                "this node no longer knows what it promised: when its guests have ended, remove it with `godwit node \
-                 remove --force` on a member, move its data directory aside, for disks of guests may be in it, and join \
-                 it as a new node",
+                "this node has lost the record of its commitments; once its VMs have stopped, remove it with `godwit \
+                 node remove --force` on a cluster member, move its data directory aside (it may contain VM disks), \
+                 and join it as a new node",
             )
         };
         let bytes = match fs::read(&self.0) {
@@ -49,11 +49,11 @@ impl LedgerFile {
     pub(super) fn store(&self, ledger: &Ledger) -> Result<(), CodedError> {
         let failed = |error: &dyn std::fmt::Display| {
             let text = format!(
-                "cannot write the agent's ledger {}: {error}",
+                "cannot write the agent ledger {}: {error}",
                 self.0.display()
             );
             CodedError::new(ErrorCode::Other, text)
-                .with_fix("free some space on the disk of the data directory")
+                .with_fix("free up space on the disk that holds the data directory")
         };
         let mut writer = RecordWriter::new();
         writer.push(ledger).map_err(|error| failed(&error))?;

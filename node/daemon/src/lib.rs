@@ -174,7 +174,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         presence: presence.clone(),
     });
     if let Err(error) = guests::net::may_make_taps() {
-        tracing::warn!(%error, "this daemon cannot create taps, so guests with a network card are not placed on this node");
+        tracing::warn!(%error, "the daemon cannot create tap devices, so VMs with a NIC will not be placed on this node");
     }
     let server = peers.serve(node.answers.clone());
     let socket = options.socket.clone();
@@ -271,7 +271,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         // The tasks end only when they are told to, except when this node has left its cluster.
         Some(ended) = tasks.join_next() => {
             if let Err(error) = ended {
-                tracing::error!(%error, "a task of the daemon has crashed; the daemon stops");
+                tracing::error!(%error, "a daemon task crashed; shutting down");
             }
             Ok(())
         }
@@ -322,7 +322,7 @@ fn lock(data: &DataDir) -> Result<File, CodedError> {
     })?;
     file.try_lock().map_err(|_| {
         let text = format!(
-            "another daemon runs with this data directory and has locked {}",
+            "another daemon is using this data directory and has locked {}",
             path.display()
         );
         CodedError::new(ErrorCode::Other, text).with_fix("stop it first")

@@ -30,7 +30,7 @@ pub(super) async fn keep(me: NodeId, replica: Replica) {
             Ok(true) => pause = GO_ON,
             Ok(false) => {}
             Err(error) => {
-                tracing::info!(%error, "cannot change the members of the Raft group yet; trying again");
+                tracing::info!(%error, "cannot change the Raft membership yet; retrying");
             }
         }
     }

@@ -74,7 +74,7 @@ impl Membership {
         let mut known = self.known();
         known.was_removed = false;
         if known.told.take().is_some() {
-            tracing::info!("this node is a member of its cluster");
+            tracing::info!("this node is a cluster member");
         }
         known.record
     }
@@ -119,7 +119,7 @@ impl Membership {
         match (error.code(), self.why_no_member()) {
             (ErrorCode::NotMember, Some(why)) if why.code() == ErrorCode::NotMember => why,
             (ErrorCode::NotMember, Some(why)) => {
-                let text = format!("this node is no member of its cluster yet: {}", why.message);
+                let text = format!("this node is not a cluster member yet: {}", why.message);
                 let mut error = CodedError::new(ErrorCode::NotMember, text);
                 (error.causes, error.fix) = (why.causes, why.fix);
                 error
@@ -150,7 +150,7 @@ impl Membership {
             .as_ref()
             .is_some_and(|(told, at)| told == error && at.elapsed() < TELL_AGAIN);
         if !is_old {
-            tracing::error!(%error, "this node is no member of its cluster");
+            tracing::error!(%error, "this node is not a cluster member");
             known.told = Some((error.clone(), Instant::now()));
         }
     }

@@ -45,11 +45,12 @@ impl MembershipRecord {
     pub fn load(path: &Path) -> Result<Self, CodedError> {
         let refuse = |what: String| {
             let text = format!(
-                "cannot use {}, the membership of this node in its cluster: {what}",
+                "cannot use the cluster membership file {}: {what}",
                 path.display()
             );
-            CodedError::new(ErrorCode::Other, text)
-                .with_fix("write \"member\" to it if the cluster lists this node, else \"left\"")
+            CodedError::new(ErrorCode::Other, text).with_fix(
+                "write \"member\" to the file if the cluster lists this node, otherwise \"left\"",
+            )
         };
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
@@ -75,11 +76,11 @@ impl MembershipRecord {
         let (_, name) = named.expect("every record has a name");
         replace(path, format!("{name}\n").as_bytes()).map_err(|error| {
             let text = format!(
-                "cannot write {}, the membership of this node in its cluster: {error}",
+                "cannot write the cluster membership file {}: {error}",
                 path.display()
             );
             CodedError::new(ErrorCode::Other, text)
-                .with_fix("free some space on the disk of the data directory")
+                .with_fix("free up space on the disk that holds the data directory")
         })
     }
 }

@@ -36,8 +36,8 @@ pub(super) fn request(state: &State, migration: MigrationId) -> Option<MigrateRe
         asked_by: found.asked_by.clone(),
         why: match found.reason {
             MigrationReason::Asked => String::new(),
-            MigrationReason::Drain(_) => "its node is emptied".into(),
-            MigrationReason::Rebalance => "load is evened out".into(),
+            MigrationReason::Drain(_) => "node drain".into(),
+            MigrationReason::Rebalance => "load rebalancing".into(),
         },
         terms,
         ..MigrateRequest::default()
@@ -59,5 +59,5 @@ pub(super) async fn commit_receipt(log: Arc<ClusterLog>, migration: MigrationId,
         }
         tokio::time::sleep(RECEIPT_PAUSE).await;
     }
-    tracing::info!(error = ?last, %migration, "cannot commit the receipt of a migration to the cluster's log; the receipt is lost");
+    tracing::info!(error = ?last, %migration, "cannot commit a migration report to the cluster log; the report is lost");
 }

@@ -135,7 +135,7 @@ impl Nat {
                 self.servers = None;
                 return self.lack(error.coded());
             }
-            Err(error) => return self.tell(format!("the NAT network cannot be checked: {error}")),
+            Err(error) => return self.tell(format!("cannot check the NAT network: {error}")),
         };
         let is_served = |servers: &Servers| network.is_served_by(servers);
         if !self.servers.as_ref().is_some_and(is_served) {
@@ -171,7 +171,7 @@ impl Nat {
             // Another daemon of this host has it.
             Err(_) if self.mesh.places().here().len() > 1 => {}
             Err(error) => self.tell(format!(
-                "guests of this node do not reach those of other nodes: {error}"
+                "VMs on this node cannot reach VMs on other nodes: {error}"
             )),
         }
     }
@@ -182,12 +182,14 @@ impl Nat {
         match spawn_blocking(move || NatNetwork::check(&config)).await {
             Ok(Ok(())) => self.presence.can_come(),
             Ok(Err(error)) => self.lack(error.coded()),
-            Err(error) => self.tell(format!("the NAT network cannot be checked: {error}")),
+            Err(error) => self.tell(format!("cannot check the NAT network: {error}")),
         }
     }
 
     fn lack(&mut self, error: CodedError) {
-        self.tell(format!("this node cannot have the NAT network: {error}"));
+        self.tell(format!(
+            "the NAT network is unavailable on this node: {error}"
+        ));
         self.presence.cannot_come(error);
     }
 
@@ -205,14 +207,14 @@ impl Nat {
                 for port in left_out {
                     let (protocol, number) = (port.protocol.name(), port.host_port);
                     self.tell(format!(
-                        "{protocol} port {number} of this node is in use, and does not lead to guest {}",
+                        "{protocol} port {number} is already in use on this node and is not forwarded to VM {}",
                         port.guest
                     ));
                 }
                 self.ports = Some(ports);
             }
-            Ok(Err(error)) => self.tell(format!("cannot publish ports: {}", error.coded())),
-            Err(error) => self.tell(format!("cannot publish ports: {error}")),
+            Ok(Err(error)) => self.tell(format!("cannot forward ports: {}", error.coded())),
+            Err(error) => self.tell(format!("cannot forward ports: {error}")),
         }
     }
 

@@ -34,7 +34,7 @@ pub(super) async fn ask(
 pub(super) fn peer_of(state: &State, id: NodeId) -> Result<Peer, CodedError> {
     let address = state.node(id).map(|node| node.address.clone());
     let address = address.ok_or_else(|| {
-        let text = format!("there is no node {id}");
+        let text = format!("node {id} not found");
         CodedError::new(ErrorCode::NotFound, text)
     })?;
     Ok(Peer { id, address })
@@ -42,10 +42,7 @@ pub(super) fn peer_of(state: &State, id: NodeId) -> Result<Peer, CodedError> {
 
 /// The error for an answer of a peer to another request.
 pub(super) fn wrong_answer() -> CodedError {
-    CodedError::new(
-        ErrorCode::PeerProtocol,
-        "the node's answer does not fit the request",
-    )
+    CodedError::new(ErrorCode::PeerProtocol, "unexpected response from the node")
 }
 
 /// Converts a peer to a member of the Raft group.

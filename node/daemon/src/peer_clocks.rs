@@ -30,7 +30,7 @@ impl PeerClocks {
         if told.len() < MAX_TOLD && !told.contains_key(&node) {
             told.insert(node, Instant::now());
             let seconds = apart.as_secs();
-            tracing::warn!(%node, "the clock of a node is {seconds} s {word} the clock of this node");
+            tracing::warn!(%node, "another node's clock is {seconds} s {word} this node's clock");
         }
     }
 }

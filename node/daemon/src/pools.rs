@@ -56,19 +56,19 @@ impl NoPool {
             Self::Refused(refusal @ Refusal::Absent { .. }) => {
                 let error = refusal.coded(ErrorCode::RequestInvalid);
                 return error.with_fix(
-                    "mount its file system, or send the request to a node that has mounted it",
+                    "mount its file system, or send the request to a node where it is mounted",
                 );
             }
             Self::Refused(refusal) => return refusal.coded(ErrorCode::RequestInvalid),
             Self::Taken { directory, .. } => (
                 ErrorCode::AlreadyExists,
                 format!(
-                    "choose another directory, or remove {directory}/{MARK} if that pool is not used any more"
+                    "choose another directory, or remove {directory}/{MARK} if that pool is no longer in use"
                 ),
             ),
             Self::Unusable { .. } => (
                 ErrorCode::Disk,
-                "check that the directory can be written and has free space".into(),
+                "check that the directory is writable and has free space".into(),
             ),
         };
         CodedError::from_error(code, self).with_fix(fix)
@@ -120,7 +120,7 @@ impl Looker<'_> {
                 let error = refusal.coded(ErrorCode::Disk);
                 let name = &pool.meta.name;
                 self.files
-                    .tell_once(format!("pool {name} is not used on this node: {error}"));
+                    .tell_once(format!("pool {name} cannot be used on this node: {error}"));
                 return None;
             }
         };
@@ -147,10 +147,10 @@ impl Looker<'_> {
         match mark_of(&directory) {
             Ok(None) => Ok(directory),
             Ok(Some(mark)) if mark.cluster != self.cluster() => {
-                Err(taken("a pool of another cluster".into()))
+                Err(taken("a pool in another cluster".into()))
             }
             Ok(Some(mark)) => match mark.pool.parse() {
-                Ok(pool) if is_pool(pool) => Err(taken(format!("the pool {pool}"))),
+                Ok(pool) if is_pool(pool) => Err(taken(format!("pool {pool}"))),
                 // The marked pool was deleted, or was never created.
                 _ => Ok(directory),
             },
@@ -219,16 +219,15 @@ impl Pools {
             let (path, cause) = match self.files.pool(&pool.path) {
                 Ok(found) => (
                     found.path().display().to_string(),
-                    format!("lacks this pool's {MARK}"),
+                    format!("does not contain this pool's {MARK} file"),
                 ),
                 Err(Refusal::Absent { path }) => (path, "does not exist".into()),
                 Err(refusal) => return refusal.coded(ErrorCode::Disk),
             };
             let name = &pool.meta.name;
             let text =
-                format!("pool {name} is not available on this node: the directory {path} {cause}");
-            CodedError::new(ErrorCode::Disk, text)
-                .with_fix("check whether its file system is mounted")
+                format!("pool {name} is not available on this node: directory {path} {cause}");
+            CodedError::new(ErrorCode::Disk, text).with_fix("check that its file system is mounted")
         })
     }
 
@@ -246,7 +245,10 @@ impl Pools {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         for file in files.iter().filter(|file| !known.contains(file)) {
-            tracing::warn!(file, "a pool contains an unexplained file; it is kept");
+            tracing::warn!(
+                file,
+                "found an unexpected file in a pool; leaving it in place"
+            );
         }
         *known = files;
     }
@@ -416,7 +418,12 @@ mod tests {
         for path in [own.clone(), dir.path().join("link")] {
             let refused = ours.look(path.to_str().unwrap(), |_| false).unwrap_err();
             assert_eq!(refused.coded().code(), ErrorCode::RequestInvalid);
-            assert!(refused.coded().to_string().contains("the node's own"));
+            assert!(
+                refused
+                    .coded()
+                    .to_string()
+                    .contains("reserved for the node")
+            );
             assert!(
                 ours.reach(&pool(&path, 1, PoolKind::Local), false)
                     .is_none()

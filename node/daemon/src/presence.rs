@@ -67,9 +67,9 @@ impl Presence {
         match is_here {
             true => Ok(stay),
             false => Err(trouble.unwrap_or_else(|| {
-                let text = "the NAT network did not come up on this node in time";
+                let text = "timed out waiting for the NAT network to come up on this node";
                 CodedError::new(ErrorCode::Tap, text)
-                    .with_fix("try again; the node's log says more")
+                    .with_fix("try again; see the node's log for details")
             })),
         }
     }

@@ -84,7 +84,7 @@ impl Reporter {
                 && !self.membership.was_removed()
                 && let Err(error) = self.join().await
             {
-                tracing::warn!(%error, "cannot report this node's changed resources to the cluster; trying again");
+                tracing::warn!(%error, "cannot update this node's inventory in the cluster; retrying");
             }
             self.label().await;
         }
@@ -198,7 +198,7 @@ impl Troubles {
         if told.as_ref().is_some_and(is_old) {
             return false;
         }
-        tracing::warn!(%error, "this node cannot report all of its resources to the cluster; trying again");
+        tracing::warn!(%error, "cannot report this node's full inventory to the cluster; retrying");
         *told = Some((error.clone(), Instant::now()));
         true
     }

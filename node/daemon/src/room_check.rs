@@ -47,7 +47,7 @@ impl RoomCheck {
         let busy = || {
             CodedError::new(
                 ErrorCode::Busy,
-                "too many changes wait for a check of the room for the loss of a node",
+                "too many changes are waiting for a failover capacity (N+1) check",
             )
             .with_fix("try again")
         };

@@ -94,7 +94,7 @@ impl SpaceGuard {
             let Some((migration, error)) = found else {
                 continue;
             };
-            tracing::warn!(%error, %migration, "aborting a migration that would fill a pool of this node");
+            tracing::warn!(%error, %migration, "aborting a migration that would fill up a pool on this node");
             let aborted = timeout(
                 LOG_TIMEOUT,
                 self.log.propose_as_node(abort(migration, error)),
@@ -103,7 +103,7 @@ impl SpaceGuard {
             if !matches!(aborted.await, Ok(Ok(_)))
                 && let Err(error) = self.requests.cancel(migration).await
             {
-                tracing::warn!(%error, %migration, "cannot abort the migration; trying again");
+                tracing::warn!(%error, %migration, "cannot abort the migration; retrying");
                 continue;
             }
             sleep(CLEANUP_TIME).await;

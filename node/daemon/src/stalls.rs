@@ -106,7 +106,8 @@ fn details(state: &State, me: NodeId, guest: &Guest, stalled: &Stalled) -> Optio
             let attachment = guest.template.volumes.iter().find(|one| one.id == *disk)?;
             let volume = state.volume(attachment.volume)?;
             format!(
-                "pool {} on node {} has no free space or quota for volume {}; free some, and the VM resumes automatically",
+                "pool {} on node {} is out of space or quota for volume {}; free up space and the VM will resume \
+                 automatically",
                 state.pool(volume.pool)?.meta.name,
                 state.node(me)?.meta.name,
                 volume.meta.name
@@ -119,8 +120,8 @@ fn details(state: &State, me: NodeId, guest: &Guest, stalled: &Stalled) -> Optio
                 FailoverPolicy::Restart { .. } => "is lost or comes back without them",
             };
             format!(
-                "node {}, the source of its post-copy migration, does not send the missing pages; the VM resumes when \
-                 they arrive, and restarts if that node {restart}, or at the end of the recovery window",
+                "post-copy source node {} is not sending the missing pages; the VM resumes when they arrive, and \
+                 restarts if that node {restart}, or when the recovery window expires",
                 source.meta.name
             )
         }

@@ -79,7 +79,7 @@ impl Vouching {
         let busy = || {
             CodedError::new(
                 ErrorCode::Busy,
-                "this node is checking too many unknown peers at once",
+                "this node is verifying too many unknown peers concurrently",
             )
             .with_fix("try again in a moment")
         };
@@ -99,7 +99,8 @@ impl Vouching {
 
 /// The refusal for a peer that is not a member.
 pub(super) fn no_member(peer: NodeId) -> CodedError {
-    let text = format!("node {peer} is no member of the cluster");
+    let text = format!("node {peer} is not a cluster member");
     CodedError::new(ErrorCode::NotMember, text)
-        .with_fix("`godwit cluster status` on that machine says why; if it was removed, make it a new node with `godwit cluster join`")
+        .with_fix("run `godwit cluster status` on that host to see why; if it was removed, join it as a new node with \
+         `godwit cluster join`")
 }

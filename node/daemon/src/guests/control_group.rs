@@ -69,7 +69,7 @@ fn group_name(name: &str) -> io::Result<String> {
     match !name.is_empty() && name.len() <= 200 && name.bytes().all(is_plain) {
         true => Ok(format!("{PREFIX}{name}")),
         false => {
-            let text = format!("{name:?} cannot name a control group");
+            let text = format!("invalid cgroup name {name:?}");
             Err(io::Error::new(io::ErrorKind::InvalidInput, text))
         }
     }

@@ -47,7 +47,7 @@ pub(super) fn of(dir: &Path, reason: ExitReason) -> End {
             interrupted("it was shut down with its host")
         }
         ExitReason::Stopped if with_host => {
-            interrupted("it was forced off at host shutdown, as it did not shut down in time")
+            interrupted("it was forced off at host shutdown because it did not shut down in time")
         }
         ExitReason::Stopped => interrupted("its process was terminated on the host"),
         ExitReason::PowerOff | ExitReason::Reset | ExitReason::Migrated => End::Stopped,
@@ -58,7 +58,7 @@ pub(super) fn of(dir: &Path, reason: ExitReason) -> End {
             End::Failed(CodedError::new(ErrorCode::GuestCrashed, text))
         }
         ExitReason::KvmError { vcpu, message, .. } => {
-            let text = format!("KVM cannot run vCPU {vcpu} any more: {message}");
+            let text = format!("KVM can no longer run vCPU {vcpu}: {message}");
             End::Failed(CodedError::new(ErrorCode::KvmInternal, text))
         }
     }
@@ -112,10 +112,10 @@ pub(super) fn gone(dir: &Path, error: &ClientError) -> CodedError {
     let log = fs::read_to_string(dir.join("guest.log")).unwrap_or_default();
     let words: Vec<&str> = log.lines().rev().take(LAST_LINES).collect();
     let words = words.into_iter().rev().collect::<Vec<_>>().join("\n");
-    tracing::warn!(%error, dir = %dir.display(), "a guest process has ended unexpectedly; the last lines of its log:\n{words}");
+    tracing::warn!(%error, dir = %dir.display(), "VM process exited unexpectedly; last lines of its log:\n{words}");
     CodedError::from_error(ErrorCode::Other, error)
-        .causing("the guest's process has ended unexpectedly")
-        .with_fix("see the end of its log in the log of the node's daemon")
+        .causing("the VM process exited unexpectedly")
+        .with_fix("see the daemon log on the node for the last lines of the VM process log")
 }
 
 /// The error of a process that was killed because of a forbidden system call. `None` if it ended for another reason,
@@ -123,10 +123,9 @@ pub(super) fn gone(dir: &Path, error: &ClientError) -> CodedError {
 pub(super) fn forbidden(process: &mut GuestProcess) -> Option<CodedError> {
     let status = process.wait(STATUS_TIME).ok()???;
     (status.signal() == Some(Signal::SYS.as_raw())).then(|| {
-        let text = "the guest's process was killed (SIGSYS) because it made a system call that its jail forbids";
+        let text = "the VM process was killed (SIGSYS) for making a system call that its jail forbids";
         CodedError::new(ErrorCode::Other, text).with_fix(
-            "treat the guest as compromised; the kernel's log may name the system call (`journalctl -k --grep \
-             SECCOMP`)",
+            "treat the VM as compromised; the kernel log may show the system call (`journalctl -k --grep SECCOMP`)",
         )
     })
 }

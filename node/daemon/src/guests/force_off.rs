@@ -28,6 +28,6 @@ pub(super) fn kill_if_hung(shared: Arc<Shared>) {
         }
     };
     if let Err(error) = thread::Builder::new().name("force-off".into()).spawn(watch) {
-        tracing::warn!(%error, "cannot watch a VM process that is being forced off");
+        tracing::warn!(%error, "cannot monitor a VM process that is being forced off");
     }
 }

@@ -67,7 +67,7 @@ impl Guests {
             count: waiting.count.clone(),
         };
         if number >= MAX_WAITING {
-            let text = "this node already takes part in as many forecasts as it can";
+            let text = "too many migration forecasts are in progress on this node";
             return Err(CodedError::new(ErrorCode::Busy, text).with_fix("try again in a moment"));
         }
         // No guest has this epoch, so the taps get unique names.
@@ -129,7 +129,7 @@ impl Drop for Place {
         if let Err(error) = fs::remove_dir_all(&self.dir)
             && error.kind() != ErrorKind::NotFound
         {
-            tracing::warn!(%error, dir = %self.dir.display(), "cannot remove the directory of a forecast's process");
+            tracing::warn!(%error, dir = %self.dir.display(), "cannot remove the directory of a forecast process");
         }
         self.count.fetch_sub(1, Ordering::AcqRel);
     }

@@ -23,7 +23,7 @@ pub(super) fn run(program: &Path, at: &Path) -> io::Result<Vec<String>> {
         .stderr(Stdio::null());
     let output = jail::spawn_apart(&mut command)?.wait_with_output()?;
     if !output.status.success() {
-        let text = format!("the test process ended in the jail: {}", output.status);
+        let text = format!("the test process failed in the jail: {}", output.status);
         return Err(io::Error::other(text));
     }
     let text = String::from_utf8_lossy(&output.stdout);

@@ -117,7 +117,7 @@ impl GuestSupervisor {
             .as_ref()
             .map(|groups| groups.place(&self.name(), process, limits));
         if let Some(Err(error)) = placed {
-            tracing::warn!(%error, dir = %self.dir.display(), "cannot limit the memory and threads of a guest process");
+            tracing::warn!(%error, dir = %self.dir.display(), "cannot set memory and thread limits for a VM process");
         }
     }
 
@@ -175,7 +175,7 @@ fn lease_file(pool: &Directory, guest: GuestId) -> Result<String, CodedError> {
     if fs::symlink_metadata(&leases).is_ok_and(|found| !found.is_dir()) {
         let text = format!("{} is not a directory", leases.display());
         let error = CodedError::new(ErrorCode::Disk, text);
-        return Err(error.with_fix("remove it: the leases on disks need a directory there"));
+        return Err(error.with_fix("remove it; disk leases require a directory at that path"));
     }
     let file = leases.join(data_encoding::HEXLOWER.encode(guest.as_bytes()));
     spec::text(&file)

@@ -127,12 +127,12 @@ impl Guests {
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let Some(made_for) = MadeFor::parse(&path) else {
-                tracing::warn!(path = %path.display(), "ignored a path that is not the directory of a guest process");
+                tracing::warn!(path = %path.display(), "ignoring a path that is not a VM process directory");
                 continue;
             };
             let revived = revived::read(&path).map_err(|error| {
                 let text = format!(
-                    "cannot read the epoch of the guest process in {}: {error}",
+                    "cannot read the epoch of the VM process in {}: {error}",
                     path.display()
                 );
                 io::Error::new(error.kind(), text)
@@ -154,16 +154,16 @@ impl Guests {
         let guests = self.clone();
         let trial = move || {
             let mut lacks = match guests.program.jail {
-                false => vec!["the jail is turned off with --no-jail".to_owned()],
+                false => vec!["the jail is disabled with --no-jail".to_owned()],
                 true => jail_check::run(&guests.program.path, &guests.dir)
                     .unwrap_or_else(|error| vec![format!("the jail could not be tested: {error}")]),
             };
             let no_groups = no_groups.map(|error| {
-                format!("the guest process may use up all memory and threads of the host: {error}")
+                format!("the VM process can exhaust the host's memory and threads: {error}")
             });
             lacks.extend(no_groups);
             for part in &lacks {
-                tracing::warn!("the jail of guest processes is incomplete: {part}");
+                tracing::warn!("the jail for VM processes is incomplete: {part}");
             }
             // The jail is tested only once.
             let _ = guests.jail_lacks.set(lacks);
@@ -439,10 +439,7 @@ impl Guests {
             of_guest.next_back().map(|(_, process)| process.dir.clone())
         };
         dir.ok_or_else(|| {
-            CodedError::new(
-                ErrorCode::WrongState,
-                "the guest has no process on this node",
-            )
+            CodedError::new(ErrorCode::WrongState, "the VM has no process on this node")
         })
     }
 

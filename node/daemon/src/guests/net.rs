@@ -84,7 +84,7 @@ pub(super) fn replug(guest: GuestId, epoch: Epoch, nets: &[MachineNet]) {
                 tracing::info!(
                     tap = spec.tap,
                     bridge = net.bridge,
-                    "put a guest's tap back on its bridge, which was created again"
+                    "reattached a VM's tap device to its recreated bridge"
                 );
             }
             Ok(false) => {}
@@ -121,7 +121,7 @@ fn make_taps(specs: &[NetSpec], nets: &[MachineNet]) -> Result<TapQueues, CodedE
         };
         let queues = make_tap(&config, &net.bridge).map_err(|error| {
             let error = CodedError::from_error(ErrorCode::Tap, &error);
-            CodedError::new(ErrorCode::Tap, format!("network card {}: {error}", spec.id))
+            CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
         })?;
         Ok((spec.id.clone(), queues))
     });
@@ -181,7 +181,7 @@ mod tests {
         let error = make_taps(&specs, &cards).unwrap_err();
         assert_eq!(error.code(), ErrorCode::Tap);
         let text = error.to_string();
-        for part in ["card lan", "br-not-there", "ip link add"] {
+        for part in ["NIC lan", "br-not-there", "ip link add"] {
             assert!(text.contains(part), "{text}");
         }
     }

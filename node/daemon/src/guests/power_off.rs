@@ -96,7 +96,7 @@ pub fn shut_down_vms(
             }
         }
         for vm in pending {
-            let error = CodedError::new(ErrorCode::TimedOut, "its process does not respond");
+            let error = CodedError::new(ErrorCode::TimedOut, "its process is not responding");
             report(vm.0, Outcome::Failed(error));
         }
     }
@@ -119,7 +119,8 @@ fn shut_down(dir: &Path, grace: Duration, progress: impl Fn()) -> Option<Outcome
     };
     if let Err(error) = end::note_host_shutdown(dir) {
         // A clean shutdown matters more than the restart.
-        tracing::warn!(%error, dir = %dir.display(), "cannot record that a VM is shut down with its host; it may need `godwit vm start` after the boot");
+        tracing::warn!(%error, dir = %dir.display(), "cannot record that a VM is being shut down with its host; it \
+         may need `godwit vm start` after the host boots");
     }
     let deadline = Instant::now() + grace;
     let forced = loop {

@@ -28,7 +28,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), CodedError> {
 fn check_process(socket: &Path) -> Result<(), CodedError> {
     let refusal = |error: io::Error| {
         let socket = socket.display();
-        let text = format!("cannot take over the guest process at {socket}: {error}");
+        let text = format!("cannot adopt the VM process at {socket}: {error}");
         CodedError::new(ErrorCode::Other, text)
     };
     let stream = match unix_path::connect_at_once(socket) {
@@ -40,13 +40,13 @@ fn check_process(socket: &Path) -> Result<(), CodedError> {
                 // The process hangs. Its supervisor waits for it, and the other guests need their daemon.
                 ErrorKind::WouldBlock => Ok(()),
                 _ => Err(refusal(error)
-                    .with_fix("start the daemon as the user who ran it before, or as root")),
+                    .with_fix("start the daemon as the user that ran it before, or as root")),
             };
         }
     };
     process_ids::peer(&stream).map(drop).map_err(|error| {
         refusal(error).with_fix(
-            "start the daemon in the PID namespace of its guests, or end each guest first with `godwit vmm-ctl \
+            "start the daemon in the same PID namespace as its VMs, or first stop each VM with `godwit vmm-ctl \
              --socket SOCKET stop`",
         )
     })

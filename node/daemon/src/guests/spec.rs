@@ -87,7 +87,7 @@ pub(super) fn spec(
 
 pub(super) fn text(path: &Path) -> Result<String, CodedError> {
     path.to_str().map(str::to_owned).ok_or_else(|| {
-        let text = format!("the path {} is not UTF-8", path.display());
+        let text = format!("path {} is not valid UTF-8", path.display());
         CodedError::new(ErrorCode::ConfigInvalid, text).with_fix("choose another path")
     })
 }
@@ -109,8 +109,9 @@ fn boot(asked: &BootSpec, disks: &[DiskSpec], files: &GuestFiles) -> Result<Boot
             (Kernel::BuiltIn, None) => Kernel::BuiltIn,
             (Kernel::File(path), None) if path == Kernel::FIRST_DISK => {
                 let disk = disks.first().ok_or_else(|| {
-                    let text = "the guest boots from its first disk, and has none";
-                    CodedError::new(ErrorCode::KernelImage, text).with_fix("create it with a disk")
+                    let text = "the VM is set to boot from its first disk but has no disks";
+                    CodedError::new(ErrorCode::KernelImage, text)
+                        .with_fix("create the VM with a disk")
                 })?;
                 Kernel::File(disk.path.clone())
             }
@@ -145,11 +146,7 @@ fn volume(disk: &MachineDisk, files: &GuestFiles, name: &str) -> Result<PathBuf,
     let pool = pool_of(disk, files)?;
     let path = pool.path().join(name);
     let file = pool.open_existing(name).map_err(|error| {
-        let text = format!(
-            "cannot open {}, the file of disk {}: {error}",
-            path.display(),
-            disk.id
-        );
+        let text = format!("cannot open {} (disk {}): {error}", path.display(), disk.id);
         CodedError::new(ErrorCode::Disk, text)
             .with_fix("check that the pool is mounted, and that the file exists and is writable")
     })?;
@@ -157,7 +154,7 @@ fn volume(disk: &MachineDisk, files: &GuestFiles, name: &str) -> Result<PathBuf,
         && !format.may_be_on_a_disk()
     {
         let (volume, name) = (disk.volume, format.name);
-        tracing::warn!(%volume, "the volume has the format {name}, and guests need raw disks");
+        tracing::warn!(%volume, "the volume is in {name} format, but VMs require raw disks");
     }
     Ok(path)
 }
@@ -173,8 +170,8 @@ fn sampled_volume(disk: &MachineDisk, dir: &Path) -> Result<PathBuf, CodedError>
 /// Opens the directory of a disk's pool.
 fn pool_of(disk: &MachineDisk, files: &GuestFiles) -> Result<Directory, CodedError> {
     let no_pool = || {
-        let text = format!("the pool {} is not available on this node", disk.pool);
-        CodedError::new(ErrorCode::Disk, text).with_fix("check whether its file system is mounted")
+        let text = format!("pool {} is not available on this node", disk.pool);
+        CodedError::new(ErrorCode::Disk, text).with_fix("check that its file system is mounted")
     };
     let pool = files.pool(&disk.pool).map_err(|refusal| match refusal {
         Refusal::Absent { .. } => no_pool(),
@@ -354,7 +351,7 @@ mod tests {
         fs::remove_file(dir.path().join(&volume)).unwrap();
         symlink(&other, dir.path().join(volume)).unwrap();
         let error = spec(&launch, dir.path()).unwrap_err();
-        assert!(error.to_string().contains("is a link"), "{error}");
+        assert!(error.to_string().contains("is a symlink"), "{error}");
         assert_eq!(fs::read(&other).unwrap(), b"text");
     }
 }

@@ -218,7 +218,7 @@ impl GuestSupervisor {
                 self.kill();
             }
             if let Some(error) = process.as_mut().and_then(end::forbidden) {
-                tracing::error!(%error, dir = %self.dir.display(), "a guest process tried to break out of its jail and was killed");
+                tracing::error!(%error, dir = %self.dir.display(), "a VM process tried to escape its jail and was killed");
                 end = End::Failed(error);
             }
             self.shared.update(|known| {
@@ -244,7 +244,7 @@ impl GuestSupervisor {
             groups.remove(&self.name());
         }
         if let Err(error) = fs::remove_dir_all(&self.dir) {
-            tracing::warn!(%error, dir = %self.dir.display(), "cannot remove the directory of a guest process that has ended");
+            tracing::warn!(%error, dir = %self.dir.display(), "cannot remove the directory of an exited VM process");
         }
         self.shared.known().gone = true;
         self.shared.changed.notify_one();
@@ -329,7 +329,7 @@ impl GuestSupervisor {
                     if let Err(error) = self.carry_out(&mut client, order)
                         && !self.shared.known().gave_memory
                     {
-                        tracing::warn!(%error, dir = %self.dir.display(), "a guest process did not carry out an order of the agent");
+                        tracing::warn!(%error, dir = %self.dir.display(), "a VM process failed to execute an agent command");
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -362,7 +362,7 @@ impl GuestSupervisor {
         if self.is_dead(LAST_WORDS) {
             return Err(self.ended(|| end::gone(&self.dir, error)));
         }
-        tracing::warn!(%error, dir = %self.dir.display(), "a guest process does not answer as expected; connecting to it again");
+        tracing::warn!(%error, dir = %self.dir.display(), "unexpected response from a VM process; reconnecting");
         self.reach()
     }
 
@@ -514,14 +514,14 @@ impl GuestSupervisor {
         let kept = taken.map_err(io::Error::other).and_then(|(left, by)| {
             if by != Some(migration) {
                 return Err(io::Error::other(
-                    "the guest's process returned the memory of another migration",
+                    "the VM process returned memory from a different migration",
                 ));
             }
             retained_memory::start(&left.memory, migration, time)
         });
         self.shared.known().gave_memory = kept.is_ok();
         if let Err(error) = kept {
-            tracing::warn!(%error, %migration, "cannot keep the memory of a migrated guest for its return");
+            tracing::warn!(%error, %migration, "cannot retain the memory of a migrated VM for a return migration");
         }
     }
 
@@ -610,7 +610,7 @@ impl GuestSupervisor {
                 },
                 (MandateState::Over, Some(_), _) => Doing::Ended(End::NeverRan(CodedError::new(
                     ErrorCode::NoLease,
-                    "the guest was handed over to this node, but no lease allowed it to run here",
+                    "the VM was handed over to this node, but the node had no lease to run it",
                 ))),
                 (_, _, Some(GuestState::Running)) if !is_stalled => Doing::Running,
                 (MandateState::Waiting, _, _) | (_, _, None) => Doing::Starting,

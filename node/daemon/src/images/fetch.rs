@@ -44,7 +44,7 @@ impl Images {
                 Err(error) => causes.push(format!("node {}: {error}", peer.id)),
             }
         }
-        let text = format!("no node that can be reached has image {}", image.meta.name);
+        let text = format!("no reachable node has image {}", image.meta.name);
         let mut error = CodedError::new(ErrorCode::NodeNotReady, text);
         error.causes = causes;
         Err(error.with_fix(format!(
@@ -93,6 +93,6 @@ fn sources(state: &State, image: &Image, me: NodeId) -> Vec<Peer> {
 fn absent(image: ImageId) -> CodedError {
     CodedError::new(
         ErrorCode::NotFound,
-        format!("image {image} is not on this node"),
+        format!("image {image} not found on this node"),
     )
 }

@@ -28,7 +28,7 @@ impl Images {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             if let Err(error) = self.clear().await {
-                tracing::warn!(%error, "cannot remove the files of disk images that are not needed any more; trying again");
+                tracing::warn!(%error, "cannot remove unused disk image files; retrying");
                 tokio::time::sleep(AGAIN).await;
             }
         }
@@ -112,7 +112,7 @@ impl Images {
             let removed = spawn_blocking(move || match node.pools.open(&pool) {
                 Some(directory) => erasing::remove(&directory, volume),
                 None => Err(io::Error::other(format!(
-                    "the pool {} is not mounted",
+                    "pool {} is not mounted",
                     pool.path
                 ))),
             });
@@ -138,7 +138,7 @@ impl Images {
             looked = revision;
             for image in wanted {
                 if let Err(error) = self.open_image(&image).await {
-                    tracing::warn!(%error, image = image.meta.name, "cannot copy a disk image to this node; trying again");
+                    tracing::warn!(%error, image = image.meta.name, "cannot copy a disk image to this node; retrying");
                     looked = Revision::new(0);
                     tokio::time::sleep(AGAIN).await;
                 }

@@ -98,7 +98,7 @@ impl Images {
     /// An image in the state of this node.
     fn image(&self, id: ImageId) -> Result<Image, CodedError> {
         let found = self.replica.with_state(|state| state.image(id).cloned());
-        found.ok_or_else(|| CodedError::new(ErrorCode::NotFound, format!("there is no image {id}")))
+        found.ok_or_else(|| CodedError::new(ErrorCode::NotFound, format!("image {id} not found")))
     }
 }
 

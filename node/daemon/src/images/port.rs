@@ -48,7 +48,7 @@ impl Images for Port {
             if created {
                 locked(&images.imported).remove(&image);
             } else if let Err(error) = images.discard_image(image).await {
-                tracing::info!(%error, %image, "the file of an image that was not created is removed later");
+                tracing::info!(%error, %image, "image was not created; its file will be removed later");
             }
         })
     }
@@ -64,7 +64,8 @@ impl Images for Port {
     fn settle_volume(&self, node: NodeId, volume: VolumeId, created: bool) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Err(error) = self.0.images.settle_volume(node, volume, created).await {
-                tracing::info!(%error, %volume, created, "the node that made a volume finds out later whether it was created");
+                tracing::info!(%error, %volume, created, "cannot report the result of a volume creation to its node; \
+                 the node will check later");
             }
         })
     }

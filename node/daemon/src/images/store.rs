@@ -40,15 +40,15 @@ pub(super) struct NewImage {
 /// Why the content of an image is not kept.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StoreError {
-    #[error("the content ends after {found} of {size} bytes")]
+    #[error("the image data is truncated: received {found} of {size} bytes")]
     Short { found: u64, size: u64 },
-    #[error("the content has more than the {size} bytes of the image")]
+    #[error("the image data exceeds the expected size of {size} bytes")]
     Long { size: u64 },
-    #[error("the content has the SHA-256 {found}, and the image has {wanted}")]
+    #[error("SHA-256 mismatch: expected {wanted}, got {found}")]
     Other { found: String, wanted: String },
     #[error(transparent)]
     Write(#[from] ImageError),
-    #[error("cannot complete the file of an image in {path}")]
+    #[error("cannot finalize the image file in {path}")]
     Complete { path: String, source: io::Error },
 }
 
@@ -57,9 +57,9 @@ impl StoreError {
         match self {
             Self::Write(error) => error.into(),
             Self::Complete { .. } => CodedError::from_error(ErrorCode::Disk, &self)
-                .with_fix("check that the node's data directory has room and can be written"),
+                .with_fix("check that the node's data directory is writable and has free space"),
             _ => CodedError::from_error(ErrorCode::RequestInvalid, &self)
-                .with_fix("send the image again, whole"),
+                .with_fix("upload the complete image again"),
         }
     }
 }
@@ -92,16 +92,16 @@ impl Store {
         };
         if let Some(most) = room.largest_file.filter(|most| size > *most) {
             let text = format!(
-                "the image has {}, and a file on this node has at most {}",
+                "the image size is {}, but the maximum file size on this node is {}",
                 bytes(size),
                 bytes(most)
             );
             return Err(CodedError::new(ErrorCode::RequestInvalid, text)
-                .with_fix("import it at a node whose data directory is on XFS or the like"));
+                .with_fix("import it on a node whose data directory supports larger files, for example on XFS"));
         }
         Ok((size > room.free && room.total > 0).then(|| {
             format!(
-                "the image may take up to {}, and the node has {} free for it",
+                "the image may need up to {}, but the node has only {} free",
                 bytes(size),
                 bytes(room.free)
             )

@@ -86,7 +86,9 @@ pub(super) async fn receive(
     // If the other node stops, that is why the content is incomplete.
     read.map_err(|error| {
         let error = match error.kind() {
-            io::ErrorKind::UnexpectedEof => io::Error::other("the node stopped sending too early"),
+            io::ErrorKind::UnexpectedEof => {
+                io::Error::other("the node stopped sending before the image was complete")
+            }
             _ => error,
         };
         CodedError::from_error(ErrorCode::LinkLost, &error).with_fix("try again")
@@ -107,7 +109,7 @@ async fn read(
             let length = u64::from(from.read_u32_le().await?);
             let taken = zeros.checked_add(length).filter(|taken| *taken <= left);
             let Some(taken) = taken.filter(|_| (1..=PART).contains(&length)) else {
-                let text = format!("a part of {length} bytes after {zeros} zeros does not fit");
+                let text = format!("invalid image chunk: {length} bytes after {zeros} zero bytes");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             };
             let mut part = vec![0; length as usize];
@@ -171,10 +173,10 @@ mod tests {
             (part(0, 6, b"\0imagx"), "SHA-256"),
             (part(1, 4, b"imag"), "stopped sending"),
             (part(1, 5, b"ima"), "stopped sending"),
-            (part(2, 5, b"image"), "does not fit"),
-            (part(u64::MAX, 5, b"image"), "does not fit"),
-            (part(0, 0, b""), "does not fit"),
-            (part(0, u32::MAX, b""), "does not fit"),
+            (part(2, 5, b"image"), "invalid image chunk"),
+            (part(u64::MAX, 5, b"image"), "invalid image chunk"),
+            (part(0, 0, b""), "invalid image chunk"),
+            (part(0, u32::MAX, b""), "invalid image chunk"),
             (Vec::new(), "stopped sending"),
         ] {
             let new = store.begin(IMAGE, 6).unwrap();

@@ -73,7 +73,7 @@ impl Images {
             .replica
             .with_state(|state| state.pool(volume.pool).cloned());
         let pool = pool.ok_or_else(|| {
-            let text = format!("there is no pool {}", volume.pool);
+            let text = format!("pool {} not found", volume.pool);
             CodedError::new(ErrorCode::NotFound, text)
         })?;
         let image = match &volume.source {
@@ -93,12 +93,12 @@ impl Images {
         image: Option<File>,
     ) -> Result<u64, CodedError> {
         let failed = |error: std::io::Error| {
-            let text = format!("cannot make a volume in pool {}: {error}", pool.meta.name);
+            let text = format!("cannot create a volume in pool {}: {error}", pool.meta.name);
             CodedError::new(ErrorCode::Disk, text)
-                .with_fix("check that the pool has room and can be written")
+                .with_fix("check that the pool is writable and has free space")
         };
         let directory = self.pools.open(pool).ok_or_else(|| {
-            let text = format!("this node does not reach pool {}", pool.meta.name);
+            let text = format!("pool {} is not accessible from this node", pool.meta.name);
             CodedError::new(ErrorCode::Disk, text).with_fix("check that its directory is mounted")
         })?;
         let new = Builder::new().prefix(".new-").tempfile_in(directory.path());

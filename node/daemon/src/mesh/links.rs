@@ -200,7 +200,7 @@ async fn take(from: impl AsyncRead + Unpin, mut receive: impl FnMut(&mut [u8])) 
             Err(error) => return error,
         };
         let Some(frame) = frame.get_mut(..length) else {
-            let text = format!("a frame cannot have {length} bytes");
+            let text = format!("invalid frame length: {length} bytes");
             return io::Error::new(io::ErrorKind::InvalidData, text);
         };
         if let Err(error) = from.read_exact(frame).await {

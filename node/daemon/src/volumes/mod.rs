@@ -163,9 +163,10 @@ impl Volumes {
         let handover = Handover::of(files);
         if handover == Handover::Unknown {
             self.pools.warn_once(format!(
-                "a VM may have run on this node's copies of volumes {volumes:?}, and they cannot be found, so it is not \
-                 restarted. Mount the pool. If the copies are lost, create an empty file \
-                 VOLUME.arriving.MIGRATION.{} there for each: the VM then restarts from the source's older copies",
+                "not restarting a VM that may have run on this node's copies of volumes {volumes:?}: the copies \
+                 cannot be found; mount the pool, or, if they are lost, create an empty file \
+                 VOLUME.arriving.MIGRATION.{} in the pool for each volume to restart the VM from the older copies on \
+                 the source node",
                 self.me
             ));
         }

@@ -80,15 +80,15 @@ impl OwnGroups {
         let missing = missing.join("; ");
         if homes.iter().all(|home| home.controller == Controller::Io) {
             let text = format!(
-                "cannot create control groups for guest processes ({missing}): start the daemon as root, in a control \
-                 group of its own, on a host where the cgroup file system is mounted and writable"
+                "cannot create cgroups for VM processes ({missing}); start the daemon as root in a dedicated cgroup, \
+                 on a host where the cgroup file system is mounted and writable"
             );
             return Err(io::Error::other(text));
         }
         if !missing.is_empty() {
             tracing::warn!(
                 missing,
-                "control groups cannot limit all resources of guest processes"
+                "some cgroup resource limits are unavailable for VM processes"
             );
         }
         for home in &homes {
@@ -202,7 +202,7 @@ fn hand_down(group: &Path, controllers: &[&str]) -> io::Result<()> {
         }
     }
     let text = format!(
-        "cannot empty the control group {}: new processes keep starting in it",
+        "cannot empty cgroup {}: new processes keep starting in it",
         group.display()
     );
     Err(io::Error::new(ErrorKind::ResourceBusy, text))
@@ -218,7 +218,7 @@ fn empty(group: &Path) -> io::Result<()> {
         .collect();
     if let Some(other) = processes.iter().find(|pid| !descends(**pid, own)) {
         let text = format!(
-            "the daemon shares the control group {} with other processes, such as process {other}",
+            "the daemon shares cgroup {} with other processes, such as PID {other}",
             group.display()
         );
         return Err(io::Error::other(text));

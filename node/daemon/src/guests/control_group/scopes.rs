@@ -34,13 +34,13 @@ impl Scopes {
     /// It cannot. The error says why and how to fix it.
     pub(super) fn open() -> io::Result<Self> {
         if !geteuid().is_root() {
-            let text = "systemd creates control groups for root only: start the daemon with its service file";
+            let text =
+                "systemd creates cgroups only for root; start the daemon through its systemd unit";
             return Err(io::Error::new(ErrorKind::PermissionDenied, text));
         }
         ask("get-property", &["Version"]).map_err(|error| {
             let text = format!(
-                "cannot reach systemd to create control groups ({error}): install and start the system bus (package \
-                 dbus)"
+                "cannot connect to systemd to create cgroups ({error}); install and start the system bus (package dbus)"
             );
             io::Error::new(error.kind(), text)
         })?;
@@ -53,7 +53,7 @@ impl Scopes {
             let missing = missing.join(", ");
             tracing::warn!(
                 missing,
-                "control groups cannot limit all resources of guest processes"
+                "some cgroup resource limits are unavailable for VM processes"
             );
         }
         Ok(Self(()))
@@ -70,7 +70,8 @@ impl Scopes {
         let deadline = Instant::now() + MOVE_TIME;
         while !is_in(pid, &scope)? {
             if Instant::now() > deadline {
-                let text = format!("systemd did not move process {pid} into {scope} in time");
+                let text =
+                    format!("timed out waiting for systemd to move process {pid} into {scope}");
                 return Err(io::Error::new(ErrorKind::TimedOut, text));
             }
             thread::sleep(MOVE_STEP);
@@ -98,7 +99,7 @@ fn request(scope: &str, pid: i32, limits: Limits) -> Vec<String> {
         limits.tasks.to_string(),
     );
     let properties: [&[&str]; 8] = [
-        &["Description", "s", "Godwit guest"],
+        &["Description", "s", "Godwit VM"],
         &["PIDs", "au", "1", &pid],
         &["MemoryMax", "t", &memory],
         // Swap is counted separately. All of the guest's memory may be swapped out while others need the space.
