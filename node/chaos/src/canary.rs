@@ -129,7 +129,7 @@ impl Canary {
                 let wrong = field("wrong")?;
                 progress.memory_checks += 1;
                 progress.wrong_pages = progress.wrong_pages.max(wrong);
-                (wrong > 0).then(|| (Check::Memory, format!("found {wrong} wrong pages")))
+                (wrong > 0).then(|| (Check::Memory, format!("found {wrong} corrupted pages")))
             }
             "blk" => {
                 field("time_ns")?;
@@ -141,7 +141,10 @@ impl Canary {
                     *progress.flush_reports.entry(node.into()).or_default() += 1;
                 }
                 if field("foreign")? > 0 {
-                    return Some((Check::SingleInstance, "read a later boot's writes".into()));
+                    return Some((
+                        Check::SingleInstance,
+                        "read data written by a later boot".into(),
+                    ));
                 }
                 let wrong = field("lost")? + field("repeated")?;
                 progress.lost_writes = progress.lost_writes.max(wrong);
@@ -160,7 +163,7 @@ impl Canary {
                 let flushed = earlier.max().unwrap_or(0);
                 let lost = flushed.saturating_sub(complete) + bad;
                 progress.lost_writes += lost;
-                let what = format!("lost {lost} of {flushed} flushed writes when it booted");
+                let what = format!("lost {lost} of {flushed} flushed writes after a restart");
                 (lost > 0).then_some((Check::DurableWrites, what))
             }
             _ => None,

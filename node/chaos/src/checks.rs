@@ -33,7 +33,7 @@ impl Workload {
         let Some(Some(count)) = self.judge(recovered, Check::Recovery, timeout)? else {
             return Ok(None);
         };
-        let detail = format!("{count} VMs run after {:.1} s", elapsed.as_secs_f64());
+        let detail = format!("{count} VMs running after {:.1} s", elapsed.as_secs_f64());
         self.journal
             .record(Kind::Check, start, "check", Ok(&detail));
         // Finished migrations are not kept forever, so their figures are collected at every check.
@@ -72,7 +72,9 @@ impl Workload {
                 retry(target, timeout, |target| {
                     self.start(target, name)?;
                     let has_booted = self.canaries.progress(id).boots > boots;
-                    require(has_booted, || format!("VM {name} has not read its disk"))
+                    require(has_booted, || {
+                        format!("VM {name} has not verified its disk")
+                    })
                 })
             });
             self.judge(booted, Check::Recovery, timeout)?;
@@ -80,7 +82,7 @@ impl Workload {
                 break;
             }
             let flushed = self.canaries.progress(id).flushed_writes;
-            let detail = format!("all {flushed} flushed writes are there");
+            let detail = format!("all {flushed} flushed writes are intact");
             let text = format!("reboot {name}");
             self.journal.record(Kind::Check, start, &text, Ok(&detail));
         }
@@ -103,7 +105,7 @@ impl Workload {
                 let path = format!("/v1/volumes/{}", text(&volume["id"]));
                 target.api().send("DELETE", &path, &Value::Null)?;
             }
-            let name = || format!("volume {} is not deleted", text(&left[0]["name"]));
+            let name = || format!("volume {} has not been deleted", text(&left[0]["name"]));
             require(left.is_empty(), name)
         })
     }
@@ -159,15 +161,18 @@ impl Workload {
             let found = vms.iter().find(|vm| vm["name"] == **name);
             let intent = found.map_or("deleted", |vm| text(&vm["intent"]));
             let wanted = if *should_run { "running" } else { "stopped" };
-            let problem =
-                || format!("VM {name} should be {wanted}, but the cluster has it as {intent}");
+            let problem = || {
+                format!(
+                    "VM {name} should be {wanted}, but its desired state in the cluster is {intent}"
+                )
+            };
             require(intent == wanted || self.in_doubt.contains(name), problem)?;
         }
         let mut stalled = None;
         for vm in &vms {
             if vm["intent"] != "running" {
                 require(vm["node"].is_null(), || {
-                    format!("{} despite a stop", describe(vm))
+                    format!("{}, although it should be stopped", describe(vm))
                 })?;
                 continue;
             }
@@ -180,7 +185,7 @@ impl Workload {
             };
             let key = (text(&vm["id"]).to_owned(), vm["epoch"].as_u64());
             if is_canary(vm) && count == *baselines.entry(key).or_insert(count) {
-                stalled = Some(format!("{}, but makes no progress", describe(vm)));
+                stalled = Some(format!("{}, but is not making progress", describe(vm)));
             }
         }
         let running = vms.iter().filter(|vm| vm["intent"] == "running").count();

@@ -102,20 +102,22 @@ impl Planned {
         if nodes.len() < 2 {
             let error = CodedError::new(
                 ErrorCode::WrongState,
-                "chaos testing is off on this cluster",
+                "chaos testing is disabled on this cluster",
             );
-            return Err(error.with_fix(format!("allow it on at least two nodes with {allow}")));
+            return Err(error.with_fix(format!("enable it on at least two nodes with {allow}")));
         }
         let all = api.list("/v1/guests")?;
         let mut homes = Vec::new();
         for wanted in &options.vms {
             let found = all.iter().find(|vm| vm["name"] == **wanted);
             let missing =
-                || CodedError::new(ErrorCode::NotFound, format!("there is no VM {wanted:?}"));
+                || CodedError::new(ErrorCode::NotFound, format!("VM {wanted:?} not found"));
             let vm = found.ok_or_else(missing)?;
             let host = name(&vm["node"]);
             if vm["state"] != "running" || !nodes.contains(&host) || is_canary(vm) {
-                let fix = format!("name a running VM that is not a canary, on a node with {allow}");
+                let fix = format!(
+                    "specify a running VM that is not a canary, on a node enabled with {allow}"
+                );
                 return Err(CodedError::new(ErrorCode::WrongState, describe(vm)).with_fix(fix));
             }
             homes.push((wanted.clone(), host));
@@ -179,7 +181,7 @@ impl Planned {
         let total = workload.canaries.total();
         let mut checks = vec![
             (Check::DurableWrites, total.flushed_writes, "flushed writes"),
-            (Check::Memory, total.memory_checks, "reports of canaries"),
+            (Check::Memory, total.memory_checks, "canary reports"),
             (
                 Check::Recovery,
                 workload.recoveries_ms.len() as u64,
@@ -237,14 +239,16 @@ impl Planned {
         workload.check_disks(target, timeout)?;
         let mut named = self.options.vms.iter();
         let untested = match named.find(|vm| !workload.migrated.contains(*vm)) {
-            Some(vm) => format!("VM {vm} completed no migration, so it was not tested"),
+            Some(vm) => format!("VM {vm} did not complete any migration, so it was not tested"),
             None if workload.migrated.is_empty() => {
                 "no migration completed, so nothing was tested".into()
             }
             None => return Ok(()),
         };
-        Err(CodedError::new(ErrorCode::WrongState, untested)
-            .with_fix("see why the migrations above failed; two nodes that allow chaos must be able to take the VM"))
+        Err(CodedError::new(ErrorCode::WrongState, untested).with_fix(
+            "check why the migrations above failed; at least two nodes with chaos testing enabled \
+             must be able to run the VM",
+        ))
     }
 
     fn clean_up(&self, workload: &mut Workload, target: &mut Cluster) -> Result<(), CodedError> {
@@ -277,7 +281,7 @@ fn longest_freeze(api: &Api, node: &str, allowed: &[String]) -> Result<Duration,
         let (key, value) = ALLOW;
         let text = format!("cannot inject faults into node {node:?} from node {local}");
         return Err(CodedError::new(ErrorCode::Usage, text).with_fix(format!(
-            "run this command as root on that node, which needs the label {key}={value}"
+            "run this command as root on that node, which must have the label {key}={value}"
         )));
     }
     let lease_ms = api.get("/v1/cluster/settings")?["lease"]["duration_ms"].as_u64();

@@ -59,7 +59,7 @@ pub(crate) fn check(
                     let (vm, host) = (text(&vm["name"]), text(&vm["node"]["name"]));
                     let node = &lab.names()[from];
                     silent.push(format!(
-                        "VM {vm} on {host} does not echo UDP from node {node} ({error})"
+                        "VM {vm} on {host} does not respond to UDP echo requests from node {node} ({error})"
                     ));
                 }
             }

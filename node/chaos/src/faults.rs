@@ -71,19 +71,23 @@ impl FaultyLab {
     ) -> Result<String, Failure> {
         let index = |name: &str| {
             let index = self.lab.names().iter().position(|known| known == name);
-            index.ok_or_else(|| Failure::Step(format!("there is no node {name}")))
+            index.ok_or_else(|| Failure::Step(format!("node {name} not found")))
         };
         let name = workload.resolve(self, &fault.node)?;
         let node = index(&name)?;
         let peer = workload.resolve_any(self, fault.peer.as_ref())?;
         let peer = peer.as_deref().map(index).transpose()?;
-        require(peer != Some(node), || "the peer is the node itself".into())?;
+        require(peer != Some(node), || {
+            "the peer must be a different node".into()
+        })?;
         let mut hit = Vec::new();
         if let Some(vm) = &fault.vm {
             let id = key(&workload.id(self, vm)?);
             hit = self.lab.processes(node);
             hit.retain(|process| process.path.to_string_lossy().contains(&id));
-            require(!hit.is_empty(), || format!("it has no process on {name}"))?;
+            require(!hit.is_empty(), || {
+                format!("the VM has no process on node {name}")
+            })?;
         }
         let mut shutdown = None;
         match fault.kind {
@@ -166,7 +170,7 @@ impl FaultyLab {
             if let Some(status) = self.lab.exited(node) {
                 let name = &self.lab.names()[node];
                 self.journal
-                    .note(&format!("the daemon of {name} exited ({status})"));
+                    .note(&format!("the daemon on node {name} exited ({status})"));
                 self.restart_at[node] = Instant::now() + RESTART_DELAY;
             }
             let down = [

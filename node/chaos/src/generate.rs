@@ -31,12 +31,13 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "a seed is a number, such as 7 or 7@1")?;
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@1")?;
         match version.is_none_or(|version| version.parse() == Ok(VERSION)) {
             true => Ok(Self(number)),
             false => Err(format!(
-                "the seed is from another version of the generator (this one is {VERSION}) and would produce other \
-                 steps; run that run's scenario file with `godwit chaos replay`"
+                "the seed is from a different generator version (current: {VERSION}) and would \
+                 produce different steps; replay the original run's scenario file with `godwit \
+                 chaos replay`"
             )),
         }
     }
@@ -284,6 +285,6 @@ mod tests {
         assert_eq!(Seed(7).to_string().parse(), Ok(Seed(7)));
         assert_eq!("7".parse(), Ok(Seed(7)));
         let error = "7@0".parse::<Seed>().unwrap_err();
-        assert!(error.contains("another version"), "{error}");
+        assert!(error.contains("different generator version"), "{error}");
     }
 }

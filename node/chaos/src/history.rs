@@ -54,7 +54,7 @@ impl Clients {
             match history::check(&Slot::empty(), history) {
                 Ok(checked) => calls += checked.calls as u64,
                 Err(error @ Violation::Undecided { .. }) => {
-                    journal.note(&format!("an API history was not checked: {error}"));
+                    journal.note(&format!("skipped checking an API history: {error}"));
                 }
                 Err(error) => journal.violation(Check::Linearizable, error.to_string()),
             }

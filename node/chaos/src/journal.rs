@@ -39,10 +39,10 @@ impl Check {
         match self {
             Self::SingleInstance => "no VM runs twice",
             Self::DurableWrites => "no flushed write is lost",
-            Self::Memory => "no memory page is wrong",
+            Self::Memory => "no memory page is corrupted",
             Self::Recovery => "VMs run after healing",
             Self::Network => "VMs echo after healing",
-            Self::Orphans => "no orphan file, process or tap",
+            Self::Orphans => "no orphaned resources",
             Self::Linearizable => "the API is linearizable",
             Self::Panics => "no daemon panics",
             Self::Probe => "the probe succeeds",

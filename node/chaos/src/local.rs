@@ -112,9 +112,9 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     let total = run.workload.canaries.total();
     let operations = run.executed.len() as u64;
     let checks = [
-        (Check::SingleInstance, samples, "samples of VM processes"),
+        (Check::SingleInstance, samples, "VM process samples"),
         (Check::DurableWrites, total.flushed_writes, "flushed writes"),
-        (Check::Memory, total.memory_checks, "reports of canaries"),
+        (Check::Memory, total.memory_checks, "canary reports"),
         (
             Check::Recovery,
             run.workload.recoveries_ms.len() as u64,
@@ -141,8 +141,8 @@ fn left_out(lab: &Lab, with_nics: bool) -> Vec<String> {
     let disks = disks.map(|why| format!("power-cut, full-disk and slow-disk ({why})"));
     let router = lab.no_router.iter();
     let router = router.map(|why| format!("network faults on migration traffic ({why})"));
-    let why = lab.no_router.as_deref().unwrap_or("needs nft and ip");
-    let nics = (!with_nics).then(|| format!("NICs in canaries ({why})"));
+    let why = lab.no_router.as_deref().unwrap_or("requires nft and ip");
+    let nics = (!with_nics).then(|| format!("canary NICs ({why})"));
     disks.chain(router).chain(nics).collect()
 }
 
@@ -168,7 +168,7 @@ impl Run {
         self.workload.with_nics = lab.no_router.is_none() && nodes.iter().all(echo::is_available);
         self.left_out = left_out(lab, self.workload.with_nics);
         for what in &self.left_out {
-            self.workload.journal.note(&format!("left out: {what}"));
+            self.workload.journal.note(&format!("not tested: {what}"));
         }
         let apis: Vec<_> = (0..lab.names().len()).map(|node| lab.api(node)).collect();
         let clients = Clients::start(&apis);

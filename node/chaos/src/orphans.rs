@@ -25,7 +25,7 @@ pub(crate) fn find(lab: &Lab, vms: &[Value], volumes: &[Value]) -> Vec<String> {
             let taps = lab.in_network_of(index, taps).unwrap_or_default();
             if taps.len() > nics {
                 found.push(format!(
-                    "taps {} on {name}, for {nics} NICs",
+                    "tap devices {} on {name}, which has {nics} VM NICs",
                     taps.join(", ")
                 ));
             }

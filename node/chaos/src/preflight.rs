@@ -41,17 +41,17 @@ fn judge(
     if let Some(memory) = memory.filter(|memory| *memory < needed) {
         let (needed, memory) = (bytes(needed), bytes(memory));
         let text = format!(
-            "{nodes} nodes and {vms} VMs need {needed} of memory, but {memory} is available"
+            "{nodes} nodes and {vms} VMs need {needed} of memory, but only {memory} is available"
         );
         let error = CodedError::new(ErrorCode::Memory, text);
-        return Err(error.with_fix("free some memory, or use fewer nodes or VMs"));
+        return Err(error.with_fix("free up memory, or use fewer nodes or VMs"));
     }
     let needed = nodes * NODE_DISK_BYTES + vms * VM_DISK_BYTES;
     if let Some(free) = free.filter(|free| *free < needed) {
         let (needed, free, dir) = (bytes(needed), bytes(free), dir.display());
-        let text = format!("the run needs {needed} of free space, but {dir} has {free}");
+        let text = format!("the run needs {needed} of free space, but {dir} has only {free}");
         let error = CodedError::new(ErrorCode::Disk, text);
-        return Err(error.with_fix("free some space, or choose another directory with --dir"));
+        return Err(error.with_fix("free up space, or choose another directory with --dir"));
     }
     Ok(())
 }

@@ -25,8 +25,11 @@ impl Probe {
     /// Starts probing. Fails if the probe does not succeed before the first fault.
     pub(crate) fn start(command: &str, journal: Arc<Journal>) -> Result<Self, CodedError> {
         run(command).map_err(|why| {
-            CodedError::new(ErrorCode::Usage, format!("before any fault, {why}"))
-                .with_fix("check the service and the --probe command")
+            CodedError::new(
+                ErrorCode::Usage,
+                format!("{why} (before any fault was injected)"),
+            )
+            .with_fix("check the service and the --probe command")
         })?;
         let ((stop, stopped), command) = (mpsc::channel(), command.to_owned());
         let thread = thread::spawn(move || {
@@ -65,5 +68,5 @@ fn run(command: &str) -> Result<(), String> {
     }
     let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
     let _ = child.wait();
-    Err(failed(&format!("no result within {} s", TIMEOUT.as_secs())))
+    Err(failed(&format!("timed out after {} s", TIMEOUT.as_secs())))
 }

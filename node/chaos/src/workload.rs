@@ -193,7 +193,7 @@ impl Workload {
                 let error = CodedError::new(ErrorCode::Other, text);
                 Err(match step.line {
                     0 => error,
-                    _ => error.with_fix("put `try` before a step that may fail"),
+                    _ => error.with_fix("prefix the step with `try` if it is allowed to fail"),
                 })
             }
             _ => Ok(()),
@@ -230,7 +230,9 @@ impl Workload {
                 }
                 retry(target, self.timeout, |target| {
                     let migration = target.api().get(&path)?;
-                    require(!migration["ended"].is_null(), || "it has not ended".into())?;
+                    require(!migration["ended"].is_null(), || {
+                        "the migration is still in progress".into()
+                    })?;
                     Ok(text(&migration["phase"]).into())
                 })
             }
@@ -267,7 +269,9 @@ impl Workload {
             NodeRef::Source(vm) => self.migration(vm)?["source"].clone(),
             NodeRef::Target(vm) => self.migration(vm)?["target"].clone(),
         };
-        require(!named.is_null(), || "no node has that role now".into())?;
+        require(!named.is_null(), || {
+            "no node currently has that role".into()
+        })?;
         Ok(text(&named["name"]).into())
     }
 
@@ -301,7 +305,9 @@ impl Workload {
         // The first report after a migration can be about writes at the source.
         let wanted = reports() + 2;
         retry(target, self.timeout, |_| {
-            require(reports() >= wanted, || "it flushed no writes".into())?;
+            require(reports() >= wanted, || {
+                "the VM has not flushed any writes".into()
+            })?;
             let flushed = self.canaries.progress(&id).flushed_writes;
             Ok(format!("{flushed} writes flushed"))
         })
@@ -341,7 +347,7 @@ impl Workload {
 
     pub(crate) fn delete(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
         let found = match target.api().get(&path(vm)) {
-            Err(error) if error.is(ErrorCode::NotFound) => return Ok("it does not exist".into()),
+            Err(error) if error.is(ErrorCode::NotFound) => return Ok("not found".into()),
             found => found?,
         };
         self.stop(target, vm)?;
@@ -428,12 +434,12 @@ impl Workload {
         if let Some(Confinement { nodes, .. }) = &self.confinement {
             let at = nodes.iter().position(|node| node == host);
             let at = at.ok_or(Failure::Step(
-                "it is not on a node that allows chaos".into(),
+                "the VM is not on a node with chaos testing enabled".into(),
             ))?;
             to = to.or_else(|| Some(nodes[(at + 1) % nodes.len()].clone()));
         }
         if to.as_deref() == Some(host) && found["moving"].is_null() {
-            return Ok(format!("it is already on {host}"));
+            return Ok(format!("already on {host}"));
         }
         let mut terms = self.terms();
         let millis = |time: Duration| time.as_millis() as u64;
@@ -452,7 +458,10 @@ impl Workload {
             let mut now = target.api().get(&progress)?;
             let reached = stage(&now) >= how.until;
             require(reached, || {
-                format!("it is still {}", now["migration"]["phase"])
+                format!(
+                    "the migration is still in phase {}",
+                    now["migration"]["phase"]
+                )
             })?;
             Ok(now["migration"].take())
         })?;
@@ -465,7 +474,7 @@ impl Workload {
 
     fn migration(&self, vm: &str) -> Result<&Value, Failure> {
         let found = self.migrations.get(vm);
-        found.ok_or_else(|| Failure::Step(format!("no migration of {vm} has started")))
+        found.ok_or_else(|| Failure::Step(format!("no migration has been started for {vm}")))
     }
 
     fn terms(&self) -> Value {
@@ -501,7 +510,8 @@ fn schedule(target: &impl Target, guest: &Value) -> Result<String, Failure> {
     let explanation = target.api().post("/v1/guests/explain", guest)?;
     let mut nodes = explanation["nodes"].as_array().into_iter().flatten();
     let chosen = nodes.find(|node| node["verdict"] == "chosen");
-    let chosen = chosen.ok_or_else(|| Failure::Step("no node can take the VM".into()))?;
+    let chosen =
+        chosen.ok_or_else(|| Failure::Step("no target node is available for the VM".into()))?;
     Ok(text(&chosen["name"]).into())
 }
 

@@ -23,7 +23,7 @@ pub enum ApiError {
     #[error("cannot reach the daemon: {0}")]
     NotSent(String),
     /// The request may or may not have taken effect.
-    #[error("no result: {0}")]
+    #[error("outcome unknown: {0}")]
     Unknown(String),
     /// The request had no effect.
     #[error("{message}")]

@@ -73,7 +73,7 @@ impl Claim {
     /// Claims an entry of the directory that does not exist yet.
     pub(crate) fn add(&mut self, entry: &str) -> io::Result<()> {
         match self.dir.join(entry).symlink_metadata() {
-            Ok(_) => Err(io::Error::other(format!("{entry} already exists there"))),
+            Ok(_) => Err(io::Error::other(format!("{entry} already exists"))),
             Err(_) => writeln!(self.manifest, "{entry}"),
         }
     }

@@ -73,10 +73,10 @@ impl Lab {
     /// The directory cannot be used, or no port is free.
     pub fn new(options: Options) -> Result<Self, CodedError> {
         let signals = options.interruptible.then(Signals::install).transpose();
-        let signals = signals.map_err(|e| failed("cannot handle signals", &e))?;
+        let signals = signals.map_err(|e| failed("cannot install signal handlers", &e))?;
         let root = || match rustix::process::geteuid().is_root() {
             true => Ok(()),
-            false => Err(io::Error::other("needs root")),
+            false => Err(io::Error::other("requires root")),
         };
         // Before the watchdog starts, so that it sees the mounts.
         let mounts =
@@ -103,7 +103,8 @@ impl Lab {
                     network::relayed(count, &lab.links)
                 }),
         };
-        let sites = sites.map_err(|error| failed("cannot find free ports on loopback", &error))?;
+        let sites = sites
+            .map_err(|error| failed("cannot find free ports on the loopback interface", &error))?;
         for (name, site) in names.iter().zip(sites) {
             lab.add(name, site, vec![lab.options.program.clone().into()])?;
         }
@@ -207,13 +208,13 @@ impl Lab {
         let mut log = File::options();
         let log = log.create(true).append(true).custom_flags(libc::O_NOFOLLOW);
         let log = log.open(self.log(index));
-        let log = log.map_err(|error| failed("cannot create the daemon's log", &error))?;
+        let log = log.map_err(|error| failed("cannot create the daemon log", &error))?;
         command.arg("--data-dir").arg(&node.dir);
         command.arg("--socket").arg(self.socket(index));
         command.env(NODE_VARIABLE, &node.dir);
         command.stdin(Stdio::null()).stdout(Stdio::null());
         let child = node.site.spawn(command.stderr(log));
-        child.map_err(|error| failed("cannot start a node's process", &error))
+        child.map_err(|error| failed("cannot start a node process", &error))
     }
 
     /// The process id of a node's daemon.
@@ -361,7 +362,7 @@ impl Lab {
         }
         let seconds = TIMEOUT.as_secs();
         let text = format!("timed out after {seconds} s waiting until {what}{cause}");
-        let fix = format!("see the daemons' logs in {}", self.dir.display());
+        let fix = format!("see the daemon logs in {}", self.dir.display());
         Err(CodedError::new(ErrorCode::TimedOut, text).with_fix(fix))
     }
 

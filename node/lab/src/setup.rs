@@ -51,7 +51,7 @@ impl Lab {
     pub fn until_listening(&self, index: usize) -> Result<(), CodedError> {
         let socket = self.socket(index);
         let connect = |_: &Self| Ok(unix_path::connect(&socket).ok().map(drop));
-        self.until("a daemon listens", connect)
+        self.until("the daemon is listening", connect)
     }
 
     /// Creates [`SHARED_POOL`], and waits until all nodes have all pools.
@@ -63,7 +63,7 @@ impl Lab {
         let (path, count) = (self.dir().join(SHARED_POOL), self.nodes.len());
         fs::create_dir(&path).map_err(|error| failed("cannot create the shared pool", &error))?;
         let pool = json!({ "name": SHARED_POOL, "kind": "shared", "path": path.to_string_lossy() });
-        self.until("all nodes have the pools", |lab| {
+        self.until("the pools are available on all nodes", |lab| {
             let pools = lab.api(0).list("/v1/pools")?;
             if !pools.iter().any(|pool| pool["name"] == SHARED_POOL) {
                 lab.api(0).post("/v1/pools", &pool)?;

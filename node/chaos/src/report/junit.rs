@@ -22,7 +22,7 @@ impl Report {
             .error
             .as_ref()
             .map(|error| tagged("error", &error.to_string()));
-        cases.push(("the run finishes", error.unwrap_or_default()));
+        cases.push(("the run completes", error.unwrap_or_default()));
         cases.extend(
             self.left_out
                 .iter()

@@ -175,7 +175,7 @@ impl fmt::Display for Report {
         let (all, failed) = (self.operations, self.failed_operations);
         writeln!(
             f,
-            "\nOperations: {all}, of which {failed} failed (faults may cause that)"
+            "\nOperations: {all} total, {failed} failed (faults can cause failures)"
         )?;
         let faults = self
             .faults
@@ -186,7 +186,7 @@ impl fmt::Display for Report {
             .then_some(("Faults", &faults))
             .into_iter();
         let lines = lines
-            .chain(self.left_out.iter().map(|what| ("Left out", what)))
+            .chain(self.left_out.iter().map(|what| ("Not tested", what)))
             .chain(self.seed.iter().map(|seed| ("Seed", seed)))
             .chain(self.violations.iter().map(|v| ("VIOLATION", &v.message)))
             .chain(self.logs.iter().map(|dir| ("Logs", dir)));

@@ -48,14 +48,15 @@ impl FromStr for Scenario {
                 ["version", version] if version.parse() == Ok(VERSION) => {}
                 ["version", ..] => {
                     return Err(error(format!(
-                        "this release reads only scenarios of version {VERSION}"
+                        "unsupported scenario version; this release supports only version {VERSION}"
                     )));
                 }
                 ["nodes", ..] => {
                     let count = words[1..].join(" ").parse().ok();
                     let most = NODE_NAMES.len();
                     let count = count.filter(|n| (2..=most).contains(n) && steps.is_empty());
-                    let rule = format!("`nodes` takes 2 to {most} and precedes the steps");
+                    let rule =
+                        format!("`nodes` must be between 2 and {most} and must precede the steps");
                     nodes = count.ok_or(error(rule))?;
                 }
                 _ => {
@@ -103,7 +104,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let seconds = seconds.or((text == "0").then_some(0.0));
     let time = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     time.filter(|time| *time <= MAX_DURATION).ok_or_else(|| {
-        format!("{text:?} is not a duration of up to a week; write it as in 500ms, 30s or 5m")
+        format!("invalid duration {text:?}; use a value such as 500ms, 30s or 5m, up to one week")
     })
 }
 
@@ -150,7 +151,7 @@ impl<'a> Arguments<'a> {
 
     fn subject(&mut self, what: &str) -> Result<&'a str, String> {
         let subject = self.subject.take();
-        subject.ok_or_else(|| format!("`{}` needs {what}", self.verb))
+        subject.ok_or_else(|| format!("`{}` requires {what}", self.verb))
     }
 
     fn option<T>(
@@ -163,7 +164,7 @@ impl<'a> Arguments<'a> {
 
     fn finish(self) -> Result<(), String> {
         match self.subject.or(self.options.into_keys().next()) {
-            Some(word) => Err(format!("`{}` does not take {word:?}", self.verb)),
+            Some(word) => Err(format!("`{}` does not accept {word:?}", self.verb)),
             None => Ok(()),
         }
     }
@@ -175,7 +176,7 @@ impl Known<'_> {
             ["try", rest @ ..] => (true, rest),
             _ => (false, words),
         };
-        let (verb, rest) = words.split_first().ok_or("`try` needs a step")?;
+        let (verb, rest) = words.split_first().ok_or("`try` requires a step")?;
         let mut args = Arguments::new(verb, rest)?;
         let action = match *verb {
             "wait" => Action::Wait(parse_duration(args.subject("a duration")?)?),
@@ -252,7 +253,7 @@ impl Known<'_> {
         };
         let percent = |text: &str| {
             let percent = text.parse().ok().filter(|n| (1..=100).contains(n));
-            percent.ok_or_else(|| format!("{text:?} is not a number from 1 to 100"))
+            percent.ok_or_else(|| format!("invalid value {text:?}; use a number from 1 to 100"))
         };
         let mut link = Link::default();
         match kind {
@@ -325,7 +326,10 @@ fn new_name(name: &str) -> Result<String, String> {
         && !name.ends_with('-')
         && name.len() <= MAX_NAME_BYTES;
     is_valid.then(|| name.into()).ok_or_else(|| {
-        format!("{name:?} is not a valid name; use a letter, then a-z, 0-9 and dashes, {MAX_NAME_BYTES} at most")
+        format!(
+            "invalid name {name:?}; start with a letter and use only a-z, 0-9 and dashes, \
+             up to {MAX_NAME_BYTES} characters"
+        )
     })
 }
 
@@ -342,17 +346,17 @@ mod tests {
                 "unknown node \"d\"; use one of a, b, c, leader",
             ),
             ("kill-node target:db", "unknown VM \"db\""),
-            ("kill-node", "needs a node"),
+            ("kill-node", "requires a node"),
             ("kill-node a b", "unexpected \"b\""),
-            ("kill-node a percent=3", "does not take \"percent\""),
+            ("kill-node a percent=3", "does not accept \"percent\""),
             ("loss a percent=101", "from 1 to 100"),
             ("migrate web until=lunch", "unknown step \"lunch\""),
-            ("wait -1s", "not a duration"),
-            ("wait 1e30h", "not a duration"),
-            ("create a/b", "not a valid name"),
+            ("wait -1s", "invalid duration"),
+            ("wait 1e30h", "invalid duration"),
+            ("create a/b", "invalid name"),
             ("version 2", "version 1"),
-            ("nodes 5", "precedes the steps"),
-            ("try", "needs a step"),
+            ("nodes 5", "must precede the steps"),
+            ("try", "requires a step"),
         ] {
             let text = format!("# comment\n\ncreate web\r\n{line} # why\n");
             let error = text.parse::<Scenario>().unwrap_err();

@@ -150,7 +150,7 @@ impl Assignment {
     /// The file cannot be read, or holds no assignment.
     pub fn read(path: &Path) -> Result<Self, CodedError> {
         let refuse = |error: &dyn std::fmt::Display| {
-            let text = format!("the guest process cannot read its assignment: {error}");
+            let text = format!("the VM process cannot read its assignment: {error}");
             CodedError::new(ErrorCode::Other, text)
         };
         let text = fs::read(path).map_err(|error| refuse(&error))?;

@@ -28,7 +28,7 @@ const ANSWER_TIME: Duration = Duration::from_secs(3600);
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// No process listens on the socket.
-    #[error("cannot reach a guest process at {socket:?}")]
+    #[error("cannot connect to the VM process at {socket:?}")]
     Connect {
         /// The socket.
         socket: PathBuf,
@@ -43,10 +43,10 @@ pub enum ClientError {
     #[error(transparent)]
     Refused(CodedError),
     /// The guest has ended.
-    #[error("the guest has ended: {}", super::exit::describe(.0))]
+    #[error("the VM has exited: {}", super::exit::describe(.0))]
     Exited(ExitReason),
     /// The response does not fit the request.
-    #[error("the guest process sent a wrong kind of response to {request}")]
+    #[error("the VM process sent an unexpected response to {request}")]
     WrongAnswer {
         /// The request.
         request: &'static str,
@@ -55,7 +55,7 @@ pub enum ClientError {
     #[error(transparent)]
     Snapshot(#[from] Box<GuestError>),
     /// The caller stopped waiting for the response.
-    #[error("interrupted before the guest process responded")]
+    #[error("interrupted before the VM process responded")]
     Interrupted,
 }
 

@@ -24,19 +24,19 @@ const CHUNK: usize = 16 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The socket failed.
-    #[error("the connection failed")]
+    #[error("connection failed")]
     Io(#[from] io::Error),
     /// The peer sent bytes that are not a frame.
-    #[error("the peer broke the protocol")]
+    #[error("protocol violation by the peer")]
     Frame(#[from] FrameError),
     /// The peer sent a frame that holds no valid message.
-    #[error("the peer broke the protocol")]
+    #[error("protocol violation by the peer")]
     Message(#[from] MessageError),
     /// The peer and this build have no version of the protocol in common.
-    #[error("no common version")]
+    #[error("incompatible protocol versions")]
     Version(#[from] VersionError),
     /// The peer sent a message before its hello.
-    #[error("the peer sent a {found:?} frame in place of its hello")]
+    #[error("expected a hello from the peer, but received a {found:?} frame")]
     NoHello {
         /// The kind of frame that it sent.
         found: FrameKind,
@@ -69,12 +69,12 @@ impl ConnectionError {
     pub fn coded(&self) -> CodedError {
         let coded = CodedError::from_error(self.code(), self);
         match self {
-            Self::Version(_) => coded.with_fix("use the same version of godwit at both ends"),
+            Self::Version(_) => coded.with_fix("use the same version of godwit on both sides"),
             Self::Io(_) | Self::Closed => {
-                coded.with_fix("check whether the guest process still runs")
+                coded.with_fix("check that the VM process is still running")
             }
-            Self::TooSlow { .. } => coded.with_fix("try again when the machine is less busy"),
-            _ => coded.with_fix("connect only godwit to this socket"),
+            Self::TooSlow { .. } => coded.with_fix("try again when the host is less busy"),
+            _ => coded.with_fix("make sure that only godwit connects to this socket"),
         }
     }
 }

@@ -34,7 +34,7 @@ pub enum ConsoleError {
     #[error("the serial port and the console cannot both be on stdio")]
     TwoOnStdio,
     /// The file cannot be opened.
-    #[error("cannot append to {path:?} for the {which}")]
+    #[error("cannot open {path:?} for {which} output")]
     File {
         /// `serial port` or `console`.
         which: &'static str,
@@ -45,7 +45,7 @@ pub enum ConsoleError {
         source: io::Error,
     },
     /// The socket cannot be created.
-    #[error("cannot create the socket of the {which}")]
+    #[error("cannot create the {which} socket")]
     Socket {
         /// `serial port` or `console`.
         which: &'static str,
@@ -269,8 +269,9 @@ impl Consoles {
 
     fn viewers(&self) -> Result<&Viewers, CodedError> {
         self.screen.as_ref().ok_or_else(|| {
-            CodedError::new(ErrorCode::Console, "the guest has no screen")
-                .with_fix("only guests that OVMF starts have one; the others have a serial port")
+            CodedError::new(ErrorCode::Console, "the VM has no graphical console").with_fix(
+                "only VMs that boot with UEFI (OVMF) have one; use the serial port instead",
+            )
         })
     }
 
@@ -301,13 +302,13 @@ impl Consoles {
             ConsoleKind::Screen => None,
         };
         let connected = connected.ok_or_else(|| {
-            CodedError::new(ErrorCode::Console, "the guest has no virtio console")
-                .with_fix("create it with one, or attach to the serial port")
+            CodedError::new(ErrorCode::Console, "the VM has no virtio console")
+                .with_fix("create the VM with a virtio console, or attach to the serial port")
         })?;
         connected.hub.as_ref().ok_or_else(|| {
             CodedError::new(
                 ErrorCode::Console,
-                "clients cannot attach to this guest's consoles",
+                "this VM's consoles do not accept client connections",
             )
         })
     }
@@ -375,7 +376,7 @@ impl Drop for NewFile {
         if let Some(path) = &self.0
             && let Err(error) = fs::remove_file(path)
         {
-            tracing::warn!(%error, path = %path.display(), "cannot remove the empty file of a console");
+            tracing::warn!(%error, path = %path.display(), "cannot remove an empty console file");
         }
     }
 }

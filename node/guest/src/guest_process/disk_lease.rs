@@ -51,12 +51,9 @@ impl DiskLease {
         let path = Path::new(&terms.file);
         let file = files.find(path).unwrap_or_else(|| Self::open_file(path));
         let sector = file.map(Sector::of).map_err(|error| {
-            let text = format!(
-                "cannot open the guest's lease file {:?}: {error}",
-                terms.file
-            );
+            let text = format!("cannot open the VM's lease file {:?}: {error}", terms.file);
             CodedError::new(ErrorCode::Disk, text).with_fix(
-                "check that the pool's directory exists, is writable, and allows direct I/O",
+                "check that the pool directory exists, is writable, and supports direct I/O",
             )
         })?;
         let me = DiskOwner {
@@ -173,13 +170,13 @@ impl Work {
         match done {
             Ok(event) => {
                 if was_failing {
-                    tracing::info!("the guest's lease on the disk can be read and written again");
+                    tracing::info!("the VM's disk lease is accessible again");
                 }
                 event
             }
             Err(error) => {
                 if !was_failing {
-                    tracing::warn!(%error, ?command, "cannot renew the guest's lease on the disk");
+                    tracing::warn!(%error, ?command, "cannot renew the VM's disk lease");
                 }
                 DiskEvent::Failed
             }
@@ -192,12 +189,12 @@ impl Work {
         };
         if let Some(until) = self.lease.until().filter(|until| self.told < Some(*until)) {
             if self.told.replace(until).is_none() {
-                tracing::info!(epoch = %self.epoch, "the guest holds the lease on the disk");
+                tracing::info!(epoch = %self.epoch, "acquired the VM's disk lease");
             }
             holder.prove_on_disk(self.epoch, until);
         }
         if let Some(Ended::Superseded(epoch)) = self.lease.ended() {
-            tracing::warn!(%epoch, "another node has taken the guest's lease on the disk");
+            tracing::warn!(%epoch, "another node has taken over the VM's disk lease");
             holder.revoke(epoch);
         }
     }

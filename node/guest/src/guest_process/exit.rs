@@ -10,19 +10,19 @@ use godwit_vmm::vcpu::{Crash, CrashCause};
 pub fn describe(reason: &ExitReason) -> String {
     match reason {
         ExitReason::PowerOff => "guest powered off".into(),
-        ExitReason::Reset => "guest reset itself".into(),
-        ExitReason::Stopped => "guest stopped as asked".into(),
+        ExitReason::Reset => "guest requested a reset".into(),
+        ExitReason::Stopped => "VM stopped on request".into(),
         ExitReason::TripleFault { vcpu, .. } => {
             format!(
-                "guest crashed: triple fault on vcpu {vcpu} (look at its console and registers)"
+                "guest crashed: triple fault on vCPU {vcpu} (check the console output and registers)"
             )
         }
         ExitReason::KvmError { vcpu, message, .. } => {
-            format!("guest cannot go on, vcpu {vcpu}: {message} (look at its registers)")
+            format!("VM failed on vCPU {vcpu}: {message} (check the registers)")
         }
-        ExitReason::Migrated => "guest moved; it runs elsewhere now".into(),
+        ExitReason::Migrated => "VM migrated to the target".into(),
         ExitReason::Failed(error) => error.to_string(),
-        ExitReason::NeverRan(error) => format!("guest never ran here: {error}"),
+        ExitReason::NeverRan(error) => format!("VM never started on this host: {error}"),
     }
     .replace(char::is_control, " ")
 }
@@ -61,9 +61,9 @@ pub(super) fn reason_of(event: GuestEvent) -> ExitReason {
         GuestEvent::MemoryLost { cause } => ExitReason::Failed(
             CodedError::new(
                 ErrorCode::SnapshotInvalid,
-                format!("the guest's memory could not be restored: {cause}"),
+                format!("cannot restore guest memory: {cause}"),
             )
-            .with_fix("restore another snapshot"),
+            .with_fix("restore a different snapshot"),
         ),
         GuestEvent::Crashed(Crash {
             cause: CrashCause::TripleFault,

@@ -251,7 +251,7 @@ impl GuestSlot {
         if late.timed_out() {
             tracing::warn!(
                 requests = inner.leases,
-                "the guest ends before its requests are complete"
+                "the VM is exiting with requests still in progress"
             );
         }
         inner
@@ -364,7 +364,7 @@ impl GuestSlot {
             | Request::HandOver
             | Request::TakeTaps { .. }
             | Request::SnapshotInto => {
-                let message = "consoles and files need the stream";
+                let message = "console and file transfer requests require a stream connection";
                 Err(CodedError::new(ErrorCode::WrongState, message))
             }
         };
@@ -394,11 +394,8 @@ impl GuestSlot {
     pub fn stdin(&self) -> Result<Option<(PipeWriter, InputPump)>, CodedError> {
         let stdin = self.lease()?.present().consoles.stdin();
         stdin.map_err(|error| {
-            CodedError::new(
-                ErrorCode::Console,
-                "cannot pass input to the guest's console",
-            )
-            .with_fix(error.to_string())
+            CodedError::new(ErrorCode::Console, "cannot send input to the VM's console")
+                .with_fix(error.to_string())
         })
     }
 
@@ -497,9 +494,9 @@ impl GuestSlot {
         {
             let mut inner = self.inner();
             if !matches!(inner.slot, Slot::Empty) {
-                let message = "the guest process already has, or had, a guest";
+                let message = "this VM process has already been used for a VM";
                 return Err(CodedError::new(ErrorCode::WrongState, message)
-                    .with_fix("use one guest process per guest"));
+                    .with_fix("start a separate VM process for each VM"));
             }
             inner.slot = Slot::Building;
         }
@@ -521,7 +518,7 @@ impl GuestSlot {
             drop(inner);
             return built.and(Err(CodedError::new(
                 ErrorCode::WrongState,
-                "the guest was stopped before it was built",
+                "the VM was stopped while it was being created",
             )));
         }
         let (slot, placed) = match built {
@@ -613,9 +610,12 @@ impl GuestSlot {
                     present,
                 });
             }
-            Slot::Empty => ("there is no guest yet", "create or restore one first"),
-            Slot::Building => ("the guest is still being built", "wait until it is built"),
-            Slot::Ended(_) => ("the guest has ended", "start another guest process"),
+            Slot::Empty => ("this process has no VM yet", "create or restore one first"),
+            Slot::Building => (
+                "the VM is still being created",
+                "wait until it has been created",
+            ),
+            Slot::Ended(_) => ("the VM has exited", "start a new VM process"),
         };
         Err(CodedError::new(ErrorCode::WrongState, message).with_fix(fix))
     }

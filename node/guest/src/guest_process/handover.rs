@@ -93,7 +93,7 @@ fn receive_one(stream: &UnixStream) -> io::Result<File> {
         Some(file) if received.bytes == 1 => Ok(file.into()),
         _ => Err(io::Error::new(
             ErrorKind::UnexpectedEof,
-            "the peer did not send all of the guest's files",
+            "the peer did not send all of the VM's file descriptors",
         )),
     }
 }
@@ -143,7 +143,11 @@ mod tests {
         let sender = thread::spawn(move || send(&here, [file_with("memory")].iter()));
         let error = receive(&there, 2).unwrap_err();
         sender.join().unwrap().unwrap();
-        assert!(error.to_string().contains("all of the guest's files"));
+        assert!(
+            error
+                .to_string()
+                .contains("all of the VM's file descriptors")
+        );
     }
 
     #[test]

@@ -155,20 +155,20 @@ impl Holder {
             }
             if held.mandate.guest != mandate.guest || mandate.epoch <= held.mandate.epoch {
                 let text = format!(
-                    "this process already has guest {} under epoch {}",
+                    "this process already owns VM {} in epoch {}",
                     held.mandate.guest, held.mandate.epoch
                 );
                 return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(
-                    "use one guest process per guest, and a later epoch for the same guest",
+                    "use a separate VM process for each VM, and a later epoch for the same VM",
                 ));
             }
             if !held.over {
                 let text = format!(
-                    "this process still holds the guest under epoch {}",
+                    "this process still owns the VM in epoch {}",
                     held.mandate.epoch
                 );
                 return Err(CodedError::new(ErrorCode::WrongState, text)
-                    .with_fix("revoke the epoch, or wait for the end of the migration"));
+                    .with_fix("revoke the epoch, or wait for the migration to complete"));
             }
         }
         let origin = match mandate.origin {
@@ -281,7 +281,7 @@ impl Holder {
             ExitReason::Failed(error) | ExitReason::NeverRan(error) => error,
             _ => CodedError::new(
                 ErrorCode::Cancelled,
-                "the guest process ended before the guest was handed over to it",
+                "the VM process exited before the handover",
             ),
         })
     }
@@ -323,16 +323,18 @@ impl Holder {
             Some(RunCommand::Run) => run(),
             _ => Err(CodedError::new(
                 ErrorCode::NoLease,
-                "this node holds no live lease, so the guest may not run here",
+                "cannot run the VM on this node: the node has no valid lease",
             )
-            .with_fix("the guest stays at its source; check whether this node reaches the leader")),
+            .with_fix(
+                "the VM remains on the source node; check that this node can reach the leader",
+            )),
         };
         held.ran |= outcome.is_ok();
         match &outcome {
             Ok(()) => {
                 // The guest runs here. Without a lease on the disk it depends on the node's lease.
                 if let Err(error) = held.keep_disk(&self.me) {
-                    tracing::error!(%error, "cannot take the guest's lease on the disk");
+                    tracing::error!(%error, "cannot acquire the VM's disk lease");
                 }
             }
             Err(_) => held.relinquish(),
@@ -354,9 +356,9 @@ impl Holder {
         match &inner.held {
             Some(held) if held.over => Err(CodedError::new(
                 ErrorCode::StaleEpoch,
-                "the guest was moved away and may not run here under this epoch",
+                "the VM was migrated away and cannot run here in this epoch",
             )
-            .with_fix("the cluster must give this process a later epoch first")),
+            .with_fix("the cluster must first assign a later epoch to this process")),
             Some(held) if !held.runner.is_running() => Ok(()),
             _ => run(),
         }
@@ -413,7 +415,7 @@ impl Holder {
         };
         if let Err(error) = done {
             // A guest that cannot be paused must not go on running.
-            tracing::error!(%error, ?command, "cannot control the guest");
+            tracing::error!(%error, ?command, "cannot change the VM's run state");
             if command == RunCommand::Pause {
                 std::process::abort();
             }
@@ -444,6 +446,6 @@ impl Holder {
 fn superseded() -> CodedError {
     CodedError::new(
         ErrorCode::StaleEpoch,
-        "the guest now belongs to another process, under a later epoch",
+        "the VM is now owned by another process with a later epoch",
     )
 }

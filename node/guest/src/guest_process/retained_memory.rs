@@ -73,7 +73,7 @@ fn directory() -> io::Result<PathBuf> {
     let found = fs::symlink_metadata(&dir)?;
     if !found.is_dir() || found.uid() != user || found.mode() & 0o077 != 0 {
         let text = format!(
-            "{} must be a directory that only this user can open",
+            "{} must be a directory that only the current user can access",
             dir.display()
         );
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
@@ -103,7 +103,8 @@ pub fn start(memory: &File, migration: MigrationId, time: Duration) -> io::Resul
         .process_group(0);
     // The keeper is not waited for: it outlives this process.
     let said = keeper.spawn()?.stdout.take();
-    let said = said.ok_or_else(|| io::Error::other("the keeper has no output"))?;
+    let said =
+        said.ok_or_else(|| io::Error::other("the memory retention process has no stdout"))?;
     let deadline = Instant::now() + START_TIME;
     if let [false] = wait::ready([Watched::readable(&said)], Some(deadline))? {
         return Err(io::ErrorKind::TimedOut.into());
@@ -114,7 +115,7 @@ pub fn start(memory: &File, migration: MigrationId, time: Duration) -> io::Resul
     match line.trim_end() {
         READY => Ok(()),
         "" => Err(io::Error::other(
-            "the process that was to keep it ended at once",
+            "the memory retention process exited immediately",
         )),
         why => Err(io::Error::other(why.to_owned())),
     }
@@ -189,7 +190,7 @@ fn serve(
         return Ok(false);
     };
     if Request::from_frame(&frame)? != Request::HandOver {
-        let text = "the guest was moved away; this process only keeps its memory for a move back";
+        let text = "the VM was migrated away; this process only retains its memory for a migration back to this host";
         let refusal = Response::Error(CodedError::new(ErrorCode::WrongState, text));
         connection.send(&refusal.to_frame(version)?)?;
         return Ok(false);

@@ -58,7 +58,7 @@ impl Drop for Server {
         if let Some(acceptor) = self.acceptor.take()
             && acceptor.join().is_err()
         {
-            tracing::error!("the thread that accepts clients panicked");
+            tracing::error!("the listener thread panicked");
         }
         // Sessions end by themselves after the guest. A client that does not read is not waited
         // for.
@@ -129,7 +129,7 @@ fn accept(socket: &Socket, machine: &Arc<GuestSlot>, clients: &Arc<Clients>, clo
         match wait::ready(watched, None) {
             Ok([_, false]) => {}
             Ok([_, true]) => return,
-            Err(error) => return tracing::error!(%error, "cannot accept clients any more"),
+            Err(error) => return tracing::error!(%error, "cannot accept any more clients"),
         }
         match socket.listener().accept() {
             Ok((stream, _)) => admit(stream, machine, clients),
@@ -157,6 +157,6 @@ fn admit(stream: UnixStream, machine: &Arc<GuestSlot>, clients: &Arc<Clients>) {
         drop(place);
     });
     if let Err(error) = spawned {
-        tracing::warn!(%error, "cannot start the thread for a client");
+        tracing::warn!(%error, "cannot start a client thread");
     }
 }

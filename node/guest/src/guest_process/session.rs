@@ -47,7 +47,7 @@ pub(super) fn serve(stream: UnixStream, machine: &Arc<GuestSlot>) -> Result<(), 
 pub(super) fn turn_away(stream: UnixStream, places: usize) {
     let error = CodedError::new(
         ErrorCode::Other,
-        format!("the guest process serves {places} clients already"),
+        format!("too many clients: {places} are already connected to the VM process"),
     )
     .with_fix("disconnect one of them");
     let told = Connection::new(stream, REQUEST_LIMITS).map_err(ConnectionError::from);
@@ -59,7 +59,7 @@ pub(super) fn turn_away(stream: UnixStream, places: usize) {
     tracing::warn!(
         places,
         told = told.is_ok(),
-        "refused a client: all places are taken"
+        "rejected a client: connection limit reached"
     );
 }
 
@@ -143,7 +143,7 @@ fn attach(
     }
     if let Err(error) = machine.attach(which, stream) {
         // The guest ended just now; the client sees that its stream is closed.
-        tracing::info!(%error, "a console could not be attached");
+        tracing::info!(%error, "cannot attach the console");
     }
     Ok(())
 }

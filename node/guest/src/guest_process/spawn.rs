@@ -43,7 +43,7 @@ pub enum SpawnError {
         source: io::Error,
     },
     /// The process ended before it listened.
-    #[error("the guest process ended at once ({status}); its last error: {said}")]
+    #[error("the VM process exited during startup ({status}); last error: {said}")]
     Ended {
         /// How it ended.
         status: ExitStatus,
@@ -51,7 +51,7 @@ pub enum SpawnError {
         said: String,
     },
     /// The process does not listen in time.
-    #[error("the guest process does not listen on {socket:?} after {} s", START_TIME.as_secs())]
+    #[error("the VM process did not start listening on {socket:?} within {} s", START_TIME.as_secs())]
     Silent {
         /// Its socket.
         socket: PathBuf,
@@ -60,7 +60,7 @@ pub enum SpawnError {
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The process that listens on the socket is not known.
-    #[error("cannot find out which process listens on {socket:?}")]
+    #[error("cannot determine which process is listening on {socket:?}")]
     Identify {
         /// Its socket.
         socket: PathBuf,
@@ -77,7 +77,7 @@ impl SpawnError {
         match self {
             Self::Client(error) => error.coded(),
             _ => CodedError::from_error(ErrorCode::Other, self)
-                .with_fix("see guest.log beside the socket"),
+                .with_fix("see guest.log in the socket's directory"),
         }
     }
 }
@@ -287,7 +287,7 @@ impl GuestProcess {
                 // A child's pid is not used again before it was waited for.
                 let killed = child.kill().and_then(|()| child.wait());
                 if let Err(error) = killed {
-                    tracing::warn!(%error, "cannot kill a guest process");
+                    tracing::warn!(%error, "cannot kill the VM process");
                 }
             }
             None => {

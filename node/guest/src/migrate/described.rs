@@ -35,11 +35,11 @@ impl Described {
         let differing = self.differing(offered);
         if !differing.is_empty() {
             let text = format!(
-                "the guest that the source offers is not as this node describes it: {} differ",
+                "the VM's configuration on the source does not match this node's (mismatch in {})",
                 differing.join(", ")
             );
             return Err(CodedError::new(ErrorCode::Refused, text)
-                .with_fix("stop the guest and start it on this node"));
+                .with_fix("stop the VM and start it on this node"));
         }
         Ok(GuestSpec {
             // Another build may have written the profile in other words. What it stands for is compared with this
@@ -92,9 +92,12 @@ impl Described {
                 "initrd",
                 own.boot.initrd.is_some() == offered.boot.initrd.is_some(),
             ),
-            ("command line", own.boot.cmdline == offered.boot.cmdline),
+            (
+                "kernel command line",
+                own.boot.cmdline == offered.boot.cmdline,
+            ),
             ("disks", disks(own) == disks(offered)),
-            ("network cards", nets(own) == nets(offered)),
+            ("NICs", nets(own) == nets(offered)),
             ("rng", own.rng == offered.rng),
             (
                 "console",
@@ -198,7 +201,7 @@ mod tests {
             ("initrd", |spec| spec.boot.initrd = Some("/secret".into())),
             ("disks", |spec| spec.disks[0].read_only = false),
             ("disks", |spec| spec.disks.push(spec.disks[0].clone())),
-            ("network cards", |spec| spec.nets[0].mac = None),
+            ("NICs", |spec| spec.nets[0].mac = None),
             ("console", |spec| {
                 spec.console = Some(SerialSpec::File("/etc/passwd".into()));
             }),
@@ -209,7 +212,7 @@ mod tests {
             let error = described().of(&offered).unwrap_err();
             assert_eq!(error.code(), ErrorCode::Refused);
             assert!(
-                error.to_string().contains(&format!("{part} differ")),
+                error.to_string().contains(&format!("mismatch in {part}")),
                 "{error}"
             );
         }

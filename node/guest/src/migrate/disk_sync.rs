@@ -93,11 +93,9 @@ impl DiskSync {
 pub(super) fn storage_error(operation: &str, error: &io::Error) -> PortError {
     let fix = match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "free space in the target node's pool and migrate again, or choose another target"
+            "free up space in the target node's pool and migrate again, or choose another target"
         }
-        _ => {
-            "check the storage of the target node's pool and its kernel log, or choose another target"
-        }
+        _ => "check the target node's pool storage and kernel log, or choose another target",
     };
     let text = format!("the target cannot {operation} its copy of the VM's disks: {error}");
     StorageError(CodedError::new(ErrorCode::Disk, text).with_fix(fix)).into()
@@ -150,7 +148,7 @@ mod tests {
         let error = disks.sync_all().unwrap_err();
         let StorageError(error) = error.downcast_ref().unwrap();
         assert_eq!(error.code(), ErrorCode::Disk);
-        assert!(format!("{error:?}").contains("free space"), "{error:?}");
+        assert!(format!("{error:?}").contains("free up space"), "{error:?}");
         assert!(disks.sync_all().is_err() && disks.flush_backlog().is_err());
         assert!(disks.note_written(4096).is_err());
     }

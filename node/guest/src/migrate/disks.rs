@@ -99,7 +99,10 @@ impl Disks {
     ) -> Result<(), PortError> {
         let end = first.saturating_add(count);
         if end > self.pages() {
-            return Err(format!("pages {first}+{count} lie outside memory and disks").into());
+            return Err(format!(
+                "pages {first}+{count} are out of range for guest memory and disks"
+            )
+            .into());
         }
         let mut at = first;
         while at < end {
@@ -108,7 +111,11 @@ impl Disks {
                 _ if at < self.ram_pages => (Place::Ram(at), self.ram_pages),
                 Some(disk) if at < disk.first => (Place::Nowhere, disk.first),
                 Some(disk) => (Place::Disk(&disk.content, at - disk.first), disk.end()),
-                None => return Err(format!("page {at} lies outside memory and disks").into()),
+                None => {
+                    return Err(
+                        format!("page {at} is out of range for guest memory and disks").into(),
+                    );
+                }
             };
             let until = until.min(end);
             act(place, at - first, until - at)?;
@@ -128,9 +135,9 @@ impl Disks {
         let mut disks = self.disks.iter();
         let marked = disks.try_for_each(|disk| disk.content.append_mark());
         marked.map_err(|error| {
-            let text = format!("cannot write to the copy of a disk at the target: {error}");
+            let text = format!("cannot write to the disk copy on the target: {error}");
             CodedError::new(ErrorCode::Disk, text)
-                .with_fix("check the free space of the target's pool")
+                .with_fix("check the free space in the target's pool")
         })
     }
 

@@ -16,7 +16,7 @@ const MAX_FAULTS: usize = 64;
 pub fn plan(texts: &[String], side: Side) -> Result<Faults, CodedError> {
     if texts.len() > MAX_FAULTS {
         let text = format!(
-            "{} faults are given, and at most {MAX_FAULTS} can be injected",
+            "too many faults: {} specified, but at most {MAX_FAULTS} can be injected",
             texts.len()
         );
         return Err(CodedError::new(ErrorCode::Usage, text));
@@ -38,7 +38,7 @@ fn one(text: &str, side: Side) -> Result<Injection, CodedError> {
             Side::Source => "inject it with `godwit receive --inject`",
             Side::Target => "inject it with `godwit migrate --inject`",
         };
-        let text = format!("{} is not a step of the {side}", injection.step);
+        let text = format!("{} is not a migration step on the {side}", injection.step);
         return Err(CodedError::new(ErrorCode::Usage, text).with_fix(elsewhere));
     }
     Ok(injection)
@@ -50,7 +50,7 @@ pub(super) fn report_missed(faults: &Faults) {
     for injection in faults.missed() {
         tracing::warn!(
             fault = %injection,
-            "a fault was not injected: the migration did not reach its step"
+            "fault not injected: the migration did not reach that step"
         );
     }
 }

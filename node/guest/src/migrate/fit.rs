@@ -51,9 +51,9 @@ fn check_cpu(offer: &Offer, processor: ProcessorChoice) -> Result<(), CodedError
     if missing.is_empty() {
         return Ok(());
     }
-    let text = format!("this host's CPU lacks {}", missing.join(", "));
+    let text = format!("this host's CPU does not support {}", missing.join(", "));
     Err(CodedError::new(ErrorCode::CpuIncompatible, text)
-        .with_fix("start the guest with a CPU profile that both hosts support"))
+        .with_fix("start the VM with a CPU profile that both hosts support"))
 }
 
 /// Checks that this build gives the guest the devices that it has at its source.
@@ -72,11 +72,14 @@ fn check_devices(offer: &Offer, spec: &GuestSpec) -> Result<(), CodedError> {
         })
         .collect();
     let text = match differing.is_empty() {
-        true => "this build would give the guest devices that it does not have".into(),
-        false => format!("this build cannot provide device {}", differing.join(", ")),
+        true => "this version would add devices that the VM does not have".into(),
+        false => format!(
+            "this version cannot provide device {}",
+            differing.join(", ")
+        ),
     };
     Err(CodedError::new(ErrorCode::DeviceIncompatible, text)
-        .with_fix("use builds of the same version on both hosts"))
+        .with_fix("use the same version of godwit on both hosts"))
 }
 
 /// The devices of `spec` in the order of their slots, with their virtio types.
@@ -115,12 +118,12 @@ fn check_memory(spec: &GuestSpec, free: Option<u64>) -> Result<(), CodedError> {
     match free {
         Some(free) if free < needed && spec.memory.huge_pages != HugePages::Huge2M => {
             let text = format!(
-                "the guest has {} MiB of memory, and this host has {} MiB free",
+                "the VM needs {} MiB of memory, but this host has only {} MiB free",
                 needed >> 20,
                 free >> 20
             );
             Err(CodedError::new(ErrorCode::Memory, text).with_fix(
-                "free some memory, raise the limit, or use `godwit receive --overcommit`",
+                "free up memory, raise the memory limit, or use `godwit receive --overcommit`",
             ))
         }
         _ => Ok(()),

@@ -58,7 +58,7 @@ impl ports::GuestMemory for MemoryPort {
             .checked_add(len)
             .is_none_or(|end| end > self.0.bytes())
         {
-            return Err(format!("pages {first}+{count} lie outside guest memory").into());
+            return Err(format!("pages {first}+{count} are outside guest memory").into());
         }
         Ok(self.0.punch(start, len)?)
     }
@@ -75,7 +75,7 @@ impl ports::GuestMemory for MemoryPort {
 
 fn offset(page: u64) -> Result<u64, PortError> {
     page.checked_mul(PAGE)
-        .ok_or_else(|| format!("page {page} lies outside guest memory").into())
+        .ok_or_else(|| format!("page {page} is outside guest memory").into())
 }
 
 /// The log of pages that a guest has written.
@@ -161,10 +161,9 @@ impl ports::Pausable for GuestPort {
         };
         match self.holder.standing() {
             Some((_, MandateState::Suspended, _)) => {
-                let message =
-                    "the guest is paused because this node cannot renew its right to run it";
+                let message = "the VM is paused because this node cannot renew its lease";
                 let error = CodedError::new(ErrorCode::NoLease, message);
-                Err(error.with_fix("move the guest when it runs again").into())
+                Err(error.with_fix("migrate the VM after it resumes").into())
             }
             _ => Err(error.into()),
         }

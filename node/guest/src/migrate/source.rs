@@ -97,11 +97,12 @@ pub fn forecast(
     known: &Mutex<ForecastIdentities>,
 ) -> Result<Forecast, CodedError> {
     if !WATCH.contains(&watch) {
-        let text = format!("a forecast watches the guest for 100 ms to 1 h, not {watch:?}");
+        let text =
+            format!("the forecast sampling time must be between 100 ms and 1 h, not {watch:?}");
         return Err(CodedError::new(ErrorCode::Usage, text));
     }
     if request.terms.mode == Some(Mode::Local) {
-        let text = "a forecast is about copying memory, and a move within the host copies none";
+        let text = "cannot forecast a local migration: it does not copy memory";
         return Err(CodedError::new(ErrorCode::Usage, text));
     }
     // The memory that the target has kept of the guest is for the real move.
@@ -129,7 +130,7 @@ fn one_of(reasons: &[CodedError]) -> CodedError {
     let texts: Vec<_> = reasons.iter().map(ToString::to_string).collect();
     CodedError::new(
         code,
-        format!("the target would refuse the guest: {}", texts.join("; ")),
+        format!("the target would reject the VM: {}", texts.join("; ")),
     )
 }
 
@@ -167,7 +168,7 @@ impl Plan {
         // A lazily restored guest has not read all its pages yet, and those cannot be sent.
         guest.complete_memory().map_err(|error| error.coded())?;
         if options.mode == Mode::Local && request.local.is_none() {
-            let text = "a move within the host needs the socket of the guest's process";
+            let text = "a local migration requires the VM process's socket";
             return Err(CodedError::new(ErrorCode::Usage, text));
         }
         let in_cluster = leaver.holder.mandate().is_some();
@@ -189,8 +190,8 @@ impl Plan {
             }
         };
         if memory.pages() > MAX_PAGES {
-            let text = "the VM's memory and local disks add up to 16 TiB or more, the limit of a live migration";
-            let fix = "put its large volumes in a shared pool, from which they are not copied";
+            let text = "the VM's memory and local disks total 16 TiB or more, which is too large for live migration";
+            let fix = "put its large volumes in a shared pool so that they are not copied";
             return Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix));
         }
         let offer = Offer {
@@ -249,20 +250,20 @@ impl Plan {
 
 fn unreachable(error: &dyn std::error::Error) -> CodedError {
     CodedError::from_error(ErrorCode::PeerProtocol, error)
-        .with_fix("check that `godwit receive` waits there, and that it printed this token")
+        .with_fix("check that `godwit receive` is listening there and that it printed this token")
 }
 
 /// The addresses in `to`, separated by commas, or those of the token if `to` is empty.
 fn addresses(to: &str, token: &Token) -> Result<Addresses, CodedError> {
     let unknown = |name: &str, why: &dyn std::fmt::Display| {
-        let text = format!("cannot find the address of target {name:?}: {why}");
+        let text = format!("cannot resolve target {name:?}: {why}");
         CodedError::new(ErrorCode::Usage, text).with_fix("use --to HOST:PORT")
     };
     let mut found = Vec::new();
     for name in to.split(',').filter(|_| !to.is_empty()) {
         let resolved = name.trim().to_socket_addrs();
         let first = resolved.map_err(|error| unknown(name, &error))?.next();
-        found.push(first.ok_or_else(|| unknown(name, &"it has no address"))?);
+        found.push(first.ok_or_else(|| unknown(name, &"no address found"))?);
         if found.len() > Addresses::MAX {
             break;
         }
@@ -270,7 +271,10 @@ fn addresses(to: &str, token: &Token) -> Result<Addresses, CodedError> {
     if to.is_empty() {
         found.extend(token.addresses());
         if found.is_empty() {
-            return Err(unknown(to, &"none was given, and the token has none"));
+            return Err(unknown(
+                to,
+                &"no address was specified, and the token contains none",
+            ));
         }
     }
     Addresses::new(found).map_err(|error| CodedError::from_error(ErrorCode::Usage, &error))

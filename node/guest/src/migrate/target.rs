@@ -148,7 +148,7 @@ pub fn receive_guest(
                 let link = tokio::select! {
                     link = receiver.accept(patience) => link,
                     () = &mut stopped => {
-                        let text = "stopped while waiting for a guest";
+                        let text = "stopped while waiting for an incoming migration";
                         return Err(CodedError::new(ErrorCode::Cancelled, text));
                     }
                 };
@@ -164,12 +164,11 @@ pub fn receive_guest(
                     fault::report_missed(&faults);
                     return Ok(outcome);
                 }
-                tracing::info!("a source has made a forecast; waiting for the guest");
+                tracing::info!("a source completed a forecast; still waiting for the migration");
                 receiver = again;
             }
-            let text = format!(
-                "{MAX_FORECASTS} forecasts were made with the token, and no guest was moved"
-            );
+            let text =
+                format!("the token was used for {MAX_FORECASTS} forecasts without a migration");
             Err(CodedError::new(ErrorCode::PeerProtocol, text))
         });
         if let Ok(Outcome::NeverRan(error)) = &ended {
@@ -191,7 +190,7 @@ pub fn receive_guest(
         Ok(Told::Ended(Err(error))) => Err(error),
         Err(mpsc::RecvError) => Err(CodedError::new(
             ErrorCode::Other,
-            "the thread that takes the guest over ended without a result",
+            "the incoming migration thread exited without a result",
         )),
     }
 }
@@ -348,7 +347,7 @@ fn signalled(signals: Signals, over: Arc<Flag>) -> impl Future<Output = ()> {
 pub(crate) fn all(reasons: &[CodedError]) -> CodedError {
     let code = reasons.first().map_or(ErrorCode::Other, CodedError::code);
     let texts: Vec<_> = reasons.iter().map(ToString::to_string).collect();
-    CodedError::new(code, format!("refused the guest: {}", texts.join("; ")))
+    CodedError::new(code, format!("rejected the VM: {}", texts.join("; ")))
 }
 
 /// Builds the guest in this process.
@@ -372,7 +371,7 @@ impl Host {
             return described.of(&spec);
         }
         let no_such =
-            |id: &str| CodedError::new(ErrorCode::Usage, format!("the guest has no device {id:?}"));
+            |id: &str| CodedError::new(ErrorCode::Usage, format!("the VM has no device {id:?}"));
         for change in &self.here.disks {
             if !spec.move_disk(&change.id, &change.path) {
                 return Err(no_such(&change.id));
@@ -393,15 +392,15 @@ impl Host {
     /// Takes over the memory and taps of a guest of another process of this host.
     fn hand_over(socket: &str) -> Result<InheritedResources, CodedError> {
         let client = Client::connect(Path::new(socket)).map_err(|error| {
-            error.coded().with_fix(
-                "use mode local only within a host, and between processes of the same user",
-            )
+            error
+                .coded()
+                .with_fix("use local mode only between processes of the same user on the same host")
         })?;
         match client.take_over() {
             Ok((inherited, None)) => Ok(inherited),
             Ok((_, Some(_))) => Err(CodedError::new(
                 ErrorCode::PeerProtocol,
-                "the guest is not in the process that the source names",
+                "the VM is not in the process that the source specified",
             )),
             Err(error) => Err(error.coded()),
         }
@@ -427,13 +426,13 @@ impl Host {
         let is_its_own = |by: &MigrationId| described.is_none_or(|guest| guest.left(*by));
         match (offer.mode, &offer.local) {
             (Mode::Local, _) if described.is_some() => {
-                let text = "a guest of a cluster does not move within a host";
+                let text = "local migration is not supported for cluster VMs";
                 Err(CodedError::new(ErrorCode::Refused, text)
                     .with_fix("choose another mode, such as hybrid"))
             }
             (Mode::Local, Some(socket)) => Self::hand_over(socket).map(Some),
             (Mode::Local, None) => {
-                let text = "the source asks for a move within the host but names no socket";
+                let text = "the source requested a local migration but did not specify a socket";
                 Err(CodedError::new(ErrorCode::PeerProtocol, text))
             }
             _ => Ok(offer
@@ -483,7 +482,7 @@ impl TargetHost for Host {
         let memory = MemoryPort::new(&guest);
         if let Some(disks) = Disks::of(&guest).filter(|_| self.takes_disks()) {
             if disks.have_content() {
-                let text = "the file that is to receive a disk of the VM is not empty";
+                let text = "the target file for one of the VM's disks is not empty";
                 let error = CodedError::new(ErrorCode::Disk, text);
                 return Err(vec![error.with_fix("migrate the VM again")]);
             }
@@ -509,7 +508,7 @@ impl TargetHost for Host {
             port
         });
         if let Err(error) = &following {
-            tracing::info!(%error, "post-copy is not possible on this host");
+            tracing::info!(%error, "post-copy is not available on this host");
         }
         Ok(Prepared {
             memory: Arc::new(memory),
@@ -531,7 +530,7 @@ impl TargetHost for Host {
             return Box::new(|_| None);
         };
         if let Err(error) = guest.announce() {
-            tracing::warn!(%error, "cannot announce the guest's new place to its networks");
+            tracing::warn!(%error, "cannot announce the VM's new location on its networks");
         }
         let watch = guest.watch_first_frame();
         Box::new(move |patience| watch.wait(patience))

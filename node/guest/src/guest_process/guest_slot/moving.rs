@@ -45,16 +45,16 @@ impl Migration {
         let (message, fix) = match self {
             Self::None => return Ok(()),
             Self::UnderWay { .. } => (
-                "the guest is being moved",
-                "wait for the end of the migration, or cancel it",
+                "the VM is being migrated",
+                "wait for the migration to complete, or cancel it",
             ),
             Self::Arriving => (
-                "the guest was just moved here, and its memory is still arriving",
-                "wait until all of it has arrived",
+                "the VM was just migrated here, and post-copy is still transferring its memory",
+                "wait for post-copy to complete",
             ),
             Self::GivenAway { .. } => (
-                "the guest was moved away and may run at the target",
-                "check the target; if the guest runs there, stop this process",
+                "the VM was handed over and may be running on the target",
+                "check the target; if the VM is running there, stop this process",
             ),
         };
         Err(CodedError::new(ErrorCode::WrongState, message).with_fix(fix))
@@ -125,7 +125,7 @@ impl GuestSlot {
             && let Err(error) = lease.resume()
         {
             let stuck = CodedError::from_error(ErrorCode::SourceStuck, &error).with_fix(
-                "the guest did not start at the target either; remove the cause and resume it here",
+                "the VM did not start on the target either; fix the cause and resume it here",
             );
             receipt.outcome = Some(Outcome::SourceStuck(stuck));
         }
@@ -135,7 +135,9 @@ impl GuestSlot {
         } else if let (Some(Outcome::Completed), Ok(receipt)) = (&outcome, &mut moved)
             && let Err(error) = keep_memory(&guest, receipt, request)
         {
-            let warning = format!("the guest's memory is not kept for a later move back: {error}");
+            let warning = format!(
+                "cannot retain guest memory for a later migration back to this host: {error}"
+            );
             tracing::warn!("{warning}");
             receipt.warnings.push(warning);
         }
@@ -211,7 +213,7 @@ impl GuestSlot {
         let mut migration = self.migration();
         // At the target, its power-off would count as the guest's own decision to stay off.
         if self.holder().is_terminating() {
-            let text = "the VM is shutting down because its process was told to exit";
+            let text = "the VM is shutting down because its process was asked to exit";
             return Err(CodedError::new(ErrorCode::WrongState, text)
                 .with_fix("migrate it after it has restarted"));
         }
@@ -243,15 +245,15 @@ impl GuestSlot {
     ) -> Result<(), CodedError> {
         let already = |text| CodedError::new(ErrorCode::AlreadyMigrating, text);
         if let Migration::UnderWay { .. } = migration {
-            return Err(already("the guest is being moved already")
-                .with_fix("wait for the end of the migration, or cancel it"));
+            return Err(already("the VM is already being migrated")
+                .with_fix("wait for the migration to complete, or cancel it"));
         }
         let token = request.token.trim().parse::<Token>();
         if token.is_ok_and(|token| self.awaited_as.get() == Some(&token.target)) {
             return Err(already(
-                "the guest is already at the target: the token is from its own process",
+                "the VM is already on the target: the token was issued by its own VM process",
             )
-            .with_fix("use the token of another `godwit receive`"));
+            .with_fix("use a token from a different `godwit receive`"));
         }
         migration.refuse()
     }
@@ -268,9 +270,10 @@ impl GuestSlot {
     /// This process was started without `--chaos`, or a fault is invalid.
     pub fn inject_faults(&self, faults: &[String]) -> Result<(), CodedError> {
         if !self.options.chaos {
-            let text = "the guest process accepts no faults: it was started without --chaos";
-            return Err(CodedError::new(ErrorCode::WrongState, text)
-                .with_fix("start the guest with --chaos"));
+            let text = "fault injection is disabled: the VM process was started without --chaos";
+            return Err(
+                CodedError::new(ErrorCode::WrongState, text).with_fix("start the VM with --chaos")
+            );
         }
         *self.faults() = migrate::fault::plan(faults, Side::Source)?;
         Ok(())
@@ -288,9 +291,9 @@ impl GuestSlot {
                 left_by: Some(left_by),
             } => Some(*left_by),
             _ => {
-                let message = "the guest is not moving to another process of this host";
+                let message = "no local migration is in progress for this VM";
                 return Err(CodedError::new(ErrorCode::WrongState, message)
-                    .with_fix("move it with `godwit migrate --mode local`"));
+                    .with_fix("start one with `godwit migrate --mode local`"));
             }
         };
         let mut inherited = self.with_guest(Guest::inherited)?;

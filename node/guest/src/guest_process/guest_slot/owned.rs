@@ -156,9 +156,9 @@ impl GuestSlot {
         let signals =
             Signals::install().map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
         if !self.is_empty() || self.cluster.awaits.swap(true, Ordering::AcqRel) {
-            let text = "the guest process already has, had, or awaits a guest";
+            let text = "this VM process has already been used for a VM or is waiting for one";
             return Err(CodedError::new(ErrorCode::WrongState, text)
-                .with_fix("use one guest process per guest"));
+                .with_fix("start a separate VM process for each VM"));
         }
         let door = Door {
             listen: listen.into(),
@@ -184,7 +184,7 @@ impl GuestSlot {
             let received =
                 migrate::receive_guest(&machine, &door, here, Faults::default(), signals, invite);
             if let Err(error) = received {
-                tracing::info!(%error, "no guest was moved here");
+                tracing::info!(%error, "incoming migration did not complete");
                 let _ = tell.try_send(Err(error.clone()));
                 machine.end(ExitReason::Failed(error));
             }
@@ -194,7 +194,7 @@ impl GuestSlot {
         told.recv_timeout(LISTENS).unwrap_or_else(|_| {
             Err(CodedError::new(
                 ErrorCode::Other,
-                "the guest process does not listen for the guest that is to be moved here",
+                "the VM process is not listening for the incoming migration",
             ))
         })
     }
@@ -211,9 +211,9 @@ impl GuestSlot {
         {
             let mut leaving = self.cluster.leaving();
             if let Going::UnderWay { .. } = *leaving {
-                let text = "the guest is being moved already";
+                let text = "the VM is already being migrated";
                 return Err(CodedError::new(ErrorCode::AlreadyMigrating, text)
-                    .with_fix("wait for the end of the migration, or cancel it"));
+                    .with_fix("wait for the migration to complete, or cancel it"));
             }
             *leaving = Going::UnderWay {
                 migration,
@@ -259,7 +259,7 @@ fn parting(outcome: Option<&Outcome>) -> Parting {
         Some(Outcome::Refused(reasons)) => Parting::Kept(migrate::all(reasons)),
         None => Parting::Kept(CodedError::new(
             ErrorCode::Other,
-            "the migration ended without an outcome",
+            "the migration finished without reporting a result",
         )),
     }
 }

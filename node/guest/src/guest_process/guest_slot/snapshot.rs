@@ -14,7 +14,7 @@ impl GuestSlot {
     /// # Errors
     /// There is no guest, this process is in a jail, or the VMM's error. Nothing is left at `dir` then.
     pub fn snapshot(&self, dir: &Path) -> Result<SnapshotReport, CodedError> {
-        self.reaches_directories("use `godwit vmm-ctl` of the same version as the guest process")?;
+        self.reaches_directories("run `godwit vmm-ctl` from the same version as the VM process")?;
         self.change(|guest| guest.snapshot(dir))
     }
 
@@ -40,7 +40,7 @@ impl GuestSlot {
         match self.options.in_jail {
             false => Ok(()),
             true => {
-                let text = "the guest process is in a jail and cannot open directories of the host";
+                let text = "the VM process runs in a jail and cannot open host directories";
                 Err(CodedError::new(ErrorCode::InJail, text).with_fix(fix))
             }
         }

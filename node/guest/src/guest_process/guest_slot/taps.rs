@@ -28,7 +28,7 @@ impl Taps {
         });
         let copies = copies.collect::<io::Result<TapQueues>>();
         copies.map(Some).map_err(|error| {
-            CodedError::from_error(ErrorCode::Tap, &error).with_fix("raise the limit on open files")
+            CodedError::from_error(ErrorCode::Tap, &error).with_fix("raise the open file limit")
         })
     }
 
@@ -49,14 +49,14 @@ impl GuestSlot {
     /// There is a guest already, or there are more taps than a guest can have.
     pub fn can_take_taps(&self, taps: &[HandedTap]) -> Result<usize, CodedError> {
         if !self.is_empty() {
-            let text = "the guest process already has, had, or awaits a guest";
+            let text = "this VM process has already been used for a VM or is waiting for one";
             return Err(CodedError::new(ErrorCode::WrongState, text)
-                .with_fix("pass the taps before the guest is created"));
+                .with_fix("pass the tap devices before creating the VM"));
         }
         let few = taps.iter().all(|tap| tap.queues <= MAX_QUEUE_PAIRS);
         if taps.len() > MAX_GUEST_NETWORKS || !few {
             let text = format!(
-                "a guest has at most {MAX_GUEST_NETWORKS} taps of {MAX_QUEUE_PAIRS} queues each"
+                "a VM can have at most {MAX_GUEST_NETWORKS} tap devices with {MAX_QUEUE_PAIRS} queues each"
             );
             return Err(CodedError::new(ErrorCode::ConfigInvalid, text));
         }

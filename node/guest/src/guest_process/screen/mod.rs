@@ -50,19 +50,20 @@ impl Viewers {
         let serve = move || {
             let _place = place;
             if let Err(error) = rfb::serve(&stream, &screen) {
-                tracing::info!(%error, "a viewer of the screen is disconnected");
+                tracing::info!(%error, "VNC client disconnected");
             }
         };
         let spawned = thread::Builder::new().name("screen".into()).spawn(serve);
         spawned.map(drop).map_err(|error| {
-            CodedError::new(ErrorCode::Console, "cannot serve a viewer").with_fix(error.to_string())
+            CodedError::new(ErrorCode::Console, "cannot serve the VNC client")
+                .with_fix(error.to_string())
         })
     }
 }
 
 fn full() -> CodedError {
-    let text = format!("{MOST_VIEWERS} viewers are connected to the guest's screen");
-    CodedError::new(ErrorCode::Console, text).with_fix("close one of them")
+    let text = format!("too many VNC clients: {MOST_VIEWERS} are already connected to this VM");
+    CodedError::new(ErrorCode::Console, text).with_fix("disconnect one of them")
 }
 
 /// A viewer's place among [`MOST_VIEWERS`].

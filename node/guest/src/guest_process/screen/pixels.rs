@@ -157,7 +157,7 @@ impl Zrle {
             let before = self.0.total_in();
             let status = self.0.compress_vec(rest, out, FlushCompress::Sync);
             if status.map_err(io::Error::other)? == Status::BufError {
-                return Err(io::Error::other("the picture cannot be compressed"));
+                return Err(io::Error::other("cannot compress the framebuffer"));
             }
             rest = &rest[(self.0.total_in() - before) as usize..];
             // With room left, everything has been written.

@@ -120,7 +120,7 @@ impl<D: Display> Viewer<'_, D> {
         self.to.write_all(VERSION)?;
         let version: [u8; 12] = self.read()?;
         if !version.starts_with(b"RFB 003.") {
-            return Err(broken("the viewer speaks another protocol"));
+            return Err(broken("the VNC client uses an unsupported protocol"));
         }
         // Version 3.3 leaves the choice to this side.
         let is_old = version < *b"RFB 003.007\n";
@@ -130,7 +130,9 @@ impl<D: Display> Viewer<'_, D> {
             self.to.write_all(&[1, 1])?;
             let [choice] = self.read()?;
             if choice != 1 {
-                return Err(broken("the viewer insists on a password"));
+                return Err(broken(
+                    "the VNC client requested an unsupported authentication method",
+                ));
             }
             if version >= *VERSION {
                 self.to.write_all(&0u32.to_be_bytes())?;
@@ -186,8 +188,9 @@ impl<D: Display> Viewer<'_, D> {
             0 => {
                 let [_, _, _, format @ ..]: [u8; 19] = self.read()?;
                 let format = Format::read(&format);
-                self.format =
-                    format.ok_or_else(|| broken("the viewer wants a table of colours"))?;
+                self.format = format.ok_or_else(|| {
+                    broken("the VNC client requested a color map, which is not supported")
+                })?;
                 // The viewer forgets its picture.
                 self.seen.clear();
             }
@@ -195,7 +198,7 @@ impl<D: Display> Viewer<'_, D> {
                 let [_, high, low]: [u8; 3] = self.read()?;
                 let count = u16::from_be_bytes([high, low]);
                 if count > MOST_ENCODINGS {
-                    return Err(broken("the viewer has too many encodings"));
+                    return Err(broken("the VNC client sent too many encodings"));
                 }
                 let mut encodings = Vec::new();
                 for _ in 0..count {
@@ -231,21 +234,21 @@ impl<D: Display> Viewer<'_, D> {
                 let [_, _, _, length @ ..]: [u8; 7] = self.read()?;
                 let length = u32::from_be_bytes(length);
                 if length > MOST_TEXT {
-                    return Err(broken("the viewer sends too much text"));
+                    return Err(broken("the VNC client sent too much clipboard text"));
                 }
                 io::copy(&mut (&mut self.from).take(length.into()), &mut io::sink())?;
             }
             255 => {
                 let [kind, _, is_pressed, rest @ ..]: [u8; 11] = self.read()?;
                 if kind != 0 {
-                    return Err(broken("the viewer sent an unknown message"));
+                    return Err(broken("the VNC client sent an unknown message"));
                 }
                 let number = |at: usize| {
                     u32::from_be_bytes([rest[at], rest[at + 1], rest[at + 2], rest[at + 3]])
                 };
                 self.key(number(0), Some(number(4)), is_pressed != 0);
             }
-            _ => return Err(broken("the viewer sent an unknown message")),
+            _ => return Err(broken("the VNC client sent an unknown message")),
         }
         Ok(())
     }
@@ -283,7 +286,7 @@ impl<D: Display> Viewer<'_, D> {
         };
         if size != self.size {
             if !self.can(SIZE) {
-                return Err(broken("the picture has another size now; connect again"));
+                return Err(broken("the screen resolution changed; reconnect"));
             }
             let mut update = vec![0, 0, 0, 1];
             put_rectangle(&mut update, [0, 0, size.0, size.1], SIZE);

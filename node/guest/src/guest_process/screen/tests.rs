@@ -269,8 +269,8 @@ fn a_viewer_that_breaks_the_protocol_is_disconnected_with_the_reason() {
     for (message, reason) in [
         (&[77][..], "unknown message"),
         (&[2, 0, 255, 255], "too many encodings"),
-        (&[6, 0, 0, 0, 255, 255, 255, 255], "too much text"),
-        (&[0; 20], "table of colours"),
+        (&[6, 0, 0, 0, 255, 255, 255, 255], "too much clipboard text"),
+        (&[0; 20], "color map"),
     ] {
         let mut viewer = Viewer::connect(&Guest::with(8, 8));
         viewer.size();
