@@ -6,7 +6,7 @@ export LC_ALL=C CARGO_TERM_COLOR=never
 
 libraries=$(cargo tree --locked --package godwit-node --edges normal --target x86_64-unknown-linux-gnu --prefix none \
     --format '{p} {l}' | sed 's/ (\*)$//' | awk '$3 !~ /^\(/ { $1 = $1 "-" substr($2, 2); $2 = ""; print }' | sort -u)
-printf '%s\n' "The program contains these libraries:" "$libraries"
+printf '%s\n' "The binary contains these libraries:" "$libraries"
 
 # The directory of each.
 directories=$(cargo metadata --locked --format-version 1 --filter-platform x86_64-unknown-linux-gnu |

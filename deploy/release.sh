@@ -10,7 +10,7 @@ fail() {
 need() {
     local tool
     for tool; do
-        command -v "${tool%:*}" >/dev/null || fail "there is no ${tool%:*}: install the package ${tool#*:}"
+        command -v "${tool%:*}" >/dev/null || fail "${tool%:*} not found: install the ${tool#*:} package"
     done
 }
 
@@ -21,6 +21,6 @@ workspace_version() {
 
 if [[ -z ${SOURCE_DATE_EPOCH:-} ]]; then
     SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) ||
-        fail "the date of the last commit is not known: set SOURCE_DATE_EPOCH to the seconds since 1970"
+        fail "cannot determine the date of the last commit: set SOURCE_DATE_EPOCH to a Unix timestamp"
 fi
 export SOURCE_DATE_EPOCH

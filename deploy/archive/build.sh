@@ -13,7 +13,7 @@ cd "$(dirname "$0")/../.."
 . deploy/release.sh
 need strip:binutils readelf:binutils
 version=${2:-$(workspace_version)}
-[[ $version =~ ^[0-9A-Za-z.~+-]+$ ]] || fail "$version is not a version"
+[[ $version =~ ^[0-9A-Za-z.~+-]+$ ]] || fail "$version is not a valid version"
 
 if [[ -z $program ]]; then
     target=x86_64-unknown-linux-gnu
@@ -25,11 +25,11 @@ if [[ -z $program ]]; then
     RUSTFLAGS=$flags cargo build --locked --profile dist --target "$target" --package godwit-node --bin godwit >&2
     program=${CARGO_TARGET_DIR:-target}/$target/dist/godwit
 fi
-[[ -x $program ]] || fail "$program is not a program"
+[[ -x $program ]] || fail "$program is not an executable"
 is_static=1
 if readelf --program-headers --wide "$program" | grep -q INTERP; then
     is_static=
-    echo "note: $program is not static, so it runs only where its C library is" >&2
+    echo "note: $program is dynamically linked, so it requires a compatible C library" >&2
 fi
 
 mkdir -p target/archive
@@ -45,7 +45,7 @@ deploy/notices.sh >"$root/LIBRARIES"
 if [[ -n $is_static ]]; then
     # The licence of the C library demands its text, and a way to link the program with another one.
     for text in /usr/share/doc/libc6/copyright /usr/share/common-licenses/LGPL-2.1; do
-        [[ -r $text ]] || fail "there is no $text, which has to be in the archive: build it on Debian or Ubuntu"
+        [[ -r $text ]] || fail "required file $text not found: build the archive on Debian or Ubuntu"
     done
     cat - /usr/share/doc/libc6/copyright /usr/share/common-licenses/LGPL-2.1 >>"$root/LIBRARIES" <<END
 

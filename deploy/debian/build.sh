@@ -10,10 +10,10 @@ export LC_ALL=C TZ=UTC
 program=$(realpath -m "${1:-$(dirname "$0")/../../target/release/godwit}")
 cd "$(dirname "$0")/../.."
 . deploy/release.sh
-[[ -x $program ]] || fail "$program is not a program: build it with \`cargo build --release\`, or name another"
+[[ -x $program ]] || fail "$program is not an executable: build it with \`cargo build --release\`, or specify another binary"
 need dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev strip:binutils
 version=${2:-$(workspace_version)}
-dpkg --validate-version "$version" || fail "$version is not the version of a package"
+dpkg --validate-version "$version" || fail "$version is not a valid package version"
 
 mkdir -p target/debian
 work=$(mktemp -d target/debian/build.XXXXXX)

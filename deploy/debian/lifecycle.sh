@@ -60,7 +60,7 @@ until_ "the VM runs after the reboot" runs
 [[ $(guest_process) != "$guest" ]] || fail "the VM was not shut down with the host"
 
 if apt remove godwit; then fail "the package was removed from below a guest"; fi
-told 'guests run on this machine: web'
+told 'VMs are running on this host: web'
 dpkg --status godwit | grep -q '^Status: .* installed$' || fail "a refused removal has left a broken package"
 ready || fail "a refused removal has ended the daemon"
 
@@ -69,7 +69,7 @@ apt remove godwit || fail "the package cannot be removed"
 [[ ! -e /usr/bin/godwit && ! -e /run/godwit.pid ]] || fail "the program is left"
 
 apt purge godwit || fail "the package cannot be purged"
-told '/var/lib/godwit stays'
+told '/var/lib/godwit was kept'
 [[ -e /var/lib/godwit/replica ]] || fail "a node with disks was deleted"
 
 apt install /packages/new.deb || fail "the package cannot be installed again"

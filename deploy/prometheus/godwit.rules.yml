@@ -52,14 +52,14 @@ groups:
           severity: critical
         annotations:
           summary: Node {{ $labels.instance }} is running without a lease.
-          description: It starts no VMs, and VMs that may fail over are paused. Check its connection to the leader, and `journalctl -u godwit` on the host.
+          description: It starts no VMs, and its HA VMs are paused. Check its connection to the leader, and `journalctl -u godwit` on the host.
 
       - alert: GodwitLeaseLate
         expr: increase(godwit_lease_late_renewals_total[10m]) > 2
         labels:
           severity: warning
         annotations:
-          summary: Node {{ $labels.instance }} renews its lease late.
+          summary: Node {{ $labels.instance }} is renewing its lease late.
           description: If the lease expires, its HA VMs fail over. The cause is a stall of the network, the host or a voter's disk. `godwit cluster settings --leases default` allows more time than fast leases.
 
       - alert: GodwitStoreFailed
@@ -102,7 +102,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: VM {{ $labels.guest }} waits for memory from the source of its migration.
+          summary: VM {{ $labels.guest }} is waiting for memory from its migration source.
           description: Restore the link to the source node, which `godwit vm show {{ $labels.guest }}` names. If that node is gone for good, `godwit node remove --force` restarts the VM.
 
       - alert: GodwitNoRoomForNodeLoss

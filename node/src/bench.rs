@@ -173,7 +173,7 @@ fn run_until_steady(machine: &GuestSlot) -> Result<(), CodedError> {
         }
         if line.starts_with("error ") {
             let text = format!(
-                "the test guest refuses its command line: {}",
+                "the test guest rejected its command line: {}",
                 line.trim_end()
             );
             return Err(CodedError::new(ErrorCode::Usage, text));

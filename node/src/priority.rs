@@ -19,7 +19,7 @@ pub(crate) fn first() {
     if getpriority_process(None) == Ok(USUAL)
         && let Err(error) = setpriority_process(None, DAEMON)
     {
-        tracing::debug!(%error, "cannot raise the daemon's priority; it runs at the usual one");
+        tracing::debug!(%error, "cannot raise the daemon's priority; running at normal priority");
     }
     if let Err(error) = raise_session() {
         tracing::debug!(%error, "cannot raise the priority of the daemon's session");
@@ -45,7 +45,7 @@ pub(crate) fn usual() {
     if getpriority_process(None).is_ok_and(|nice| nice < USUAL)
         && let Err(error) = setpriority_process(None, USUAL)
     {
-        tracing::debug!(%error, "cannot reset a VM process to the usual priority; it keeps the daemon's");
+        tracing::debug!(%error, "cannot reset a VM process to normal priority; it keeps the daemon's priority");
     }
 }
 

@@ -122,6 +122,8 @@ impl fmt::Display for Measured {
                     least,
                     most,
                 } = spread;
+                // The row's name is also its JSON key, which stays.
+                let name = if name == "blackout" { "downtime" } else { name };
                 writeln!(
                     f,
                     "{name:<10} {median:>10.2} {least:>10.2} {most:>10.2}  {unit}"
@@ -135,7 +137,7 @@ impl fmt::Display for Measured {
 /// One trip in one line.
 pub(super) fn line(receipt: &Receipt) -> String {
     format!(
-        "downtime {:.2} ms, {:.0} ms in total, {:.1} MiB sent",
+        "downtime {:.2} ms, {:.0} ms total, {:.1} MiB sent",
         receipt
             .blackout
             .map_or(0.0, |blackout| blackout.total.as_secs_f64() * 1e3),

@@ -116,7 +116,7 @@ impl BenchMigrate {
             to: self.to.join(","),
             token: self.token.read()?,
             asked_by: std::env::var("USER").unwrap_or_default(),
-            why: "a measurement".into(),
+            why: "benchmark".into(),
             terms: self.terms.told(),
             ..MigrateRequest::default()
         };

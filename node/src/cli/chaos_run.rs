@@ -311,7 +311,7 @@ fn renderer(path: &Path) -> Result<fn(&Report) -> String, CodedError> {
         _ => {
             let text = format!("--report {}: unknown format", path.display());
             Err(CodedError::new(ErrorCode::Usage, text)
-                .with_fix("end the name with .html, .json or .xml"))
+                .with_fix("use a file name ending in .html, .json or .xml"))
         }
     }
 }
@@ -324,7 +324,7 @@ fn read(path: &Path) -> Result<Scenario, CodedError> {
         return Err(file_error(
             "cannot read",
             path,
-            &"a scenario has at most 16 MiB",
+            &"the scenario exceeds the 16 MiB limit",
         ));
     }
     let parsed = text.parse();

@@ -131,10 +131,10 @@ impl NodeArgs {
         }
         if self.listen.ip().is_unspecified() {
             return Err(CodedError::new(ErrorCode::Usage, unreachable())
-                .with_fix("give the address of an interface, or --advertise"));
+                .with_fix("specify an interface address, or use --advertise"));
         }
         if self.listen.port() == 0 {
-            let fix = "give a port, such as 7400";
+            let fix = "specify a port, such as 7400";
             if !makes_cluster {
                 return Err(CodedError::new(ErrorCode::Usage, unreachable()).with_fix(fix));
             }
@@ -151,7 +151,7 @@ impl NodeArgs {
             return Ok(data);
         }
         if Credentials::exist(&data.identity()) {
-            let text = format!("{} already has a node", self.data_dir.display());
+            let text = format!("{} already contains a node", self.data_dir.display());
             return Err(CodedError::new(ErrorCode::AlreadyExists, text)
                 .with_fix("start it with `godwit node`, or use another directory"));
         }
@@ -200,7 +200,7 @@ impl Init {
             .save(&data.identity(), Some(&authority))
             .map_err(|error| error.coded())?;
         eprintln!(
-            "created cluster {}; this machine is its first node, {}",
+            "created cluster {}; this host is its first node, {}",
             self.cluster_name, config.name
         );
         self.node.say_how_to_go_on();
@@ -236,7 +236,7 @@ impl Token {
             tokens.issue(authority.certificate(), lifetime, vec![config.address()])
         });
         println!("{}", issued.map_err(|error| error.coded())?.to_text());
-        eprintln!("on the joining machine, run\n  godwit cluster join - --listen ADDRESS:PORT");
+        eprintln!("on the joining host, run\n  godwit cluster join - --listen ADDRESS:PORT");
         Ok(())
     }
 }
@@ -280,7 +280,7 @@ impl Join {
         Credentials::joined(joined, key)
             .save(&data.identity(), None)
             .map_err(|error| error.coded())?;
-        eprintln!("this machine can join as node {}", config.name);
+        eprintln!("this host can join as node {}", config.name);
         self.node.say_how_to_go_on();
         Ok(())
     }

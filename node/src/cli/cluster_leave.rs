@@ -76,10 +76,10 @@ impl Leave {
         let path = format!("/v1/nodes/{}?stale=true", segment(name));
         let guests = session.fetch::<Node>(&path).map(|node| node.guests);
         let left = match guests {
-            Ok(0) => "leaving the list of nodes".into(),
+            Ok(0) => "removing the node from the cluster".into(),
             Ok(guests) => format!("VMs left on node {name}: {guests}"),
             // The node is no longer in the list.
-            Err(_) => "giving up its vote".into(),
+            Err(_) => "removing the node from Raft membership".into(),
         };
         match held_up {
             Some(reason) => format!("{left} ({reason})"),

@@ -21,7 +21,7 @@ pub(super) struct SettingsArgs {
     #[arg(long, value_name = "NAME")]
     cluster_name: Option<String>,
     /// Scheduling strategy for choosing among the eligible nodes
-    #[arg(long, value_enum, value_name = "HOW")]
+    #[arg(long, value_enum, value_name = "STRATEGY")]
     strategy: Option<StrategyArg>,
     /// CPU overcommit ratio: vCPUs per host CPU, such as 4 or 1.5
     #[arg(long, value_name = "RATIO")]
@@ -153,7 +153,7 @@ fn facts(settings: &Settings) -> String {
         Strategy::Pack => "pack: the fullest node that fits the VM",
         Strategy::Spread => "spread: the emptiest node that fits the VM",
         Strategy::Balanced => {
-            "balanced: of the emptiest nodes, the one that is then used most evenly"
+            "balanced: among the emptiest nodes, the one with the most even resource usage after placement"
         }
     };
     let baseline = settings.cpu_baseline.as_ref();
@@ -184,7 +184,7 @@ fn facts(settings: &Settings) -> String {
             ),
         )
         .add(
-            "node loss",
+            "failover",
             match settings.keep_room_for_node_loss {
                 true => {
                     "failover capacity is reserved (N+1): requests that would use it are rejected"

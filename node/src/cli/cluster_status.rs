@@ -32,12 +32,12 @@ impl Status {
 fn facts(status: &ClusterStatus) -> String {
     let leader = match &status.leader {
         Some(leader) => format!("{}, term {}", leader.name, status.term),
-        None => format!("none known, term {}", status.term),
+        None => format!("unknown, term {}", status.term),
     };
     let majority = match (status.quorum, &status.fault) {
         (true, _) => "reachable",
-        (false, None) => "NOT reachable: nothing can be changed, reads need --stale",
-        (false, Some(_)) => "not known to this node: ask another",
+        (false, None) => "NOT reachable: changes are rejected, and reads require --stale",
+        (false, Some(_)) => "unknown to this node: query another node",
     };
     let changing = match status.voters_changing {
         true => " (changing)",
@@ -55,16 +55,16 @@ fn facts(status: &ClusterStatus) -> String {
             format!("{} (version {})", status.node.name, status.version),
         )
         .add("leader", leader)
-        .add("majority", majority)
+        .add("quorum", majority)
         .add("voters", voters.join(", ") + changing)
         .add("learners", names(&status.learners, ", "))
         .add("revision", status.revision.to_string())
         .add("nodes", counts(&status.nodes))
         .add("not joined", not_joined(&status.admitted))
         .add("without kvm", without_kvm(status).unwrap_or_default())
-        .add("guests", counts(&status.guests))
+        .add("vms", counts(&status.guests))
         .add("migrations", format!("{} in progress", status.migrations))
-        .add("node loss", node_loss(status));
+        .add("failover", node_loss(status));
     let facts = match &status.fault {
         Some(fault) => facts.add("FAULT", fault),
         None => facts,
@@ -73,13 +73,13 @@ fn facts(status: &ClusterStatus) -> String {
         Standing::Invited => "not admitted yet",
         Standing::Member => return facts.to_string(),
         Standing::Leaving => "leaving",
-        Standing::Left => "has left",
+        Standing::Left => "left",
         Standing::Removed => "NOT a member: it was removed",
     };
-    let facts = facts.add("standing", standing);
+    let facts = facts.add("membership", standing);
     let label = match status.standing {
-        Standing::Leaving => "held up by",
-        _ => "because",
+        Standing::Leaving => "blocked by",
+        _ => "reason",
     };
     facts
         .add(label, status.held_up.as_deref().unwrap_or(""))
@@ -107,10 +107,9 @@ pub(super) fn without_kvm(status: &ClusterStatus) -> Option<String> {
     let shown = names(&nodes[..nodes.len().min(MAX_SHOWN)], ", ");
     let others = match nodes.len().saturating_sub(MAX_SHOWN) {
         0 => String::new(),
-        others => format!(" and {others} others"),
+        others => format!(" and {others} more"),
     };
-    (!nodes.is_empty())
-        .then(|| format!("{shown}{others}: VMs there run on the much slower emulator"))
+    (!nodes.is_empty()).then(|| format!("{shown}{others}: VMs run on the much slower emulator"))
 }
 
 /// Machines that were admitted and have not joined: the first few, one per line.
@@ -124,7 +123,7 @@ fn not_joined(admitted: &[Admitted]) -> String {
     });
     let mut lines: Vec<String> = shown.collect();
     if let Some(others) = admitted.len().checked_sub(MAX_SHOWN + 1) {
-        lines.push(format!("and {} others: -o json lists them", others + 1));
+        lines.push(format!("and {} more (see -o json)", others + 1));
     }
     lines.join("\n")
 }

@@ -28,7 +28,10 @@ impl Confirm {
         let read = io::stdin().lock().read_line(&mut answer);
         match read.is_ok() && is_yes(&answer) {
             true => Ok(()),
-            false => Err(CodedError::new(ErrorCode::Cancelled, "nothing was changed")),
+            false => Err(CodedError::new(
+                ErrorCode::Cancelled,
+                "canceled; nothing was changed",
+            )),
         }
     }
 }

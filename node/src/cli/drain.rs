@@ -130,7 +130,7 @@ impl Drain {
             // The drain may be that of a command that was interrupted: this one then goes on watching it.
             Err(error) if error.code() == ErrorCode::InUse => match drained_by(session, name) {
                 Ok(operation) => {
-                    let text = format!("node {name} is being drained already");
+                    let text = format!("node {name} is already being drained");
                     session.output.say(&text);
                     let operation = format!("/v1/operations/{}", segment(&operation));
                     session.client.get(&operation)?
@@ -250,7 +250,7 @@ fn left_of(node: &Node, drain: Option<&Operation>) -> String {
         let (guest, target) = (&departure.guest.name, &departure.target.name);
         let (planned, reason) = (&departure.planned.name, &departure.reason);
         text.push_str(&format!(
-            "\n  {guest} goes to {target}, not {planned}: {reason}"
+            "\n  {guest} migrates to {target} instead of {planned}: {reason}"
         ));
     }
     for reason in held_up_by(drain) {
@@ -264,7 +264,7 @@ pub(super) fn held_up_by(drain: Option<&Operation>) -> impl Iterator<Item = Stri
     let blockers = drain.into_iter().flat_map(|drain| &drain.blockers);
     blockers.map(|blocker| {
         let error = CodedError::from(blocker.failure.clone());
-        format!("{} stays: {error}", blocker.guest.name)
+        format!("{} cannot migrate: {error}", blocker.guest.name)
     })
 }
 
@@ -275,7 +275,7 @@ fn plan_text(plan: &DrainPlan) -> String {
         0 => String::new(),
         _ => {
             let mut table = Table::new(&[
-                "GUEST", "MEMORY", "GOES TO", "TIME", "BLACKOUT", "RISK", "WHY",
+                "VM", "MEMORY", "TARGET", "TIME", "DOWNTIME", "RISK", "REASON",
             ]);
             for step in &plan.steps {
                 table.row(step_row(step));
@@ -285,21 +285,27 @@ fn plan_text(plan: &DrainPlan) -> String {
     };
     for blocked in &plan.blocked {
         let error = CodedError::from(blocked.failure.clone());
-        text.push_str(&format!("{} would stay: {error}\n", blocked.guest.name));
+        text.push_str(&format!(
+            "{} would not migrate: {error}\n",
+            blocked.guest.name
+        ));
     }
     match plan.total_ms {
         Some(total) if !plan.steps.is_empty() => {
-            text.push_str(&format!("together about {}\n", span(total)));
+            text.push_str(&format!("estimated total time: {}\n", span(total)));
         }
         None => text.push_str("no time estimates until a VM in this cluster has migrated\n"),
         Some(_) => {}
     }
     if plan.steps.len() + plan.blocked.len() > 0 {
-        text.push_str(&format!("while it is empty: {}\n", survival(&plan.after)));
+        text.push_str(&format!(
+            "failover after the drain: {}\n",
+            survival(&plan.after)
+        ));
     }
     if let Some(refused) = &plan.refused {
         let error = CodedError::from(refused.clone());
-        text.push_str(&format!("refused without --force: {error}\n"));
+        text.push_str(&format!("rejected without --force: {error}\n"));
     }
     text
 }
@@ -309,9 +315,9 @@ fn step_row(step: &DrainStep) -> Vec<String> {
     let about = |ms: Option<f64>| ms.map_or_else(|| "-".into(), |ms| format!("~{}", span(ms)));
     let risk = match forecast {
         None => "-".into(),
-        Some(one) if one.ending == "post-copy" => "needs both nodes for a while".into(),
-        Some(one) if one.ending == "time-up" => "writes faster than the link carries".into(),
-        Some(one) if one.throttle_percent > 0 => format!("slowed by {} %", one.throttle_percent),
+        Some(one) if one.ending == "post-copy" => "post-copy: temporarily needs both nodes".into(),
+        Some(one) if one.ending == "time-up" => "dirty rate exceeds link bandwidth".into(),
+        Some(one) if one.throttle_percent > 0 => format!("throttled by {} %", one.throttle_percent),
         Some(_) => "none".into(),
     };
     vec![
@@ -356,7 +362,7 @@ pub(super) fn survival(survival: &Survival) -> String {
         more => format!(" and {more} more"),
     };
     format!(
-        "if {} failed, there would be NO capacity for {}{more}: {} of memory short",
+        "if {} failed, there would be NO capacity for {}{more}: short by {} of memory",
         worst.name,
         names(&survival.homeless[..shown], ", "),
         bytes(survival.missing_bytes),
@@ -397,7 +403,7 @@ impl BringBack {
             }
             let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
             if is_over && home == called {
-                return session.done(&now, &format!("node {name} has its VMs back: {home}"));
+                return session.done(&now, &format!("VMs restored to node {name}: {home}"));
             }
             if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
                 let text = format!(
@@ -447,7 +453,7 @@ mod tests {
         };
         assert_eq!(
             survival(&loss),
-            "if n1 failed, there would be NO capacity for web, db: 8 GiB of memory short"
+            "if n1 failed, there would be NO capacity for web, db: short by 8 GiB of memory"
         );
     }
 }

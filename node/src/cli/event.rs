@@ -64,7 +64,7 @@ fn watch(session: &mut Session, from: Option<u64>, changes: bool) -> Result<(), 
                 deleted,
             } => {
                 let id = object.id.unwrap_or_default();
-                let what = if deleted { "is gone" } else { "changed" };
+                let what = if deleted { "deleted" } else { "changed" };
                 print(&format!("{revision}  {} {id} {what}", object.kind))
             }
             WatchLine::Heartbeat { .. } => Ok(()),

@@ -133,9 +133,12 @@ fn choose(items: &[Named], kind: Kind, typed: &str, by_name: bool) -> Result<Str
             let named = found.iter().take(MAX_TOLD);
             let named = named.map(|item| format!("{} ({})", item.name, item.id));
             let mut text = format!(
-                "{typed:?} can be any of {} {}s: {}",
+                "{typed:?} is ambiguous; it matches {} {}s: {}",
                 found.len(),
-                kind.name(),
+                match kind {
+                    Kind::Guest => "VM",
+                    _ => kind.name(),
+                },
                 named.collect::<Vec<_>>().join(", ")
             );
             if found.len() > MAX_TOLD {

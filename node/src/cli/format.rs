@@ -63,7 +63,7 @@ fn yaml<T: Serialize>(document: &T) -> String {
 #[derive(Args, Clone, Copy, Debug)]
 pub(super) struct FormatArgs {
     /// Output format for results and messages
-    #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table)]
+    #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
     output: Format,
     /// Same as -o json
     #[arg(long, conflicts_with = "output")]

@@ -19,7 +19,7 @@ impl FromStr for Group {
             .args(["--", "group", text])
             .stdin(Stdio::null())
             .output()
-            .map_err(|error| format!("cannot run getent: {error}; use the group's number"))?;
+            .map_err(|error| format!("cannot run getent: {error}; use the numeric group ID"))?;
         let line = String::from_utf8_lossy(&asked.stdout);
         let number = line
             .split(':')
@@ -27,7 +27,7 @@ impl FromStr for Group {
             .and_then(|number| number.parse().ok());
         number
             .map(Self)
-            .ok_or_else(|| format!("there is no such group; create it with `groupadd {text}`"))
+            .ok_or_else(|| format!("group not found; create it with `groupadd {text}`"))
     }
 }
 
@@ -41,7 +41,7 @@ mod tests {
         assert_eq!("root".parse(), Ok(Group(0)));
         for none in ["", "no-such-group-here", "--version", "-1"] {
             let error = none.parse::<Group>().unwrap_err();
-            assert!(error.contains("no such group"), "{error}");
+            assert!(error.contains("group not found"), "{error}");
         }
     }
 }

@@ -58,10 +58,10 @@ pub(super) struct GuestArgs {
     #[arg(long, value_name = "NAME", default_value = "guest")]
     name: String,
     /// Backend of the first serial port: stdio, null, file:PATH or socket:PATH
-    #[arg(long, value_name = "END", default_value = "stdio")]
+    #[arg(long, value_name = "BACKEND", default_value = "stdio")]
     serial: SerialArg,
     /// Add a virtio console with this backend: stdio, null, file:PATH or socket:PATH
-    #[arg(long, value_name = "END")]
+    #[arg(long, value_name = "BACKEND")]
     console: Option<SerialArg>,
     /// Omit the virtio entropy device
     #[arg(long)]
@@ -248,7 +248,7 @@ impl FromStr for NetArg {
                 ("id", id) => net.id = Some(id.into()),
                 ("mac", mac) => net.mac = Some(parse_mac(mac)?),
                 ("queues", count) => {
-                    let bad = |_| format!("{count:?} is not a number of queues");
+                    let bad = |_| format!("{count:?} is not a valid queue count");
                     net.queues = count.parse().map_err(bad)?;
                 }
                 ("offload", "on") => net.offload = true,
@@ -261,7 +261,7 @@ impl FromStr for NetArg {
             }
         }
         match net.tap.is_empty() {
-            true => Err("the tap is missing; write tap=NAME".into()),
+            true => Err("the TAP device is missing; use tap=NAME".into()),
             false => Ok(net),
         }
     }
@@ -275,7 +275,9 @@ fn parse_mac(text: &str) -> Result<[u8; 6], String> {
     let bytes: Option<Vec<u8>> = text.split(':').map(byte).collect();
     bytes
         .and_then(|bytes| bytes.try_into().ok())
-        .ok_or_else(|| format!("{text:?} is not a MAC address; write it as in 52:54:00:12:34:56"))
+        .ok_or_else(|| {
+            format!("{text:?} is not a valid MAC address; use the form 52:54:00:12:34:56")
+        })
 }
 
 /// Splits at single commas; `,,` stands for a comma in the text.

@@ -26,13 +26,13 @@ pub(super) struct Image {
 enum ImageError {
     #[error("cannot read the image {path}")]
     Read { path: String, source: io::Error },
-    #[error("the image {path} has {image} bytes, but the volume size is {volume}")]
+    #[error("the image {path} is {image} bytes, but the volume size is {volume}")]
     Larger {
         path: String,
         image: u64,
         volume: u64,
     },
-    #[error("cannot write the image into {pool}")]
+    #[error("cannot write the image to {pool}")]
     Write { pool: String, source: io::Error },
     #[error("volume {volume} was used before its image was complete")]
     Used { volume: String },
@@ -43,7 +43,7 @@ impl ImageError {
         let error = CodedError::from_error(ErrorCode::Disk, self);
         match self {
             Self::Read { .. } => error.with_fix("check the path and its permissions"),
-            Self::Larger { image, .. } => error.with_fix(format!("give it --size {image} or more")),
+            Self::Larger { image, .. } => error.with_fix(format!("use --size {image} or larger")),
             Self::Write { .. } => {
                 error.with_fix("check that the directory has free space and is writable")
             }
@@ -135,7 +135,7 @@ fn copy(
         if copied < at - data {
             let error = io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the image became shorter while it was copied",
+                "the image was truncated during the copy",
             );
             return Err(read(error));
         }

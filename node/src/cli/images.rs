@@ -94,7 +94,7 @@ impl ImageArgs {
             }
             ImageCommand::Import { from, name, .. } => import(session, from, name.as_deref()),
             ImageCommand::List => {
-                let columns = ["NAME", "SIZE", "HOME", "AGE"];
+                let columns = ["NAME", "SIZE", "NODE", "AGE"];
                 session.list("/v1/images", &columns, |image: &Image| {
                     vec![
                         image.name.clone(),
@@ -113,7 +113,7 @@ impl ImageArgs {
                         .add("id", &image.id)
                         .add("size", bytes(image.size_bytes))
                         .add("sha256", &image.sha256)
-                        .add("home", &image.home.name)
+                        .add("node", &image.home.name)
                         .add("age", age(image.created));
                     facts.to_string()
                 })
@@ -135,14 +135,14 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
             "curl -L {} | godwit image import - --name {name}",
             shell::word(from)
         );
-        return Err(usage("images are not downloaded by this command", fix));
+        return Err(usage("this command does not download images", fix));
     }
     let name = match (name, guessed) {
         (Some(name), _) => name.to_owned(),
         (None, Some(guessed)) if from != "-" => guessed,
         _ => {
             let text = "cannot derive an image name from the file name";
-            return Err(usage(text, "give it one with --name".into()));
+            return Err(usage(text, "specify one with --name".into()));
         }
     };
     // Checked before the image is read, which can take long.
@@ -150,7 +150,7 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
     let same: Result<Image, _> = session.fetch(&format!("/v1/images/{}", segment(&name)));
     match same {
         Ok(taken) if taken.name == name => {
-            let text = format!("the name {name:?} is taken by image {}", taken.id);
+            let text = format!("the name {name:?} is already used by image {}", taken.id);
             let error = CodedError::new(ErrorCode::AlreadyExists, text);
             return Err(error.with_fix("choose another name with --name"));
         }
@@ -183,7 +183,7 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
 
 fn told(startup: Startup) -> &'static str {
     match startup {
-        Startup::Firmware => "its VMs boot with UEFI firmware, from the package ovmf",
+        Startup::Firmware => "its VMs boot with UEFI firmware, from the ovmf package",
         Startup::Nothing => {
             "no VM can boot from it: it has neither a readable Linux kernel nor a UEFI boot loader"
         }
@@ -204,7 +204,7 @@ impl Opened {
         let (source, mut file) = if from == "-" {
             if std::io::stdin().is_terminal() {
                 let text = "standard input is a terminal";
-                let fix = "pipe the image into this command, or name its file";
+                let fix = "pipe the image into this command, or specify a file";
                 return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
             }
             // The formats of images have to be read from several places.

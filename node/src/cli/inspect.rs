@@ -21,7 +21,7 @@ pub(super) struct Inspect {
     /// Snapshot directory
     dir: PathBuf,
     /// Output format
-    #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table)]
+    #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
     output: Format,
 }
 

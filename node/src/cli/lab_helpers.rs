@@ -37,7 +37,7 @@ pub(super) struct LabFreeze {
 impl LabFreeze {
     pub(super) fn execute(&self) -> ExitCode {
         let time = Duration::from_millis(self.milliseconds.into());
-        let what = "cannot freeze the daemon, which needs root";
+        let what = "cannot freeze the daemon (requires root)";
         exit_code(what, freeze::hold(&self.socket, time))
     }
 }

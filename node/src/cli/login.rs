@@ -71,7 +71,7 @@ impl Login {
 fn unreadable(path: &Path, error: &dyn std::fmt::Display) -> CodedError {
     let text = format!("cannot read a password from {}: {error}", path.display());
     CodedError::new(ErrorCode::Usage, text)
-        .with_fix("name a file with the password on its first line")
+        .with_fix("specify a file with the password on its first line")
 }
 
 fn first_line(from: impl Read, path: &Path) -> Result<String, CodedError> {
@@ -98,12 +98,12 @@ fn typed() -> Result<String, CodedError> {
         let _ = write!(io::stderr(), "{question}: ");
         let line = hidden(&mut io::stdin().lock()).map_err(failed);
         let _ = write!(io::stderr(), "\r\n");
-        line?.ok_or_else(|| usage("no password was typed"))
+        line?.ok_or_else(|| usage("no password was entered"))
     };
     let password = ask("password for the guest user")?;
     match ask("repeat the password")? == password {
         true => Ok(password),
-        false => Err(usage("the two passwords differ").with_fix("try again")),
+        false => Err(usage("the passwords do not match").with_fix("try again")),
     }
 }
 

@@ -27,8 +27,7 @@ impl ManPages {
                     self.directory.display()
                 );
                 let error = CodedError::new(ErrorCode::Other, text);
-                Output::default()
-                    .fail(&error.with_fix("name a directory that exists and can be written"))
+                Output::default().fail(&error.with_fix("specify an existing, writable directory"))
             }
         }
     }

@@ -159,7 +159,7 @@ fn lost(error: &ClientError) -> CodedError {
     match error {
         ClientError::Connection(error) => CodedError::new(
             ErrorCode::Unconfirmed,
-            format!("the VM's process was lost during the migration: {error}"),
+            format!("lost the connection to the VM process during the migration: {error}"),
         )
         .with_fix("check whether the VM is running on the target before you start it anywhere"),
         other => other.coded(),
@@ -243,7 +243,7 @@ pub(super) fn summary(receipt: &Value) -> String {
         bytes => format!(" and {:.0} MiB of disks", bytes / 1048576.0),
     };
     format!(
-        "{outcome} in {:.1} ms, downtime {blackout:.2} ms, {} rounds, {:.1} MiB on the wire of {:.0} MiB of memory{disks}",
+        "{outcome} in {:.1} ms, downtime {blackout:.2} ms, {} rounds, {:.1} MiB sent for {:.0} MiB of memory{disks}",
         number(receipt, "total_ms"),
         number(receipt, "rounds_total"),
         bytes / 1048576.0,

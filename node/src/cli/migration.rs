@@ -81,7 +81,7 @@ impl MigrationArgs {
 }
 
 fn list(session: &mut Session) -> Result<(), CodedError> {
-    let columns = ["NAME", "GUEST", "FROM", "TO", "PHASE", "AGE", "WHY NOT"];
+    let columns = ["NAME", "VM", "FROM", "TO", "PHASE", "AGE", "ERROR"];
     session.list("/v1/migrations", &columns, |migration: &Migration| {
         let failure = migration.failure.as_ref();
         vec![

@@ -140,7 +140,7 @@ impl NodeArgs {
                 let node = node.find(session, Purpose::Use)?;
                 let path = node.path("/uncordon");
                 let changed = session.client.change::<()>(&Method::POST, &path, None)?;
-                session.done(&changed, &format!("node {} accepts VMs", node.name))
+                session.done(&changed, &format!("node {} is uncordoned", node.name))
             }
             Command::Set {
                 node,
@@ -164,7 +164,7 @@ impl NodeArgs {
                 }
                 confirm.ask(&match force {
                     true => format!(
-                        "Remove node {} and restart its VMs elsewhere? The machine must be off, and stay off.",
+                        "Remove node {} and restart its VMs elsewhere? The host must be powered off and must stay off.",
                         node.name
                     ),
                     false => format!("Remove node {}? It cannot rejoin with the same ID.", node.name),
@@ -229,12 +229,12 @@ fn list(session: &mut Session) -> Result<(), CodedError> {
         "NAME",
         "STATE",
         "PLACEMENT",
-        "GUESTS",
+        "VMS",
         "VCPUS",
         "MEMORY",
         "ADDRESS",
         "AGE",
-        "PROCESSOR",
+        "ACCEL",
     ];
     session.list("/v1/nodes", &columns, |node: &Node| {
         vec![
@@ -273,7 +273,7 @@ fn uses(usage: &NodeUsage) -> String {
 fn jail(usage: &NodeUsage) -> String {
     match usage.jail_lacks.as_deref() {
         None => String::new(),
-        Some([]) => "whole".into(),
+        Some([]) => "complete".into(),
         Some(lacks) => format!("incomplete:\n{}", lacks.join("\n")),
     }
 }
@@ -289,11 +289,11 @@ fn placement(node: &Node) -> String {
 
 fn facts(node: &Node, drain: Option<&Operation>) -> String {
     let lease = node.lease.map(|lease| {
-        let held = if lease.held { "held" } else { "lapsed" };
+        let held = if lease.held { "held" } else { "expired" };
         let seconds = |ms: u32| f64::from(ms) / 1e3;
         let (duration, renew) = (seconds(lease.duration_ms), seconds(lease.renew_ms));
         format!(
-            "{held}, {duration} s, renewed every {renew} s, number {}",
+            "{held}, {duration} s, renewed every {renew} s, incarnation {}",
             lease.incarnation
         )
     });
@@ -303,22 +303,25 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("state", node.state.name())
         .add("lease", lease.unwrap_or_default())
         .add("placement", placement(node))
-        .add("held up", held_up_by(drain).collect::<Vec<_>>().join("\n"))
+        .add("blocked", held_up_by(drain).collect::<Vec<_>>().join("\n"))
         .add("address", &node.address)
         .add("certificate", &node.certificate)
         .add(
-            "guests",
+            "vms",
             match node.serves {
                 0 => node.guests.to_string(),
-                serves => format!("{}, and memory of {serves} that migrated away", node.guests),
+                serves => format!(
+                    "{}, plus {serves} migrated away with memory still on this node",
+                    node.guests
+                ),
             },
         )
         .add(
             "vcpus",
-            format!("{} on {} processors", node.used_vcpus, node.cpus),
+            format!("{} on {} CPUs", node.used_vcpus, node.cpus),
         )
         .add("memory", memory(node))
-        .add("uses", node.usage.as_ref().map_or_else(String::new, uses))
+        .add("usage", node.usage.as_ref().map_or_else(String::new, uses))
         .add("jail", node.usage.as_ref().map_or_else(String::new, jail))
         .add(
             "cpu",
@@ -327,7 +330,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
                 None => node.cpu_vendor.clone(),
             },
         )
-        .add("processor", node.processor.name())
+        .add("accel", node.processor.name())
         .add("domain", &node.failure_domain)
         .add("pools", names(&node.pools, ", "))
         .add("networks", names(&node.networks, ", "))

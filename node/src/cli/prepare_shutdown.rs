@@ -61,7 +61,7 @@ impl PrepareShutdown {
         session.client.wait_for_answers(RESPONSE_TIMEOUT);
         let status = local_status(session, &data)?;
         self.confirm
-            .ask("Migrate or shut down all VMs of this host?")?;
+            .ask("Migrate or shut down all VMs on this host?")?;
 
         // From here on, no failure may keep the VMs from being shut down.
         let shutdown = Shutdown::begin(&data);
@@ -139,7 +139,7 @@ impl PrepareShutdown {
                     grace.as_secs()
                 ),
                 Outcome::Suspended => format!(
-                    "warning: VM {name} was forced off: it has failover, and was paused because this node has no quorum or \
+                    "warning: VM {name} was forced off: it is an HA VM and was paused because this node has no quorum or \
                      no daemon"
                 ),
                 Outcome::Failed(error) => format!("warning: cannot shut down VM {name}: {error}"),
@@ -160,11 +160,12 @@ fn local_status(
 ) -> Result<Option<ClusterStatus>, CodedError> {
     let other_node = || {
         let text = format!(
-            "this command works only with the local daemon of {}",
+            "this command works only with the local daemon for {}",
             data.path().display()
         );
-        CodedError::new(ErrorCode::Usage, text)
-            .with_fix("run it on the host that shuts down, with its node's --data-dir and --socket")
+        CodedError::new(ErrorCode::Usage, text).with_fix(
+            "run it on the host that is shutting down, with its node's --data-dir and --socket",
+        )
     };
     if !session.client.is_on_this_machine() {
         return Err(other_node());
@@ -221,7 +222,7 @@ fn summarize(session: &Session, outcomes: &[(String, Outcome)]) -> Result<(), Co
     if !failed.is_empty() {
         let text = format!("these VMs may still be running: {}", failed.join(", "));
         return Err(CodedError::new(ErrorCode::Other, text)
-            .with_fix("see guest.log in their directories below the node's `guests`"));
+            .with_fix("see guest.log in their subdirectories of the node's `guests` directory"));
     }
     let line = format!(
         "the host can shut down; VMs shut down: {}, forced off: {}",

@@ -16,6 +16,6 @@ pub(super) fn keep() {
         maximum: most,
     };
     if let Err(error) = setrlimit(Resource::Core, limit) {
-        eprintln!("godwit: cannot turn off core dumps: {error}");
+        eprintln!("godwit: cannot disable core dumps: {error}");
     }
 }

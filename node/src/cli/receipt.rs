@@ -10,7 +10,7 @@ use godwit_system::size::bytes;
 pub(super) fn progress(progress: &Value) -> String {
     let left = match progress.get("eta_ms").and_then(Value::as_f64) {
         Some(eta) if progress["eta_late"] == true => format!(", more than {:.1} s", eta / 1e3),
-        Some(eta) => format!(", {:.1} s to go", eta / 1e3),
+        Some(eta) => format!(", {:.1} s remaining", eta / 1e3),
         None => String::new(),
     };
     line(progress) + &left
@@ -21,11 +21,11 @@ pub(super) fn receipt(receipt: &Value) -> String {
     let blackout = receipt.get("blackout").filter(|b| b.is_object()).map(|blackout| {
         let ms = |key| number(blackout, key);
         let outside = match blackout.get("outside_ms").and_then(Value::as_f64) {
-            Some(outside) => format!("; {outside:.2} ms to its first frame"),
+            Some(outside) => format!("; {outside:.2} ms until the first network frame"),
             None => String::new(),
         };
         format!(
-            "{:.2} ms: pause {:.2}, last pages {:.2}, state {:.2}, wire {:.2}, resume {:.2}{outside}",
+            "{:.2} ms: pause {:.2}, last pages {:.2}, state {:.2}, network {:.2}, resume {:.2}{outside}",
             ms("total_ms"),
             ms("pause_ms"),
             ms("last_pages_ms"),
@@ -52,12 +52,12 @@ pub(super) fn receipt(receipt: &Value) -> String {
         text => text.into(),
     };
     let facts = Facts::default()
-        .add("receipt", summary(receipt))
-        .add("guest", known("name"))
+        .add("result", summary(receipt))
+        .add("vm", known("name"))
         .add("mode", known("mode"))
-        .add("asked by", known("asked_by"))
-        .add("because", known("why"))
-        .add("blackout", blackout.unwrap_or_default())
+        .add("requested by", known("asked_by"))
+        .add("reason", known("why"))
+        .add("downtime", blackout.unwrap_or_default())
         .add("sent", sent.collect::<Vec<_>>().join(", "))
         .add(
             "throttle",
@@ -83,7 +83,7 @@ mod tests {
             text.starts_with("copying round 2, 100 MiB left, 1 MiB/s"),
             "{text}"
         );
-        assert!(text.ends_with("2.5 s to go"), "{text}");
+        assert!(text.ends_with("2.5 s remaining"), "{text}");
         assert!(text.contains("dirty 50 MiB/s"), "{text}");
         let first = progress(&json!({"phase": "copying", "round": 1}));
         assert!(!first.contains("dirty"), "not known yet: {first}");
@@ -105,6 +105,6 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
-        assert!(receipt(&json!({})).starts_with("receipt"));
+        assert!(receipt(&json!({})).starts_with("result"));
     }
 }

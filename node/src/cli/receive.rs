@@ -32,7 +32,7 @@ Examples:
 See `godwit --help` for exit codes.";
 
 /// The consequence for guests that come here, where they would run on the software processor.
-const IN_SOFTWARE: &str = "; a VM that has seen a CPU beyond x86-64-v2 is rejected";
+const IN_SOFTWARE: &str = "; VMs whose CPU model exceeds x86-64-v2 are rejected";
 /// The most addresses of this host that its user is shown to choose from.
 const MOST_CHOICES: usize = 8;
 
@@ -67,7 +67,7 @@ pub(super) struct Receive {
     #[arg(long = "net", value_name = "ID=TAP")]
     nets: Vec<Assignment>,
     /// Override the serial port backend: stdio, null, file:PATH or socket:PATH
-    #[arg(long, value_name = "END")]
+    #[arg(long, value_name = "BACKEND")]
     serial: Option<SerialArg>,
     /// Accept the VM even if it may need more memory than is free on this host
     #[arg(long)]
@@ -178,12 +178,16 @@ impl Receive {
         let is_known = choices.is_empty();
         let bound = at.to_string();
         self.write_token(if is_known { &to } else { &bound }, token);
-        eprintln!("godwit: {what} --to {to} --token -\nwhich asks for this token\n  {token}");
+        eprintln!(
+            "godwit: {what} --to {to} --token -\nand enter this token when prompted\n  {token}"
+        );
         if !is_known {
             let choices = choices.iter().take(MOST_CHOICES);
             let choices: Vec<_> = choices.map(ToString::to_string).collect();
             let choices = choices.join(", ");
-            eprintln!("HOST is the address of this host that the source reaches, one of {choices}");
+            eprintln!(
+                "replace HOST with an address of this host that the source can reach: {choices}"
+            );
         }
     }
 

@@ -135,7 +135,7 @@ pub(super) fn pool_for(session: &mut Session, named: Option<&str>) -> Result<Poo
     match (pools.pop(), names.len()) {
         (Some(pool), 1) => Ok(pool),
         (None, _) => {
-            let text = "the cluster has no pool for volumes";
+            let text = "the cluster has no storage pool";
             Err(CodedError::new(ErrorCode::NotFound, text)
                 .with_fix("create one in the nodes' data directories: godwit pool create default"))
         }
@@ -144,7 +144,7 @@ pub(super) fn pool_for(session: &mut Session, named: Option<&str>) -> Result<Poo
                 "the cluster has several pools, and none is named {DEFAULT}: {}",
                 names.join(", ")
             );
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("name one with --pool"))
+            Err(CodedError::new(ErrorCode::Usage, text).with_fix("specify one with --pool"))
         }
     }
 }

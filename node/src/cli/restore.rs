@@ -65,10 +65,10 @@ pub(super) struct RestoreArgs {
     #[arg(long = "net", value_name = "ID=TAP")]
     nets: Vec<Assignment>,
     /// Override the serial port backend: stdio, null, file:PATH or socket:PATH
-    #[arg(long, value_name = "END")]
+    #[arg(long, value_name = "BACKEND")]
     serial: Option<SerialArg>,
     /// Override the virtio console backend: stdio, null, file:PATH or socket:PATH
-    #[arg(long, value_name = "END")]
+    #[arg(long, value_name = "BACKEND")]
     console: Option<SerialArg>,
 }
 

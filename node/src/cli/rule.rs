@@ -115,7 +115,7 @@ impl RuleArgs {
         self.reach.run(|session| match &self.command {
             Command::Create(rule) => create(session, "rule", &rule.name, &rule.request()),
             Command::List => {
-                let columns = ["NAME", "GUESTS", "RULE", "STRENGTH", "AGE"];
+                let columns = ["NAME", "VMS", "RULE", "STRENGTH", "AGE"];
                 session.list("/v1/rules", &columns, |rule: &Rule| {
                     let kind = match &rule.rule {
                         RuleKind::NodeAffinity { nodes } => format!("on {}", labels(nodes)),

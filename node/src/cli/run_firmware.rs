@@ -55,7 +55,7 @@ impl FirmwareArgs {
         spec.boot.kernel = in_file(text(&path)?);
         for (index, path) in self.cdroms.iter().enumerate() {
             File::open(path).map_err(|error| {
-                let text = format!("cannot open the CD image {path}: {error}");
+                let text = format!("cannot open the ISO image {path}: {error}");
                 CodedError::new(ErrorCode::Disk, text)
                     .with_fix("check the path and its permissions")
             })?;

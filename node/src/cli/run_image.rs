@@ -101,7 +101,7 @@ impl ImageArgs {
                     || self.disk_size.is_some();
                 return match is_alone {
                     true => Err(no_image(
-                        "--ssh-key, --user-data, --disk-size, --hostname and --password need an image",
+                        "--ssh-key, --user-data, --disk-size, --hostname and --password require an image",
                     )),
                     false => Ok(None),
                 };
@@ -188,9 +188,13 @@ impl ImageArgs {
             .is_some_and(|size| info.virtual_size > Some(size.0))
         {
             let size = info.virtual_size.unwrap_or_default();
-            let text = format!("{}: its disk has {}", image.display(), bytes(size));
+            let text = format!(
+                "{}: the image's virtual size is {}",
+                image.display(),
+                bytes(size)
+            );
             return Err(CodedError::new(ErrorCode::Disk, text)
-                .with_fix(format!("give it --disk-size {size} or more, or none")));
+                .with_fix(format!("use --disk-size {size} or larger, or omit it")));
         }
         let limits = Limits {
             disk_bytes: LARGEST,
@@ -229,7 +233,7 @@ impl ImageArgs {
             let key = read(path)?;
             let key = godwit_system::encoding::decode(&key);
             let key = key.map_err(|error| {
-                let text = format!("{} is not a public key: {error}", path.display());
+                let text = format!("{} is not a valid public key: {error}", path.display());
                 CodedError::new(ErrorCode::ConfigInvalid, text)
             });
             Ok(key?.into_owned())
@@ -284,7 +288,7 @@ fn kept_seed(keep: &Path, volume: &[u8]) -> Result<(File, String), CodedError> {
     });
     let file = written.map_err(|error| {
         let text = format!("cannot write {}: {error}", path.display());
-        CodedError::new(ErrorCode::Disk, text).with_fix("check that its directory can be written")
+        CodedError::new(ErrorCode::Disk, text).with_fix("check that its directory is writable")
     })?;
     Ok((file, text(&path)?))
 }
@@ -301,7 +305,7 @@ fn scratch() -> Result<File, CodedError> {
     let folder = scratch_folder();
     tempfile::tempfile_in(&folder).map_err(|error| {
         let text = format!("cannot create a file in {}: {error}", folder.display());
-        CodedError::new(ErrorCode::Disk, text).with_fix("name another directory in TMPDIR")
+        CodedError::new(ErrorCode::Disk, text).with_fix("set TMPDIR to another directory")
     })
 }
 
@@ -317,7 +321,7 @@ fn no_image(why: &str) -> CodedError {
 
 pub(super) fn text(path: &Path) -> Result<String, CodedError> {
     path.to_str().map(str::to_owned).ok_or_else(|| {
-        let text = format!("the path {} is not UTF-8", path.display());
+        let text = format!("the path {} is not valid UTF-8", path.display());
         CodedError::new(ErrorCode::Usage, text).with_fix("choose another path")
     })
 }

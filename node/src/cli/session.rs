@@ -46,7 +46,7 @@ pub(super) struct Reach {
     #[arg(long, value_name = "FILE", global = true)]
     identity: Option<PathBuf>,
     /// Output format
-    #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table, global = true)]
+    #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t = Format::Table, global = true)]
     output: Format,
     /// Read this node's local state, which may be out of date; works without quorum
     #[arg(long, global = true)]
@@ -115,7 +115,7 @@ impl Reach {
             return Ok(Endpoint::Socket(self.path()));
         };
         let identity = self.identity().ok_or_else(|| {
-            let text = format!("{api} accepts only clients that have a certificate");
+            let text = format!("{api} requires a client certificate");
             CodedError::new(ErrorCode::Usage, text)
                 .with_fix("use --identity with a file from `godwit cluster client` on a node")
         })?;

@@ -38,7 +38,7 @@ pub(super) struct Terms {
     throttle_max: Option<u8>,
     /// Page compression: auto, off, or a zstd level from -5 to 3; other levels from -7 to 19 are clamped to that range
     /// [default: auto]
-    #[arg(long, value_name = "HOW", allow_hyphen_values = true)]
+    #[arg(long, value_name = "LEVEL", allow_hyphen_values = true)]
     compression: Option<CompressionArg>,
     /// Compare all memory while the VM is paused, and keep the VM on the source if any page differs
     #[arg(long)]

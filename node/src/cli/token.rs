@@ -53,7 +53,7 @@ pub(super) fn read(given: Option<&str>, file: Option<&Path>) -> Result<String, C
             }
             let go_on = || {
                 if is_typed {
-                    eprintln!("the token is incomplete; paste the rest of it, or nothing:");
+                    eprintln!("the token is incomplete; paste the rest, or press Enter:");
                 }
             };
             told(find(io::stdin().lock(), go_on), "standard input")
@@ -141,10 +141,10 @@ impl Wrapped {
 fn told(found: io::Result<Option<String>>, place: &str) -> Result<String, CodedError> {
     let text = match found {
         Ok(Some(token)) => return Ok(token),
-        Ok(None) => format!("there is no token in {place}"),
+        Ok(None) => format!("no token found in {place}"),
         Err(error) => format!("cannot read a token from {place}: {error}"),
     };
-    let fix = "give the text that begins with \"godwit1_\" or \"godwit-join1_\", exactly as it was printed";
+    let fix = "use the text that begins with \"godwit1_\" or \"godwit-join1_\", exactly as it was printed";
     Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix))
 }
 
@@ -182,7 +182,7 @@ mod tests {
             format!("\u{feff}{token}\r\n"),
             format!(
                 "godwit: waiting for a VM; migrate one here with\n  godwit migrate --token -\n\
-                 which asks for this token\n  {token}\n"
+                 and enter this token when prompted\n  {token}\n"
             ),
             format!("Use `{token}`, please."),
         ] {

@@ -49,8 +49,7 @@ impl Ui {
             let dashboard = Dashboard::bind(self.port.unwrap_or(0), connect).await?;
             let address = dashboard.address();
             let text = format!(
-                "The dashboard of cluster {} is at\n  {address}\nThe link admits one \
-                 browser. Press Ctrl-C to stop.",
+                "The dashboard for cluster {} is at\n  {address}\nThe link works in one browser only. Press Ctrl-C to stop.",
                 cluster.name
             );
             session.done(&json!({"address": address}), &text)?;

@@ -115,7 +115,7 @@ enum Command {
 #[derive(Args, Clone, Debug)]
 pub(super) struct Name {
     /// VM name or ID
-    #[arg(value_name = "GUEST")]
+    #[arg(value_name = "VM")]
     pub(super) name: String,
 }
 
@@ -239,8 +239,8 @@ fn state(guest: &Guest) -> String {
         None => guest.state.name(),
     };
     match guest.intent {
-        Intent::Stopped if guest.node.is_some() => format!("{state}, to be stopped"),
-        _ if guest.moving.is_some() => format!("{state}, moving"),
+        Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
+        _ if guest.moving.is_some() => format!("{state}, migrating"),
         _ => state.into(),
     }
 }
@@ -269,7 +269,7 @@ fn facts(guest: &Guest) -> String {
     let failure = guest.failure.clone().map(CodedError::from);
     let disks = guest.disks.iter().map(|disk| {
         let mode = match (disk.cdrom, disk.read_only) {
-            (true, _) => ", a CD",
+            (true, _) => ", CD-ROM",
             (false, true) => ", read-only",
             (false, false) => "",
         };
@@ -311,9 +311,9 @@ fn facts(guest: &Guest) -> String {
                 .map_or_else(String::new, |epoch| epoch.to_string()),
         )
         .add("vcpus", format!("{} ({})", guest.vcpus, sign(&guest.cpu)))
-        .add("vcpus on", guest.processor.map_or("", Processor::name))
+        .add("accel", guest.processor.map_or("", Processor::name))
         .add("memory", bytes(guest.memory_bytes))
-        .add("uses", guest.usage.as_ref().map_or_else(String::new, uses))
+        .add("usage", guest.usage.as_ref().map_or_else(String::new, uses))
         .add("firmware", firmware.map_or("", shown_firmware))
         .add("kernel", kernel)
         .add("initrd", boot.initrd.as_deref().unwrap_or(""))
@@ -329,7 +329,7 @@ fn facts(guest: &Guest) -> String {
 
 fn shown_firmware(firmware: &str) -> &str {
     match Firmware::from(firmware) {
-        Firmware::Installed => "UEFI, as installed on its node",
+        Firmware::Installed => "UEFI (installed on the node)",
         Firmware::File(_) => firmware,
     }
 }
@@ -338,25 +338,25 @@ fn shown_firmware(firmware: &str) -> &str {
 fn uses(usage: &GuestUsage) -> String {
     let mut parts = Vec::new();
     if let Some(permille) = usage.processor_permille {
-        parts.push(format!("{:.2} processors", f64::from(permille) / 1e3));
+        parts.push(format!("{:.2} CPUs", f64::from(permille) / 1e3));
     }
     parts.push(format!("{} of memory", bytes(usage.resident_bytes)));
     if let Some(rate) = usage.dirty_bytes_per_second {
-        parts.push(format!("writes {}/s of it", bytes(rate)));
+        parts.push(format!("dirty rate {}/s", bytes(rate)));
     }
     parts.join(", ")
 }
 
 /// The nodes and their reasons, as a table.
 pub(super) fn explained(explanation: &Explanation) -> String {
-    let mut table = Table::new(&["NODE", "VERDICT", "LOAD", "WHY"]);
+    let mut table = Table::new(&["NODE", "VERDICT", "LOAD", "REASON"]);
     for node in &explanation.nodes {
         table.row(vec![
             node.name.clone(),
             match node.verdict {
                 VerdictKind::Chosen => "chosen".into(),
                 VerdictKind::Fits => "fits".into(),
-                VerdictKind::Rejected => "cannot".into(),
+                VerdictKind::Rejected => "rejected".into(),
             },
             node.score.map_or_else(String::new, |score| {
                 format!("{:.1} %", f64::from(score.load_permille) / 10.0)
@@ -373,7 +373,7 @@ pub(super) fn explained(explanation: &Explanation) -> String {
     };
     text.push_str(&table.to_string());
     for remedy in &explanation.remedies {
-        text.push_str(&format!("would help: {remedy}\n"));
+        text.push_str(&format!("suggestion: {remedy}\n"));
     }
     text
 }
@@ -464,7 +464,7 @@ fn wait_for(
                 state(&guest)
             );
             let error = CodedError::new(ErrorCode::Busy, message);
-            return Err(error.with_fix("the change continues; see `godwit vm show`"));
+            return Err(error.with_fix("the operation continues; see `godwit vm show`"));
         }
         std::thread::sleep(LOOK_EVERY);
     }

@@ -97,7 +97,7 @@ impl Vmm {
         if self.own_session {
             rustix::process::setsid().map_err(|error| {
                 CodedError::from_error(ErrorCode::Other, &error)
-                    .with_fix("leave out --own-session when a shell starts the process as a job")
+                    .with_fix("omit --own-session when a shell starts the process as a job")
             })?;
         }
         let socket = Socket::bind(&self.socket).map_err(|error| error.coded())?;
@@ -183,7 +183,7 @@ fn shut_down_guest(machine: &GuestSlot) {
     machine.holder().set_terminating();
     machine.cancel_migration();
     let seconds = grace::DEFAULT.as_secs();
-    tracing::info!("received a signal to exit; the VM has {seconds} s to shut down");
+    tracing::info!("received a termination signal; the VM has {seconds} s to shut down");
     let deadline = Instant::now() + grace::DEFAULT;
     // A guest that is still booting misses the first press.
     while Instant::now() < deadline && machine.press_power_button().is_ok() {

@@ -72,7 +72,7 @@ enum Request {
     /// Show the VM's counters
     Stats {
         /// Output format
-        #[arg(short, long, value_enum, value_name = "HOW", default_value_t = Format::Table)]
+        #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
         output: Format,
     },
     /// Attach stdin and stdout to a console until it closes

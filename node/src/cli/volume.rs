@@ -138,7 +138,7 @@ impl VolumeArgs {
 }
 
 fn list(session: &mut Session) -> Result<(), CodedError> {
-    let columns = ["NAME", "POOL", "NODE", "SIZE", "GUEST", "AGE"];
+    let columns = ["NAME", "POOL", "NODE", "SIZE", "VM", "AGE"];
     let name = |named: &Option<Named>| {
         let name = named.as_ref().map(|named| named.name.clone());
         name.unwrap_or_default()
@@ -206,7 +206,7 @@ fn import(
         let node = request.node.get_or_insert_with(|| here.id.clone());
         if *node != here.id && *node != here.name {
             let text = format!(
-                "{} can be copied to node {node} only on that machine",
+                "{} can be copied to node {node} only from that host",
                 from.display()
             );
             let fix = "run this command there";
@@ -223,7 +223,7 @@ fn import(
     check_volume_name(&name)?;
     let same: Result<Volume, _> = session.fetch(&format!("/v1/volumes/{}", segment(&name)));
     if let Ok(taken) = same {
-        let text = format!("the name {name:?} is taken by volume {}", taken.id);
+        let text = format!("the name {name:?} is already used by volume {}", taken.id);
         return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix("choose another name"));
     }
     let mut stderr = std::io::stderr();
@@ -267,7 +267,7 @@ fn import(
 /// The cluster according to the node of this machine.
 fn status_here(session: &mut Session) -> Result<ClusterStatus, CodedError> {
     if !session.client.is_on_this_machine() {
-        let text = "an image can be copied only on a machine that is a node";
+        let text = "an image can be copied only on a cluster node";
         let fix = "run this command on a node, without --api";
         return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
     }
@@ -321,7 +321,7 @@ fn await_removal(
         };
         let by = match left.node {
             Some(node) => format!("node {}", node.name),
-            None => format!("a node that reaches pool {}", left.pool.name),
+            None => format!("a node with access to pool {}", left.pool.name),
         };
         if began.elapsed() >= longest {
             let text = format!("{by} has not yet removed the image of volume {name}");

@@ -110,7 +110,7 @@ impl Foreground {
         if let Some(snapshot) = self.snapshot.take()
             && snapshot.join().is_err()
         {
-            tracing::error!("the thread that writes snapshots panicked");
+            tracing::error!("the snapshot thread panicked");
         }
         // Tells the clients that the guest has ended.
         drop(server);
@@ -134,7 +134,7 @@ impl Foreground {
         let terminal = RawTerminal::enter(&self.input.stdin).map_err(failed)?;
         self.input.is_terminal = terminal.is_some();
         if self.input.is_terminal {
-            self.output.say("Ctrl-A x to leave, Ctrl-A h for help");
+            self.output.say("Ctrl-A x to exit, Ctrl-A h for help");
         }
         Ok(terminal)
     }
@@ -218,13 +218,10 @@ impl Foreground {
             .as_ref()
             .is_some_and(|thread| !thread.is_finished())
         {
-            return self.output.say("a snapshot is being written already");
+            return self.output.say("a snapshot is already in progress");
         }
         let Some(parent) = self.snapshot_dir.clone() else {
-            let error = CodedError::new(
-                ErrorCode::SnapshotWrite,
-                "no directory is set for snapshots",
-            );
+            let error = CodedError::new(ErrorCode::SnapshotWrite, "no snapshot directory is set");
             return self
                 .output
                 .error(&error.with_fix("start the VM with --snapshot-dir DIR"));
@@ -295,7 +292,7 @@ fn snapshot_into(
         .find(|dir| dir.symlink_metadata().is_err());
     let dir = free.ok_or_else(|| {
         let message = format!(
-            "the snapshot directory {} is full, with {MAX_SNAPSHOTS} snapshots",
+            "the snapshot directory {} has reached the limit of {MAX_SNAPSHOTS} snapshots",
             parent.display()
         );
         CodedError::new(ErrorCode::SnapshotWrite, message).with_fix("remove some of them")

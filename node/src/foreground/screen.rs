@@ -31,7 +31,7 @@ pub(crate) fn bind(port: Option<u16>) -> Result<OwnPort, CodedError> {
             ErrorCode::Usage,
             format!("cannot listen on port {port}: {error}"),
         )
-        .with_fix("choose another port, or 0 for any free one")
+        .with_fix("choose another port, or 0 for any free port")
     })
 }
 
@@ -39,7 +39,7 @@ pub(crate) fn bind(port: Option<u16>) -> Result<OwnPort, CodedError> {
 pub(crate) fn serve(port: OwnPort, machine: Arc<GuestSlot>, output: Output) -> io::Result<()> {
     let address = port.address();
     output.say(&format!(
-        "the VM's screen: vncviewer {}::{}",
+        "VNC console: vncviewer {}::{}",
         address.ip(),
         address.port()
     ));
@@ -50,10 +50,10 @@ pub(crate) fn serve(port: OwnPort, machine: Arc<GuestSlot>, output: Output) -> i
                     // The calls for both kinds of sockets are the same.
                     let viewer = UnixStream::from(OwnedFd::from(viewer));
                     if let Err(error) = machine.attach(ConsoleKind::Screen, viewer) {
-                        tracing::warn!(%error, "a viewer cannot see the screen");
+                        tracing::warn!(%error, "cannot serve a VNC viewer");
                     }
                 }
-                Ok(None) => tracing::warn!("refused a viewer of another user"),
+                Ok(None) => tracing::warn!("rejected a VNC connection from another user"),
                 Err(_) => thread::sleep(AGAIN),
             }
         }

@@ -140,18 +140,20 @@ impl Endpoint {
 
 /// Host and port in `https://HOST:PORT`, or what to write in its place.
 fn address(url: &str) -> Result<String, String> {
-    let form = "write https://HOST:PORT";
+    let form = "use https://HOST:PORT";
     let url = url.trim();
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let address = rest.strip_suffix('/').unwrap_or(rest);
     match address::of_other(address) {
         Ok(address) if address.is_empty() => Err(form.into()),
         Ok(address) if scheme.eq_ignore_ascii_case("https") => Ok(address),
-        Ok(address) => Err(format!("write https://{address}")),
-        Err(fix) => Err(match fix.strip_prefix("write ") {
-            Some(meant) if !meant.contains(' ') => format!("write https://{meant}"),
-            _ => form.into(),
-        }),
+        Ok(address) => Err(format!("use https://{address}")),
+        Err(fix) => Err(
+            match fix.strip_prefix("write ").or(fix.strip_prefix("use ")) {
+                Some(meant) if !meant.contains(' ') => format!("use https://{meant}"),
+                _ => form.into(),
+            },
+        ),
     }
 }
 
@@ -178,11 +180,11 @@ fn of_tls(error: &(dyn Error + 'static)) -> Option<rustls::Error> {
 pub(super) fn fix(error: &rustls::Error) -> &'static str {
     match error {
         rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            "the node reports that the client's certificate has expired, or is not valid yet: check \
+            "the node reports that the client certificate has expired or is not yet valid: check \
              both clocks, or create a new identity with `godwit cluster client` on a node"
         }
         rustls::Error::AlertReceived(_) => {
-            "the node refuses the client's certificate: create an identity of its cluster with `godwit \
+            "the node rejected the client certificate: create an identity for its cluster with `godwit \
              cluster client` on a node"
         }
         rustls::Error::InvalidCertificate(_) => {
@@ -206,14 +208,14 @@ mod tests {
             assert_eq!(address(url).unwrap(), found, "{url}");
         }
         for (url, fix) in [
-            ("http://node-1:7443", "write https://node-1:7443"),
-            ("node-1:7443", "write https://node-1:7443"),
-            ("https://node-1:7443/v1", "write https://node-1:7443"),
-            ("https://node-1", "write https://node-1:PORT"),
-            ("https://:7443", "write https://HOST:PORT"),
-            ("https://a@b:1", "write https://HOST:PORT"),
-            ("https://node-1:99999", "write https://HOST:PORT"),
-            ("", "write https://HOST:PORT"),
+            ("http://node-1:7443", "use https://node-1:7443"),
+            ("node-1:7443", "use https://node-1:7443"),
+            ("https://node-1:7443/v1", "use https://node-1:7443"),
+            ("https://node-1", "use https://node-1:PORT"),
+            ("https://:7443", "use https://HOST:PORT"),
+            ("https://a@b:1", "use https://HOST:PORT"),
+            ("https://node-1:99999", "use https://HOST:PORT"),
+            ("", "use https://HOST:PORT"),
         ] {
             assert_eq!(address(url).unwrap_err(), fix, "{url}");
         }

@@ -61,7 +61,7 @@ struct Reply {
 /// Why there is no response.
 #[derive(Debug, thiserror::Error)]
 enum SendError {
-    #[error("cannot reach a daemon at {at}")]
+    #[error("cannot connect to the daemon at {at}")]
     Connect {
         at: String,
         #[source]
@@ -75,9 +75,9 @@ enum SendError {
         #[source]
         source: rustls::Error,
     },
-    #[error("the connection to the daemon broke")]
+    #[error("lost the connection to the daemon")]
     Broke(#[source] hyper::Error),
-    #[error("the daemon did not respond in time")]
+    #[error("timed out waiting for the daemon")]
     TimedOut,
     #[error("the daemon's response is too long")]
     Body(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -106,13 +106,12 @@ impl SendError {
             }
             Self::Refused { source, .. } => error.with_fix(endpoint::fix(source)),
             Self::Connect { at, .. } if at.starts_with("https") => error.with_fix(
-                "check that the node runs, serves the API there (--listen-api), and can be reached \
-                 over TCP",
+                "check that the node is running, serves the API on that address (--listen-api), and is reachable over TCP",
             ),
             Self::Connect { .. } => error
-                .with_fix("start `godwit node`, or name its socket with --socket or GODWIT_SOCKET"),
-            Self::Broke(_) => error.with_fix("check that the daemon runs, then try again"),
-            Self::TimedOut => error.with_fix("check whether the change was made, then try again"),
+                .with_fix("start `godwit node`, or specify its socket with --socket or GODWIT_SOCKET"),
+            Self::Broke(_) => error.with_fix("check that the daemon is running, then try again"),
+            Self::TimedOut => error.with_fix("check whether the change was applied, then try again"),
             _ => error,
         }
     }
@@ -230,7 +229,7 @@ impl Client {
                     return Err(CodedError::new(ErrorCode::PeerProtocol, message));
                 }
             }
-            let message = "the daemon ended the watch";
+            let message = "the daemon closed the watch stream";
             Err(CodedError::new(ErrorCode::NoDaemon, message).with_fix("run the command again"))
         })
     }
@@ -299,11 +298,13 @@ impl Client {
 fn in_doubt(error: CodedError) -> CodedError {
     let mut doubt = CodedError::new(
         error.code(),
-        "the connection to the daemon was lost during a change, which may have been made",
+        "the connection to the daemon was lost during a change, which may have been applied",
     );
     doubt.causes.push(error.message);
     doubt.causes.extend(error.causes);
-    doubt.with_fix("check that the daemon runs and whether the change was made before trying again")
+    doubt.with_fix(
+        "check that the daemon is running and whether the change was applied before trying again",
+    )
 }
 
 /// Whether the cluster has no leader or the machine no daemon. Both are usually over soon.
@@ -379,7 +380,7 @@ fn refused(reply: &Reply) -> CodedError {
         Err(_) => CodedError::new(
             ErrorCode::PeerProtocol,
             format!(
-                "the daemon refused the request with status {} and gave no reason",
+                "the daemon rejected the request with status {} and gave no reason",
                 reply.status
             ),
         ),
@@ -398,7 +399,7 @@ pub(super) fn read<T: DeserializeOwned>(document: Value) -> Result<T, CodedError
 fn not_understood(error: &serde_json::Error) -> CodedError {
     let mut coded = CodedError::new(
         ErrorCode::PeerProtocol,
-        "cannot understand the daemon's response",
+        "cannot parse the daemon's response",
     );
     coded.causes.push(error.to_string());
     coded.with_fix("use the same version of godwit as the daemon")
@@ -495,7 +496,7 @@ mod tests {
         let error = client.change::<()>(&Method::POST, path, None).unwrap_err();
         server.join().unwrap();
         assert_eq!(error.code(), ErrorCode::NoDaemon);
-        assert!(error.message.contains("may have been made"), "{error}");
+        assert!(error.message.contains("may have been applied"), "{error}");
     }
 
     #[test]

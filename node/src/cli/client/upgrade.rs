@@ -90,7 +90,7 @@ async fn carry<S: tokio::io::AsyncRead + tokio::io::AsyncWrite>(
     if escapes {
         let _ = writeln!(
             io::stderr(),
-            "godwit: press Ctrl-A x to leave the console; the VM keeps running"
+            "godwit: press Ctrl-A x to detach from the console; the VM keeps running"
         );
     }
     let mut asked_to_end = watch_signals().map_err(failed)?;

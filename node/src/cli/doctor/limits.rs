@@ -40,13 +40,16 @@ fn open_files(limits: &str, is_daemon: bool) -> Option<Finding> {
     Some(match most < ENOUGH_FILES {
         true => {
             let text = format!(
-                "{whose} may have {most} open files: too few for hundreds of VMs or clients"
+                "{whose} is limited to {most} open files: too few for hundreds of VMs or clients"
             );
             Finding::note("open files", text).with_fix(
                 "set LimitNOFILE=1048576 in the systemd unit, or run `ulimit -n 1048576` before `godwit node`",
             )
         }
-        false => Finding::ok("open files", format!("{whose} may have {most} open files")),
+        false => Finding::ok(
+            "open files",
+            format!("{whose} is limited to {most} open files"),
+        ),
     })
 }
 

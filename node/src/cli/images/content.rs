@@ -42,13 +42,13 @@ impl Content {
 
     /// The facts, a line each.
     pub(super) fn facts(&self) -> String {
-        let unknown = || "known after the import".to_owned();
+        let unknown = || "unknown until imported".to_owned();
         let facts = Facts::default()
             .add("format", self.format)
-            .add("packed in", self.packed.join(", "))
+            .add("container", self.packed.join(", "))
             .add("compressed", if self.compressed { "yes" } else { "no" })
-            .add("file", bytes(self.file_bytes))
-            .add("disk", self.disk_bytes.map_or_else(unknown, bytes))
+            .add("file size", bytes(self.file_bytes))
+            .add("virtual size", self.disk_bytes.map_or_else(unknown, bytes))
             .add(
                 "partitions",
                 self.partitions.clone().unwrap_or_else(unknown),
@@ -68,7 +68,7 @@ impl Content {
         }
         parts.push(bytes(self.file_bytes));
         if let Some(size) = self.disk_bytes {
-            parts.push(format!("a disk of {}", bytes(size)));
+            parts.push(format!("virtual size {}", bytes(size)));
         }
         if let (Some(table), Some(firmware)) = (&self.partitions, self.firmware) {
             parts.push(format!("partition table {table}"));

@@ -25,7 +25,7 @@ pub(super) fn for_other_hosts(client: &mut Client, output: Output) {
     {
         if !std::mem::replace(&mut announced, true) {
             output.say(&format!(
-                "keeping the quorum for up to {} s, until other hosts have shut down their VMs with failover",
+                "maintaining quorum for up to {} s, until other hosts have shut down their HA VMs",
                 (grace + MARGIN).as_secs()
             ));
         }

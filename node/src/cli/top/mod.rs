@@ -28,9 +28,9 @@ const LONGEST_INTERRUPTION: Duration = Duration::from_secs(5);
 const INTERRUPT: u8 = 3;
 
 const KEYS: &str = "\
-Nodes: LOAD is the load average, ON the number of CPUs, and AVAILABLE the available
-memory. VMs: BUSY is the number of CPUs in use, MEMORY the memory the guest has
-touched, and OF its memory size. DISKS and NETWORKS show VM traffic in bytes, both
+Nodes: LOAD is the load average, CPUS the number of CPUs, and AVAILABLE the available
+memory. VMs: CPU is the number of CPUs in use, MEMORY the memory the guest has
+touched, and SIZE its memory size. DISKS and NETWORKS show VM traffic in bytes, both
 directions combined; -o json reports each direction separately.
 
 On a terminal, the tables refresh continuously. Press q to quit, or p, m, d, n or a
@@ -46,7 +46,7 @@ pub(super) struct Top {
     #[arg(long)]
     once: bool,
     /// Sort order
-    #[arg(long, value_enum, value_name = "WHAT", default_value_t = SortBy::Processor)]
+    #[arg(long, value_enum, value_name = "KEY", default_value_t = SortBy::Processor)]
     sort: SortBy,
     /// Show only nodes
     #[arg(long, conflicts_with = "guests")]
@@ -121,7 +121,7 @@ impl Top {
                 shown = rows.tables();
             }
             let head = format!(
-                "cluster {cluster}, by {}; q leaves",
+                "cluster {cluster}, sorted by {}; press q to quit",
                 format!("{by:?}").to_lowercase()
             );
             screen.draw(&format!("{head}\n\n{shown}")).map_err(failed)?;

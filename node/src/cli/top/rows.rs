@@ -203,9 +203,9 @@ impl Rows {
                 "NODE",
                 "STATE",
                 "LOAD",
-                "ON",
+                "CPUS",
                 "AVAILABLE",
-                "GUESTS",
+                "VMS",
                 "DISKS",
                 "NETWORKS",
             ]);
@@ -228,7 +228,7 @@ impl Rows {
         });
         let guests = self.guests.as_ref().map(|guests| {
             let mut table = Table::new(&[
-                "GUEST", "NODE", "BUSY", "VCPUS", "MEMORY", "OF", "DISKS", "NETWORKS",
+                "VM", "NODE", "CPU", "VCPUS", "MEMORY", "SIZE", "DISKS", "NETWORKS",
             ]);
             for guest in guests {
                 let busy = guest.processors;

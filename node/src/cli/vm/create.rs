@@ -239,7 +239,7 @@ impl FromStr for FailoverArg {
             Some(("restart", priority)) => Failover::Restart {
                 priority: priority
                     .parse()
-                    .map_err(|_| format!("priority {priority:?} is not 0 to 255"))?,
+                    .map_err(|_| format!("priority {priority:?} must be between 0 and 255"))?,
             },
             _ => return Err("use never or restart[=PRIORITY]".into()),
         }))
@@ -287,7 +287,7 @@ impl FromStr for PublishArg {
         };
         let port = |text: &str| {
             let port = text.parse::<NonZeroU16>();
-            port.map_err(|_| format!("{text:?} is not a port; write it as in 8080:80"))
+            port.map_err(|_| format!("{text:?} is not a valid port; use the form 8080:80"))
         };
         let (host, guest) = ports.split_once(':').unwrap_or((ports, ports));
         let key = publish_label(protocol, port(host)?.get());

@@ -34,7 +34,7 @@ impl Eject {
         for volume in made {
             erase(session, &volume.id, &volume.name)?;
         }
-        let mut line = format!("ejected the CD of VM {}", guest.name);
+        let mut line = format!("ejected the CD-ROM from VM {}", guest.name);
         if !others.is_empty() {
             let names: Vec<_> = others.iter().map(|volume| &*volume.name).collect();
             line += &format!("; its volumes are kept: {}", names.join(", "));

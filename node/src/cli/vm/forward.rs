@@ -50,12 +50,12 @@ impl FromStr for Ports {
             None => (None, text),
         };
         let guest = guest.parse();
-        let guest = guest.map_err(|_| "write it as in 80, 8080:80 or 0.0.0.0:8080:80")?;
+        let guest = guest.map_err(|_| "use the form 80, 8080:80 or 0.0.0.0:8080:80")?;
         let local = local.map(|local| {
             let port = local.parse::<u16>();
             let loopback = port.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
             loopback.or_else(|_| local.parse::<SocketAddr>()).map_err(|_| {
-                format!("{local:?} is not a local port; an address must be numeric, as in 192.0.2.1:8080 or [::1]:8080")
+                format!("invalid local port {local:?}; an address must be numeric, as in 192.0.2.1:8080 or [::1]:8080")
             })
         });
         Ok(Self {
@@ -75,12 +75,12 @@ impl Forward {
         let failed = |error: io::Error| {
             let text = format!("cannot listen on {local}: {error}");
             CodedError::new(ErrorCode::Usage, text)
-                .with_fix("choose another local port, or 0 for any free one")
+                .with_fix("choose another local port, or 0 for any free port")
         };
         let listener = TcpListener::bind(local).map_err(failed)?;
         let local = listener.local_addr().map_err(failed)?;
         session.output.say(&format!(
-            "{local} forwards to port {} of VM {}; press Ctrl-C to stop",
+            "forwarding {local} to port {} of VM {}; press Ctrl-C to stop",
             self.port.guest, guest.name
         ));
         // The name may belong to another guest later, the id never does.

@@ -77,7 +77,7 @@ pub(super) struct Images {
 fn firmware(text: &str) -> Result<Firmware, String> {
     match text.into() {
         Firmware::File(path) if !path.contains('/') => Err(
-            "write a path with a slash, as in ./OVMF.fd; the VM name goes before --firmware".into(),
+            "use a path with a slash, as in ./OVMF.fd; the VM name goes before --firmware".into(),
         ),
         Firmware::File(path) => absolute(&path)
             .map(Firmware::File)
@@ -101,7 +101,7 @@ impl FromImage {
         if !self.cdroms.is_empty() {
             session.output.say(&format!(
                 "`godwit vm screen {guest}` shows its screen; `godwit vm eject {guest}` \
-                 ejects the CD once the VM has stopped"
+                 ejects the ISO image once the VM has stopped"
             ));
         }
     }
@@ -177,8 +177,8 @@ impl FromImage {
         let usage =
             |text: &str, fix: &str| Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
         if self.image.is_none() && self.login.is_given() {
-            let text = "--hostname and --password configure the system of an image";
-            return usage(text, "name one with --image");
+            let text = "--hostname and --password require an image";
+            return usage(text, "specify one with --image");
         }
         if !self.is_given() && (self.pool.is_some() || self.disk_size.is_some()) {
             let text = "--pool and --disk-size apply only to a VM's system disk";
@@ -187,7 +187,7 @@ impl FromImage {
         let is_empty = self.image.is_none() && self.cdroms.is_empty();
         if self.firmware.is_some() && is_empty && guest.disks.is_empty() {
             let text = "the firmware has nothing to boot: the VM has no disk";
-            return usage(text, "name one with --image, --cdrom or --disk");
+            return usage(text, "specify one with --image, --cdrom or --disk");
         }
         Ok(())
     }
@@ -264,8 +264,8 @@ impl FromImage {
                     .with_fix("check the path and its permissions")
             })?;
             String::from_utf8(plain_text(&bytes)).map_err(|_| {
-                let text = format!("{} is not text", path.display());
-                CodedError::new(ErrorCode::Usage, text).with_fix("name a text file")
+                let text = format!("{} is not a text file", path.display());
+                CodedError::new(ErrorCode::Usage, text).with_fix("specify a text file")
             })
         };
         let seed = Seed {
@@ -309,7 +309,7 @@ fn start_from(
                 "image {} boots with UEFI firmware and has its own kernel command line",
                 image.name
             );
-            Err(CodedError::new(ErrorCode::Usage, text).with_fix("leave out --cmdline"))
+            Err(CodedError::new(ErrorCode::Usage, text).with_fix("omit --cmdline"))
         }
         Some(Startup::Firmware) if guest.firmware.is_none() => {
             session.output.say(&format!(
@@ -336,7 +336,7 @@ fn default_network(
             Err(error) if error.code() == ErrorCode::NotFound => {
                 session.output.say(&format!(
                     "VM {guest} has no network: create one with `godwit network create \
-                     {DEFAULT} --nat`, or name one with --net"
+                     {DEFAULT} --nat`, or specify one with --net"
                 ));
                 return Ok(None);
             }
@@ -351,8 +351,8 @@ fn default_network(
     };
     if network.nodes.is_empty() {
         session.output.say(&format!(
-            "VM {guest} has no NIC, because no node has the network {DEFAULT}: for that, \
-             `godwit node` has to run as root, with nftables installed. `godwit vm console \
+            "VM {guest} has no NIC, because no node provides the network {DEFAULT}, which requires \
+             `godwit node` to run as root with nftables installed. `godwit vm console \
              {guest}` works without a NIC, if the VM has a --password"
         ));
         return Ok(None);

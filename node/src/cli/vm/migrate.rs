@@ -238,7 +238,7 @@ fn forecast(forecast: &Value) -> String {
     };
     let facts = Facts::default()
         .add("mode", text(forecast, "mode"))
-        .add("ends by", text(forecast, "ending"))
+        .add("completion", text(forecast, "ending"))
         .add("converges", answer("converges"))
         .add(
             "total",
@@ -248,12 +248,15 @@ fn forecast(forecast: &Value) -> String {
             },
         )
         .add(
-            "blackout",
+            "downtime",
             format!("{:.1} ms", number(forecast, "blackout_ms")),
         )
         .add("rounds", format!("{}", number(forecast, "rounds")))
-        .add("on the wire", bytes(number(forecast, "wire_bytes") as u64))
-        .add("link", rate("link_rate", 1.0))
-        .add("writes", rate("dirty_rate", 4096.0));
+        .add(
+            "transfer size",
+            bytes(number(forecast, "wire_bytes") as u64),
+        )
+        .add("link rate", rate("link_rate", 1.0))
+        .add("dirty rate", rate("dirty_rate", 4096.0));
     facts.to_string()
 }

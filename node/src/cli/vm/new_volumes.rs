@@ -83,7 +83,7 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
         None if explained.nodes.iter().any(|node| node.score.is_some()) => {
             let text = format!("no node that can run the VM has pool {}", pool.name);
             Err(CodedError::new(ErrorCode::Unschedulable, text)
-                .with_fix("name another pool with --pool, or create its directory on the nodes"))
+                .with_fix("specify another pool with --pool, or create its directory on the nodes"))
         }
         None => {
             let reasons = explained.nodes.iter().map(|node| {

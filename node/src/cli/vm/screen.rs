@@ -49,7 +49,7 @@ impl Screen {
         let port = screen::bind(self.port)?;
         let address = port.address();
         session.output.say(&format!(
-            "the screen of VM {}: vncviewer {}::{}; press Ctrl-C to stop",
+            "VNC console of VM {}: vncviewer {}::{}; press Ctrl-C to stop",
             guest.name,
             address.ip(),
             address.port()

@@ -43,7 +43,7 @@ impl Ssh {
             let name = &guest.name;
             let text = format!("VM {name} has no NIC on a NAT network for SSH to use");
             let fix = format!(
-                "use `godwit vm console {name}`, or ssh with its address on its own network"
+                "use `godwit vm console {name}`, or connect with ssh directly to the VM's address"
             );
             return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(fix));
         }
@@ -70,7 +70,7 @@ impl Ssh {
         ssh.arg(&guest.name).args(&self.arguments);
         let error = ssh.exec();
         let text = format!("cannot run ssh: {error}");
-        Err(CodedError::new(ErrorCode::Other, text).with_fix("install the package openssh-client"))
+        Err(CodedError::new(ErrorCode::Other, text).with_fix("install the openssh-client package"))
     }
 }
 

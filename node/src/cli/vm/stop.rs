@@ -48,7 +48,8 @@ impl Stop {
         if !self.wait.is_detached() {
             let grace = self.grace.unwrap_or_else(|| grace_of(&guest));
             let hint = format!(
-                "its power button was pressed; it is forced off if it still runs after {} s, or immediately with --force",
+                "its power button was pressed; it will be forced off if it is still running \
+                 after {} s, or immediately with --force",
                 grace.as_secs()
             );
             let hint = (!self.force).then_some(hint.as_str());
