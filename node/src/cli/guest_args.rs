@@ -402,7 +402,7 @@ mod tests {
             line.guest.check_disks()
         };
         let error = check(image).unwrap_err().to_string();
-        assert!(error.contains("format qcow2"), "{error}");
+        assert!(error.contains("qcow2 format"), "{error}");
         check(archive).unwrap();
         check(&format!("{image},format=raw")).unwrap();
         assert!(format!("{image},format=qcow2").parse::<DiskArg>().is_err());

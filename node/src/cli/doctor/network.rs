@@ -66,7 +66,7 @@ mod tests {
             "{found:?}"
         );
         for (is_member, fix) in [
-            (true, "a bridge of your own"),
+            (true, "use an existing bridge"),
             (false, "one cluster per host"),
         ] {
             let taken = NetworkError::Taken {
