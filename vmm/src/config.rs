@@ -33,16 +33,13 @@ pub(crate) const DEFAULT_CMDLINE: &str = "console=ttyS0 panic=-1";
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The name is empty, long, or has other characters.
-    #[error(
-        "guest name {name:?} is not possible; use 1 to 63 letters, digits, dots, dashes or \
-         underscores"
-    )]
+    #[error("invalid VM name {name:?}; use 1 to 63 letters, digits, dots, dashes or underscores")]
     Name {
         /// The requested value.
         name: String,
     },
     /// No vCPU or too many.
-    #[error("{vcpus} vCPUs are not possible; use 1 to {MAX_VCPUS}")]
+    #[error("invalid vCPU count {vcpus}; use 1 to {MAX_VCPUS}")]
     Vcpus {
         /// The requested value.
         vcpus: u32,
@@ -57,20 +54,24 @@ pub enum ConfigError {
     #[error(transparent)]
     Cmdline(BootError),
     /// An initrd without a kernel that could use it.
-    #[error("the built-in guest takes no initrd; give a kernel as well")]
+    #[error("the built-in guest does not support an initrd; specify a kernel as well")]
     InitrdWithoutKernel,
     /// An initrd or a command line beside firmware.
-    #[error("firmware takes no initrd and no command line: the system on the disk has its own")]
+    #[error(
+        "firmware boot does not support an initrd or kernel command line: the OS on the disk provides its own"
+    )]
     KernelOptionsForFirmware,
     /// The memory is too small for firmware, or would end in the middle of a MiB.
-    #[error("{bytes} bytes of memory are not possible with firmware; use whole MiB, at least 128")]
+    #[error(
+        "invalid memory size for firmware boot: {bytes} bytes; use a whole number of MiB, at least 128"
+    )]
     FirmwareMemory {
         /// The requested value.
         bytes: u64,
     },
     /// More devices than free PCI slots beside firmware.
     #[error(
-        "{count} devices do not fit the {} PCI slots that firmware leaves",
+        "{count} devices do not fit in the {} PCI slots available with firmware boot",
         Q35_MAX_DEVICES
     )]
     TooManyDevicesForFirmware {
@@ -78,31 +79,31 @@ pub enum ConfigError {
         count: usize,
     },
     /// Two devices have the same id.
-    #[error("two devices have the id {id:?}; give each its own")]
+    #[error("duplicate device ID {id:?}; device IDs must be unique")]
     DuplicateId {
         /// The id.
         id: String,
     },
     /// Two devices use the same file or interface.
-    #[error("two devices use {resource:?}; give each its own")]
+    #[error("two devices use {resource:?}; it cannot be shared")]
     DuplicateResource {
         /// A path, or the name of a tap.
         resource: String,
     },
     /// A device's id is not possible.
-    #[error("device id {id:?} is not possible; use 1 to {ID_BYTES} bytes of printable ASCII")]
+    #[error("invalid device ID {id:?}; use 1 to {ID_BYTES} bytes of printable ASCII")]
     Id {
         /// The requested value.
         id: String,
     },
     /// More devices than PCI slots.
-    #[error("{count} devices do not fit the {MAX_DEVICES} PCI slots")]
+    #[error("{count} devices do not fit in the {MAX_DEVICES} PCI slots")]
     TooManyDevices {
         /// The requested value.
         count: usize,
     },
     /// No queue pair or too many.
-    #[error("{pairs} queue pairs for {id:?} are not possible; use 1 to {MAX_QUEUE_PAIRS}")]
+    #[error("invalid queue pair count {pairs} for {id:?}; use 1 to {MAX_QUEUE_PAIRS}")]
     QueuePairs {
         /// The device.
         id: String,
@@ -110,7 +111,7 @@ pub enum ConfigError {
         pairs: u16,
     },
     /// The address is a multicast address or all zeros.
-    #[error("MAC address of {id:?} must be a unicast address that is not zero")]
+    #[error("the MAC address of {id:?} must be a nonzero unicast address")]
     Mac {
         /// The device.
         id: String,
@@ -400,7 +401,7 @@ mod tests {
     #[test]
     fn whatever_cannot_be_built_is_refused_by_name() {
         assert!(refused(|s| s.vcpus = 0).contains("use 1 to 64"));
-        assert!(refused(|s| s.vcpus = 65).contains("65 vCPUs"));
+        assert!(refused(|s| s.vcpus = 65).contains("vCPU count 65"));
         assert!(refused(|s| s.memory.size_bytes = 1 << 20).contains("16 MiB to 1 TiB"));
         assert!(refused(|s| s.memory.size_bytes = u64::MAX).contains("16 MiB to 1 TiB"));
         assert!(refused(|s| s.name = "a b".into()).contains("\"a b\""));
@@ -411,7 +412,7 @@ mod tests {
         assert!(refused(|s| s.nets[0].id = "root".into()).contains("root"));
         assert!(refused(|s| s.disks.push(s.disks[0].clone())).contains("root"));
         assert!(refused(|s| s.disks[0].id = "x".repeat(21)).contains("1 to 20"));
-        assert!(refused(|s| s.nets[0].queue_pairs = 0).contains("queue pairs"));
+        assert!(refused(|s| s.nets[0].queue_pairs = 0).contains("queue pair count"));
         assert!(refused(|s| s.nets[0].mac = Some([1, 0, 0, 0, 0, 0])).contains("unicast"));
         let firmware = |s: &mut GuestSpec| s.boot.kernel = Kernel::Firmware("f".into());
         assert!(refused(firmware).contains("at least 128"));
@@ -420,7 +421,7 @@ mod tests {
                 firmware(s);
                 s.boot.cmdline = Some("quiet".into());
             })
-            .contains("no command line")
+            .contains("kernel command line")
         );
         let many = |s: &mut GuestSpec| {
             s.disks = (0..31)

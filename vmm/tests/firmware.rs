@@ -332,5 +332,8 @@ fn a_file_that_is_no_firmware_is_refused() {
     let error = Guest::build(&with_firmware(&path), Attachments::default());
     let error = error.err().unwrap().coded();
     assert_eq!(error.code(), ErrorCode::KernelImage);
-    assert!(error.to_string().contains("no UEFI firmware"), "{error}");
+    assert!(
+        error.to_string().contains("not x86-64 UEFI firmware"),
+        "{error}"
+    );
 }

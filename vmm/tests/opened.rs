@@ -102,7 +102,7 @@ fn a_guest_that_waits_for_another_has_the_disk_from_then_on_and_until_its_end() 
     source.pause().unwrap();
     let state = source.save().unwrap();
     waiting.guest.take_state(&state).unwrap();
-    let taken = |error: &GuestError| error.to_string().contains("in use by another guest");
+    let taken = |error: &GuestError| error.to_string().contains("in use by another VM");
     assert!(taken(&waiting.guest.resume().unwrap_err()));
     drop(source);
     waiting.guest.resume().unwrap();

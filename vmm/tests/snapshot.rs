@@ -301,7 +301,7 @@ fn damaged_memory_that_a_restore_needs_is_refused() {
     for lazy in [false, true] {
         let error = refused(&dir, lazy);
         assert_eq!(error.code(), ErrorCode::SnapshotInvalid);
-        assert!(error.to_string().contains("damaged"), "{error}");
+        assert!(error.to_string().contains("corrupt"), "{error}");
     }
 }
 
@@ -318,7 +318,7 @@ fn a_lazy_guest_that_meets_damaged_memory_is_stopped() {
     let mut lazy = Running::restore(&dir, true);
     lazy.guest.resume().unwrap();
     match lazy.event() {
-        GuestEvent::MemoryLost { cause } => assert!(cause.contains("damaged"), "{cause}"),
+        GuestEvent::MemoryLost { cause } => assert!(cause.contains("corrupt"), "{cause}"),
         other => panic!("{other:?}"),
     }
     assert_eq!(

@@ -7,7 +7,7 @@ use std::time::Instant;
 use godwit_boot_files::{Limits, find};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let image = std::env::args().nth(1).ok_or("name a raw disk image")?;
+    let image = std::env::args().nth(1).ok_or("specify a raw disk image")?;
     let started = Instant::now();
     match find(&File::open(image)?, &Limits::default()) {
         Ok(files) => println!("{files:#?}\nin {:?}", started.elapsed()),

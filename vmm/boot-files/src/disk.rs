@@ -142,7 +142,7 @@ impl<'a> Region<'a> {
     ) -> Result<(), BootFilesError> {
         let end = offset.checked_add(buffer.len() as u64);
         if end.is_none_or(|end| end > self.size) {
-            let what = "it points behind the end of its partition";
+            let what = "it points past the end of its partition";
             return Err(BootFilesError::Damaged { place, what });
         }
         self.meter.read(buffer, self.start + offset)

@@ -9,7 +9,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum BootFilesError {
     /// The disk itself cannot be read.
-    #[error("cannot read {length} bytes at {offset} of the disk")]
+    #[error("cannot read {length} bytes at offset {offset} of the disk")]
     Read {
         /// Where the read began.
         offset: u64,
@@ -20,7 +20,7 @@ pub enum BootFilesError {
         source: io::Error,
     },
     /// Structures on the disk contradict themselves.
-    #[error("the {place} is damaged: {what}")]
+    #[error("the {place} is corrupt: {what}")]
     Damaged {
         /// A partition table or a file system.
         place: &'static str,
@@ -28,7 +28,7 @@ pub enum BootFilesError {
         what: &'static str,
     },
     /// A file system is sound and uses something that is not understood here.
-    #[error("the {place} uses {feature}, which cannot be read here")]
+    #[error("the {place} uses {feature}, which is not supported")]
     Feature {
         /// The kind of file system.
         place: &'static str,
@@ -36,17 +36,17 @@ pub enum BootFilesError {
         feature: &'static str,
     },
     /// Looking for the files takes more reads than any sound disk needs.
-    #[error("no kernel was found within {most} bytes of reads")]
+    #[error("no kernel found after reading {most} bytes")]
     TooManyReads {
         /// The most that is read.
         most: u64,
     },
     /// Nothing on the disk is a file system that is known here.
-    #[error("the disk has no known file system")]
+    #[error("no supported file system found on the disk")]
     NoFileSystem,
     /// The files may lie in a file system that is not understood here.
     #[error(
-        "the disk has {kind} on {volume}, which cannot be read here, and no boot configuration elsewhere"
+        "the disk has {kind} on {volume}, which is not supported, and no boot configuration was found elsewhere"
     )]
     UnknownFileSystem {
         /// The kind of file system.
@@ -55,25 +55,25 @@ pub enum BootFilesError {
         volume: String,
     },
     /// There are file systems and none of them has a boot loader's configuration.
-    #[error("none of the disk's {volumes} file systems has a boot configuration")]
+    #[error("no boot configuration found on any of the disk's {volumes} file systems")]
     NoConfiguration {
         /// How many were looked into.
         volumes: usize,
     },
     /// A boot loader's configuration was read and starts no Linux.
-    #[error("{path} starts no Linux kernel")]
+    #[error("{path} has no entry that boots a Linux kernel")]
     NoEntry {
         /// The configuration's file.
         path: String,
     },
     /// A configuration asks for more work than any distribution's does.
-    #[error("{path} is too long or never ends")]
+    #[error("{path} is too long or contains an infinite loop")]
     Endless {
         /// The configuration's file.
         path: String,
     },
     /// A configuration names a file that is not there.
-    #[error("the boot entry {entry:?} names {path}, which is not on the disk")]
+    #[error("boot entry {entry:?} refers to {path}, which was not found on the disk")]
     Missing {
         /// The entry's title.
         entry: String,
@@ -81,7 +81,7 @@ pub enum BootFilesError {
         path: String,
     },
     /// A file is larger than memory may be used for it.
-    #[error("{path} has {size} bytes, and at most {most} are left for it")]
+    #[error("{path} is too large: {size} bytes, but only {most} are available")]
     TooLarge {
         /// The file.
         path: String,
@@ -110,19 +110,17 @@ impl BootFilesError {
     /// What a user can do.
     pub fn fix(&self) -> &'static str {
         match self {
-            Self::Read { .. } => {
-                "check that the image is complete and that its storage can be read"
-            }
+            Self::Read { .. } => "check that the image is complete and its storage is readable",
             Self::Damaged { .. } => "repair the image, for example with fsck, or download it again",
-            Self::OtherMachine { .. } => "use the image for x86-64, which is also called amd64",
+            Self::OtherMachine { .. } => "use the x86-64 (amd64) image",
             Self::TooLarge { .. } => {
-                "give the kernel by --kernel and a smaller initial RAM disk by --initrd"
+                "specify the kernel with --kernel and a smaller initrd with --initrd"
             }
             Self::NoFileSystem => {
-                "check that the image is raw and has an installed system, or give --kernel and --initrd"
+                "check that the image is in raw format and has an OS installed, or specify --kernel and --initrd"
             }
             Self::Missing { .. } => {
-                "install the kernel in the guest again, or give --kernel and --initrd"
+                "reinstall the kernel in the guest, or specify --kernel and --initrd"
             }
             Self::Feature { .. }
             | Self::UnknownFileSystem { .. }
@@ -131,7 +129,7 @@ impl BootFilesError {
             | Self::NoEntry { .. }
             | Self::Endless { .. }
             | Self::NotAKernel { .. } => {
-                "start it by UEFI firmware, with --firmware, or give its kernel by --kernel and --initrd"
+                "boot with UEFI firmware (--firmware), or specify --kernel and --initrd"
             }
         }
     }

@@ -256,7 +256,7 @@ impl Tree for Fat<'_> {
     fn node(&self, entry: &Entry) -> Result<Node, BootFilesError> {
         let missing = BootFilesError::Damaged {
             place: PLACE,
-            what: "a name belongs to no file",
+            what: "a directory entry has no matching file",
         };
         entry.known.ok_or(missing)
     }
@@ -266,7 +266,7 @@ impl Tree for Fat<'_> {
             true => Ok(()),
             false => Err(BootFilesError::Damaged {
                 place: PLACE,
-                what: "a file is longer than its clusters",
+                what: "a file is larger than its cluster chain",
             }),
         }
     }

@@ -110,7 +110,7 @@ pub(crate) fn check(kernel: &[u8], path: &str) -> Result<(), BootFilesError> {
             (Some(2), 62) => Ok(()),
             (_, 3) => other("32-bit x86"),
             (_, 183) => other("arm64"),
-            _ => other("another processor"),
+            _ => other("another architecture"),
         };
     }
     if kernel.get(0x38..0x3c) == Some(b"ARM\x64") {

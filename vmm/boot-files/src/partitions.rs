@@ -62,7 +62,7 @@ fn gpt<'a>(
     let table = le64(&header, 72).saturating_mul(sector);
     let entry_size = le32(&header, 84);
     if !(128..=4096).contains(&entry_size) {
-        let what = "its entries have an impossible size";
+        let what = "invalid entry size";
         return Err(BootFilesError::Damaged { place: PLACE, what });
     }
     for index in 0..le32(&header, 80).min(MOST_ENTRIES) {

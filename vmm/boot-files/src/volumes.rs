@@ -91,7 +91,7 @@ fn unknown_kind(region: Region<'_>) -> Result<Option<&'static str>, BootFilesErr
     const KNOWN: [(&str, u64, &[u8]); 5] = [
         ("btrfs", 0x1_0040, b"_BHRfS_M"),
         ("an encrypted volume", 0, b"LUKS\xba\xbe"),
-        ("a volume group of LVM", 512, b"LABELONE"),
+        ("an LVM volume group", 512, b"LABELONE"),
         ("f2fs", 1024, b"\x10\x20\xf5\xf2"),
         ("a qcow2 image", 0, b"QFI\xfb"),
     ];

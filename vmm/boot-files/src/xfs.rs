@@ -85,7 +85,7 @@ impl<'a> Xfs<'a> {
             && group_bits <= 31
             && sb[192] <= 7;
         if !is_sound {
-            return damaged("its superblock has impossible sizes");
+            return damaged("invalid sizes in the superblock");
         }
         let is_new = be16(&sb, 100) & 0xf == 5;
         let mut uuid = [0; 16];
@@ -125,7 +125,7 @@ impl<'a> Xfs<'a> {
         let mut bytes = vec![0; self.inode_size as usize];
         self.region.read(PLACE, at, &mut bytes)?;
         if !bytes.starts_with(b"IN") {
-            return damaged("a folder names no inode");
+            return damaged("a directory entry refers to an invalid inode");
         }
         let core = if bytes[4] >= 3 { 176 } else { 100 };
         // Extended attributes may take the end, from a place that is counted in eights.
@@ -164,7 +164,7 @@ impl<'a> Xfs<'a> {
         let mut count = usize::from(be16(&inode.fork, 2));
         let mut node = inode.fork.get(4..).unwrap_or_default().to_vec();
         if level == 0 || level > HIGHEST_TREE {
-            return damaged("a file's extents are not a tree");
+            return damaged("invalid extent tree");
         }
         // Where the next branch begins.
         let mut next = u64::MAX;
@@ -189,7 +189,7 @@ impl<'a> Xfs<'a> {
             self.region.read(PLACE, self.place(child), &mut block)?;
             let header = if self.is_new { 72 } else { 24 };
             if !matches!(&block[..4], b"BMAP" | b"BMA3") || be16(&block, 4) != level - 1 {
-                return damaged("a file's extents are not a tree");
+                return damaged("invalid extent tree");
             }
             (level, count) = (level - 1, be16(&block, 6).into());
             node = block.split_off(header);
@@ -336,7 +336,7 @@ impl Tree for Xfs<'_> {
             return Ok(self.short_folder(&inode));
         }
         if inode.size > LONGEST_FOLDER {
-            return damaged("a folder is too long");
+            return damaged("a directory is too large");
         }
         let read = |bytes: &mut [u8]| self.read_inode(&inode, 0, bytes);
         let bytes = self.region.read_folder(inode.size, read)?;
@@ -368,13 +368,13 @@ impl Tree for Xfs<'_> {
                     buffer.copy_from_slice(target);
                     Ok(())
                 }
-                None => damaged("a link is longer than its inode"),
+                None => damaged("a symlink is larger than its inode"),
             };
         }
         // A long link lies in a block, behind a header since version 5.
         let header = if self.is_new { 56 } else { 0 };
         if header + buffer.len() as u64 > self.block_size {
-            return damaged("a link is longer than a block");
+            return damaged("a symlink is larger than a block");
         }
         self.read_inode(&inode, header, buffer)
     }

@@ -125,7 +125,7 @@ fn load_address(header: &setup_header) -> Result<u64, BootError> {
             Ok(preferred)
         } else {
             Err(BootError::InvalidBzImage {
-                problem: "it cannot be relocated and wants to run below 1 MiB",
+                problem: "it is not relocatable and must be loaded below 1 MiB",
             })
         };
     }
@@ -137,6 +137,6 @@ fn load_address(header: &setup_header) -> Result<u64, BootError> {
     preferred
         .checked_next_multiple_of(alignment)
         .ok_or(BootError::InvalidBzImage {
-            problem: "its preferred address lies at the end of the address space",
+            problem: "its preferred address is at the end of the address space",
         })
 }

@@ -157,7 +157,7 @@ fn program_headers<F: Image>(
 ) -> Result<Vec<Elf64_Phdr>, BootError> {
     let invalid = |problem| Err(BootError::InvalidElf { problem });
     if header.e_phnum == 0 {
-        return invalid("it has no program headers, so nothing to load");
+        return invalid("it has no program headers");
     }
     if header.e_phnum > MAX_PROGRAM_HEADERS {
         return invalid("it has more than 64 program headers");
@@ -221,7 +221,7 @@ fn segments(headers: &[Elf64_Phdr], low: LowRam, len: u64) -> Result<Vec<Segment
     }
     if segments.is_empty() {
         return Err(BootError::InvalidElf {
-            problem: "it has no segments to load",
+            problem: "it has no loadable segments",
         });
     }
     Ok(segments)
@@ -264,7 +264,7 @@ fn pvh_note(mut notes: &[u8]) -> Result<Option<u32>, BootError> {
                     Ok(Some(u32::from_le_bytes([*a, *b, *c, *d])))
                 }
                 _ => Err(BootError::InvalidElf {
-                    problem: "its PVH note does not hold a 32-bit address",
+                    problem: "its PVH note does not contain a 32-bit address",
                 }),
             };
         }

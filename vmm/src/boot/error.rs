@@ -44,38 +44,39 @@ pub enum BootError {
         source: io::Error,
     },
     /// The disk that holds the kernel cannot be read.
-    #[error("cannot read the guest's disk to find its kernel")]
+    #[error("cannot read the VM's disk to find its kernel")]
     Disk(#[source] io::Error),
     /// No kernel was found on the disk.
-    #[error("cannot boot from the guest's disk")]
+    #[error("cannot boot from the VM's disk")]
     OnDisk(#[source] godwit_boot_files::BootFilesError),
     /// The path is a directory, pipe or device.
-    #[error("the {part} is not a regular file; name the image file itself")]
+    #[error("the {part} is not a regular file; specify the path of the image file")]
     NotAFile {
         /// Which file.
         part: Part,
     },
     /// The file has no bytes.
-    #[error("the {part} is empty; it was probably not downloaded or copied completely")]
+    #[error("the {part} is empty; the download or copy is probably incomplete")]
     Empty {
         /// Which file.
         part: Part,
     },
     /// The file holds no firmware volume.
     #[error(
-        "the file is no UEFI firmware for x86-64; use OVMF_CODE.fd or OVMF.fd from the package ovmf, or CLOUDHV.fd"
+        "the file is not x86-64 UEFI firmware; use OVMF_CODE.fd or OVMF.fd from the ovmf package, or CLOUDHV.fd"
     )]
     NotFirmware,
     /// The firmware does not fit its place.
     #[error(
-        "the firmware has {len} bytes; it must be whole pages of 4 KiB, and at most 4 MiB with 528 KiB for variables in front"
+        "invalid firmware size of {len} bytes; it must be a multiple of 4 KiB and at most 4 MiB, including a \
+         leading 528 KiB variable store"
     )]
     FirmwareSize {
         /// The length of the file, or more than 4 MiB.
         len: u64,
     },
     /// The headers of firmware for Cloud Hypervisor do not fit its content, or the guest's memory.
-    #[error("the firmware is damaged; copy it again")]
+    #[error("the firmware is corrupt; copy it again")]
     DamagedFirmware(#[source] Box<BootError>),
     /// Reading failed.
     #[error("cannot read the {part}")]
@@ -99,10 +100,12 @@ pub enum BootError {
     },
     /// The loader library refused an image that passed the checks here, for instance because the
     /// file changed meanwhile.
-    #[error("cannot load the kernel image; did the file change while it was read?")]
+    #[error("cannot load the kernel image; the file may have changed while it was being read")]
     Loader(#[source] linux_loader::loader::Error),
     /// The image is shorter than its headers say.
-    #[error("the file is cut short: its headers name {needed} bytes, it has {len}; copy it again")]
+    #[error(
+        "the file is truncated: its headers require {needed} bytes, but it has {len}; copy it again"
+    )]
     Truncated {
         /// Bytes that the headers require.
         needed: u64,
@@ -116,15 +119,15 @@ pub enum BootError {
         found: Found,
     },
     /// ELF headers that contradict themselves.
-    #[error("the kernel's ELF headers are invalid: {problem}; rebuild or copy the image again")]
+    #[error("the kernel's ELF headers are invalid: {problem}; rebuild the image or copy it again")]
     InvalidElf {
         /// What is wrong.
         problem: &'static str,
     },
     /// An ELF segment that lies outside the RAM that a kernel may use.
     #[error(
-        "kernel segment at {start:#x} of {len} bytes does not fit into RAM from 0x100000 to {ram_end:#x}; \
-         give the guest more memory or link the kernel elsewhere"
+        "kernel segment at {start:#x} ({len} bytes) does not fit in RAM between 0x100000 and {ram_end:#x}; \
+         give the VM more memory or link the kernel at another address"
     )]
     SegmentOutsideRam {
         /// First guest physical address.
@@ -143,14 +146,14 @@ pub enum BootError {
         second: u64,
     },
     /// The entry point is outside the bytes that the image loads.
-    #[error("kernel entry {entry:#x} lies outside what the image loads; rebuild the image")]
+    #[error("kernel entry point {entry:#x} is outside the loaded segments; rebuild the image")]
     EntryOutsideImage {
         /// Guest physical address.
         entry: u64,
     },
     /// The boot protocol is too old for a 64-bit entry.
     #[error(
-        "the bzImage speaks boot protocol {}.{:02}, at least 2.12 is needed; use Linux 3.8 or later",
+        "the bzImage uses boot protocol {}.{:02}, but 2.12 or later is required; use Linux 3.8 or later",
         version >> 8, version & 0xff
     )]
     BzImageTooOld {
@@ -164,15 +167,15 @@ pub enum BootError {
     #[error("the bzImage has no 64-bit entry point; use an x86-64 kernel (CONFIG_64BIT)")]
     BzImage32Bit,
     /// Header fields that contradict themselves.
-    #[error("the bzImage header is invalid: {problem}; copy or build the image again")]
+    #[error("the bzImage header is invalid: {problem}; rebuild the image or copy it again")]
     InvalidBzImage {
         /// What is wrong.
         problem: &'static str,
     },
     /// The kernel needs more memory than the guest has.
     #[error(
-        "the kernel needs RAM from {start:#x} to {end:#x}, the guest's low RAM ends at {ram_end:#x}; \
-         give it at least {} MiB",
+        "the kernel needs RAM from {start:#x} to {end:#x}, but the VM's low RAM ends at {ram_end:#x}; give \
+         the VM at least {} MiB",
         end.div_ceil(1 << 20)
     )]
     KernelTooLarge {
@@ -185,8 +188,8 @@ pub enum BootError {
     },
     /// The initrd does not fit above the kernel.
     #[error(
-        "the initrd of {len} bytes does not fit into the {available} bytes between the kernel and {limit:#x}; \
-         give the guest more memory or use a smaller initrd"
+        "the initrd ({len} bytes) does not fit in the {available} bytes between the kernel and {limit:#x}; \
+         give the VM more memory or use a smaller initrd"
     )]
     InitrdTooLarge {
         /// Length of the initrd, bytes.
@@ -197,7 +200,7 @@ pub enum BootError {
         limit: u64,
     },
     /// The command line is longer than the kernel or the memory layout allows.
-    #[error("the command line has {len} bytes, the kernel takes at most {max}; shorten it")]
+    #[error("the kernel command line is {len} bytes long, but the limit is {max}; shorten it")]
     CmdlineTooLong {
         /// Length, bytes.
         len: usize,
@@ -205,7 +208,9 @@ pub enum BootError {
         max: usize,
     },
     /// The command line has a byte that is not printable ASCII.
-    #[error("the command line has byte {byte:#04x} at offset {offset}; use printable ASCII only")]
+    #[error(
+        "the kernel command line has invalid byte {byte:#04x} at offset {offset}; use printable ASCII only"
+    )]
     CmdlineNotAscii {
         /// The offending byte.
         byte: u8,
@@ -214,7 +219,7 @@ pub enum BootError {
     },
     /// The guest has no RAM that a kernel may use.
     #[error(
-        "low RAM ends at {end:#x}, a kernel needs RAM above 0x100000; give the guest at least 16 MiB"
+        "low RAM ends at {end:#x}, but a kernel needs RAM above 0x100000; give the VM at least 16 MiB"
     )]
     NoRam {
         /// End of low RAM.

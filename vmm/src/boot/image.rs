@@ -159,7 +159,7 @@ const MAGICS: &[(usize, &[u8], Found)] = &[
     (0, b"0707", Found::Other("a cpio archive (an initrd?)")),
     (0, b"QFI\xfb", Found::Other("a qcow2 disk image")),
     (0, b"#!", Found::Other("a script")),
-    (0, b"MZ", Found::Other("an EFI or Windows program")),
+    (0, b"MZ", Found::Other("an EFI or Windows executable")),
     (
         0x1fe,
         b"\x55\xaa",
@@ -188,7 +188,7 @@ impl Found {
         match self {
             Self::Compressed(_) => "decompress it first",
             Self::Foreign(_) | Self::ForeignElf(_) => "use a kernel built for x86-64",
-            Self::CloudHv => "start it with --firmware",
+            Self::CloudHv => "boot it with --firmware",
             Self::Program | Self::Other(_) | Self::Unknown(_) => {
                 "use vmlinux, or vmlinuz from a distribution"
             }
@@ -203,9 +203,9 @@ impl fmt::Display for Found {
             Self::Foreign(kind) | Self::Other(kind) => f.write_str(kind),
             Self::ForeignElf(machine) => write!(f, "an ELF for machine {machine}"),
             Self::CloudHv => f.write_str("UEFI firmware for Cloud Hypervisor"),
-            Self::Program => f.write_str("a dynamically linked program"),
+            Self::Program => f.write_str("a dynamically linked executable"),
             Self::Unknown([a, b, c, d]) => {
-                write!(f, "data beginning {a:02x} {b:02x} {c:02x} {d:02x}")
+                write!(f, "data starting with {a:02x} {b:02x} {c:02x} {d:02x}")
             }
         }
     }

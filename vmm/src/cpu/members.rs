@@ -74,13 +74,10 @@ impl Baseline {
             .iter()
             .find(|name| features::find(name).is_none());
         if let Some(name) = unknown {
-            return Err(refuse(name, "this build does not know the feature"));
+            return Err(refuse(name, "the feature is unknown to this version"));
         }
         if !PHYSICAL_BITS.contains(&features.physical_bits) {
-            return Err(refuse(
-                "physical address bits",
-                "they are not within 32 to 52",
-            ));
+            return Err(refuse("physical address bits", "must be between 32 and 52"));
         }
         let components = features.components.iter().map(|component| Component {
             number: component.number,
@@ -90,7 +87,7 @@ impl Baseline {
         });
         let vendor = features.vendor.parse();
         let mut baseline = Self {
-            vendor: vendor.map_err(|_| refuse(&features.vendor, "it is not a known vendor"))?,
+            vendor: vendor.map_err(|_| refuse(&features.vendor, "unknown vendor"))?,
             signature: features.signature,
             physical_bits: features.physical_bits,
             features: Features::named(features.features.iter().map(String::as_str)),

@@ -57,16 +57,16 @@ pub enum CpuError {
         leaf: u32,
     },
     /// The vendor is not one for which a common baseline is known to be safe.
-    #[error("CPUs of vendor {vendor:?} have no baseline; use the profile \"host\"")]
+    #[error("no CPU baseline is available for vendor {vendor:?}; use the \"host\" profile")]
     UnknownVendor {
         /// The vendor's twelve letters.
         vendor: String,
     },
     /// There is no host to compute a baseline from.
-    #[error("a baseline needs at least one host")]
+    #[error("a CPU baseline requires at least one host")]
     NoHosts,
     /// Guests cannot migrate between vendors.
-    #[error("hosts of {first} and {other} have no common baseline; make one for each vendor")]
+    #[error("{first} and {other} hosts have no common CPU baseline; create one per vendor")]
     MixedVendors {
         /// Vendor of the first host.
         first: Vendor,
@@ -75,7 +75,7 @@ pub enum CpuError {
     },
     /// The host lacks features of the profile.
     #[error(
-        "this host's CPU lacks {} of profile {profile}; choose a lower profile or another host",
+        "this host's CPU lacks {}, required by profile {profile}; choose a lower profile or another host",
         features.join(", ")
     )]
     Missing {
@@ -85,13 +85,13 @@ pub enum CpuError {
         features: Vec<String>,
     },
     /// No vCPU, or more than CPUID can describe.
-    #[error("cannot describe a CPU of {vcpus} cores; use 1 to {MAX_VCPUS}")]
+    #[error("invalid CPU core count {vcpus}; use 1 to {MAX_VCPUS}")]
     Vcpus {
         /// The requested number.
         vcpus: u32,
     },
     /// The text is not that of a profile.
-    #[error("{text:?} is not a CPU profile: {problem}")]
+    #[error("invalid CPU profile {text:?}: {problem}")]
     Parse {
         /// The part that cannot be read.
         text: String,

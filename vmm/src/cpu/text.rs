@@ -79,17 +79,17 @@ struct Draft {
 impl Draft {
     /// Parses one `key=value`.
     fn read(&mut self, field: &str) -> Result<(), &'static str> {
-        let (key, value) = field.split_once('=').ok_or("it has no \"=\"")?;
+        let (key, value) = field.split_once('=').ok_or("missing \"=\"")?;
         let is_new = match key {
             "vendor" => {
-                let vendor = value.parse().map_err(|_| "it is not a known vendor")?;
+                let vendor = value.parse().map_err(|_| "unknown vendor")?;
                 self.vendor.replace(vendor).is_none()
             }
             "signature" => self.signature.replace(hex(value)?).is_none(),
             "physical" => {
                 let bits = value.parse().ok();
                 let bits = bits.filter(|bits| PHYSICAL_BITS.contains(bits));
-                let bits = bits.ok_or("it is not within 32 to 52")?;
+                let bits = bits.ok_or("must be between 32 and 52")?;
                 self.physical_bits.replace(bits).is_none()
             }
             _ => match key.strip_prefix("xstate.") {
@@ -99,12 +99,12 @@ impl Draft {
         };
         is_new
             .then_some(())
-            .ok_or("it is there twice or out of order")
+            .ok_or("duplicate or out-of-order field")
     }
 
     /// Returns false if the component does not come after all others.
     fn add_component(&mut self, number: &str, value: &str) -> Result<bool, &'static str> {
-        let component = component(number, value).ok_or("it is not NUMBER=SIZE@OFFSET+FLAGS")?;
+        let component = component(number, value).ok_or("expected NUMBER=SIZE@OFFSET+FLAGS")?;
         let last = self.components.last();
         let is_new = last.is_none_or(|last| last.number < component.number);
         self.components.push(component);
@@ -115,10 +115,10 @@ impl Draft {
     fn set_word(&mut self, key: &str, value: &str) -> Result<bool, &'static str> {
         let index = (0..WORD_COUNT)
             .find(|index| word_key(*index) == key)
-            .ok_or("this build does not know it")?;
+            .ok_or("the field is unknown to this version")?;
         let bits = hex(value)?;
         if bits & !WORDS[index].known() != 0 {
-            return Err("it has features that this build does not know");
+            return Err("it contains features unknown to this version");
         }
         let before = std::mem::replace(&mut self.features.0[index], bits);
         Ok(before == 0)
@@ -139,7 +139,7 @@ impl Draft {
         if settled == baseline {
             Ok(baseline)
         } else {
-            Err("its features and XSAVE components do not fit together")
+            Err("its features and XSAVE components are inconsistent")
         }
     }
 }
@@ -166,7 +166,9 @@ fn hex(text: &str) -> Result<u32, &'static str> {
     // `from_str_radix` also accepts a sign.
     let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let value = u32::from_str_radix(text, 16).ok();
-    value.filter(|_| is_hex).ok_or("it is not hexadecimal")
+    value
+        .filter(|_| is_hex)
+        .ok_or("expected a hexadecimal number")
 }
 
 fn component(number: &str, value: &str) -> Option<Component> {

@@ -75,7 +75,7 @@ impl FromStr for Vendor {
             .find(|vendor| vendor.name() == text)
             .ok_or_else(|| CpuError::Parse {
                 text: text.to_owned(),
-                problem: "it is not a known vendor",
+                problem: "unknown vendor",
             })
     }
 }

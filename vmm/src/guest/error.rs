@@ -58,7 +58,7 @@ pub enum GuestError {
     #[error(transparent)]
     Net(#[from] NetError),
     /// The guest's descriptors cannot be duplicated for another process.
-    #[error("cannot hand the guest's memory and taps to another process")]
+    #[error("cannot hand over the VM's memory and tap devices to another process")]
     HandOver(#[source] io::Error),
     /// Interrupts or doorbells cannot be set up.
     #[error(transparent)]
@@ -82,7 +82,7 @@ pub enum GuestError {
     #[error(transparent)]
     Vcpu(#[from] VcpuError),
     /// The request needs the guest to be in another state.
-    #[error("cannot {request} a guest that {is}")]
+    #[error("cannot {request} a VM that {is}")]
     WrongState {
         /// The request.
         request: &'static str,
@@ -90,11 +90,11 @@ pub enum GuestError {
         is: &'static str,
     },
     /// Saved state cannot be read.
-    #[error("the saved state cannot be read")]
+    #[error("cannot read the saved state")]
     Record(#[from] RecordError),
     /// The parts of the saved state contradict each other or the machine.
     #[error(
-        "the saved state has {found} {what}, the machine has {here}; it is damaged, or of another guest"
+        "the saved state has {found} {what}, but the VM has {here}; the state is corrupt or belongs to another VM"
     )]
     Mismatch {
         /// The parts that are counted.
@@ -106,7 +106,8 @@ pub enum GuestError {
     },
     /// The saved guest has firmware, but lacks the pointer that comes with it.
     #[error(
-        "the saved guest has firmware but no pointer, as in older builds; restore it with the build that saved it"
+        "the saved VM uses firmware but has no pointer device, which this version requires; restore it with \
+         the version that saved it"
     )]
     NoPointer,
     /// A saved serial port cannot be restored.
@@ -131,7 +132,7 @@ pub enum GuestError {
         id: String,
     },
     /// The directory for a snapshot exists already.
-    #[error("{} exists; give a directory that does not", path.display())]
+    #[error("{} already exists; specify a new directory", path.display())]
     SnapshotExists {
         /// The directory.
         path: PathBuf,
@@ -146,7 +147,7 @@ pub enum GuestError {
         source: io::Error,
     },
     /// A part of a snapshot cannot be written to the open file for it.
-    #[error("cannot write the snapshot's {name} to its file")]
+    #[error("cannot write the snapshot's {name} file")]
     SnapshotFile {
         /// The part: `memory` or `state`.
         name: &'static str,
@@ -155,7 +156,7 @@ pub enum GuestError {
         source: io::Error,
     },
     /// A snapshot's file cannot be opened or read.
-    #[error("cannot read the snapshot at {}; give the directory that a snapshot was written to", path.display())]
+    #[error("cannot read the snapshot at {}; specify a directory that contains a snapshot", path.display())]
     SnapshotRead {
         /// The file or directory.
         path: PathBuf,
@@ -167,7 +168,7 @@ pub enum GuestError {
     #[error("cannot clear guest memory for a reset")]
     Clear(#[source] io::Error),
     /// The memory of a lazily restored guest is damaged or gone.
-    #[error("the memory of this guest could not be restored: {cause}")]
+    #[error("cannot restore the VM's memory: {cause}")]
     MemoryLost {
         /// What is wrong.
         cause: String,

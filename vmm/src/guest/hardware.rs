@@ -423,7 +423,7 @@ impl Hardware {
             return Ok(());
         }
         let announcer = Announcer::start(cards).map_err(|source| GuestError::Device {
-            device: "thread that announces network cards",
+            device: "NIC announcement thread",
             source,
         })?;
         *self

@@ -148,11 +148,11 @@ enum Phase {
 impl Phase {
     fn name(self) -> &'static str {
         match self {
-            Self::Waiting => "waits for its state",
+            Self::Waiting => "is waiting for its state",
             Self::Created => "has not been started",
             Self::Running => "is running",
             Self::Paused => "is paused",
-            Self::Lost => "cannot run any more",
+            Self::Lost => "can no longer run",
         }
     }
 }
@@ -215,7 +215,7 @@ impl Guest {
         let _turn = self.turn();
         match self.current() {
             Phase::Waiting => restore::take_state(self, state),
-            other => Err(wrong_state("give a state to", other)),
+            other => Err(wrong_state("load state into", other)),
         }
     }
 
@@ -231,7 +231,7 @@ impl Guest {
         let _turn = self.turn();
         match self.current() {
             Phase::Waiting => Ok(PostCopy::give_up(self.ram(), pages)?),
-            other => Err(wrong_state("give up memory of", other)),
+            other => Err(wrong_state("discard memory of", other)),
         }
     }
 
@@ -249,7 +249,7 @@ impl Guest {
         let _turn = self.turn();
         match self.current() {
             Phase::Waiting => {}
-            other => return Err(wrong_state("let memory follow", other)),
+            other => return Err(wrong_state("start post-copy for", other)),
         }
         let arriving = Arc::new(PostCopy::start(self.ram(), missing, tell)?);
         *self.arriving() = Some(arriving.clone());
@@ -281,7 +281,7 @@ impl Guest {
         let lazy = self.lazy().take();
         match lazy.map(LazyFill::finish) {
             Some(false) => {
-                let cause = "reading the rest of the snapshot it was restored from failed".into();
+                let cause = "cannot read the rest of the snapshot that it was restored from".into();
                 Err(GuestError::MemoryLost { cause })
             }
             Some(true) | None => Ok(()),
@@ -354,7 +354,7 @@ impl Guest {
         self.machine.claim_disks()?;
         if let Some(flash) = &self.machine.flash {
             flash.resume().map_err(|source| GuestError::Device {
-                device: "thread that saves UEFI variables",
+                device: "UEFI variable writer thread",
                 source,
             })?;
         }
@@ -419,7 +419,7 @@ impl Guest {
         let _turn = self.turn();
         match self.current() {
             Phase::Paused => self.machine.release_disks(),
-            other => Err(wrong_state("give up", other)),
+            other => Err(wrong_state("abandon", other)),
         }
     }
 
@@ -447,7 +447,7 @@ impl Guest {
             }
             Phase::Running | Phase::Paused => Err(GuestError::WrongState {
                 request: "hand over",
-                is: "still gets its memory from a snapshot",
+                is: "is still loading its memory from a snapshot",
             }),
             other => Err(wrong_state("hand over", other)),
         }
@@ -519,7 +519,7 @@ impl Guest {
         if self.current() == Phase::Running
             && let Err(error) = self.pause_in_turn()
         {
-            tracing::error!(%error, "the guest could not be paused after its end");
+            tracing::error!(%error, "cannot pause the VM after the guest stopped");
         }
         Some(event)
     }
@@ -650,7 +650,7 @@ impl Guest {
         match &*self.arriving() {
             Some(_) => Err(GuestError::WrongState {
                 request,
-                is: "still gets its memory",
+                is: "is still loading its memory",
             }),
             None => Ok(()),
         }

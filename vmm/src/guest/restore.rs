@@ -77,11 +77,11 @@ impl SavedGuest {
         let huge = self.spec.memory.huge_pages == HugePages::Huge2M;
         let spec_page_size = if huge { 2 << 20 } else { PAGE_SIZE };
         if page_size != spec_page_size {
-            return mismatch("bytes in a page", page_size, spec_page_size);
+            return mismatch("bytes per page", page_size, spec_page_size);
         }
         let (found, here) = (self.firmware.len() as u64, has_firmware(&self.spec));
         if found != here {
-            return mismatch("sets of firmware's ports", found, here);
+            return mismatch("sets of firmware ports", found, here);
         }
         let pointer = DeviceType::Input as u16;
         let mut devices = self.pci_devices.iter();
@@ -99,7 +99,7 @@ impl SavedGuest {
                 .all(|(saved, here)| (saved.start, saved.len) == (here.start, here.len));
         if !same {
             return mismatch(
-                "memory ranges of another address map",
+                "memory ranges in a different address map",
                 self.layout.ranges.len() as u64,
                 expected.len() as u64,
             );
@@ -110,7 +110,7 @@ impl SavedGuest {
         }
         for (index, vcpu) in (0..).zip(&self.vcpus) {
             if vcpu.index != index {
-                return mismatch("as the number of a vCPU", vcpu.index.into(), index.into());
+                return mismatch("as a vCPU index", vcpu.index.into(), index.into());
             }
         }
         Ok(())
@@ -136,11 +136,7 @@ impl SavedGuest {
                 here.memory.size_bytes,
             ),
             ("disks", saved.disks.len() as u64, here.disks.len() as u64),
-            (
-                "network cards",
-                saved.nets.len() as u64,
-                here.nets.len() as u64,
-            ),
+            ("NICs", saved.nets.len() as u64, here.nets.len() as u64),
             ("entropy devices", saved.rng.into(), here.rng.into()),
             (
                 "consoles",
@@ -255,7 +251,7 @@ fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
     }
     if let (Some(flash), Some(state)) = (&machine.flash, &saved.flash) {
         flash.restore(state).map_err(|page| GuestError::Mismatch {
-            what: "as the number of a page of UEFI variables, or that page in another size",
+            what: "as a UEFI variable page index (or that page has the wrong size)",
             found: page.into(),
             here: VARIABLES_BYTES / PAGE_SIZE,
         })?;

@@ -23,7 +23,7 @@ pub(super) fn records(guest: &Guest) -> Result<RecordWriter, GuestError> {
         // state.
         return Err(GuestError::WrongState {
             request: "save",
-            is: "is about to end or reset",
+            is: "is about to stop or reset",
         });
     }
     let mut records = RecordWriter::new();

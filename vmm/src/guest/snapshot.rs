@@ -95,7 +95,7 @@ fn is_empty(file: &File) -> io::Result<()> {
         true => Ok(()),
         false => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "it is not an empty file",
+            "the file is not empty",
         )),
     }
 }
@@ -181,7 +181,7 @@ impl Drop for PartialSnapshot {
         if !self.published
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
-            tracing::warn!(%error, path = %self.path.display(), "a partial snapshot is left behind");
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove a partial snapshot");
         }
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn since(clock: &ClockState, now: SystemTime) -> Duration {
         Ok(passed) if passed <= LONGEST => passed,
         _ => {
             tracing::warn!(
-                "the clock of this host, or of the one that saved the guest, is wrong: the guest's goes on from where it stood"
+                "the clock is wrong on this host or on the host that saved the VM; the guest clock resumes from its saved time"
             );
             Duration::ZERO
         }

@@ -40,10 +40,10 @@ pub use thread::Part;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfineError {
     /// The kernel refuses a filter.
-    #[error("cannot limit the system calls of this process")]
+    #[error("cannot apply the seccomp filter to this process")]
     Install(#[from] seccompiler::Error),
     /// The thread that creates rings could not be started.
-    #[error("cannot start the thread that prepares disk I/O")]
+    #[error("cannot start the disk I/O setup thread")]
     Rings(#[source] io::Error),
 }
 
@@ -85,6 +85,6 @@ pub fn confine_thread(part: Part) {
     };
     if let Err(error) = apply_filter(filter) {
         // The limits of the process still hold, and the running guest is worth more than the additional filter.
-        tracing::error!(%error, ?part, "a thread has all system calls of its process");
+        tracing::error!(%error, ?part, "cannot apply a thread's seccomp filter; it can use every system call allowed for its process");
     }
 }

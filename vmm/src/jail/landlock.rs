@@ -12,7 +12,7 @@ use landlock::{
 pub(super) fn restrict() -> io::Result<()> {
     match rules() {
         Ok(RulesetStatus::NotEnforced) => {
-            let text = "this kernel has no Landlock, or it is turned off";
+            let text = "Landlock is disabled or not supported by this kernel";
             Err(io::Error::new(io::ErrorKind::Unsupported, text))
         }
         Ok(_) => Ok(()),

@@ -87,13 +87,13 @@ pub struct Missing {
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self.part {
-            Part::User => "the guest process has the user of the node",
-            Part::Files => "the guest process sees the files of the host",
-            Part::Processes => "the guest process sees the processes of the host",
-            Part::Ipc => "the guest process shares System V memory and queues with the host",
-            Part::Capabilities => "the guest process keeps capabilities",
-            Part::Landlock => "Landlock does not bind the guest process",
-            Part::Calls => "the guest process may make any system call",
+            Part::User => "the VM process runs as the same user as the node",
+            Part::Files => "the VM process can see the host's files",
+            Part::Processes => "the VM process can see the host's processes",
+            Part::Ipc => "the VM process shares System V IPC with the host",
+            Part::Capabilities => "the VM process keeps its capabilities",
+            Part::Landlock => "the VM process is not restricted by Landlock",
+            Part::Calls => "the VM process can make any system call",
         };
         write!(f, "{text}: {}", self.why)
     }
@@ -130,10 +130,12 @@ pub fn enter(room: &Room) -> Vec<Missing> {
     note(Part::Files, devices.map(drop));
     let user = match room.user {
         None => Ok(()),
-        Some(_) if !is_root => Err(io::Error::other("this node does not run as root")),
+        Some(_) if !is_root => Err(io::Error::other("this node is not running as root")),
         Some(user) if own_devices => rights::become_user(user),
         // Without device nodes of its own, the new user may have no access to /dev/kvm.
-        Some(_) => Err(io::Error::other("this node may not make devices")),
+        Some(_) => Err(io::Error::other(
+            "this node is not permitted to create device nodes",
+        )),
     };
     note(Part::User, user);
     note(Part::Capabilities, rights::drop_all());

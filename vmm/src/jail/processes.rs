@@ -23,7 +23,11 @@ pub fn spawn_apart(command: &mut Command) -> io::Result<Child> {
     };
     thread::scope(|scope| {
         let spawned = thread::Builder::new().spawn_scoped(scope, spawn)?.join();
-        spawned.unwrap_or_else(|_| Err(io::Error::other("the thread that starts it failed")))
+        spawned.unwrap_or_else(|_| {
+            Err(io::Error::other(
+                "the thread that starts the process failed",
+            ))
+        })
     })
 }
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 pub enum KvmError {
     /// There is no KVM device.
     #[error(
-        "{path} cannot be opened: this kernel offers no KVM; load the kvm-intel or kvm-amd \
-         module and enable virtualization in the firmware",
+        "cannot open {path}: KVM is not available; load the kvm-intel or kvm-amd module and enable \
+         virtualization in the firmware",
         path = path.display()
     )]
     Missing {
@@ -21,8 +21,8 @@ pub enum KvmError {
     },
     /// The device exists but this user may not use it.
     #[error(
-        "no permission for {path}; add this user to the group that owns it (usually kvm), run as \
-         root, or use the much slower --processor software",
+        "permission denied for {path}; add this user to the group that owns it (usually kvm), run as root, or \
+         use the much slower --accel software",
         path = path.display()
     )]
     Permission {
@@ -33,7 +33,7 @@ pub enum KvmError {
         source: io::Error,
     },
     /// The kernel has another KVM API version than 12, which is stable since Linux 2.6.22.
-    #[error("KVM API version {found} is not the supported version 12")]
+    #[error("unsupported KVM API version {found}; version 12 is required")]
     ApiVersion {
         /// The version that the kernel reports.
         found: i32,
@@ -57,7 +57,8 @@ pub enum KvmError {
     },
     /// KVM refused the value of an MSR in saved state.
     #[error(
-        "KVM refuses the value {value:#x} for MSR {index:#x}; the host's CPU or kernel differs from the one that saved it"
+        "KVM rejected value {value:#x} for MSR {index:#x}; this host's CPU or kernel differs from that of the \
+         host that saved the VM"
     )]
     Msr {
         /// The MSR.
@@ -66,7 +67,7 @@ pub enum KvmError {
         value: u64,
     },
     /// Saved state has a size that this host's KVM does not take.
-    #[error("saved {part} is {found} bytes, this host takes {expected}")]
+    #[error("saved {part} is {found} bytes, but this host expects {expected}")]
     StateSize {
         /// Which part.
         part: &'static str,

@@ -250,7 +250,7 @@ impl MsiVector for Message {
 impl Drop for Message {
     fn drop(&mut self) {
         if let Err(error) = self.disable() {
-            tracing::warn!(%error, "an interrupt route was not released");
+            tracing::warn!(%error, "cannot release an interrupt route");
         }
         self.router.lock().messages[self.slot] = None;
     }

@@ -26,7 +26,7 @@ extern "C" fn ignore(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_vo
 /// [`KvmError::Ioctl`] when the kernel refuses the handler.
 pub(crate) fn install_kick_handler() -> Result<(), KvmError> {
     register_signal_handler(SIGRTMIN() + KICK_SIGNAL, ignore).map_err(|errno| KvmError::Ioctl {
-        operation: "install the handler of the signal that stops vCPUs",
+        operation: "install the signal handler that stops vCPUs",
         source: errno.into(),
     })
 }

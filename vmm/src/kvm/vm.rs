@@ -103,7 +103,7 @@ impl Vm {
         if self.support.ring_max_entries == 0 {
             return Err(KvmError::Capability {
                 name: "KVM_CAP_DIRTY_LOG_RING_ACQ_REL".into(),
-                purpose: "dirty pages by ring",
+                purpose: "dirty ring tracking",
             });
         }
         let entries = entries.min(self.support.ring_max_entries);

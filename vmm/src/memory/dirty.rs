@@ -180,7 +180,7 @@ fn reset_all(
             // The pending signal is delivered between two calls.
             0 if in_vain < MAX_RESETS_IN_VAIN => in_vain += 1,
             0 => {
-                let text = format!("{left} pages of the dirty rings are not reset");
+                let text = format!("{left} dirty ring pages were not reset");
                 let source = std::io::Error::other(text);
                 let operation = "reset the dirty rings";
                 return Err(KvmError::Ioctl { operation, source }.into());
@@ -232,6 +232,9 @@ mod tests {
             Ok(u32::from(calls == 1))
         });
         let error = stuck.unwrap_err();
-        assert!(format!("{error:?}").contains("9 pages"), "{error:?}");
+        assert!(
+            format!("{error:?}").contains("9 dirty ring pages"),
+            "{error:?}"
+        );
     }
 }

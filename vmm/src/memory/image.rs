@@ -33,7 +33,7 @@ const MAX_THREADS: usize = 4;
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// The file cannot be written.
-    #[error("cannot write guest memory at offset {offset:#x}; is there room on the disk?")]
+    #[error("cannot write guest memory at offset {offset:#x}; check the free space on the disk")]
     Write {
         /// Offset in the file.
         offset: u64,
@@ -60,13 +60,13 @@ pub enum ImageError {
         source: vm_memory::GuestMemoryError,
     },
     /// The content does not match its digest.
-    #[error("the snapshot's memory is damaged at offset {offset:#x}: its checksum does not match")]
+    #[error("the snapshot's memory is corrupt at offset {offset:#x}: checksum mismatch")]
     Damaged {
         /// Offset in the file.
         offset: u64,
     },
     /// The description of the image does not fit this guest.
-    #[error("the snapshot describes {what} as {found}, but it must be {need}")]
+    #[error("{what} in the snapshot is {found}, but must be {need}")]
     Description {
         /// The field.
         what: &'static str,
@@ -101,7 +101,7 @@ pub(crate) fn check(description: &SnapshotMemory, ram_bytes: u64) -> Result<(), 
     }
     if description.file_bytes != ram_bytes {
         return wrong(
-            "the size of memory",
+            "the memory size",
             description.file_bytes,
             format!("{ram_bytes}"),
         );

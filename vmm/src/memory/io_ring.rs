@@ -321,7 +321,7 @@ impl<T> Drop for IoRing<T> {
                 break;
             }
             if let Err(error) = self.wait(Duration::from_secs(1)) {
-                tracing::error!(%error, "cannot wait for I/O in flight; its memory stays mapped and its file open");
+                tracing::error!(%error, "cannot wait for in-flight I/O; its memory stays mapped and its file stays open");
                 std::mem::forget((self.io.memory().clone(), self.file.clone()));
                 return;
             }

@@ -48,7 +48,7 @@ pub enum LazyError {
     #[error("cannot restore lazily; restore eagerly instead")]
     Missing(#[from] MissingError),
     /// The serving thread cannot be started.
-    #[error("cannot start the thread that fills memory")]
+    #[error("cannot start the memory loader thread")]
     Thread(#[source] io::Error),
 }
 
@@ -57,7 +57,7 @@ pub enum LazyError {
 pub(crate) enum Failure {
     /// The content does not match its digest.
     #[error(
-        "the snapshot's memory is damaged at guest memory offset {offset:#x}: its checksum does not match"
+        "the snapshot's memory is corrupt at guest memory offset {offset:#x}: checksum mismatch"
     )]
     Damaged {
         /// Offset in the memory file.
@@ -73,7 +73,7 @@ pub(crate) enum Failure {
         source: io::Error,
     },
     /// The kernel cannot install the page.
-    #[error("cannot install guest memory at offset {offset:#x}")]
+    #[error("cannot populate guest memory at offset {offset:#x}")]
     Install {
         /// Offset in the memory file.
         offset: u64,
@@ -177,7 +177,7 @@ impl LazyFill {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that fills memory panicked");
+            tracing::error!("the memory loader thread panicked");
         }
     }
 }
@@ -325,7 +325,7 @@ impl Filler {
     fn wake(&self, unit: usize) {
         let offset = unit as u64 * self.unit_bytes;
         if let Err(error) = self.memory.wake_at(offset, self.unit_bytes) {
-            tracing::warn!(%error, "a waiting thread could not be woken");
+            tracing::warn!(%error, "cannot wake a waiting thread");
         }
     }
 

@@ -21,7 +21,7 @@ use super::GuestRam;
 pub enum MissingError {
     /// This process cannot open a userfaultfd.
     #[error(
-        "cannot open userfaultfd; run as root, give access to /dev/userfaultfd, or set the sysctl \
+        "cannot open userfaultfd; run as root, grant access to /dev/userfaultfd, or set the sysctl \
          vm.unprivileged_userfaultfd to 1"
     )]
     Open(#[source] Error),
@@ -214,7 +214,7 @@ impl MissingMemory {
         for slot in self.ram.slots() {
             let address = slot.host_address as *mut libc::c_void;
             if let Err(error) = self.uffd.unregister(address, slot.len as usize) {
-                tracing::warn!(%error, "guest memory stays registered with userfaultfd");
+                tracing::warn!(%error, "cannot unregister guest memory from userfaultfd");
             }
         }
     }

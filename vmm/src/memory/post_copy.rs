@@ -33,10 +33,10 @@ const PUNCH_TRIES: u32 = 10;
 #[derive(Debug, thiserror::Error)]
 pub enum PostCopyError {
     /// The kernel does not support missing pages for this process.
-    #[error("post-copy is not possible here")]
+    #[error("post-copy is not available on this host")]
     Missing(#[from] MissingError),
     /// Stale pages could not be discarded.
-    #[error("cannot give up {pages} stale pages from page {first} on")]
+    #[error("cannot discard {pages} stale pages starting at page {first}")]
     Punch {
         /// First page.
         first: u64,
@@ -47,7 +47,7 @@ pub enum PostCopyError {
         source: io::Error,
     },
     /// The range does not consist of whole host pages.
-    #[error("{pages} pages from page {first} on are not whole pages of the host")]
+    #[error("{pages} pages starting at page {first} are not aligned to host pages")]
     Unaligned {
         /// First page.
         first: u64,
@@ -55,7 +55,7 @@ pub enum PostCopyError {
         pages: u64,
     },
     /// The range is outside guest memory.
-    #[error("{pages} pages from page {first} on lie outside guest memory")]
+    #[error("{pages} pages starting at page {first} are outside guest memory")]
     Outside {
         /// First page.
         first: u64,
@@ -63,7 +63,7 @@ pub enum PostCopyError {
         pages: u64,
     },
     /// The thread that receives page faults could not be started.
-    #[error("cannot start the thread that hears of page faults")]
+    #[error("cannot start the page fault handler thread")]
     Thread(#[source] io::Error),
     /// The thread that receives page faults failed.
     #[error("cannot wait for page faults")]
@@ -72,13 +72,13 @@ pub enum PostCopyError {
     #[error("cannot read page faults")]
     Faults(#[source] userfaultfd::Error),
     /// Too many huge pages have arrived partly.
-    #[error("parts of more than {most} huge pages arrived at once")]
+    #[error("more than {most} huge pages are only partially received")]
     Scattered {
         /// The largest number allowed.
         most: usize,
     },
     /// Pages could not be installed.
-    #[error("cannot install {pages} pages from page {first} on")]
+    #[error("cannot populate {pages} pages starting at page {first}")]
     Install {
         /// First page.
         first: u64,
@@ -249,7 +249,7 @@ impl PostCopy {
         if let Some(thread) = thread
             && thread.join().is_err()
         {
-            tracing::error!("the thread that hears of page faults panicked");
+            tracing::error!("the page fault handler thread panicked");
         }
         self.shared.memory.release();
     }

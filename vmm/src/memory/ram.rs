@@ -57,8 +57,7 @@ impl HugePages {
 pub enum MemoryError {
     /// The size is too small, too large, or not a multiple of the page size.
     #[error(
-        "guest memory of {bytes} bytes is not possible; use 16 MiB to 1 TiB in whole pages of \
-         {page_bytes} bytes"
+        "invalid guest memory size of {bytes} bytes; use 16 MiB to 1 TiB, in multiples of {page_bytes} bytes"
     )]
     Size {
         /// The requested size.
@@ -67,7 +66,7 @@ pub enum MemoryError {
         page_bytes: u64,
     },
     /// The kernel could not create the memory file.
-    #[error("cannot create the memory file of {bytes} bytes")]
+    #[error("cannot create a memory file of {bytes} bytes")]
     Create {
         /// Its size.
         bytes: u64,
@@ -77,8 +76,8 @@ pub enum MemoryError {
     },
     /// There are not enough free huge pages.
     #[error(
-        "too few free 2 MiB huge pages for {bytes} bytes of guest memory; reserve {pages} with \
-         the sysctl vm.nr_hugepages or start without huge pages"
+        "not enough free 2 MiB huge pages for {bytes} bytes of guest memory; reserve {pages} with the sysctl \
+         vm.nr_hugepages or start without huge pages"
     )]
     HugePages {
         /// Guest memory.
@@ -91,7 +90,8 @@ pub enum MemoryError {
     },
     /// A file from another process is not the memory file of a guest of this size.
     #[error(
-        "the file that was handed over is no guest memory of {bytes} bytes: it has {found}, or could shrink"
+        "the file that was handed over is not valid guest memory of {bytes} bytes: it has {found} bytes, or \
+         is not sealed against shrinking"
     )]
     Foreign {
         /// The guest's memory size.
@@ -531,7 +531,7 @@ fn leave_out_of_dumps(address: u64, len: u64) {
         )
     };
     if result != 0 {
-        tracing::warn!(error = %io::Error::last_os_error(), "guest memory would be in a core dump");
+        tracing::warn!(error = %io::Error::last_os_error(), "cannot exclude guest memory from core dumps");
     }
 }
 

@@ -90,7 +90,7 @@ impl Hypervisor {
             Self::Software {
                 reason: Some(reason),
             } => Some(format!(
-                "guests have the software processor, which is much slower than KVM: {reason}"
+                "VMs run in the emulator, which is much slower than KVM: {reason}"
             )),
             _ => None,
         }
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(hypervisor.processor(), Processor::Software);
         let notice = hypervisor.notice().unwrap();
         assert!(
-            notice.contains("software") && notice.contains("/dev/kvm"),
+            notice.contains("emulator") && notice.contains("/dev/kvm"),
             "{notice}"
         );
     }

@@ -66,7 +66,7 @@ impl Arena {
             libc::PROT_READ | libc::PROT_EXEC,
             shared | libc::MAP_FIXED,
             file.as_raw_fd(),
-            "cannot map executable memory for compiled code; a security policy of this host may forbid it",
+            "cannot map executable memory for compiled code; a security policy on this host may forbid it",
         )?;
         Ok(arena)
     }
@@ -171,7 +171,7 @@ fn file() -> Result<OwnedFd> {
     // SAFETY: an open file.
     match unsafe { libc::ftruncate(file.as_raw_fd(), SIZE as libc::off_t) } {
         0 => Ok(file),
-        _ => Err(explain("cannot size memory for compiled code")),
+        _ => Err(explain("cannot resize memory for compiled code")),
     }
 }
 

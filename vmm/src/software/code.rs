@@ -369,7 +369,7 @@ impl Cpu {
         }
         let rip = self.rip;
         self.not_runnable = Some(format!(
-            "code at {rip:#x}: there is no memory at the physical address {physical:#x}"
+            "code at {rip:#x}: no memory at physical address {physical:#x}"
         ));
         self.raise(GENERAL_PROTECTION, Some(0))
     }

@@ -260,7 +260,7 @@ impl MsiVector for Message {
 impl Doorbells for InterruptPorts {
     fn register(&self, address: u64, event: &EventFd) -> Result<(), InterruptError> {
         let event = event.try_clone().map_err(|source| InterruptError::Kernel {
-            operation: format!("copy the eventfd of the doorbell at {address:#x}"),
+            operation: format!("duplicate the eventfd of the doorbell at {address:#x}"),
             source,
         })?;
         let doorbells = &self.0.interrupts.doorbells;

@@ -74,19 +74,19 @@ pub const MAX_VCPUS: u32 = machine::MAX_VCPUS;
 #[derive(Debug, thiserror::Error)]
 pub enum SoftwareError {
     /// The number of vCPUs is not possible.
-    #[error("the software processor runs 1 to {MAX_VCPUS} vCPUs, not {vcpus}; ask for fewer")]
+    #[error("the emulator supports 1 to {MAX_VCPUS} vCPUs, not {vcpus}; use fewer vCPUs")]
     Vcpus {
         /// The requested number.
         vcpus: u32,
     },
     /// This process may not execute the code that it compiles.
     #[error(
-        "no memory for compiled code; the software processor needs executable shared memory, which a security \
-         module or the sysctl vm.memfd_noexec can forbid"
+        "cannot allocate memory for compiled code; the emulator needs executable shared memory, which a \
+         security module or the sysctl vm.memfd_noexec may forbid"
     )]
     Executable(#[source] io::Error),
     /// The saved state has something that the software processor does not support.
-    #[error("the software processor cannot go on from {what}")]
+    #[error("the emulator cannot resume from {what}")]
     State {
         /// The unsupported part.
         what: String,

@@ -390,14 +390,14 @@ fn check(state: &VcpuState) -> Result<(), SoftwareError> {
     let refuse = |what: String| Err(SoftwareError::State { what });
     if state.xsave.len() < XSAVE_BYTES {
         return refuse(format!(
-            "extended registers of {} bytes, at least {XSAVE_BYTES} are expected",
+            "extended registers of {} bytes (expected at least {XSAVE_BYTES})",
             state.xsave.len()
         ));
     }
     let missing = missing_features(&state.cpuid);
     if !missing.is_empty() {
         return refuse(format!(
-            "a CPU with {}, which the software processor lacks",
+            "a CPU with {}, which the emulator does not support",
             missing.join(", ")
         ));
     }

@@ -75,22 +75,19 @@ impl fmt::Display for CrashCause {
             Self::InternalError { suberror } => {
                 write!(f, "KVM internal error, suberror {suberror}")?;
                 match suberror {
-                    1 => f.write_str(" (an instruction cannot be emulated)"),
-                    2 => f.write_str(" (two exceptions at once)"),
-                    3 => f.write_str(" (an exit while an event was delivered)"),
+                    1 => f.write_str(" (instruction emulation failed)"),
+                    2 => f.write_str(" (simultaneous exceptions)"),
+                    3 => f.write_str(" (exit during event delivery)"),
                     4 => f.write_str(" (unexpected exit)"),
                     _ => Ok(()),
                 }
             }
             Self::FailEntry { reason } => {
-                write!(
-                    f,
-                    "the processor refused to enter the guest, reason {reason:#x}"
-                )
+                write!(f, "VM entry failed, hardware reason {reason:#x}")
             }
-            Self::UnknownExit { exit } => write!(f, "unknown exit from KVM: {exit}"),
+            Self::UnknownExit { exit } => write!(f, "unknown KVM exit: {exit}"),
             Self::RunFailed { error } => write!(f, "KVM_RUN failed: {error}"),
-            Self::NotRunnable { code } => write!(f, "the software processor cannot run {code}"),
+            Self::NotRunnable { code } => write!(f, "the emulator cannot run {code}"),
             Self::Memory { error } => write!(f, "guest memory is not available: {error}"),
         }
     }

@@ -31,7 +31,7 @@ const HOPE_CHECK: Duration = Duration::from_millis(50);
 #[derive(Debug, thiserror::Error)]
 pub enum VcpuError {
     /// Its thread could not be started.
-    #[error("cannot start the thread of vcpu {index}")]
+    #[error("cannot start the thread for vCPU {index}")]
     Spawn {
         /// Which vCPU.
         index: u32,
@@ -40,7 +40,7 @@ pub enum VcpuError {
         source: io::Error,
     },
     /// Its thread has ended or is stuck.
-    #[error("vcpu {index} does not answer to {request}")]
+    #[error("vCPU {index} did not respond to the {request} request")]
     NoAnswer {
         /// Which vCPU.
         index: u32,
@@ -48,7 +48,7 @@ pub enum VcpuError {
         request: &'static str,
     },
     /// The processor refused.
-    #[error("vcpu {index} cannot {request}")]
+    #[error("cannot {request} vCPU {index}")]
     Refused {
         /// Which vCPU.
         index: u32,

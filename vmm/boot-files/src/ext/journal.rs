@@ -37,10 +37,10 @@ pub(super) fn replay(ext: &Ext<'_>) -> Result<BTreeMap<u64, Replayed>, BootFiles
             stretch = (at, at + run.blocks, run.start);
             return run
                 .start
-                .map_or_else(|| damaged("its journal has holes"), Ok);
+                .map_or_else(|| damaged("the journal has holes"), Ok);
         }
         let start: Option<u64> = start;
-        start.map_or_else(|| damaged("its journal has holes"), |s| Ok(s + at - from))
+        start.map_or_else(|| damaged("the journal has holes"), |s| Ok(s + at - from))
     };
     let mut block = vec![0; ext.block_size as usize];
     ext.read_block(place(0)?, 0, &mut block)?;
@@ -57,7 +57,7 @@ pub(super) fn replay(ext: &Ext<'_>) -> Result<BTreeMap<u64, Replayed>, BootFiles
     };
     let end = be32(&block, 0x10).saturating_sub(fast);
     if first == 0 || !(first..end).contains(&start) {
-        return damaged("its journal begins outside of itself");
+        return damaged("the journal's start block is out of range");
     }
     let after = |at: u32, count: u32| {
         // The journal is a ring from `first` to `end`.
@@ -109,7 +109,7 @@ pub(super) fn replay(ext: &Ext<'_>) -> Result<BTreeMap<u64, Replayed>, BootFiles
             _ => break,
         }
         if found.len() + transaction.len() + revokes.len() + revoked.len() > MOST_BLOCKS {
-            return damaged("its journal is too long");
+            return damaged("the journal is too large");
         }
     }
     for (target, sequence, from) in found {

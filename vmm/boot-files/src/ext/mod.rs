@@ -86,7 +86,7 @@ impl<'a> Ext<'a> {
         }
         let log_block_size = le32(&sb, 0x18);
         if log_block_size > 6 {
-            return damaged("its blocks have an impossible size");
+            return damaged("invalid block size");
         }
         let block_size = 1024 << log_block_size;
         let incompat = le32(&sb, 0x60);
@@ -105,7 +105,7 @@ impl<'a> Ext<'a> {
         };
         let inodes_per_group = u64::from(le32(&sb, 0x28));
         if inodes_per_group == 0 || !(128..=block_size).contains(&inode_size) {
-            return damaged("its inodes have an impossible size or number");
+            return damaged("invalid inode size or count");
         }
         let mut uuid = [0; 16];
         uuid.copy_from_slice(&sb[0x68..0x78]);
@@ -139,7 +139,7 @@ impl<'a> Ext<'a> {
         let replayed = self.replayed.get(&block);
         let place = replayed.map_or(block, |replayed| replayed.block);
         if block >= self.blocks || place >= self.blocks {
-            return damaged("it names a block behind its end");
+            return damaged("a block number is out of range");
         }
         let at = place * self.block_size + offset;
         self.region.read(PLACE, at, buffer)?;
@@ -176,7 +176,7 @@ impl<'a> Ext<'a> {
 
     fn inode(&self, number: u64) -> Result<Inode, BootFilesError> {
         let Some(index) = number.checked_sub(1) else {
-            return damaged("a folder names inode 0");
+            return damaged("a directory entry refers to inode 0");
         };
         let mut group = [0; 64];
         let group = &mut group[..self.group_size.min(64) as usize];
@@ -225,7 +225,7 @@ impl<'a> Ext<'a> {
         loop {
             let (count, height) = (usize::from(le16(&node, 2)), le16(&node, 6));
             if le16(&node, 0) != EXTENT_MAGIC || height > most_height {
-                return damaged("a file's extents are not a tree");
+                return damaged("invalid extent tree");
             }
             let entries = node.chunks_exact(12).skip(1).take(count);
             let begins = |entry: &[u8]| u64::from(le32(entry, 0));
@@ -291,7 +291,7 @@ impl<'a> Ext<'a> {
                     slot += 1;
                 }
                 if rest >= span {
-                    return damaged("a file is longer than its table");
+                    return damaged("a file is larger than its block map");
                 }
                 (rest, span, slot)
             }
@@ -366,7 +366,7 @@ impl Tree for Ext<'_> {
 
     fn entries(&self, folder: Node) -> Result<Vec<Entry>, BootFilesError> {
         if folder.size > LONGEST_FOLDER {
-            return damaged("a folder is too long");
+            return damaged("a directory is too large");
         }
         let inode = self.inode(folder.id)?;
         let read = |bytes: &mut [u8]| self.read_inode(&inode, 0, bytes);

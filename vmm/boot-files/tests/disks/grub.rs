@@ -217,7 +217,7 @@ fn another_device_or_a_missing_file_is_an_error_with_its_path() {
     let error = boot("menuentry L { linux (hd0)/boot/vmlinuz-8 }", "").unwrap_err();
     assert_eq!(
         error.to_string(),
-        r#"the boot entry "L" names /boot/vmlinuz-8, which is not on the disk"#
+        r#"boot entry "L" refers to /boot/vmlinuz-8, which was not found on the disk"#
     );
 }
 

@@ -44,6 +44,6 @@ fn kernel_and_initial_ram_disk_together_have_a_limit() {
     let error = within(0x400 + 99).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "/i has 100 bytes, and at most 99 are left for it"
+        "/i is too large: 100 bytes, but only 99 are available"
     );
 }

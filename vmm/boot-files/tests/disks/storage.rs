@@ -129,7 +129,7 @@ fn what_cannot_be_read_is_named() {
     let error = find_in(&gpt(&[vec![0; 512], btrfs], 512)).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "the disk has btrfs on hd0,gpt2, which cannot be read here, and no boot configuration elsewhere"
+        "the disk has btrfs on hd0,gpt2, which is not supported, and no boot configuration was found elsewhere"
     );
     assert!(error.fix().contains("--kernel"));
     for empty in [0, 1, 511, 512, 4096, 100_000] {

@@ -58,7 +58,7 @@ pub enum AcpiError {
     },
     /// The tables do not fit into their area below 1 MiB.
     #[error(
-        "the ACPI tables for {vcpus} vCPUs end at {end:#x}, beyond their area, which ends at {:#x}",
+        "the ACPI tables for {vcpus} vCPUs end at {end:#x}, past the end of the ACPI area at {:#x}",
         boot::ACPI_END
     )]
     TooLarge {

@@ -57,7 +57,7 @@ fn what_is_no_firmware_for_cloud_hypervisor_is_refused_by_name() {
     }
     let cut = load(&guest, &whole[..whole.len() - 100]).unwrap_err();
     let source = std::error::Error::source(&cut).unwrap().to_string();
-    assert!(source.contains("cut short"), "{cut}: {source}");
+    assert!(source.contains("truncated"), "{cut}: {source}");
     let other = |change: fn(&mut Elf)| {
         let mut elf = firmware();
         change(&mut elf);
@@ -71,7 +71,7 @@ fn what_is_no_firmware_for_cloud_hypervisor_is_refused_by_name() {
         // Without a PVH note it would be entered in another mode.
         other(|elf| elf.programs.truncate(1)),
     ] {
-        assert!(text.contains("no UEFI firmware"), "{text}");
+        assert!(text.contains("not x86-64 UEFI firmware"), "{text}");
     }
 }
 

@@ -138,10 +138,10 @@ fn files_that_are_no_firmware_are_refused_by_name() {
         assert_eq!(error.part(), Some(Part::Firmware));
         error.to_string()
     };
-    assert!(refused(0, b"").contains("no UEFI firmware"));
-    assert!(refused(42, b"_F").contains("no UEFI firmware"));
-    assert!(refused(4096, b"QFI\xfb").contains("no UEFI firmware"));
-    assert!(refused(4095, b"_FVH").contains("whole pages"));
+    assert!(refused(0, b"").contains("not x86-64 UEFI firmware"));
+    assert!(refused(42, b"_F").contains("not x86-64 UEFI firmware"));
+    assert!(refused(4096, b"QFI\xfb").contains("not x86-64 UEFI firmware"));
+    assert!(refused(4095, b"_FVH").contains("multiple of 4 KiB"));
     assert!(refused((4 << 20) + 4096, b"_FVH").contains("at most 4 MiB"));
-    assert!(refused(4 << 20, b"_FVH").contains("variables in front"));
+    assert!(refused(4 << 20, b"_FVH").contains("variable store"));
 }

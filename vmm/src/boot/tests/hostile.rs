@@ -21,10 +21,10 @@ fn files_that_are_not_kernels_are_named() {
         (&arm64, "an arm64 Image"),
         (b"070701", "a cpio archive"),
         (b"#!/bin/sh", "a script"),
-        (b"MZ\0\0", "an EFI or Windows program"),
+        (b"MZ\0\0", "an EFI or Windows executable"),
         (&disk, "a boot sector or raw disk image"),
-        (b"\x01\x02\x03\x04\x05", "data beginning 01 02 03 04"),
-        (b"x", "data beginning 78 00 00 00"),
+        (b"\x01\x02\x03\x04\x05", "data starting with 01 02 03 04"),
+        (b"x", "data starting with 78 00 00 00"),
     ];
     for (image, what) in cases {
         let text = refused(image);
@@ -73,7 +73,7 @@ fn an_elf_for_another_machine_is_named() {
     assert!(refused(&elf.bytes()).contains("a big-endian ELF"));
     let mut elf = Elf::small();
     elf.programs[0].p_type = 3;
-    assert!(refused(&elf.bytes()).contains("a dynamically linked program"));
+    assert!(refused(&elf.bytes()).contains("a dynamically linked executable"));
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn an_elf_cut_anywhere_is_refused() {
     for len in (0..whole.len()).step_by(7).chain([whole.len() - 1]) {
         let text = refusal(guest.load(&whole[..len]));
         if len >= 4 {
-            assert!(text.contains("cut short"), "{len}: {text}");
+            assert!(text.contains("truncated"), "{len}: {text}");
         }
     }
 }
@@ -106,7 +106,7 @@ fn segments_outside_of_low_ram_are_refused() {
         (LOAD + 0x10_0000, u64::MAX),
     ] {
         let text = refused(&Elf::small().segment(start, &page, len).bytes());
-        assert!(text.contains("does not fit into RAM"), "{start:#x}: {text}");
+        assert!(text.contains("does not fit in RAM"), "{start:#x}: {text}");
     }
     let fits = Elf::small().segment(end - 4096, &page, 4096).bytes();
     Guest::new(end).load(&fits).unwrap();
@@ -123,7 +123,7 @@ fn a_segment_in_the_pci_hole_is_refused_though_ram_lies_on_both_sides() {
         (LOAD + 0x10_0000, 4 << 30),
     ] {
         let text = refusal(guest.load(&Elf::small().segment(start, &page, len).bytes()));
-        assert!(text.contains("does not fit into RAM"), "{start:#x}: {text}");
+        assert!(text.contains("does not fit in RAM"), "{start:#x}: {text}");
     }
 }
 
@@ -137,9 +137,9 @@ fn elf_headers_that_contradict_themselves_are_refused() {
     let text = elf(|elf| elf.programs[0].p_memsz = 4095);
     assert!(text.contains("larger in the file"), "{text}");
     let text = elf(|elf| elf.programs[0].p_offset = u64::MAX - 5000);
-    assert!(text.contains("cut short"), "{text}");
+    assert!(text.contains("truncated"), "{text}");
     let text = elf(|elf| elf.header.e_phoff = u64::MAX - 8);
-    assert!(text.contains("cut short"), "{text}");
+    assert!(text.contains("truncated"), "{text}");
     let text = elf(|elf| elf.header.e_phoff = 8);
     assert!(text.contains("overlap the ELF header"), "{text}");
     let text = elf(|elf| elf.header.e_phentsize = 32);
@@ -163,10 +163,10 @@ fn an_entry_outside_of_the_loaded_bytes_is_refused() {
     for entry in [0, LOAD - 1, LOAD + 4096, LOAD + 8192, u64::MAX] {
         let mut elf = Elf::small();
         elf.header.e_entry = entry;
-        assert!(refused(&elf.bytes()).contains("lies outside what the image loads"));
+        assert!(refused(&elf.bytes()).contains("is outside the loaded segments"));
     }
     let text = refused(&Elf::small().pvh(LOAD + 4096).bytes());
-    assert!(text.contains("lies outside what the image loads"), "{text}");
+    assert!(text.contains("is outside the loaded segments"), "{text}");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn bzimages_with_absurd_headers_are_refused() {
         init_size: u32::MAX,
         ..header()
     }));
-    assert!(text.contains("give it at least 4112 MiB"), "{text}");
+    assert!(text.contains("give the VM at least 4112 MiB"), "{text}");
     for kernel_alignment in [0, 3] {
         let text = refused(&bzimage(setup_header {
             kernel_alignment,
@@ -225,7 +225,7 @@ fn a_bzimage_cut_short_is_refused() {
     let whole = bzimage(header());
     for len in [0x206, 0x26b, 0x26c, 1024, 1024 + 0x200, whole.len() - 16] {
         let text = refused(&whole[..len]);
-        assert!(text.contains("cut short"), "{len:#x}: {text}");
+        assert!(text.contains("truncated"), "{len:#x}: {text}");
     }
 }
 
@@ -254,7 +254,7 @@ fn command_lines_that_a_kernel_cannot_take_are_refused() {
     Cmdline::new(&"x".repeat(max)).unwrap();
     let text = Cmdline::new(&"x".repeat(max + 1)).unwrap_err().to_string();
     assert!(text.contains("2048 bytes"), "{text}");
-    assert!(text.contains("at most 2047"), "{text}");
+    assert!(text.contains("the limit is 2047"), "{text}");
     for (line, complaint) in [
         ("a\0b", "0x00 at offset 1"),
         ("naïve", "0xc3 at offset 2"),
@@ -272,7 +272,7 @@ fn command_lines_that_a_kernel_cannot_take_are_refused() {
     let guest = Guest::new(64 << 20);
     guest.load_with(&short, None, &"x".repeat(255)).unwrap();
     let text = refusal(guest.load_with(&short, None, &"x".repeat(256)));
-    assert!(text.contains("takes at most 255"), "{text}");
+    assert!(text.contains("the limit is 255"), "{text}");
 }
 
 #[test]

@@ -387,8 +387,8 @@ fn a_guest_of_16_mib_boots_what_fits() {
     let text = refusal(guest.load(&bzimage(header())));
     assert_eq!(
         text,
-        "the kernel needs RAM from 0x1000000 to 0x1100000, the guest's low RAM ends at 0x1000000; \
-         give it at least 17 MiB"
+        "the kernel needs RAM from 0x1000000 to 0x1100000, but the VM's low RAM ends at 0x1000000; \
+         give the VM at least 17 MiB"
     );
 }
 

@@ -88,7 +88,7 @@ fn hosts_of_different_vendors_have_no_baseline() {
     let error = Baseline::of(&[&skylake().host(), &zen4().host()]).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "hosts of GenuineIntel and AuthenticAMD have no common baseline; make one for each vendor"
+        "GenuineIntel and AuthenticAMD hosts have no common CPU baseline; create one per vendor"
     );
     assert_eq!(Baseline::of(&[]).unwrap_err(), CpuError::NoHosts);
     let missing = of(&[&skylake()]).missing_features(&zen4().host());

@@ -140,7 +140,7 @@ fn a_host_that_lacks_something_is_refused_by_name() {
         .unwrap_err();
     assert_eq!(
         error.to_string(),
-        "this host's CPU lacks bmi2, pdpe1gb of profile x86-64-v3; \
+        "this host's CPU lacks bmi2, pdpe1gb, required by profile x86-64-v3; \
          choose a lower profile or another host"
     );
     assert_eq!(
@@ -219,22 +219,22 @@ fn texts_that_are_no_profile_are_refused_with_the_part_that_is_wrong() {
         ("", "use host"),
         ("x86-64-v5", "use host"),
         ("HOST", "use host"),
-        ("baseline:", "has no"),
+        ("baseline:", "missing \"=\""),
         ("baseline:vendor=GenuineIntel", "signature"),
         ("baseline:vendor=Acme", "Acme"),
-        (&format!("{good},physical=47"), "twice"),
-        (&format!("{good},1.0.ecx=1,1.0.ecx=1"), "twice"),
-        (&format!("{good},1.0.ecx=xyz"), "not hexadecimal"),
-        (&format!("{good},1.0.ecx=+1"), "not hexadecimal"),
-        (&format!("{good},1.0.ecx=20"), "does not know"),
-        (&format!("{good},2.0.ecx=1"), "does not know"),
-        (&format!("{good},1.0.ecx=10000000"), "fit together"),
-        (&format!("{good},xstate.2=256@576+0"), "fit together"),
+        (&format!("{good},physical=47"), "duplicate"),
+        (&format!("{good},1.0.ecx=1,1.0.ecx=1"), "duplicate"),
+        (&format!("{good},1.0.ecx=xyz"), "hexadecimal"),
+        (&format!("{good},1.0.ecx=+1"), "hexadecimal"),
+        (&format!("{good},1.0.ecx=20"), "unknown to this version"),
+        (&format!("{good},2.0.ecx=1"), "unknown to this version"),
+        (&format!("{good},1.0.ecx=10000000"), "inconsistent"),
+        (&format!("{good},xstate.2=256@576+0"), "inconsistent"),
         (&format!("{good},xstate.2=4294967295@0+0"), "NUMBER=SIZE"),
         (&format!("{good},xstate.17=64@0+0"), "NUMBER=SIZE"),
         (
             &format!("{good},physical=64").replace("=46,", "=64,"),
-            "32 to 52",
+            "32 and 52",
         ),
         (&format!("{good}{}", ",".repeat(3000)), "too long"),
     ] {

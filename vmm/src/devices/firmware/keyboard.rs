@@ -227,7 +227,7 @@ impl Keyboard {
             && state.config & INTERRUPTS != 0
             && let Err(error) = self.line.trigger()
         {
-            tracing::warn!(%error, "the keyboard cannot interrupt the guest");
+            tracing::warn!(%error, "cannot raise a keyboard interrupt");
         }
     }
 

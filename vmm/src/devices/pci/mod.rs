@@ -91,7 +91,7 @@ pub enum StateError {
     #[error("the device is not paused")]
     Running,
     /// There is a record for a function that has no state.
-    #[error("this function has no state to restore")]
+    #[error("this PCI function has no state to restore")]
     Stateless,
     /// A field of the record has an invalid value.
     #[error("saved field {field} is {found:#x}, but {need}")]
@@ -104,7 +104,7 @@ pub enum StateError {
         need: String,
     },
     /// A saved queue cannot be used.
-    #[error("saved queue {queue} cannot be used")]
+    #[error("saved queue {queue} is invalid")]
     Queue {
         /// Its index.
         queue: u16,

@@ -39,19 +39,19 @@ pub(crate) fn bar_address(slot: u8) -> u64 {
 #[derive(Debug, thiserror::Error)]
 pub enum PciError {
     /// The slot is not in 1..=31.
-    #[error("PCI slot {slot} does not exist; a device goes into 1..=31")]
+    #[error("PCI slot {slot} does not exist; use a slot from 1 to 31")]
     InvalidSlot {
         /// The requested slot.
         slot: u8,
     },
     /// The slot has a device already.
-    #[error("PCI slot {slot} is taken")]
+    #[error("PCI slot {slot} is already in use")]
     SlotTaken {
         /// The requested slot.
         slot: u8,
     },
     /// The device's state could not be saved or restored.
-    #[error("state of PCI slot {slot}")]
+    #[error("invalid state for PCI slot {slot}")]
     State {
         /// The device's slot.
         slot: u8,
@@ -60,7 +60,7 @@ pub enum PciError {
         source: StateError,
     },
     /// The saved machine has other devices than this one.
-    #[error("saved state has devices in PCI slots {saved:?}, this machine in {here:?}")]
+    #[error("the saved state has devices in PCI slots {saved:?}, but this VM has them in {here:?}")]
     OtherDevices {
         /// Slots in the saved state, in its order.
         saved: Vec<u8>,
@@ -536,7 +536,7 @@ mod tests {
         let error = other.restore(&PciRootState::default(), &[]).err().unwrap();
         assert_eq!(
             error.to_string(),
-            "saved state has devices in PCI slots [], this machine in [3]"
+            "the saved state has devices in PCI slots [], but this VM has them in [3]"
         );
     }
 }

@@ -223,7 +223,7 @@ mod tests {
         bad.pending = 0x80;
         assert_eq!(
             target.restore(&bad).unwrap_err().to_string(),
-            "saved power events 0x80 have bits that do not exist"
+            "saved power events 0x80 have unknown bits set"
         );
     }
 }

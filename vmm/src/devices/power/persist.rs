@@ -11,7 +11,7 @@ use crate::memory::layout::ACPI_GED_POWER_BUTTON;
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PowerStateError {
     /// Event bits that do not exist.
-    #[error("saved power events {found:#04x} have bits that do not exist")]
+    #[error("saved power events {found:#04x} have unknown bits set")]
     UnknownEvents {
         /// The saved value.
         found: u8,

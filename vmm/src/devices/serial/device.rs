@@ -85,7 +85,7 @@ impl Serial {
 
     fn interrupt(&self) {
         if let Err(error) = self.line.trigger() {
-            tracing::warn!(%error, "the serial port's interrupt failed");
+            tracing::warn!(%error, "cannot raise a serial port interrupt");
         }
     }
 

@@ -10,13 +10,13 @@ use crate::interrupt::InterruptError;
 #[derive(Debug, thiserror::Error)]
 pub enum SerialStateError {
     /// There is more input than the FIFO holds.
-    #[error("saved serial port has {found} bytes of input, the FIFO holds {FIFO}")]
+    #[error("the saved serial port has {found} bytes of input, but the FIFO holds only {FIFO}")]
     Input {
         /// Bytes of input.
         found: usize,
     },
     /// A register has a value that it can never have.
-    #[error("saved serial port has {register} {found:#04x}, which cannot be")]
+    #[error("the saved serial port has an invalid {register} value {found:#04x}")]
     Register {
         /// The field of [`SerialState`].
         register: &'static str,
@@ -127,19 +127,19 @@ mod tests {
         for (spoil, message) in [
             (
                 (|s| s.in_buffer = vec![0; 65]) as fn(&mut SerialState),
-                "saved serial port has 65 bytes of input, the FIFO holds 64",
+                "the saved serial port has 65 bytes of input, but the FIFO holds only 64",
             ),
             (
                 |s| s.interrupt_enable = 0x10,
-                "saved serial port has interrupt_enable 0x10, which cannot be",
+                "the saved serial port has an invalid interrupt_enable value 0x10",
             ),
             (
                 |s| s.interrupt_identification = 0,
-                "saved serial port has interrupt_identification 0x00, which cannot be",
+                "the saved serial port has an invalid interrupt_identification value 0x00",
             ),
             (
                 |s| s.line_status = 0x61,
-                "saved serial port has line_status 0x61, which cannot be",
+                "the saved serial port has an invalid line_status value 0x61",
             ),
         ] {
             let mut bad = before.clone();

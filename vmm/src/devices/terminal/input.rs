@@ -113,7 +113,7 @@ impl Handler for Pump {
         match self.serve(token, poller) {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
-                tracing::warn!(%error, "no more input can be read");
+                tracing::warn!(%error, "cannot read further console input");
                 ControlFlow::Break(())
             }
         }

@@ -46,7 +46,7 @@ impl<W: Write + Send> Sink for WriteSink<W> {
         if let Err(error) = self.out.write_all(bytes).and_then(|()| self.out.flush()) {
             let before = self.lost.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             if before == 0 {
-                tracing::warn!(%error, "serial output is lost");
+                tracing::warn!(%error, "cannot write serial output; output is being dropped");
             }
         }
     }

@@ -41,7 +41,7 @@ pub(crate) enum ChainError {
         head: u16,
     },
     /// A buffer is not in guest memory.
-    #[error("descriptor chain {head} has a buffer {address:#x}+{len:#x} outside memory")]
+    #[error("descriptor chain {head} has a buffer {address:#x}+{len:#x} outside guest memory")]
     OutOfMemory {
         /// Index of the chain's first descriptor.
         head: u16,

@@ -43,7 +43,7 @@ pub enum DeviceType {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ActivateError {
     /// A worker thread or its eventfds could not be created.
-    #[error("cannot start the worker of a {device:?} device")]
+    #[error("cannot start the worker thread for a {device:?} device")]
     Worker {
         /// The device that did not start.
         device: DeviceType,

@@ -63,7 +63,7 @@ impl Ring {
         if self.used.wants_interrupt(&self.active.queue, memory)
             && let Err(error) = interrupt.used(self.active.index)
         {
-            tracing::warn!(%error, "cannot tell a driver of answers");
+            tracing::warn!(%error, "cannot notify the guest driver of completed requests");
         }
     }
 }

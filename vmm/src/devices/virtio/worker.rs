@@ -232,7 +232,7 @@ impl<H: Handler> Worker<H> {
         let thread = Builder::new().name(shown.clone()).spawn(move || {
             confine_thread(Part::Device);
             if let Err(error) = poller.run(&mut handler) {
-                tracing::error!(worker = shown, %error, "device worker cannot wait, it stops");
+                tracing::error!(worker = shown, %error, "device worker cannot wait for events; stopping it");
             }
             handler
         })?;

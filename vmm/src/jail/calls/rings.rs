@@ -33,7 +33,7 @@ impl Maker {
         let serve = move || {
             if let Err(error) = apply_filter(&filter()) {
                 // Requests for a ring then fail, and disks work without rings.
-                tracing::error!(%error, "the thread that prepares disk I/O cannot be confined");
+                tracing::error!(%error, "cannot confine the disk I/O setup thread");
                 return;
             }
             for (entries, reply) in inbox {

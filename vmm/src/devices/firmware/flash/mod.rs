@@ -31,7 +31,7 @@ use chip::{Chip, PAGE};
 pub enum VariablesError {
     /// It is too small.
     #[error(
-        "{path:?} has no room for UEFI variables; give them a file of 1 MiB, for instance with `truncate -s 1M`"
+        "{path:?} is too small for UEFI variables; use a 1 MiB file, created for example with `truncate -s 1M`"
     )]
     Small {
         /// The file.
@@ -39,7 +39,7 @@ pub enum VariablesError {
     },
     /// It has another content.
     #[error(
-        "{path:?} holds something else than UEFI variables; move it away, or give them a file of 1 MiB of zeros"
+        "{path:?} contains data other than UEFI variables; move it elsewhere, or use a zero-filled 1 MiB file"
     )]
     Foreign {
         /// The file.
@@ -140,7 +140,7 @@ impl VariableFlash {
         if let Some(saver) = self.saver().take()
             && saver.join().is_err()
         {
-            tracing::error!("the thread that saves UEFI variables has failed");
+            tracing::error!("the UEFI variable writer thread failed");
         }
     }
 
@@ -155,7 +155,7 @@ impl VariableFlash {
         }
         match write_pages(&file.content, chip) {
             Ok(()) => chip.unsaved.clear(),
-            Err(error) => tracing::warn!(%error, "UEFI variables are not saved in their file"),
+            Err(error) => tracing::warn!(%error, "cannot save UEFI variables to their file"),
         }
     }
 

@@ -158,7 +158,7 @@ fn a_file_of_another_size_or_content_is_refused_with_what_to_do() {
     File::create(&path).unwrap().set_len(64 << 10).unwrap();
     assert!(refused().contains("truncate -s 1M"));
     std::fs::write(&path, vec![b'x'; 1 << 20]).unwrap();
-    assert!(refused().contains("something else"));
+    assert!(refused().contains("data other than"));
     // A power cut while the first block was written.
     let mut cut = store::without_variables();
     cut[30..PAGE].fill(0xff);

@@ -30,14 +30,14 @@ const GPT: &[u8] = b"EFI PART";
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
     /// The file does not exist.
-    #[error("disk {path:?} does not exist; create it, for instance with `truncate -s 10G`")]
+    #[error("disk {path:?} does not exist; create it, for example with `truncate -s 10G`")]
     Missing {
         /// The disk.
         path: PathBuf,
     },
     /// This user has no permission to open the disk.
     #[error(
-        "disk {path:?} may not be opened for {access}; grant the user access, or attach it read-only"
+        "cannot open disk {path:?} for {access}: permission denied; grant the user access, or attach it read-only"
     )]
     Permission {
         /// The disk.
@@ -46,7 +46,7 @@ pub enum DiskError {
         access: &'static str,
     },
     /// The path is neither a file nor a block device.
-    #[error("disk {path:?} is {found}; give a raw image or a block device")]
+    #[error("disk {path:?} is {found}; specify a raw image or a block device")]
     Kind {
         /// The disk.
         path: PathBuf,
@@ -54,14 +54,15 @@ pub enum DiskError {
         found: &'static str,
     },
     /// The disk has size 0.
-    #[error("disk {path:?} has size 0; give it a size, for instance with `truncate -s 10G`")]
+    #[error("disk {path:?} has size 0; resize it, for example with `truncate -s 10G`")]
     Empty {
         /// The disk.
         path: PathBuf,
     },
     /// The size is not a multiple of a sector, or of a block if direct I/O needs whole blocks.
     #[error(
-        "disk {path:?} has {bytes} bytes, not a multiple of {block}; it is cut short or not a raw image, extend it with `truncate`"
+        "disk {path:?} is {bytes} bytes, not a multiple of {block}: it is truncated or not a raw image; \
+         extend it with `truncate`"
     )]
     Size {
         /// The disk.
@@ -73,7 +74,7 @@ pub enum DiskError {
     },
     /// Another guest, or QEMU, has the disk open.
     #[error(
-        "disk {path:?} is in use by another guest; stop that guest, or attach the disk read-only to both"
+        "disk {path:?} is in use by another VM; stop that VM, or attach the disk read-only to both"
     )]
     Locked {
         /// The disk.
@@ -81,20 +82,23 @@ pub enum DiskError {
     },
     /// As [`DiskError::Locked`], but the file server may also keep the lock of a host that has died.
     #[error(
-        "disk {path:?} is locked at its file server; stop the other guest that uses it, or, if its host has died, have the server give up the locks of that host"
+        "disk {path:?} is locked on the file server; stop the other VM that uses it or, if that VM's host has \
+         failed, release the host's locks on the server"
     )]
     LockedAtServer {
         /// The disk.
         path: PathBuf,
     },
     /// The filesystem does not support direct I/O.
-    #[error("disk {path:?} is on a filesystem without direct I/O; use the host cache for it")]
+    #[error(
+        "disk {path:?} is on a file system that does not support direct I/O; use the host cache for this disk"
+    )]
     Direct {
         /// The disk.
         path: PathBuf,
     },
     /// The id does not fit the serial number field.
-    #[error("disk id {id:?} must have 1 to 20 bytes; choose another")]
+    #[error("invalid disk ID {id:?}; use 1 to 20 bytes")]
     Id {
         /// The id.
         id: String,
@@ -163,7 +167,9 @@ impl Disk {
         let mut file = opened.map_err(|error| opening(config, error))?;
         let metadata = file.metadata().map_err(failed("inspect"))?;
         let is_device = check_kind(path, metadata.file_type())?;
-        let bytes = file.seek(SeekFrom::End(0)).map_err(failed("measure"))?;
+        let bytes = file
+            .seek(SeekFrom::End(0))
+            .map_err(failed("read the size of"))?;
         if bytes == 0 {
             return Err(DiskError::Empty { path: path.into() });
         }
@@ -348,7 +354,7 @@ impl Drop for Disk {
         if *self.is_locked.get_mut()
             && let Err(error) = self.release()
         {
-            tracing::warn!(%error, "a disk stays locked until this process ends");
+            tracing::warn!(%error, "cannot unlock a disk; it stays locked until this process exits");
         }
     }
 }

@@ -53,7 +53,7 @@ impl<T> Engine<T> {
             .then(|| IoRing::new(depth, memory.clone(), disk.clone()))
             .and_then(|ring| {
                 ring.inspect_err(|error| {
-                    tracing::warn!(%error, "no io_uring, disk I/O is synchronous");
+                    tracing::warn!(%error, "io_uring is unavailable; using synchronous disk I/O");
                 })
                 .ok()
             });
@@ -178,7 +178,7 @@ impl<T> Engine<T> {
         };
         if self.finished.is_empty() && !ring.wait(PATIENCE)? {
             let requests = ring.in_flight();
-            tracing::warn!(requests, "still waiting for disk I/O in flight");
+            tracing::warn!(requests, "still waiting for in-flight disk I/O");
         }
         Ok(())
     }

@@ -6,10 +6,10 @@ use godwit_proto::state::block::BlockState;
 /// Why a saved disk does not fit this one.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BlockRestoreError {
-    #[error("cannot read its record")]
+    #[error("cannot read its saved state")]
     Record(#[source] RecordError),
     #[error(
-        "the saved disk has {saved} sectors and this one {found}; attach the disk the guest was saved with"
+        "the saved disk has {saved} sectors, but this one has {found}; attach the disk that the VM was saved with"
     )]
     Capacity { saved: u64, found: u64 },
 }

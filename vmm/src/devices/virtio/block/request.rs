@@ -29,9 +29,9 @@ pub(super) enum Status {
 /// Why a request is refused without being tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refusal {
-    #[error("data of {bytes} bytes are no whole number of sectors")]
+    #[error("data length of {bytes} bytes is not a multiple of the sector size")]
     Length { bytes: u64 },
-    #[error("{sectors} sectors from {sector} end beyond the disk's {capacity}")]
+    #[error("{sectors} sectors starting at {sector} exceed the disk's capacity of {capacity}")]
     Range {
         sector: u64,
         sectors: u64,
@@ -39,13 +39,13 @@ pub(super) enum Refusal {
     },
     #[error("the disk is read-only")]
     ReadOnly,
-    #[error("the list of {bytes} bytes is not 1 to {limit} ranges of 16 bytes")]
+    #[error("invalid range list of {bytes} bytes: expected 1 to {limit} ranges of 16 bytes")]
     Ranges { bytes: u64, limit: u32 },
-    #[error("{sectors} sectors are more than the {limit} allowed at once")]
+    #[error("{sectors} sectors exceed the per-request limit of {limit}")]
     TooManySectors { sectors: u32, limit: u32 },
     #[error("range flags {flags:#x} are not supported")]
     Flags { flags: u32 },
-    #[error("request type {kind} is not offered")]
+    #[error("request type {kind} is not supported")]
     Kind { kind: u32 },
 }
 
@@ -121,8 +121,8 @@ impl Request {
             head: chain.head,
             need,
         };
-        let no_status = shape("has no room for the status byte");
-        let no_header = shape("has less than 16 bytes of request header");
+        let no_status = shape("has no space for the status byte");
+        let no_header = shape("has a request header shorter than 16 bytes");
         let header = chain::take_front::<16>(memory, &mut chain.readable)
             .ok()
             .flatten();

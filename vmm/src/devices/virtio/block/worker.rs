@@ -148,7 +148,7 @@ impl BlockWorker {
     /// Completes all requests in flight and returns the queue. Requests that wait for space stay in it.
     pub(super) fn finish(mut self) -> ActiveQueue {
         if let Err(error) = self.settle() {
-            tracing::error!(disk = self.shared.id, %error, "cannot requeue requests that wait for space");
+            tracing::error!(disk = self.shared.id, %error, "cannot requeue requests that are waiting for free space");
         }
         self.queue
     }
@@ -163,7 +163,7 @@ impl BlockWorker {
             });
             if let Err(error) = step {
                 // Requests in flight must end before the ring can be saved, so keep waiting.
-                tracing::error!(disk = self.shared.id, %error, "cannot wait for disk I/O, trying on");
+                tracing::error!(disk = self.shared.id, %error, "cannot wait for disk I/O; retrying");
                 std::thread::sleep(Duration::from_millis(100));
             }
         }
@@ -213,7 +213,7 @@ impl BlockWorker {
                 self.begin()?;
             }
             if let Err(error) = self.engine.submit() {
-                tracing::warn!(disk = self.shared.id, %error, "the kernel takes no disk I/O now");
+                tracing::warn!(disk = self.shared.id, %error, "the kernel is not accepting disk I/O");
                 std::thread::sleep(Duration::from_millis(1));
                 poller.again(KICK);
             }
@@ -250,7 +250,7 @@ impl BlockWorker {
             Err(refusal) => {
                 add(&self.shared.counters.rejected, 1);
                 let disk = &self.shared.id;
-                tracing::warn!(disk, %refusal, "refused a request of the driver");
+                tracing::warn!(disk, %refusal, "rejected a request from the guest driver");
                 return Ok(self.answer(&pending, refusal.status(), 0)?);
             }
         };
@@ -411,7 +411,7 @@ impl BlockWorker {
         if full {
             tracing::error!(
                 disk, ?kind, offset, bytes, %error,
-                "the host has no space left for this disk; free some, the guest sees I/O errors"
+                "the host has no free space for this disk, so the guest sees I/O errors; free up space"
             );
         } else {
             tracing::error!(disk, ?kind, offset, bytes, %error, "disk I/O failed");
@@ -423,7 +423,10 @@ impl BlockWorker {
     fn answer(&mut self, pending: &Pending, status: Status, written: u32) -> io::Result<()> {
         // After requeueing, the first request to be completed is the one that had no space.
         if self.space_wait.take_if(|wait| !wait.has_failed()).is_some() {
-            tracing::info!(disk = self.shared.id, "the disk no longer waits for space");
+            tracing::info!(
+                disk = self.shared.id,
+                "the disk is no longer waiting for free space"
+            );
         }
         self.memory
             .write_obj(status as u8, pending.status)
@@ -446,7 +449,7 @@ impl BlockWorker {
             return;
         }
         if let Err(error) = self.interrupt.used(self.queue.index) {
-            tracing::error!(disk = self.shared.id, %error, "cannot raise the interrupt of a disk");
+            tracing::error!(disk = self.shared.id, %error, "cannot raise a disk interrupt");
         }
     }
 }
@@ -485,7 +488,7 @@ impl Handler for BlockWorker {
         match served {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
-                tracing::warn!(disk = self.shared.id, %error, "the disk's driver must reset it");
+                tracing::warn!(disk = self.shared.id, %error, "the disk needs a reset by the guest driver");
                 // The driver can only do that while the vCPUs run.
                 self.space_wait = None;
                 self.interrupt.needs_reset(&error.to_string());

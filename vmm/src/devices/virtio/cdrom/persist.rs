@@ -6,10 +6,11 @@ use godwit_proto::state::cdrom::CdromState;
 /// Why a saved drive does not fit this one.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CdromRestoreError {
-    #[error("cannot read its record")]
+    #[error("cannot read its saved state")]
     Record(#[source] RecordError),
     #[error(
-        "the saved CD has {saved} sectors of 512 bytes and this one {found}; insert the CD the guest was saved with"
+        "the saved CD has {saved} sectors of 512 bytes, but this one has {found}; attach the ISO image that \
+         the VM was saved with"
     )]
     Length { saved: u64, found: u64 },
 }

@@ -125,7 +125,7 @@ impl CdromWorker {
         {
             return Err(RingError::Chain(ChainError::Shape {
                 head: *head,
-                need: "must have room for a SCSI command and its response",
+                need: "must have space for a SCSI command and its response",
             }));
         }
         let room = chain::total_len(writable);
@@ -222,7 +222,7 @@ impl CdromWorker {
             if answer.is_empty() || written < answer.len() {
                 return Err(RingError::Chain(ChainError::Shape {
                     head: self.chain.head,
-                    need: "must have a control request that is known, and room for its response",
+                    need: "must have a known control request and space for its response",
                 }));
             }
             control.give_back(&self.chain, &self.memory, written)?;
@@ -257,7 +257,7 @@ impl Handler for CdromWorker {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 let cd = &self.drive.id;
-                tracing::warn!(cd, %error, "the driver of a CD must reset it");
+                tracing::warn!(cd, %error, "the CD-ROM drive needs a reset by the guest driver");
                 self.interrupt.needs_reset(&error.to_string());
                 ControlFlow::Break(())
             }

@@ -73,7 +73,7 @@ impl ConsoleHandle {
         if let Some(interrupt) = &window.interrupt
             && let Err(error) = interrupt.config_changed()
         {
-            tracing::warn!(%error, "cannot tell the driver of the terminal's new size");
+            tracing::warn!(%error, "cannot notify the guest driver of the new terminal size");
         }
     }
 }

@@ -9,9 +9,9 @@ use super::inbox::CAPACITY;
 /// Why a saved console was refused.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConsoleRestoreError {
-    #[error("cannot read its record")]
+    #[error("cannot read its saved state")]
     Record(#[source] RecordError),
-    #[error("it has {found} bytes of input, at most {CAPACITY} are kept")]
+    #[error("it has {found} bytes of input, but the limit is {CAPACITY}")]
     Input { found: usize },
 }
 

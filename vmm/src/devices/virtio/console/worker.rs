@@ -112,7 +112,7 @@ impl ConsoleWorker {
             if port.chain.writable.is_empty() || !port.chain.readable.is_empty() {
                 return Err(shape(
                     &port.chain,
-                    "must have buffers to receive into, and no others",
+                    "must contain only writable receive buffers",
                 ));
             }
             let room = chain::total_len(&port.chain.writable).min(CAPACITY as u64);
@@ -140,7 +140,7 @@ impl ConsoleWorker {
                 continue;
             }
             if !port.chain.writable.is_empty() {
-                return Err(shape(&port.chain, "has a buffer to write in its output"));
+                return Err(shape(&port.chain, "has a writable buffer in its output"));
             }
             if chain::total_len(&port.chain.readable) > MAX_WRITE {
                 return Err(shape(&port.chain, "has more than 1 MiB of output"));
@@ -169,7 +169,7 @@ impl ConsoleWorker {
             if port.used.wants_interrupt(&port.active.queue, &self.memory)
                 && let Err(error) = self.interrupt.used(port.active.index)
             {
-                tracing::warn!(%error, "cannot tell the console's driver");
+                tracing::warn!(%error, "cannot notify the guest's console driver");
             }
         }
     }

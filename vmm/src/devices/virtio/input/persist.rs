@@ -8,11 +8,11 @@ use super::waiting::{BUTTONS, MAX_POSITION, MOST_WAITING, Pointer, Waiting};
 /// Why a saved tablet was refused.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InputRestoreError {
-    #[error("cannot read its record")]
+    #[error("cannot read its saved state")]
     Record(#[source] RecordError),
-    #[error("{found} changes wait for its driver, at most {MOST_WAITING} are kept")]
+    #[error("it has {found} pending events, but the limit is {MOST_WAITING}")]
     Waiting { found: usize },
-    #[error("its pointer cannot be in the state {found:?}")]
+    #[error("invalid pointer state {found:?}")]
     Pointer { found: PointerState },
 }
 

@@ -59,7 +59,7 @@ impl InputWorker {
             if room < Event::BYTES as u64 || !self.chain.readable.is_empty() {
                 return Err(RingError::Chain(ChainError::Shape {
                     head: self.chain.head,
-                    need: "must have room for an event, and no buffer to read",
+                    need: "must have space for an event and no readable buffers",
                 }));
             }
             let event = self.inbox.take().expect("only this worker takes events");

@@ -86,7 +86,7 @@ impl Drop for Announcer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that announces network cards panicked");
+            tracing::error!("the NIC announcement thread panicked");
         }
     }
 }

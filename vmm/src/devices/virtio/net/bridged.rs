@@ -60,14 +60,14 @@ fn is_admin(status: &str) -> bool {
 /// # Errors
 /// `NetError`, which says what to do. Nothing is left behind then.
 pub fn make_tap(config: &NetConfig, bridge: &str) -> Result<Vec<File>, NetError> {
-    let interfaces = Interfaces::open().map_err(failed(&config.tap, "look at"))?;
+    let interfaces = Interfaces::open().map_err(failed(&config.tap, "inspect"))?;
     match interfaces.is_bridge(bridge) {
         Ok(true) => {}
         Ok(false) => return Err(NetError::NotBridge(bridge.into())),
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => {
             return Err(NetError::NoBridge(bridge.into()));
         }
-        Err(source) => return Err(failed(bridge, "look at")(source)),
+        Err(source) => return Err(failed(bridge, "inspect")(source)),
     }
     let queues = TapQueue::make_all(config)?;
     plug(&interfaces, &config.tap, bridge)?;
@@ -92,8 +92,7 @@ pub fn make_port(tap: &str, bridge: &str) -> Result<File, NetError> {
     };
     let port = make_tap(&config, bridge)?.remove(0);
     let offloads = OFFLOAD_CSUM | OFFLOAD_TSO4 | OFFLOAD_TSO6 | OFFLOAD_TSO_ECN;
-    tap_ioctl::set_offload(port.as_fd(), offloads)
-        .map_err(failed(tap, "turn on the offloads of"))?;
+    tap_ioctl::set_offload(port.as_fd(), offloads).map_err(failed(tap, "enable offloads on"))?;
     Ok(port)
 }
 
@@ -103,7 +102,7 @@ pub fn make_port(tap: &str, bridge: &str) -> Result<File, NetError> {
 /// # Errors
 /// `NetError`. A missing tap or bridge is not an error.
 pub fn replug_tap(tap: &str, bridge: &str) -> Result<bool, NetError> {
-    let interfaces = Interfaces::open().map_err(failed(tap, "look at"))?;
+    let interfaces = Interfaces::open().map_err(failed(tap, "inspect"))?;
     let Ok(mtu) = interfaces.mtu(bridge) else {
         return Ok(false);
     };
@@ -116,7 +115,7 @@ pub fn replug_tap(tap: &str, bridge: &str) -> Result<bool, NetError> {
             _ => Err(error),
         },
     }
-    .map_err(failed(tap, "add to the bridge"))?;
+    .map_err(failed(tap, "set the bridge of"))?;
     Ok(true)
 }
 
@@ -132,7 +131,7 @@ fn plug(interfaces: &Interfaces, tap: &str, bridge: &str) -> Result<(), NetError
         .map_err(|source| match source.raw_os_error() {
             Some(libc::EPERM) => NetError::NotAdmin,
             Some(libc::ENODEV) => NetError::NoBridge(bridge.into()),
-            _ => failed(tap, "add to the bridge")(source),
+            _ => failed(tap, "set the bridge of")(source),
         })?;
     interfaces.bring_up(tap).map_err(failed(tap, "bring up"))
 }

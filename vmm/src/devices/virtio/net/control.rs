@@ -84,10 +84,10 @@ impl ControlWorker {
         let head = chain.head;
         let shape = |need| ChainError::Shape { head, need };
         let ack = chain::take_last_byte(&mut chain.writable)
-            .ok_or(shape("is a command without room for its answer"))?;
+            .ok_or(shape("is a command with no space for its response"))?;
         let command = chain::take_front::<2>(&self.memory, &mut chain.readable)
             .map_err(io::Error::other)?
-            .ok_or(shape("is no command"))?;
+            .ok_or(shape("is not a command"))?;
         let mut data = [0; 2];
         let len = chain::gather(&self.memory, &chain.readable, &mut data);
         let data = &data[..len.map_err(io::Error::other)?];
@@ -156,7 +156,7 @@ impl Handler for ControlWorker {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 let net = &self.shared.id;
-                tracing::warn!(net, %error, "the network card's driver must reset it");
+                tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
                 self.interrupt.needs_reset(&error.to_string());
                 ControlFlow::Break(())
             }

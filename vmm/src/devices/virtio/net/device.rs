@@ -213,7 +213,9 @@ impl Roles {
             if queue.index == 2 * max_pairs {
                 roles.control = Some(queue);
             } else if queue.index != expected || queue.index > 2 * max_pairs {
-                return Err(refused("whole pairs from 0 on, and no queue beyond"));
+                return Err(refused(
+                    "complete queue pairs starting at 0, and no other queues",
+                ));
             } else {
                 match rx.take() {
                     None => rx = Some(queue),

@@ -6,16 +6,16 @@ use godwit_proto::state::net::NetState;
 /// Why a saved state does not fit this card.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NetRestoreError {
-    #[error("cannot read its record")]
+    #[error("cannot read its saved state")]
     Record(#[source] RecordError),
-    #[error("the saved card has the address {saved:02x?} and this one {found:02x?}")]
+    #[error("the saved NIC has MAC address {saved:02x?}, but this one has {found:02x?}")]
     Mac {
         saved: Option<[u8; 6]>,
         found: Option<[u8; 6]>,
     },
-    #[error("the saved card has {saved} queue pairs and this one {found}")]
+    #[error("the saved NIC has {saved} queue pairs, but this one has {found}")]
     QueuePairs { saved: u16, found: u16 },
-    #[error("{active} of {all} queue pairs cannot be in use")]
+    #[error("invalid number of active queue pairs: {active} of {all}")]
     ActivePairs { active: u16, all: u16 },
 }
 

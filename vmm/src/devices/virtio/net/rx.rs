@@ -246,7 +246,7 @@ impl RxWorker {
             let need = if !self.chain.readable.is_empty() {
                 "is a receive buffer with a readable part"
             } else if room < HEADER_BYTES {
-                "is a receive buffer without room for a header"
+                "is a receive buffer with no space for a header"
             } else {
                 ""
             };
@@ -359,7 +359,7 @@ fn tap_answer(error: &io::Error, id: &str) -> Result<Step, RxError> {
         Some(libc::EAGAIN) => Ok(Step::Empty),
         Some(libc::EINTR) => Ok(Step::Frame),
         _ => {
-            tracing::error!(net = id, %error, "cannot read from the tap");
+            tracing::error!(net = id, %error, "cannot read from the tap device");
             Err(RxError::Tap)
         }
     }
@@ -374,7 +374,7 @@ enum RxError {
     Ring(#[from] virtio_queue::Error),
     #[error("guest memory or events: {0}")]
     Io(#[from] io::Error),
-    #[error("the tap is gone")]
+    #[error("the tap device no longer exists")]
     Tap,
 }
 
@@ -404,7 +404,7 @@ impl Handler for RxWorker {
             Err(RxError::Tap) => ControlFlow::Break(()),
             Err(error) => {
                 let net = &self.shared.id;
-                tracing::warn!(net, %error, "the network card's driver must reset it");
+                tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
                 self.interrupt.needs_reset(&error.to_string());
                 ControlFlow::Break(())
             }

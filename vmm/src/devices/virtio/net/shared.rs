@@ -103,7 +103,7 @@ impl Shared {
             match tap.send(&rarp_request(mac)) {
                 Ok(()) => add(&self.counters.announced, 1),
                 Err(error) => {
-                    tracing::warn!(net = self.id, %error, "the tap refused an announcement");
+                    tracing::warn!(net = self.id, %error, "the tap device rejected an announcement");
                 }
             }
         }
@@ -124,7 +124,7 @@ impl Shared {
             return;
         }
         if let Err(error) = driver.interrupt.config_changed() {
-            tracing::error!(net = self.id, %error, "cannot raise the interrupt of a network card");
+            tracing::error!(net = self.id, %error, "cannot raise a NIC interrupt");
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::kvm::tap_ioctl;
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
     /// The name is not valid for an interface.
-    #[error("tap name {tap:?} must have 1 to 15 bytes without `/`, `%`, `:` or blanks")]
+    #[error("invalid tap name {tap:?}; use 1 to 15 bytes without `/`, `%`, `:` or spaces")]
     Name {
         /// The name.
         tap: String,
     },
     /// Too few or too many queue pairs.
-    #[error("a network card has 1 to {max} queue pairs, not {found}")]
+    #[error("a NIC must have 1 to {max} queue pairs, not {found}")]
     QueuePairs {
         /// The requested number.
         found: u16,
@@ -25,34 +25,36 @@ pub enum NetError {
         max: u16,
     },
     /// The address is a multicast address.
-    #[error("{mac:02x?} is no unicast address; clear the lowest bit of its first byte")]
+    #[error("{mac:02x?} is not a unicast address; clear the lowest bit of its first byte")]
     Mac {
         /// The address.
         mac: [u8; 6],
     },
     /// The host has no support for taps.
-    #[error("/dev/net/tun cannot be opened; load the tun module, or grant access to the device")]
+    #[error("cannot open /dev/net/tun; load the tun module, or grant access to the device")]
     Unavailable {
         /// The kernel's error.
         #[source]
         source: io::Error,
     },
     /// Another program uses the tap.
-    #[error("tap {tap} is in use by another guest or program; stop it or choose another tap")]
+    #[error("tap {tap} is in use by another VM or process; stop it or choose another tap")]
     Busy {
         /// The tap.
         tap: String,
     },
     /// This user has no permission to use or create the tap.
     #[error(
-        "tap {tap} does not exist or belongs to another user; make it with `ip tuntap add {tap} mode tap user $USER`"
+        "tap {tap} does not exist or belongs to another user; create it with `ip tuntap add {tap} mode tap user $USER`"
     )]
     Permission {
         /// The tap.
         tap: String,
     },
     /// An interface of that name exists but is not such a tap.
-    #[error("{tap} is no tap with {queues}; make it with `ip tuntap add {tap} mode tap{flag}`")]
+    #[error(
+        "{tap} is not a tap device with {queues}; create it with `ip tuntap add {tap} mode tap{flag}`"
+    )]
     Kind {
         /// The interface.
         tap: String,
@@ -62,19 +64,21 @@ pub enum NetError {
         flag: &'static str,
     },
     /// There is no bridge of that name.
-    #[error("there is no bridge {0}; make it with `ip link add {0} type bridge`")]
+    #[error("bridge {0} not found; create it with `ip link add {0} type bridge`")]
     NoBridge(String),
     /// An interface of that name exists but is not a bridge.
-    #[error("{0} is no bridge of the kernel's; name one, as in `ip link show type bridge`")]
+    #[error("{0} is not a Linux bridge; choose one listed by `ip link show type bridge`")]
     NotBridge(String),
     /// The name for a new tap belongs to an existing interface.
-    #[error("an interface {0} exists already; remove it with `ip link delete {0}`")]
+    #[error("interface {0} already exists; remove it with `ip link delete {0}`")]
     Taken(String),
     /// This process may not create taps or add them to bridges.
-    #[error("taps cannot be made or put on bridges; run this as root, or with CAP_NET_ADMIN")]
+    #[error(
+        "no permission to create tap devices or add them to bridges; run as root or with CAP_NET_ADMIN"
+    )]
     NotAdmin,
     /// Another process passed a wrong number of the tap's queues.
-    #[error("{found} queues of tap {tap} were handed over and {wanted} are needed")]
+    #[error("received {found} queues for tap {tap}, but {wanted} are required")]
     Handed {
         /// The tap.
         tap: String,
@@ -177,7 +181,7 @@ impl TapQueue {
                 Some(libc::EPERM | libc::EACCES) => NetError::Permission { tap: name() },
                 Some(libc::EINVAL) if multi_queue => NetError::Kind {
                     tap: name(),
-                    queues: "several queues",
+                    queues: "multiple queues",
                     flag: " multi_queue",
                 },
                 Some(libc::EINVAL) => NetError::Kind {
@@ -205,7 +209,7 @@ impl TapQueue {
         made.map_err(|source| match source.raw_os_error() {
             Some(libc::EBUSY) => NetError::Taken(tap.into()),
             Some(libc::EPERM | libc::EACCES) => NetError::NotAdmin,
-            _ => failed(tap, "make")(source),
+            _ => failed(tap, "create")(source),
         })?;
         Ok(Self { file })
     }
@@ -215,7 +219,7 @@ impl TapQueue {
         tap_ioctl::set_header_bytes(self.as_fd(), HEADER_BYTES as u8)
             .map_err(failed(tap, "set the header length of"))?;
         self.set_offload(0)
-            .map_err(failed(tap, "turn off the offloads of"))
+            .map_err(failed(tap, "disable offloads on"))
     }
 
     /// For tests: uses a packet socket instead of a tap.

@@ -94,7 +94,7 @@ impl TxWorker {
     fn send(&mut self) -> Result<(), TxError> {
         let head = self.chain.head;
         if !self.chain.writable.is_empty() {
-            let need = "is a frame to send with a writable part";
+            let need = "is a transmit frame with a writable part";
             return Err(ChainError::Shape { head, need }.into());
         }
         let len = chain::total_len(&self.chain.readable);
@@ -110,7 +110,7 @@ impl TxWorker {
             add(&counters.tx_dropped, 1);
         }
         if let Some(Err(error)) = sent {
-            tracing::warn!(net = self.shared.id, len, %error, "the tap refused a frame");
+            tracing::warn!(net = self.shared.id, len, %error, "the tap device rejected a frame");
         }
         self.used
             .add(&mut self.queue.queue, self.io.memory(), head, 0)?;
@@ -166,7 +166,7 @@ impl Handler for TxWorker {
             Ok(()) => ControlFlow::Continue(()),
             Err(error) => {
                 let net = &self.shared.id;
-                tracing::warn!(net, %error, "the network card's driver must reset it");
+                tracing::warn!(net, %error, "the NIC needs a reset by the guest driver");
                 self.interrupt.needs_reset(&error.to_string());
                 ControlFlow::Break(())
             }

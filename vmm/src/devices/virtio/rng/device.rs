@@ -68,7 +68,7 @@ impl VirtioDevice for Rng {
             return Err(ActivateError::Queues {
                 device: DeviceType::Rng,
                 enabled,
-                need: "its one queue",
+                need: "its only queue",
             });
         };
         let worker = RngWorker::new(self.source.clone(), queue, memory, interrupt, self.budget)

@@ -2,7 +2,7 @@
 
 /// Why a saved entropy device was refused.
 #[derive(Debug, thiserror::Error)]
-#[error("its record has {found} bytes, an entropy device has no state of its own")]
+#[error("its saved state has {found} bytes, but an entropy device is stateless")]
 pub(super) struct NotEmpty {
     found: usize,
 }

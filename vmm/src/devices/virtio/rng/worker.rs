@@ -110,7 +110,7 @@ impl RngWorker {
         if self.chain.writable.is_empty() || !self.chain.readable.is_empty() {
             return Err(ChainError::Shape {
                 head,
-                need: "must have buffers to write, and none to read",
+                need: "must contain only writable buffers",
             }
             .into());
         }
@@ -128,7 +128,7 @@ impl RngWorker {
         if self.used.wants_interrupt(&self.queue.queue, &self.memory)
             && let Err(error) = self.interrupt.used(self.queue.index)
         {
-            tracing::warn!(%error, "cannot tell the driver of new entropy");
+            tracing::warn!(%error, "cannot notify the guest driver of new entropy");
         }
     }
 }

@@ -37,7 +37,7 @@ impl DoorbellSet {
                 if std::mem::take(&mut self.registered[index])
                     && let Err(error) = self.port.unregister(address(old, index), kick)
                 {
-                    tracing::error!(queue = index, %error, "cannot take a doorbell back");
+                    tracing::error!(queue = index, %error, "cannot unregister a doorbell");
                 }
             }
         }
@@ -48,7 +48,7 @@ impl DoorbellSet {
                     Err(error) => tracing::warn!(
                         queue = index,
                         %error,
-                        "doorbell rings through an exit, which is slower"
+                        "cannot register a doorbell; falling back to slower VM exits"
                     ),
                 }
             }

@@ -71,7 +71,7 @@ impl Interrupt {
         if before & (status::DRIVER_OK | status::NEEDS_RESET) == status::DRIVER_OK
             && let Err(error) = self.config_changed()
         {
-            tracing::warn!(%error, "cannot tell the driver that its device needs a reset");
+            tracing::warn!(%error, "cannot notify the guest driver that its device needs a reset");
         }
     }
 

@@ -88,7 +88,7 @@ impl VirtioPciDevice {
             .map(|_| EventFd::new(EFD_NONBLOCK))
             .collect::<Result<_, _>>()
             .map_err(|source| InterruptError::Kernel {
-                operation: "make an eventfd for a doorbell".into(),
+                operation: "create an eventfd for a doorbell".into(),
                 source,
             })?;
         let kind = device.device_type();

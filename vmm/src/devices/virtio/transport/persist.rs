@@ -182,14 +182,14 @@ fn check_config(state: &State, saved: &PciDeviceState) -> Result<(), StateError>
         enabled == saved.msix.enabled,
         "msix.enabled",
         saved.msix.enabled,
-        || format!("message control in config says {enabled}"),
+        || format!("message control in the config space has {enabled}"),
     )?;
     let masked = control & MSIX_FUNCTION_MASK != 0;
     check(
         masked == saved.msix.function_masked,
         "msix.function_masked",
         saved.msix.function_masked,
-        || format!("message control in config says {masked}"),
+        || format!("message control in the config space has {masked}"),
     )
 }
 
@@ -226,7 +226,7 @@ fn check_transport(state: &State, saved: &VirtioTransportState) -> Result<(), St
         saved.status & !STATUS_BITS == 0 && status_in_order(saved.status),
         "transport.status",
         saved.status,
-        || "its bits do not come in this combination".into(),
+        || "this combination of bits is invalid".into(),
     )?;
     let offered = state.registers.offered;
     let negotiated = saved.negotiated_features;
@@ -235,20 +235,20 @@ fn check_transport(state: &State, saved: &VirtioTransportState) -> Result<(), St
             negotiated & !offered == 0,
             "transport.negotiated_features",
             negotiated,
-            || format!("this device offers {offered:#x} only"),
+            || format!("this device offers only {offered:#x}"),
         )?;
         check(
             negotiated & feature::VERSION_1 != 0,
             "transport.negotiated_features",
             negotiated,
-            || "VIRTIO_F_VERSION_1 must be in it".into(),
+            || "it must include VIRTIO_F_VERSION_1".into(),
         )?;
     }
     check(
         saved.isr & !ISR_BITS == 0,
         "transport.isr",
         saved.isr,
-        || "only its two lowest bits exist".into(),
+        || "only its two lowest bits are defined".into(),
     )?;
     let queues = state.registers.queues.len();
     check_len("transport.queue_vectors", saved.queue_vectors.len(), queues)?;
@@ -288,18 +288,18 @@ fn check_queues(
             saved.max_size == here.max_size,
             "transport.queues.max_size",
             saved.max_size,
-            || format!("queue {index} has {} entries at most", here.max_size),
+            || format!("queue {index} has at most {} entries", here.max_size),
         )?;
         check(
             saved.event_idx_enabled == event_idx,
             "transport.queues.event_idx_enabled",
             saved.event_idx_enabled,
-            || format!("the negotiated features say {event_idx}"),
+            || format!("the negotiated features require {event_idx}"),
         )?;
         let queue = QueueRegisters::from(*saved);
         if queue.enabled {
             check(set_up, "transport.queues.ready", true, || {
-                "no queue is enabled before FEATURES_OK".into()
+                "queues cannot be enabled before FEATURES_OK".into()
             })?;
             queue
                 .build(event_idx, &state.memory)

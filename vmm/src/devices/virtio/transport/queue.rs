@@ -9,7 +9,7 @@ use crate::memory::GuestMemory;
 #[derive(Debug, thiserror::Error)]
 pub enum QueueError {
     /// The size is zero, not a power of two, or larger than the device offers.
-    #[error("size {size} is not a power of two of at most {max}")]
+    #[error("size {size} must be a power of two no greater than {max}")]
     Size {
         /// The size that was set.
         size: u16,
@@ -28,8 +28,8 @@ pub enum QueueError {
     },
     /// A part of the ring is not in guest memory.
     #[error(
-        "size {size}, descriptor table at {desc_table:#x}, available ring at {avail_ring:#x} and \
-         used ring at {used_ring:#x} are not all in memory"
+        "size {size}, descriptor table at {desc_table:#x}, available ring at {avail_ring:#x} and used ring at \
+         {used_ring:#x} do not all fit in guest memory"
     )]
     OutOfMemory {
         /// Entries.

@@ -202,7 +202,7 @@ fn a_lease_decides_where_a_lock_would_outlive_its_host() {
         disk.claim().map(|()| disk)
     };
     let error = at_server(&plain).unwrap_err();
-    assert!(error.to_string().contains("its host has died"), "{error}");
+    assert!(error.to_string().contains("host has failed"), "{error}");
     at_server(&leased).unwrap().release().unwrap();
     drop(first);
     let _first = open(&plain).unwrap();

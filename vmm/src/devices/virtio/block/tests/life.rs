@@ -151,7 +151,7 @@ fn a_saved_disk_is_restored_and_a_wrong_record_changes_nothing() {
     let error = other.device.restore(&record).unwrap_err();
     let source = std::error::Error::source(&error).unwrap().to_string();
     assert!(
-        source.contains("2048 sectors and this one 2056"),
+        source.contains("2048 sectors, but this one has 2056"),
         "{source}"
     );
 }
