@@ -11,7 +11,7 @@ pub const PAGE_BYTES: u64 = 4096;
 
 /// Why a text is not a 128-bit id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not an id: want 32 hexadecimal digits grouped 8-4-4-4-12")]
+#[error("invalid ID {text:?}: expected 32 hexadecimal digits grouped 8-4-4-4-12")]
 pub struct ParseIdError {
     /// The text, cut to 64 characters.
     pub text: String,

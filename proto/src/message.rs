@@ -9,10 +9,10 @@ use crate::version::VersionRange;
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
     /// The message does not fit a frame.
-    #[error("cannot frame a message")]
+    #[error("cannot encode the message as a frame")]
     Frame(#[from] FrameError),
     /// Another kind of frame was expected.
-    #[error("found a {found:?} frame in place of a {wanted:?} frame")]
+    #[error("expected a {wanted:?} frame, found a {found:?} frame")]
     WrongKind {
         /// The kind found.
         found: FrameKind,
@@ -20,7 +20,7 @@ pub enum MessageError {
         wanted: FrameKind,
     },
     /// The message is in a version that this build does not speak.
-    #[error("message is in version {found}, this build speaks {ours}")]
+    #[error("message uses protocol version {found}, but this version of Godwit supports {ours}")]
     Version {
         /// The version found.
         found: u16,

@@ -16,13 +16,13 @@ pub struct VersionRange {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
     /// The length is not that of a range.
-    #[error("a range of versions is 4 bytes, found {found}")]
+    #[error("a version range must be 4 bytes, found {found}")]
     Length {
         /// Bytes found.
         found: usize,
     },
     /// The range is empty, or contains version 0, which marks frames sent before the negotiation.
-    #[error("versions {oldest} to {newest} are no range")]
+    #[error("invalid version range {oldest} to {newest}")]
     Empty {
         /// The oldest version found.
         oldest: u16,
@@ -30,7 +30,9 @@ pub enum VersionError {
         newest: u16,
     },
     /// The two sides have no version in common.
-    #[error("the peer speaks protocol versions {theirs}, this build speaks {ours}")]
+    #[error(
+        "the peer supports protocol versions {theirs}, but this version of Godwit supports {ours}"
+    )]
     NothingInCommon {
         /// The versions of this build.
         ours: VersionRange,
@@ -142,7 +144,7 @@ mod tests {
         let error = range(1, 2).settle(range(3, 4)).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "the peer speaks protocol versions 3 to 4, this build speaks 1 to 2"
+            "the peer supports protocol versions 3 to 4, but this version of Godwit supports 1 to 2"
         );
         assert!(range(3, 4).settle(range(1, 2)).is_err());
     }

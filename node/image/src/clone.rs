@@ -46,7 +46,7 @@ pub fn grow(file: &File, size: u64) -> io::Result<()> {
     match has <= size {
         true => file.set_len(size),
         false => Err(io::Error::other(format!(
-            "the disk has {has} bytes, and is not cut to {size}"
+            "cannot shrink the disk from {has} to {size} bytes"
         ))),
     }
 }

@@ -103,7 +103,7 @@ impl Work<'_> {
                 }
                 if packings == 0 {
                     return Err(ImageError::NotOneDisk {
-                        found: "archives in archives".into(),
+                        found: "nested archives".into(),
                         command: source.command(),
                     });
                 }
@@ -116,7 +116,7 @@ impl Work<'_> {
         };
         let unread = || ImageError::Unsupported {
             format: format.name(),
-            what: "is of a kind that is not read",
+            what: "uses an unsupported variant of the format",
             command: source.command(),
         };
         let size = virtual_size(source, format)?.ok_or_else(unread)?;
@@ -298,7 +298,7 @@ fn open(layers: &[Layer<'_>]) -> std::io::Result<FormatAccess<Storage>> {
             }
         });
     }
-    below.ok_or_else(|| std::io::Error::other("there is no image"))
+    below.ok_or_else(|| std::io::Error::other("no image found"))
 }
 
 /// Tells a disk that fails from an image that makes no sense.

@@ -171,15 +171,15 @@ fn look(path: &Path, is_used: bool) -> Result<(), CodedError> {
         return Ok(());
     }
     let text = format!(
-        "{} has the format {}, and guests need raw disks",
+        "{} is in {} format, but VMs require raw disks",
         path.display(),
         format.name
     );
     let command = format.command(path);
     let fix = match format.kind {
         Kind::Image(_) => format!("convert it: {command}"),
-        Kind::Compressed(_) => format!("unpack it: {command}"),
-        Kind::Archive(_) => format!("unpack it, and give the disk that is in it: {command}"),
+        Kind::Compressed(_) => format!("decompress it: {command}"),
+        Kind::Archive(_) => format!("extract it and use the disk image inside: {command}"),
     };
     Err(CodedError::new(ErrorCode::Disk, text).with_fix(fix))
 }
@@ -244,7 +244,7 @@ mod tests {
         ] {
             file(&disk, sector, at, bytes);
             let text = refused(check(&disk));
-            let format = format!("has the format {name},");
+            let format = format!("is in {name} format,");
             assert!(text.contains(&format) && text.contains(command), "{text}");
             // A guest may have written an archive to its disk, but it runs on no image.
             let is_image = command.starts_with("qemu-img") && at < 512;

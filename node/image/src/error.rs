@@ -15,7 +15,7 @@ pub enum ImageError {
     #[error("cannot write the disk")]
     Write(#[source] io::Error),
     /// The file lacks its end.
-    #[error("the image is incomplete: the file ends at {ends} bytes, the image needs {needs}")]
+    #[error("the image is truncated: the file is {ends} bytes, expected {needs}")]
     Truncated {
         /// The length of the file.
         ends: u64,
@@ -23,7 +23,7 @@ pub enum ImageError {
         needs: u64,
     },
     /// Compressed data stops in the middle, and does not say how much is missing.
-    #[error("the {format} file is incomplete: it ends at {ends} bytes, in the middle of its data")]
+    #[error("the {format} file is truncated: unexpected end of data after {ends} bytes")]
     Cut {
         /// The format of the file.
         format: &'static str,
@@ -31,7 +31,7 @@ pub enum ImageError {
         ends: u64,
     },
     /// The disk is larger than the caller takes.
-    #[error("the disk has {} or more, and the limit is {}", bytes(*.size), bytes(*.limit))]
+    #[error("the disk is at least {}, which exceeds the limit of {}", bytes(*.size), bytes(*.limit))]
     TooLarge {
         /// The size of the disk, as far as it is known.
         size: u64,
@@ -39,7 +39,7 @@ pub enum ImageError {
         limit: u64,
     },
     /// The file system of the disk is too full for it.
-    #[error("the disk needs {}, and its file system has {} free", bytes(*.needs), bytes(*.free))]
+    #[error("not enough free space: the disk needs {}, but the file system has {} free", bytes(*.needs), bytes(*.free))]
     NoRoom {
         /// Bytes that the disk takes.
         needs: u64,
@@ -47,7 +47,7 @@ pub enum ImageError {
         free: u64,
     },
     /// The image contradicts itself.
-    #[error("the {format} image is damaged: {what}")]
+    #[error("the {format} image is corrupt: {what}")]
     Damaged {
         /// The format of the image.
         format: &'static str,
@@ -55,13 +55,13 @@ pub enum ImageError {
         what: String,
     },
     /// The image names a file that may lie anywhere.
-    #[error("the image continues in the file {name:?}, and only a file beside it is read")]
+    #[error("the backing file {name:?} must be in the same directory as the image")]
     Outside {
         /// The name in the image.
         name: String,
     },
     /// The backing file of the image cannot be used.
-    #[error("the image needs the file {name:?} beside it")]
+    #[error("cannot open the backing file {name:?} in the image's directory")]
     Backing {
         /// The name in the image.
         name: String,
@@ -79,7 +79,7 @@ pub enum ImageError {
         command: String,
     },
     /// Only `qemu-img` reads the image, and it is not installed.
-    #[error("the format {format} is read by qemu-img, which is not installed")]
+    #[error("{format} images require qemu-img, which is not installed")]
     NoConverter {
         /// The format of the image.
         format: &'static str,
@@ -95,7 +95,7 @@ pub enum ImageError {
         said: String,
     },
     /// An archive has no disk, or several.
-    #[error("the archive has {found} in place of one disk")]
+    #[error("the archive must contain exactly one disk image, but contains {found}")]
     NotOneDisk {
         /// What is there.
         found: String,
@@ -103,7 +103,7 @@ pub enum ImageError {
         command: String,
     },
     /// The caller ended the copy.
-    #[error("the copy was cancelled")]
+    #[error("the copy was canceled")]
     Cancelled,
 }
 
@@ -112,26 +112,34 @@ impl ImageError {
     fn fix(&self) -> String {
         match self {
             Self::Read(_) => "check the path and its permissions".into(),
-            Self::Write(_) => "check that the directory has room and is writable".into(),
+            Self::Write(_) => {
+                "check that the directory is writable and has enough free space".into()
+            }
             Self::Truncated { .. } | Self::Cut { .. } => {
-                "download the image again, and compare its checksum".into()
+                "download the image again and verify its checksum".into()
             }
-            Self::TooLarge { .. } => "allow a larger disk, if the image is what it should be".into(),
-            Self::NoRoom { .. } => "free some room, or choose another directory".into(),
-            Self::Damaged { .. } => "compare the file's checksum, and download it again".into(),
+            Self::TooLarge { .. } => "if this is the right image, allow a larger disk size".into(),
+            Self::NoRoom { .. } => "free up space, or choose another directory".into(),
+            Self::Damaged { .. } => "verify the file's checksum and download it again".into(),
             Self::Outside { .. } => {
-                "put that file beside the image, and name it there: qemu-img rebase -u -b NAME -F FORMAT IMAGE".into()
+                "move the backing file to the image's directory and update the reference: \
+                 qemu-img rebase -u -b NAME -F FORMAT IMAGE"
+                    .into()
             }
-            Self::Backing { name, .. } => format!("put {name} into the folder of the image"),
-            Self::Unsupported { command, .. } => format!("convert it where its files are: {command}"),
+            Self::Backing { name, .. } => format!("put {name} in the same directory as the image"),
+            Self::Unsupported { command, .. } => {
+                format!("convert it on the host that has its files: {command}")
+            }
             Self::NoConverter { command, .. } => {
-                format!("install qemu-img (package qemu-utils or qemu-img), or convert it elsewhere: {command}")
+                format!(
+                    "install qemu-img (package qemu-utils or qemu-img), or convert it elsewhere: {command}"
+                )
             }
-            Self::Converter { .. } => "compare the file's checksum, and download it again".into(),
+            Self::Converter { .. } => "verify the file's checksum and download it again".into(),
             Self::NotOneDisk { command, .. } => {
-                format!("unpack it, and give the disk that is in it: {command}")
+                format!("extract it and use the disk image inside: {command}")
             }
-            Self::Cancelled => "start it again".into(),
+            Self::Cancelled => "try again".into(),
         }
     }
 }

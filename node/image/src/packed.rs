@@ -191,8 +191,8 @@ fn disk_in_archive(source: &Source) -> Result<(u64, u64), ImageError> {
             let names: Vec<_> = several.iter().take(8).map(|disk| disk.0.as_str()).collect();
             Err(ImageError::NotOneDisk {
                 found: match several.len() {
-                    0 => "no disk".into(),
-                    count => format!("{count} disks ({})", names.join(", ")),
+                    0 => "none".into(),
+                    count => format!("{count} ({})", names.join(", ")),
                 },
                 command: source.command(),
             })

@@ -124,7 +124,7 @@ impl Header {
                 let more: [u8; 32] = source.bytes_at(72)?;
                 (be64(&more, 0), u64::from(be32(&more, 28)))
             }
-            version => return Err(damaged(format!("its version is {version}"))),
+            version => return Err(damaged(format!("unknown version {version}"))),
         };
         let unsupported = |what| ImageError::Unsupported {
             format: "qcow2",
@@ -132,17 +132,19 @@ impl Header {
             command: source.command(),
         };
         if features & DATA_FILE != 0 {
-            return Err(unsupported("keeps its data in another file"));
+            return Err(unsupported("uses an external data file"));
         }
         if be32(&bytes, 32) != 0 {
             return Err(unsupported("is encrypted"));
         }
         if features & CORRUPT != 0 {
-            return Err(damaged("it is marked as corrupt"));
+            return Err(damaged("the corrupt flag is set in its header"));
         }
         let cluster_bits = be32(&bytes, 20);
         if !(9..=21).contains(&cluster_bits) {
-            return Err(damaged(format!("its clusters have 2^{cluster_bits} bytes")));
+            return Err(damaged(format!(
+                "invalid cluster size of 2^{cluster_bits} bytes"
+            )));
         }
         let mut header = Self {
             size: be64(&bytes, 24),
@@ -156,13 +158,15 @@ impl Header {
         if needed > header.l1_entries || header.l1_entries > MOST_L1 {
             let (has, size) = (header.l1_entries, header.size);
             return Err(damaged(format!(
-                "its table has {has} entries for {size} bytes"
+                "invalid L1 table size: {has} entries for {size} bytes"
             )));
         }
         let (at, length) = (be64(&bytes, 8), be32(&bytes, 16) as usize);
         if at != 0 && length != 0 {
             if length > MOST_NAME {
-                return Err(damaged(format!("a file name has {length} bytes")));
+                return Err(damaged(format!(
+                    "backing file name is too long ({length} bytes)"
+                )));
             }
             let mut name = vec![0; length];
             source.fill(&mut name, at)?;
@@ -210,7 +214,7 @@ impl Header {
         let mut seen = HashSet::new();
         if !tables.iter().all(|(_, offset)| seen.insert(*offset)) {
             // Walking it could take for ever.
-            return Err(damaged("two of its tables are one"));
+            return Err(damaged("two L2 tables have the same offset"));
         }
         let end = tables.iter().map(|(_, offset)| offset + self.cluster());
         let mut end = end.max().unwrap_or(0);
@@ -293,16 +297,16 @@ pub(crate) fn layers(source: &Source) -> Result<Vec<Layer<'_>>, ImageError> {
     {
         let found = layer.source.get().beside(&backing.name)?;
         if layers.len() == MOST_LAYERS || !seen.insert(id(&found)?) {
-            return Err(damaged("it stands on itself, or on too many others"));
+            return Err(damaged("its backing chain is circular or too long"));
         }
         let format = Format::of(found.file()).map_err(ImageError::Read)?;
         let header = match (backing.format.as_deref(), format.map(|format| format.name)) {
             (Some("raw"), _) | (None, None) => None,
             (None | Some("qcow2"), Some("qcow2")) => Some(Header::read(&found)?),
             (says, is) => {
-                let (says, is) = (says.unwrap_or("no format"), is.unwrap_or("raw"));
+                let (says, is) = (says.unwrap_or("unspecified"), is.unwrap_or("raw"));
                 return Err(damaged(format!(
-                    "its backing file shall be {says} and is {is}"
+                    "backing file format mismatch: declared {says}, found {is}"
                 )));
             }
         };

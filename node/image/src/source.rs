@@ -186,6 +186,6 @@ fn open(path: &Path, flags: OFlags) -> io::Result<File> {
     let kind = file.metadata()?.file_type();
     match kind.is_file() || kind.is_block_device() {
         true => Ok(file),
-        false => Err(io::Error::other("it is no file and no block device")),
+        false => Err(io::Error::other("not a regular file or block device")),
     }
 }

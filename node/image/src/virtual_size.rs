@@ -43,14 +43,14 @@ pub(crate) fn vmdk(source: &Source) -> Result<u64, ImageError> {
         command: source.command(),
     };
     if source.bytes_at(0)? != *b"KDMV" {
-        return Err(refused("names other files that hold its data"));
+        return Err(refused("stores its data in external files"));
     }
     // Virtual Disk Format 5.0, "Hosted Sparse Extent Header".
     match le64(source, 12)? {
-        0 => Err(refused("names other files that hold its data")),
+        0 => Err(refused("stores its data in external files")),
         sectors => sectors
             .checked_mul(SECTOR)
-            .ok_or_else(|| damaged("VMDK", "its size is no size")),
+            .ok_or_else(|| damaged("VMDK", "invalid disk size")),
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) fn vhdx(source: &Source) -> Result<u64, ImageError> {
         }
         Ok(None)
     };
-    let absent = || damaged("VHDX", "it does not say its size");
+    let absent = || damaged("VHDX", "the disk size is missing");
     let region = find(VHDX_REGIONS + 16, count, VHDX_METADATA)?.ok_or_else(absent)?;
     let metadata = le64(source, region + 16)?;
     if metadata > source.length() {

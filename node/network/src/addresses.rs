@@ -35,7 +35,7 @@ pub struct Range {
 /// The text is no range that guests can use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{text:?} is no range of addresses; give one as in 10.86.0.0/16, with a prefix of {} to {}",
+    "invalid subnet {text:?}; use CIDR notation, such as 10.86.0.0/16, with a prefix length of {} to {}",
     PREFIXES.start(),
     PREFIXES.end()
 )]

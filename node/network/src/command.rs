@@ -115,7 +115,7 @@ mod tests {
         let error = sh.run("try", &[], "echo 'no\nway' >&2; exit 1");
         assert_eq!(
             error.unwrap_err().to_string(),
-            "cannot try: sh says: no way"
+            "cannot try: sh failed: no way"
         );
         let long = "x".repeat(1 << 20);
         let echoed = sh.run("try", &["-c", "cat"], &long).unwrap();

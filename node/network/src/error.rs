@@ -9,7 +9,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
     /// A name in the configuration cannot be used.
-    #[error("{name:?} cannot be the name of a network's {part}")]
+    #[error("invalid network {part} name {name:?}")]
     Name {
         /// What is named.
         part: &'static str,
@@ -17,7 +17,7 @@ pub enum NetworkError {
         name: String,
     },
     /// A program is missing or cannot be started.
-    #[error("cannot run {program}, which the network needs")]
+    #[error("cannot run {program}, which the network requires")]
     Program {
         /// The program.
         program: &'static str,
@@ -28,7 +28,7 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// A program reported an error.
-    #[error("cannot {operation}: {program} says: {message}")]
+    #[error("cannot {operation}: {program} failed: {message}")]
     Refused {
         /// The operation.
         operation: &'static str,
@@ -38,7 +38,7 @@ pub enum NetworkError {
         message: String,
     },
     /// A program's answer is not what it documents.
-    #[error("cannot read the answer of {program}")]
+    #[error("cannot parse the output of {program}")]
     Answer {
         /// The program.
         program: &'static str,
@@ -50,7 +50,7 @@ pub enum NetworkError {
     },
     /// The host uses addresses of the range.
     #[error(
-        "the range {range} of the network overlaps with {taken}, which this host reaches by {interface}"
+        "the network's subnet {range} overlaps with {taken}, which this host reaches via {interface}"
     )]
     Overlap {
         /// The range, IPv4 or IPv6.
@@ -61,7 +61,7 @@ pub enum NetworkError {
         interface: String,
     },
     /// The bridge or the table belongs to another cluster or program.
-    #[error("{part} {name} exists already and belongs to {owner}")]
+    #[error("{part} {name} already exists and belongs to {owner}")]
     Taken {
         /// What exists.
         part: &'static str,
@@ -109,22 +109,22 @@ impl NetworkError {
     fn fix(&self) -> String {
         match self {
             Self::Name { .. } => {
-                "use at most 15 letters, digits, `-`, `_` and `.`, and begin with a letter".into()
+                "use at most 15 letters, digits, `-`, `_` and `.`, starting with a letter".into()
             }
             Self::Program {
                 program, package, ..
-            } => format!("install the package {package}, or put {program} into the PATH"),
+            } => format!("install the package {package}, or add {program} to PATH"),
             Self::Overlap { interface, .. } => format!(
-                "give {interface} other addresses, or use bridges of your own: `godwit network create NAME --bridge BRIDGE`"
+                "move {interface} to another subnet, or use an existing bridge: `godwit network create NAME --bridge BRIDGE`"
             ),
-            Self::Taken { .. } => "only one cluster on a host can have a NAT network; use a bridge of your own for the other".into(),
+            Self::Taken { .. } => "only one cluster per host can have a NAT network; use an existing bridge for the other".into(),
             Self::Refused { .. } | Self::Setting { .. } => {
                 "run this as root, or with CAP_NET_ADMIN".into()
             }
             Self::Answer { package, .. } => format!("update the package {package}"),
             Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-                "let the other server on this port listen on its own interfaces only; \
-                 `ss -lnp` names it"
+                "configure the other server on this port to listen only on the interfaces it needs; \
+                 find it with `ss -lnp`"
                     .into()
             }
             Self::Listen { .. } => "run this as root, or with CAP_NET_RAW".into(),

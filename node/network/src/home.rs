@@ -42,7 +42,7 @@ pub(crate) fn route(family: Family, bridge: &str, range: Range) -> Result<(), Ne
         commands.push(format!("rule add {}", rule(bridge, range)));
     }
     IP.run(
-        "route connections of moved guests",
+        "route the connections of migrated VMs",
         &[family.flag(), "-batch", "-"],
         &commands.join("\n"),
     )?;

@@ -85,8 +85,7 @@ impl NatNetwork {
             && let Err(error) = home::route(Family::V6, &network.config.bridge, network.range())
         {
             // Everything else works.
-            let text =
-                format!("IPv6 connections of guests to the outside end when they move: {error}");
+            let text = format!("outbound IPv6 connections will drop when a VM migrates: {error}");
             network.warnings.push(text);
         }
         Ok(network)
@@ -132,7 +131,7 @@ impl NatNetwork {
             }
         }
         let text = table::published(&self.config.table, &published);
-        NFT.run("publish ports", &["-f", "-"], &text)?;
+        NFT.run("set up port forwarding", &["-f", "-"], &text)?;
         Ok(left_out)
     }
 
@@ -146,7 +145,7 @@ impl NatNetwork {
         check_owner(config, &host, &rules)?;
         check_range(config, &host)?;
         let text = table::text(config, &Default::default());
-        NFT.run("make a firewall table", &["--check", "-f", "-"], &text)?;
+        NFT.run("create a firewall table", &["--check", "-f", "-"], &text)?;
         Ok(())
     }
 
@@ -157,7 +156,7 @@ impl NatNetwork {
     /// The network is not up, or this process lacks the privilege.
     pub fn set_arrived(config: &Config, guests: &BTreeSet<Ipv4Addr>) -> Result<(), NetworkError> {
         let text = table::arrived(&config.table, guests);
-        NFT.run("tell the firewall of moved guests", &["-f", "-"], &text)?;
+        NFT.run("update the firewall for migrated VMs", &["-f", "-"], &text)?;
         Ok(())
     }
 
@@ -208,7 +207,7 @@ impl NatNetwork {
         });
         // The table is there before anything is forwarded.
         let text = table::text(&self.config, &guarded);
-        NFT.run("write the network's table", &["-f", "-"], &text)?;
+        NFT.run("write the network's firewall table", &["-f", "-"], &text)?;
         self.bring_up_bridge(host)?;
 
         let bridge = &self.config.bridge;
@@ -295,7 +294,7 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
     }
     if rules.owner(table).is_some() {
         let text = format!("delete table inet {table}");
-        NFT.run("remove the network's table", &["-f", "-"], &text)?;
+        NFT.run("remove the network's firewall table", &["-f", "-"], &text)?;
     }
     for family in Family::BOTH {
         if Settings::of(family, "all").exists() {

@@ -72,8 +72,8 @@ impl Ruleset {
         for chain in self.each("chain").filter_map(Base::read) {
             let is_firewalld = chain.table == "firewalld";
             let what = match chain.hook {
-                "forward" => "the way out of guests",
-                "input" => "the guests' requests for addresses and names",
+                "forward" => "outbound VM traffic",
+                "input" => "DHCP and DNS requests from VMs",
                 _ => continue,
             };
             if !(chain.drops || is_firewalld) || self.lets_in(&chain, bridge) {
@@ -81,7 +81,7 @@ impl Ruleset {
             }
             let command = self.command(&chain, bridge);
             let warning = format!(
-                "chain {} of the firewall table {} {} on this host blocks {what} on {bridge}; allow it with `{command}`",
+                "chain {} in firewall table {} {} on this host blocks {what} on {bridge}; allow it with `{command}`",
                 chain.name, chain.family, chain.table,
             );
             // One command of firewalld and ufw is for several chains.

@@ -11,7 +11,7 @@ const NEVER_IN_HOSTS: &[char] = &['/', '@', '?', '#', '[', ']', ':', ',', ';', '
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// It has another form.
-    #[error("{text:?} is not HOST:PORT")]
+    #[error("invalid address {text:?}: expected HOST:PORT")]
     Form {
         /// The text.
         text: String,
@@ -19,7 +19,7 @@ pub enum AddressError {
         meant: Option<String>,
     },
     /// No other machine finds anybody there.
-    #[error("nobody can be reached at {text}")]
+    #[error("{text} is not a reachable address")]
     Unreachable {
         /// The text.
         text: String,
@@ -34,10 +34,10 @@ impl AddressError {
                 meant: Some(meant), ..
             } => format!("write {meant}"),
             Self::Form { .. } => {
-                "write it as in node1:7400, 192.0.2.1:7400 or [2001:db8::1]:7400".into()
+                "use an address such as node1:7400, 192.0.2.1:7400 or [2001:db8::1]:7400".into()
             }
             Self::Unreachable { .. } => {
-                "give a name or an address of this host that others reach, and the port".into()
+                "specify a host name or IP address, and a port, at which other hosts can reach this host".into()
             }
         }
     }
@@ -83,12 +83,14 @@ pub fn of_other(text: &str) -> Result<String, String> {
 pub fn to_listen(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     text.parse().map_err(|_| match meant(text, None) {
-        _ if parts(text).is_some() => "give an IP address of this host in place of a name".into(),
+        _ if parts(text).is_some() => {
+            "specify one of this host's IP addresses instead of a host name".into()
+        }
         Some(meant) if meant.ends_with(ANY_PORT) => {
             format!("write {meant}, with a number for PORT")
         }
         Some(meant) => format!("write {meant}"),
-        None => "write it as in 192.0.2.1:7400 or [2001:db8::1]:7400".into(),
+        None => "use an address such as 192.0.2.1:7400 or [2001:db8::1]:7400".into(),
     })
 }
 
@@ -166,13 +168,13 @@ mod tests {
             (" node1:7400 ", "write node1:7400"),
             ("node1:7400/", "write node1:7400"),
             ("192.0.2.1", "write 192.0.2.1:7400"),
-            ("192.0.2.300:7400", "write it as in"),
-            ("node 1:7400", "write it as in"),
-            ("node1:70000", "write it as in"),
-            ("node1:http", "write it as in"),
-            ("a:1,b:2", "write it as in"),
-            (":7400", "write it as in"),
-            ("", "write it as in"),
+            ("192.0.2.300:7400", "use an address such as"),
+            ("node 1:7400", "use an address such as"),
+            ("node1:70000", "use an address such as"),
+            ("node1:http", "use an address such as"),
+            ("a:1,b:2", "use an address such as"),
+            (":7400", "use an address such as"),
+            ("", "use an address such as"),
         ] {
             let error = check(text, Some(7400)).unwrap_err();
             assert!(error.fix().starts_with(fix), "{text:?}: {}", error.fix());
@@ -205,12 +207,12 @@ mod tests {
         let any = to_listen(" 0.0.0.0:0 ").unwrap();
         assert!(any.ip().is_unspecified());
         for (text, fix) in [
-            ("node1:7400", "in place of a name"),
+            ("node1:7400", "instead of a host name"),
             ("192.0.2.1", "192.0.2.1:PORT"),
             ("2001:db8::1", "[2001:db8::1]:PORT"),
             ("udp://192.0.2.1:7400", "write 192.0.2.1:7400"),
-            ("7400", "write it as in"),
-            ("", "write it as in"),
+            ("7400", "use an address such as"),
+            ("", "use an address such as"),
         ] {
             let error = to_listen(text).unwrap_err();
             assert!(error.contains(fix), "{text:?}: {error}");

@@ -6,13 +6,13 @@ use std::borrow::Cow;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodingError {
     /// A byte is not part of any character in UTF-8.
-    #[error("it is not text in UTF-8: byte {at} does not belong there")]
+    #[error("not valid UTF-8 text: invalid data at byte {at}")]
     Utf8 {
         /// The offset of the byte.
         at: usize,
     },
     /// The text begins as UTF-16 does, and has half a character.
-    #[error("it begins as text in UTF-16, and is damaged; save it as UTF-8")]
+    #[error("invalid UTF-16 text; save the file as UTF-8")]
     Utf16,
 }
 

@@ -34,7 +34,7 @@ pub fn installed() -> Result<PathBuf, CodedError> {
     first(PLACES.map(Path::new)).ok_or_else(|| {
         let text = "no UEFI firmware is installed on this host";
         CodedError::new(ErrorCode::KernelImage, text).with_fix(format!(
-            "install {}, or name the file with --firmware",
+            "install {}, or specify the firmware file with --firmware",
             Firmware::PACKAGE
         ))
     })

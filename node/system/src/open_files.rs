@@ -11,6 +11,6 @@ pub fn raise_limit() {
         maximum: most,
     };
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(%error, "cannot raise the limit on open files");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
 }

@@ -26,9 +26,9 @@ impl FromStr for Size {
             "M" | "MI" | "MB" | "MIB" => 20,
             "G" | "GI" | "GB" | "GIB" => 30,
             "T" | "TI" | "TB" | "TIB" => 40,
-            unit => return Err(format!("unit {unit:?} is not known; use K, M, G or T")),
+            unit => return Err(format!("unknown unit {unit:?}; use K, M, G or T")),
         };
-        let no_size = || format!("{text:?} is not a size; write it as in 512M, 2G or 1.5G");
+        let no_size = || format!("invalid size {text:?}; use a value such as 512M, 2G or 1.5G");
         let (whole, part) = match number.split_once('.') {
             Some((whole, part)) if shift > 0 && !part.is_empty() => (whole, part),
             Some(_) => return Err(no_size()),

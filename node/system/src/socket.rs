@@ -28,13 +28,13 @@ const NAME_START: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
     /// The file name is too long for a socket address, even without its directory.
-    #[error("the name of socket {path:?} is too long")]
+    #[error("socket name {path:?} is too long")]
     TooLong {
         /// The path.
         path: PathBuf,
     },
     /// Another process listens on the socket.
-    #[error("another process listens on socket {path:?}")]
+    #[error("another process is listening on socket {path:?}")]
     Taken {
         /// The path.
         path: PathBuf,
@@ -64,7 +64,7 @@ impl SocketError {
             Self::TooLong { .. } => "use a shorter name",
             Self::Taken { .. } => "use another path, or stop that process",
             Self::NotASocket { .. } => "use another path, or remove the file",
-            Self::Listen { .. } => "check that the directory exists, and its permissions",
+            Self::Listen { .. } => "check that the directory exists and has the right permissions",
         })
     }
 }

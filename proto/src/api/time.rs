@@ -17,7 +17,7 @@ pub struct Time(pub Timestamp);
 
 /// Why a text is not a time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a time as in 2026-11-20T14:30:00.250Z")]
+#[error("invalid timestamp: expected a value such as 2026-11-20T14:30:00.250Z")]
 pub struct ParseTimeError;
 
 impl fmt::Display for Time {

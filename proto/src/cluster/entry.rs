@@ -44,13 +44,13 @@ pub enum EntryError {
     #[error("malformed log entry")]
     Record(#[from] RecordError),
     /// The entry has no command, or several.
-    #[error("a log entry holds one command, this one {count}")]
+    #[error("a log entry must contain exactly one command, found {count}")]
     Commands {
         /// The number of commands.
         count: usize,
     },
     /// The entry is too long.
-    #[error("log entry of {length} bytes is longer than {MAX_ENTRY_BYTES}")]
+    #[error("log entry of {length} bytes exceeds the limit of {MAX_ENTRY_BYTES}")]
     TooLong {
         /// Its length in bytes.
         length: usize,

@@ -50,7 +50,7 @@ impl fmt::Display for ObjectRef {
         match self {
             Self::Settings => f.write_str("settings"),
             Self::Node(id) => write!(f, "node {id}"),
-            Self::Guest(id) => write!(f, "guest {id}"),
+            Self::Guest(id) => write!(f, "VM {id}"),
             Self::Migration(id) => write!(f, "migration {id}"),
             Self::Pool(id) => write!(f, "pool {id}"),
             Self::Volume(id) => write!(f, "volume {id}"),

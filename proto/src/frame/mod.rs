@@ -108,13 +108,13 @@ pub struct Frame {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The stream does not consist of frames, or a frame boundary was lost.
-    #[error("frame begins with {found:02x?} in place of the magic")]
+    #[error("invalid frame magic number {found:02x?}")]
     BadMagic {
         /// The first four bytes.
         found: [u8; 4],
     },
     /// This build does not speak the protocol version of the frame.
-    #[error("frame is in protocol version {peer}, this build speaks {ours}")]
+    #[error("frame uses protocol version {peer}, but this version of Godwit supports {ours}")]
     VersionUnsupported {
         /// The version of the frame.
         peer: u16,
@@ -122,7 +122,7 @@ pub enum FrameError {
         ours: VersionRange,
     },
     /// The receiver does not know the kind of a frame that must not be skipped.
-    #[error("frame of kind {kind} is not known and must not be skipped")]
+    #[error("unknown frame type {kind} cannot be skipped")]
     UnknownKind {
         /// The kind found.
         kind: u16,
@@ -134,7 +134,7 @@ pub enum FrameError {
         flags: u16,
     },
     /// The payload is longer than the protocol allows.
-    #[error("frame of {len} bytes is longer than {max}")]
+    #[error("frame of {len} bytes exceeds the limit of {max}")]
     TooLong {
         /// Length of the payload, in bytes.
         len: u64,
@@ -142,13 +142,13 @@ pub enum FrameError {
         max: u32,
     },
     /// A checksum does not match the bytes.
-    #[error("checksum of the frame's {part} is wrong")]
+    #[error("checksum mismatch in frame {part}")]
     Checksum {
         /// `header` or `payload`.
         part: &'static str,
     },
     /// There are not enough bytes.
-    #[error("frame is cut short: at least {need} bytes are missing")]
+    #[error("frame is truncated: at least {need} bytes are missing")]
     Truncated {
         /// The least number of missing bytes.
         need: usize,

@@ -157,32 +157,35 @@ impl Terms {
     pub fn check(&self) -> Result<(), CodedError> {
         let mut wrong = Vec::new();
         if self.mode == Some(Mode::Local) {
-            wrong.push("mode \"local\" is within a host".to_owned());
+            wrong.push("mode \"local\" only works within a host".to_owned());
         }
         if self
             .streams
             .is_some_and(|n| !(1..=MAX_ASKED_STREAMS).contains(&n))
         {
-            wrong.push(format!("streams are 1 to {MAX_ASKED_STREAMS}"));
+            wrong.push(format!("streams must be 1 to {MAX_ASKED_STREAMS}"));
         }
         if self.bandwidth_cap == Some(0) {
-            wrong.push("nothing moves with a bandwidth_cap of 0".into());
+            wrong.push("bandwidth_cap must be greater than 0".into());
         }
         let percents = [self.throttle_start, self.throttle_step, self.throttle_max];
         if percents.into_iter().flatten().any(|it| it > MAX_THROTTLE) {
-            wrong.push(format!("throttles are 0 to {MAX_THROTTLE} percent"));
+            wrong.push(format!(
+                "throttle values must be 0 to {MAX_THROTTLE} percent"
+            ));
         }
         if let Some(Compression::Level(level)) = self.compression
             && !LEVELS.contains(&level)
         {
             let (least, most) = (LEVELS.start(), LEVELS.end());
-            wrong.push(format!("levels of compression are {least} to {most}"));
+            wrong.push(format!("compression level must be {least} to {most}"));
         }
         if wrong.is_empty() {
             return Ok(());
         }
-        let text = format!("a guest cannot be moved so: {}", wrong.join("; "));
-        Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix("leave out what is in doubt"))
+        let text = format!("invalid migration options: {}", wrong.join("; "));
+        Err(CodedError::new(ErrorCode::RequestInvalid, text)
+            .with_fix("correct or omit these options"))
     }
 }
 
@@ -206,7 +209,7 @@ mod tests {
         let absurd: Terms = serde_json::from_str(text).unwrap();
         let told = absurd.check().unwrap_err();
         assert_eq!(told.code(), ErrorCode::RequestInvalid);
-        for what in ["local", "streams", "bandwidth", "throttles", "compression"] {
+        for what in ["local", "streams", "bandwidth", "throttle", "compression"] {
             assert!(told.message.contains(what), "{what}: {told}");
         }
         let text = r#"{"mode": "post-copy", "timeout_action": "post-copy", "compression": "off"}"#;

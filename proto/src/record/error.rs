@@ -6,13 +6,13 @@ use super::Kind;
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// The bytes are not a sequence of records.
-    #[error("not a Godwit state file: it begins with {found:02x?}")]
+    #[error("not a Godwit state file: it starts with {found:02x?}")]
     NotASequence {
         /// The first bytes, at most six.
         found: Vec<u8>,
     },
     /// The sequence has a format that this build does not know.
-    #[error("state format {found} is not known, this build reads format {supported}")]
+    #[error("unknown state format {found}: this version of Godwit reads format {supported}")]
     SequenceVersion {
         /// The version found.
         found: u16,
@@ -20,7 +20,7 @@ pub enum RecordError {
         supported: u16,
     },
     /// The bytes end within a record, or before the end record.
-    #[error("cut short: a record needs {needed} bytes and {found} are left")]
+    #[error("truncated data: a record needs {needed} bytes, but only {found} remain")]
     Truncated {
         /// The length of the header, or of the whole record.
         needed: usize,
@@ -28,13 +28,13 @@ pub enum RecordError {
         found: usize,
     },
     /// The stored checksum does not match the bytes.
-    #[error("checksum of record {kind:#06x} is wrong")]
+    #[error("checksum mismatch in record {kind:#06x}")]
     Checksum {
         /// The kind found; it may itself be damaged.
         kind: u16,
     },
     /// The payload is longer than a record allows.
-    #[error("record {kind:#06x} of {length} bytes is longer than {max}")]
+    #[error("record {kind:#06x} of {length} bytes exceeds the limit of {max}")]
     TooLong {
         /// The kind found.
         kind: u16,
@@ -52,7 +52,7 @@ pub enum RecordError {
         flags: u16,
     },
     /// This build does not know the kind of a record that must not be skipped.
-    #[error("record {kind:#06x} version {version} is not known and must not be skipped")]
+    #[error("record {kind:#06x} version {version} is unknown and cannot be skipped")]
     UnknownMandatory {
         /// The kind found.
         kind: u16,
@@ -60,7 +60,7 @@ pub enum RecordError {
         version: u16,
     },
     /// The record was written by a newer build.
-    #[error("record {kind} has version {found}, newer than {supported}")]
+    #[error("record {kind} has version {found}, newer than the supported version {supported}")]
     NewerVersion {
         /// The record.
         kind: Kind,
@@ -89,7 +89,7 @@ pub enum RecordError {
         source: rkyv::rancor::Error,
     },
     /// Another record was expected.
-    #[error("found record {found:#06x} in place of {wanted}")]
+    #[error("expected record {wanted}, found {found:#06x}")]
     WrongKind {
         /// The kind found.
         found: u16,
@@ -103,7 +103,7 @@ pub enum RecordError {
         kind: Kind,
     },
     /// A record that may occur only once occurs several times.
-    #[error("record {kind} is there {count} times")]
+    #[error("record {kind} appears {count} times")]
     Duplicate {
         /// The record.
         kind: Kind,
@@ -111,13 +111,13 @@ pub enum RecordError {
         count: usize,
     },
     /// The reader of the sequence did not take a mandatory record.
-    #[error("record {kind} is of no use here and must not be skipped")]
+    #[error("record {kind} is unexpected here and cannot be skipped")]
     Unused {
         /// The record.
         kind: Kind,
     },
     /// Bytes follow the end of the record or sequence.
-    #[error("{count} bytes follow the end")]
+    #[error("{count} unexpected bytes after the end of the data")]
     TrailingBytes {
         /// The number of bytes.
         count: usize,
@@ -129,7 +129,7 @@ pub enum RecordError {
         max: usize,
     },
     /// The end record does not match the records before it: one was lost, added or moved.
-    #[error("the end record does not fit the {count} records before it")]
+    #[error("the end record does not match the {count} records before it")]
     End {
         /// The number of records found.
         count: usize,

@@ -146,7 +146,7 @@ fn an_unknown_mandatory_record_fails_with_its_kind_and_version() {
     assert!(error.is_from_newer_build());
     assert_eq!(
         error.to_string(),
-        "record 0xfffe version 7 is not known and must not be skipped"
+        "record 0xfffe version 7 is unknown and cannot be skipped"
     );
 }
 

@@ -61,16 +61,16 @@ impl fmt::Debug for Seed {
 #[derive(Debug, thiserror::Error)]
 pub enum SeedError {
     /// A secret would leave the machine.
-    #[error("this is a private key, and the guest gets public ones")]
+    #[error("expected a public key, but this is a private key")]
     PrivateKey,
     /// A public key, but not as OpenSSH writes it.
-    #[error("the key has the format {format}, and guests need that of OpenSSH")]
+    #[error("the key is in {format} format, but OpenSSH format is required")]
     OtherKey {
         /// Its format.
         format: &'static str,
     },
     /// A line is no key.
-    #[error("line {line} is no public key of OpenSSH: {text:?}")]
+    #[error("line {line} is not an OpenSSH public key: {text:?}")]
     NoKey {
         /// Its number, from 1.
         line: usize,
@@ -78,7 +78,7 @@ pub enum SeedError {
         text: String,
     },
     /// A text is not what cloud-init needs.
-    #[error("line {line} of the {part} is no YAML: {what}")]
+    #[error("line {line} of the {part} is not valid YAML: {what}")]
     NoYaml {
         /// The text.
         part: &'static str,
@@ -88,16 +88,16 @@ pub enum SeedError {
         what: String,
     },
     /// There is too much.
-    #[error("the user data has {size} bytes, and {MOST_USER_DATA} are the most")]
+    #[error("the user data is {size} bytes, which exceeds the limit of {MOST_USER_DATA} bytes")]
     TooLong {
         /// Its length.
         size: usize,
     },
     /// The password cannot be hashed.
-    #[error("the password cannot be hashed: {0}")]
+    #[error("cannot hash the password: {0}")]
     Password(String),
     /// The file system could not be written.
-    #[error("cannot write the volume for cloud-init")]
+    #[error("cannot write the cloud-init volume")]
     Volume(#[source] io::Error),
 }
 
@@ -105,19 +105,19 @@ impl From<SeedError> for CodedError {
     fn from(error: SeedError) -> Self {
         let coded = Self::from_error(ErrorCode::ConfigInvalid, &error);
         match error {
-            SeedError::PrivateKey => coded
-                .with_fix("give the file beside it that ends in .pub, or: ssh-keygen -y -f FILE"),
+            SeedError::PrivateKey => {
+                coded.with_fix("use the matching .pub file, or run: ssh-keygen -y -f FILE")
+            }
             SeedError::OtherKey { format: "PEM" } => {
                 coded.with_fix("convert it: ssh-keygen -i -m PKCS8 -f FILE")
             }
             SeedError::OtherKey { .. } => coded.with_fix("convert it: ssh-keygen -i -f FILE"),
-            SeedError::NoKey { .. } => {
-                coded.with_fix("a key is one line, as in: ssh-ed25519 AAAAC3Nza... name")
-            }
-            SeedError::NoYaml { .. } => coded.with_fix("correct that line; YAML indents by spaces"),
-            SeedError::TooLong { .. } => {
-                coded.with_fix("let the guest fetch it: #include and the address, on two lines")
-            }
+            SeedError::NoKey { .. } => coded
+                .with_fix("put each key on one line, for example: ssh-ed25519 AAAAC3Nza... name"),
+            SeedError::NoYaml { .. } => coded.with_fix("fix that line; indent YAML with spaces"),
+            SeedError::TooLong { .. } => coded.with_fix(
+                "have the guest download it: put #include on line 1 and the URL on line 2",
+            ),
             SeedError::Password(_) | SeedError::Volume(_) => coded,
         }
     }
@@ -285,7 +285,9 @@ mod tests {
             .arg("::user-data")
             .output();
         let Ok(said) = said else {
-            println!("skipped: mtools is not installed");
+            // The test harness hides `eprintln!`.
+            let text = b"SKIPPED: mtools is not installed\n";
+            let _ = std::io::Write::write_all(&mut std::io::stderr(), text);
             return;
         };
         let text = String::from_utf8_lossy(&said.stdout);

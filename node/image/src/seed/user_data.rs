@@ -81,7 +81,7 @@ fn own(seed: &Seed) -> Result<Option<String>, SeedError> {
 fn hash(password: &str) -> Result<String, SeedError> {
     let failed = |error: &dyn std::fmt::Display| SeedError::Password(error.to_string());
     if password.is_empty() || password.contains(['\n', '\r', '\0']) {
-        return Err(failed(&"it is empty, or has more than one line"));
+        return Err(failed(&"it must be a single, non-empty line"));
     }
     // 16 characters, the longest salt.
     let salt = random::bytes::<12>().map_err(|error| failed(&error))?;

@@ -31,7 +31,7 @@ pub(super) fn check(part: &'static str, text: &str) -> Result<(), SeedError> {
         let line = span.start.line();
         match event {
             Event::DocumentStart(_) if documents == 1 => {
-                return Err(wrong(line, "a second document begins"));
+                return Err(wrong(line, "only one document is allowed"));
             }
             Event::DocumentStart(_) => documents = 1,
             Event::StreamStart | Event::Nothing => {}
@@ -41,7 +41,7 @@ pub(super) fn check(part: &'static str, text: &str) -> Result<(), SeedError> {
             Event::Scalar(ref value, ..) if is_first && (value.is_empty() || value == "~") => {
                 is_first = false;
             }
-            _ if is_first => return Err(wrong(line, "a name and a colon are missing")),
+            _ if is_first => return Err(wrong(line, "expected a mapping (key: value)")),
             _ => {}
         }
     }

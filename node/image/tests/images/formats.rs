@@ -139,7 +139,7 @@ fn a_disk_in_an_archive_is_found() {
         images.run("tar", &["-cf", "two.ova", "box-disk1.vmdk", "disk.raw"]);
         let error = images.convert("two.ova").unwrap_err().to_string();
         assert!(
-            error.contains("2 disks (box-disk1.vmdk, disk.raw)"),
+            error.contains("contains 2 (box-disk1.vmdk, disk.raw)"),
             "{error}"
         );
     }

@@ -8,6 +8,7 @@ mod made;
 mod refused;
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -55,7 +56,8 @@ impl Images {
             .current_dir(self.dir.path())
             .stdout(Stdio::null());
         let Ok(status) = command.status() else {
-            println!("skipped: {program} is not installed");
+            // The test harness hides `eprintln!`.
+            let _ = writeln!(std::io::stderr(), "SKIPPED: {program} is not installed");
             return false;
         };
         assert!(status.success(), "{program} {arguments:?}");

@@ -88,11 +88,7 @@ fn half_a_download_is_told_from_an_image() {
     let whole = qcow2(1 << 20, &[b"a", b"b", b"c"]);
     fs::write(images.path("a.qcow2"), &whole[..whole.len() - 100]).unwrap();
     let error = images.convert("a.qcow2").unwrap_err();
-    let lengths = format!(
-        "ends at {} bytes, the image needs {}",
-        whole.len() - 100,
-        whole.len()
-    );
+    let lengths = format!("is {} bytes, expected {}", whole.len() - 100, whole.len());
     assert!(error.to_string().contains(&lengths), "{error}");
     for (program, options, end) in [
         ("gzip", &["-k"][..], "gz"),

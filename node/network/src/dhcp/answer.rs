@@ -45,7 +45,7 @@ impl Network {
             }
             kind::DECLINE => {
                 let address = lease.address;
-                tracing::warn!(%address, guest = lease.hostname, "a guest finds its address in use by another");
+                tracing::warn!(%address, guest = lease.hostname, "VM declined its DHCP address: already in use");
                 None
             }
             // A released address stays the guest's own.

@@ -33,7 +33,7 @@ pub(super) fn servers(path: &Path, own: &[IpAddr]) -> Vec<SocketAddr> {
     let mut text = String::new();
     let read = File::open(path).and_then(|file| file.take(MAX_FILE).read_to_string(&mut text));
     if let Err(error) = read {
-        tracing::warn!(%error, ?path, "cannot read which resolvers the host has");
+        tracing::warn!(%error, ?path, "cannot read the host's DNS resolver configuration");
     }
     servers_in(&text, own)
 }

@@ -217,13 +217,13 @@ fn two_clusters_share_a_host_but_no_names() {
         let refused = NatNetwork::open(other.clone()).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "interface godwit0 exists already and belongs to this-cluster"
+            "interface godwit0 already exists and belongs to this-cluster"
         );
         other.bridge = "godwit1".into();
         let refused = NatNetwork::open(other.clone()).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "firewall table godwit exists already and belongs to this-cluster"
+            "firewall table godwit already exists and belongs to this-cluster"
         );
         other.table = "godwit1".into();
         NatNetwork::open(other.clone()).unwrap();

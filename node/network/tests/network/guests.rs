@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
 
-use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address};
+use crate::world::{GUEST, HOST, Namespace, OUTSIDE, World, guest_address, say_skipped};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 1);
 /// What the resolver outside answers to everything.
@@ -96,7 +96,7 @@ fn a_stock_client_configures_the_guest() {
     let Some(world) = World::new() else { return };
     let has_client = Command::new("busybox").args(["udhcpc", "--help"]).output();
     if !has_client.is_ok_and(|output| output.status.success()) {
-        eprintln!("SKIPPED: needs busybox with udhcpc");
+        say_skipped("needs busybox with udhcpc");
         return;
     }
     let _network = world.open();
@@ -275,7 +275,7 @@ fn a_guest_has_names_and_a_way_out_by_ipv6() {
 
     let can_forward = "test -e /proc/sys/net/ipv6/conf/eth0/force_forwarding";
     if !world.host.try_sh(can_forward).0 {
-        eprintln!("SKIPPED in part: the kernel forwards IPv6 for all interfaces or none");
+        say_skipped("part of this test: the kernel has no per-interface IPv6 forwarding");
         return;
     }
     let outside = "[2001:db8::2]:7000".parse().unwrap();

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
+use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -21,6 +22,11 @@ pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
+
+/// Reports a skipped test. Writes to stderr directly, because the test harness hides `eprintln!`.
+pub(crate) fn say_skipped(why: &str) {
+    let _ = writeln!(std::io::stderr(), "SKIPPED: {why}");
+}
 
 /// A network namespace.
 pub(crate) struct Namespace {
@@ -102,7 +108,7 @@ impl World {
     pub(crate) fn new() -> Option<Self> {
         let has = |program: &str, flag| Command::new(program).arg(flag).output().is_ok();
         if !rustix::process::geteuid().is_root() || !has("ip", "-V") || !has("nft", "-v") {
-            eprintln!("SKIPPED: needs root, ip and nft");
+            say_skipped("needs root, ip and nft");
             return None;
         }
         let world = Self {

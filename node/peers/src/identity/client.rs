@@ -109,7 +109,7 @@ impl ClientIdentity {
         };
         if fs::metadata(path).map_err(failed)?.len() > MAX_FILE_BYTES {
             return Err(IdentityError::Client(
-                "the file is not a client's identity: it is too long",
+                "invalid client identity file: too large",
             ));
         }
         Self::from_pem(&fs::read(path).map_err(failed)?)
@@ -121,18 +121,19 @@ impl ClientIdentity {
     /// The text is not a client's identity.
     pub fn from_pem(pem: &[u8]) -> Result<Self, IdentityError> {
         let wrong = IdentityError::Client;
-        let text = encoding::decode(pem).map_err(|_| wrong("the client's identity is no text"))?;
+        let text = encoding::decode(pem)
+            .map_err(|_| wrong("invalid client identity file: not a text file"))?;
         // As it is in a file of which it was a part, such as one in YAML.
         let lines: Vec<_> = text.lines().map(str::trim).collect();
         let pem = lines.join("\n").into_bytes();
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
         let certificates =
-            certificates.map_err(|_| wrong("the file of the client's identity is damaged"))?;
+            certificates.map_err(|_| wrong("the client identity file is corrupt"))?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(&pem)
-            .map_err(|_| wrong("the file of the client's identity has no private key"))?;
+            .map_err(|_| wrong("the client identity file contains no private key"))?;
         let [certificate, authority] = certificates.as_slice() else {
             return Err(wrong(
-                "the file of the client's identity must have two certificates, the client's and the authority's",
+                "the client identity file must contain two certificates: the client certificate and the CA certificate",
             ));
         };
         Ok(Self {

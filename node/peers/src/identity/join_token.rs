@@ -22,7 +22,7 @@ const MAX_TEXT_BYTES: usize = 2048;
 /// The most unused tokens.
 const MAX_TOKENS: usize = 1024;
 const UNKNOWN: IdentityError =
-    IdentityError::Token("this node does not know the join token, or it was used before");
+    IdentityError::Token("the join token is unknown to this node or has already been used");
 /// The bytes before the addresses.
 const FIXED_BYTES: usize = 32 + 16 + 8;
 
@@ -65,10 +65,10 @@ impl FromStr for JoinToken {
     fn from_str(text: &str) -> Result<Self, IdentityError> {
         let wrong = IdentityError::Token;
         let text = text.trim();
-        let rest = text
-            .strip_prefix(PREFIX)
-            .ok_or(wrong("a join token begins with \"godwit-join1_\""))?;
-        let damaged = || wrong("the join token is damaged: a character of it was lost or changed");
+        let rest = text.strip_prefix(PREFIX).ok_or(wrong(
+            "invalid join token: it must start with \"godwit-join1_\"",
+        ))?;
+        let damaged = || wrong("invalid join token: a character is missing or incorrect");
         if text.len() > MAX_TEXT_BYTES {
             return Err(damaged());
         }
@@ -124,9 +124,7 @@ impl IssuedTokens {
         addresses: Vec<String>,
     ) -> Result<JoinToken, IdentityError> {
         if self.sweep()? >= MAX_TOKENS {
-            return Err(IdentityError::Token(
-                "too many join tokens are waiting to be used",
-            ));
+            return Err(IdentityError::Token("too many unused join tokens"));
         }
         let mut secret = [0; 16];
         let random = SystemRandom::new();

@@ -60,7 +60,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// A file has invalid content.
-    #[error("{path:?} is damaged: {what}")]
+    #[error("{path:?} is corrupt: {what}")]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -68,19 +68,19 @@ pub enum IdentityError {
         what: String,
     },
     /// A certificate cannot be made.
-    #[error("cannot make a certificate")]
+    #[error("cannot generate a certificate")]
     Certificate(#[from] rcgen::Error),
     /// The kernel provides no random bytes.
-    #[error("the kernel provides no random bytes")]
+    #[error("cannot get random bytes from the kernel")]
     Random,
     /// This node cannot admit others.
-    #[error("this node does not have the key of the cluster's authority")]
+    #[error("this node does not have the cluster CA key")]
     NoAuthority,
     /// A key that a peer sent is not the authority's.
-    #[error("the key is not that of the cluster's authority")]
+    #[error("the key does not match the cluster CA")]
     OtherAuthority,
     /// The name is not valid for a client.
-    #[error("{0:?} is not a valid name for a client")]
+    #[error("invalid client name {0:?}")]
     ClientName(String),
     /// The file of a client's identity is not valid.
     #[error("{0}")]
@@ -110,15 +110,15 @@ impl IdentityError {
             ),
             Self::Token(_) => (
                 ErrorCode::TokenInvalid,
-                "get a new one with `godwit cluster token`",
+                "create a new token with `godwit cluster token`",
             ),
             Self::ClientName(_) => (
                 ErrorCode::Usage,
-                "use 1 to 63 of the characters a-z, 0-9 and -, with no - at either end",
+                "use 1 to 63 lowercase letters, digits or hyphens, with no leading or trailing hyphen",
             ),
             Self::Client(_) => (
                 ErrorCode::CertificateInvalid,
-                "get a new one with `godwit cluster client`",
+                "create a new client identity with `godwit cluster client`",
             ),
             Self::Certificate(_) | Self::Random => (ErrorCode::Other, "try again"),
         };

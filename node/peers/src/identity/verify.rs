@@ -27,10 +27,10 @@ const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_799);
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
     /// The TLS library rejects a certificate.
-    #[error("TLS rejects this certificate")]
+    #[error("the TLS library rejected this certificate")]
     Rustls(#[from] rustls::Error),
     /// The authority's certificate cannot be used to verify others.
-    #[error("the authority's certificate cannot verify other certificates")]
+    #[error("the CA certificate cannot be used to verify other certificates")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 

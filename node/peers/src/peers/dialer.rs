@@ -26,7 +26,7 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 
 /// The reason why a node was not reached, or did not answer.
 #[derive(Debug, thiserror::Error)]
-#[error("the request to {peer} failed: {what}")]
+#[error("request to {peer} failed: {what}")]
 pub struct PeerError {
     /// The node and its address.
     peer: String,
@@ -41,7 +41,7 @@ impl PeerError {
     #[must_use]
     pub fn coded(&self) -> CodedError {
         CodedError::from_error(ErrorCode::NodeNotReady, self).with_fix(
-            "check that the node's daemon runs and that this machine can reach it over UDP",
+            "check that the node's daemon is running and reachable from this host over UDP",
         )
     }
 }
@@ -132,7 +132,7 @@ impl Peers {
         let endpoint = listening.map_err(|error| {
             let text = format!("cannot listen on {address} (UDP): {error}");
             CodedError::new(ErrorCode::Other, text).with_fix(
-                "stop the program that uses the address, or change `listen` in the node's config.json",
+                "stop the process that is using the address, or change `listen` in the node's config.json",
             )
         })?;
         let config = tls::client(credentials).map_err(|error| unusable(&error))?;
@@ -218,7 +218,7 @@ impl Peers {
         };
         let asked = timeout(within, asking).await;
         asked.unwrap_or_else(|_| {
-            let text = format!("no answer within {} ms", within.as_millis());
+            let text = format!("no response within {} ms", within.as_millis());
             Err(failed(text, unsent))
         })
     }
@@ -254,13 +254,13 @@ impl Peers {
                     Ok(Box::new(tokio::io::join(receive, send)) as Box<dyn Duplex>)
                 }
                 (PeerResponse::Error(error), _) => Err(error),
-                _ => Err(failed("the node's answer does not fit the request".into())),
+                _ => Err(failed("unexpected response from the node".into())),
             }
         };
         let asked = timeout(within, asking).await;
         asked.unwrap_or_else(|_| {
             Err(failed(format!(
-                "no answer within {} ms",
+                "no response within {} ms",
                 within.as_millis()
             )))
         })
@@ -338,7 +338,7 @@ impl Peers {
 
     /// Closes all connections, and gives sent data a moment to arrive.
     pub async fn close(&self) {
-        self.endpoint.close(0_u32.into(), b"the node ends");
+        self.endpoint.close(0_u32.into(), b"node is shutting down");
         let _ = timeout(Duration::from_millis(200), self.endpoint.wait_idle()).await;
     }
 }
@@ -360,19 +360,17 @@ pub async fn join(token: &JoinToken, request: JoinRequest) -> Result<Joined, Cod
         match asked {
             Ok(Ok(PeerResponse::Joined(joined))) => return Ok(joined),
             Ok(Ok(PeerResponse::Error(error))) => return Err(error),
-            Ok(Ok(_)) => reasons.push(format!(
-                "{address}: the node's answer does not fit the request"
-            )),
+            Ok(Ok(_)) => reasons.push(format!("{address}: unexpected response from the node")),
             Ok(Err(what)) => reasons.push(format!("{address}: {what}")),
-            Err(_) => reasons.push(format!("{address}: no answer")),
+            Err(_) => reasons.push(format!("{address}: no response")),
         }
     }
     let text = format!(
-        "cannot reach any node that the join token names ({})",
+        "cannot reach any node listed in the join token ({})",
         reasons.join("; ")
     );
     Err(CodedError::new(ErrorCode::NoQuorum, text).with_fix(
-        "check that the daemons of these nodes run and that this machine can reach them over UDP",
+        "check that the daemons on these nodes are running and reachable from this host over UDP",
     ))
 }
 
@@ -427,16 +425,17 @@ async fn connect(
         .into_iter()
         .find(|address| reaches_all || address.is_ipv4())
         .ok_or_else(|| {
-            format!(
-                "{address} resolves to no IPv4 address, and this machine connects over IPv4 only"
-            )
+            format!("{address} has no IPv4 address, and this host can only connect over IPv4")
         })?;
     let connecting = endpoint
         .connect_with(config.clone(), resolved, name)
         .map_err(|error: ConnectError| chain(&error))?;
     match timeout(CONNECT_TIME, connecting).await {
         Ok(connection) => connection.map_err(|error: ConnectionError| chain(&error)),
-        Err(_) => Err(format!("no connection within {} s", CONNECT_TIME.as_secs())),
+        Err(_) => Err(format!(
+            "connection timed out after {} s",
+            CONNECT_TIME.as_secs()
+        )),
     }
 }
 

@@ -47,7 +47,9 @@ impl Places {
         let addresses: Vec<IpAddr> = taken.iter().map(|taken| taken.address).collect();
         if let Some(oldest) = gives_way(&addresses, address, self.bounds) {
             let oldest = taken.remove(oldest);
-            oldest.connection.close(1_u32.into(), b"too many strangers");
+            oldest
+                .connection
+                .close(1_u32.into(), b"too many unauthenticated connections");
         }
         taken.push(Taken {
             address,

@@ -111,7 +111,7 @@ impl PeerServer {
 impl Drop for PeerServer {
     fn drop(&mut self) {
         self.acceptor.abort();
-        self.endpoint.close(0_u32.into(), b"the node ends");
+        self.endpoint.close(0_u32.into(), b"node is shutting down");
     }
 }
 
@@ -287,12 +287,12 @@ fn not_understood(error: &wire::WireError) -> CodedError {
     match error {
         wire::WireError::Frame(FrameError::VersionUnsupported { peer, ours }) => {
             let text = format!(
-                "the peer's protocol version {peer} is not supported: this node (godwit {}) speaks {ours}",
+                "the peer's protocol version {peer} is not supported: this node (godwit {}) supports {ours}",
                 env!("CARGO_PKG_VERSION")
             );
             CodedError::new(ErrorCode::PeerProtocol, text).with_fix(
                 "install the version of godwit that the cluster's nodes run, or an adjacent one; upgrade the cluster \
-                 before machines with a newer version join",
+                 before joining hosts that run a newer version",
             )
         }
         error => CodedError::from_error(ErrorCode::PeerProtocol, error),

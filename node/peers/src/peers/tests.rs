@@ -329,7 +329,9 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
     let authority = Authority::generate().unwrap();
     let any = SocketAddr::from((Ipv6Addr::LOCALHOST, 0));
     if std::net::UdpSocket::bind(any).is_err() {
-        eprintln!("SKIPPED: this machine has no ::1");
+        // The test harness hides `eprintln!`.
+        let text = b"SKIPPED: this host has no ::1\n";
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), text);
         return;
     }
     let credentials = Credentials::first(id(1), &authority).unwrap();
@@ -442,7 +444,7 @@ async fn a_machine_of_another_version_is_refused_with_both_versions_named() {
         assert_eq!(error.code(), ErrorCode::PeerProtocol);
         let text = error.to_string();
         let names_both = text.contains(&format!("version {version} "))
-            && text.contains(&format!("speaks {VERSIONS}"));
+            && text.contains(&format!("supports {VERSIONS}"));
         assert!(names_both, "{text}");
     }
     assert!(one.echo.asked.lock().unwrap().is_empty());

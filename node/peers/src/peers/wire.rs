@@ -16,7 +16,7 @@ const READ_BYTES: usize = 256 << 10;
 /// The reasons why a message was not sent or received.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WireError {
-    #[error("the stream ended before the message")]
+    #[error("the stream closed before a complete message was received")]
     Ended,
     #[error("cannot read from the peer")]
     Read(#[from] quinn::ReadError),
