@@ -78,7 +78,7 @@ pub enum Compression {
 
 /// A setting with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{setting} is {found}, want {wanted}")]
+#[error("{setting} is {found}, expected {wanted}")]
 pub struct OptionsError {
     /// The setting.
     pub setting: &'static str,
@@ -157,7 +157,7 @@ impl Options {
         self.check().map_err(|wrong| {
             let all: Vec<_> = wrong.iter().map(ToString::to_string).collect();
             CodedError::new(ErrorCode::Usage, all.join("; "))
-                .with_fix("give a value in that range, or leave the option out")
+                .with_fix("specify a value in that range, or omit the option")
         })
     }
 
@@ -200,7 +200,7 @@ impl Options {
         want(
             self.bandwidth_cap
                 .is_none_or(|cap| cap >= MIN_BANDWIDTH_CAP),
-            "bandwidth cap",
+            "bandwidth limit",
             format!("{} B/s", self.bandwidth_cap.unwrap_or_default()),
             "64 KiB/s or more",
         );
@@ -225,7 +225,7 @@ impl Options {
         );
         want(
             self.unit_pages.is_power_of_two() && self.unit_pages <= MAX_REQUEST_PAGES,
-            "unit of pages",
+            "transfer unit in pages",
             self.unit_pages.to_string(),
             "a power of two up to 512",
         );
@@ -285,7 +285,7 @@ mod tests {
                 "compression level"
             ]
         );
-        assert_eq!(wrong[6].to_string(), "streams is 65, want 1 to 64");
+        assert_eq!(wrong[6].to_string(), "streams is 65, expected 1 to 64");
     }
 
     #[test]

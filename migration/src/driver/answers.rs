@@ -37,7 +37,7 @@ pub(super) async fn listen(
 pub(super) fn from_target(frame: Result<Frame, TransportError>) -> Event {
     let malformed = |error: &dyn std::error::Error| {
         let told = CodedError::from_error(ErrorCode::PeerProtocol, error);
-        tracing::warn!(error = %told, "the target breaks the protocol");
+        tracing::warn!(error = %told, "protocol violation by the target");
         Event::Malformed(told)
     };
     match frame {

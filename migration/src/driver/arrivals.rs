@@ -168,7 +168,7 @@ impl Events {
     /// The control stream carried something that is not a valid message.
     fn malformed(&self, error: &dyn std::error::Error) -> Happening {
         let error = CodedError::from_error(ErrorCode::PeerProtocol, error);
-        tracing::warn!(%error, "the source breaks the protocol");
+        tracing::warn!(%error, "protocol violation by the source");
         Happening::FromLink(self.number, Event::Malformed(error))
     }
 

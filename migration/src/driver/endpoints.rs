@@ -35,7 +35,7 @@ impl Endpoints {
         let warnings = self.unreached.drain(..);
         receipt.warnings.extend(warnings.map(|missing| {
             let Unreached { address, why } = missing;
-            format!("the target could not be reached at {address}: {why}")
+            format!("the target is unreachable at {address}: {why}")
         }));
     }
 

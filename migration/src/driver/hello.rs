@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub async fn settle(control: &mut Framed) -> Result<u16, CodedError> {
     let failed = |error: &dyn std::error::Error| {
         CodedError::from_error(ErrorCode::PeerProtocol, error)
-            .with_fix("use builds of about the same version on both hosts")
+            .with_fix("run compatible versions of Godwit on both hosts")
     };
     control
         .sender
@@ -33,7 +33,10 @@ pub async fn settle(control: &mut Framed) -> Result<u16, CodedError> {
         .await
         .map_err(|error| failed(&error))?;
     if frame.kind != FrameKind::Hello {
-        let text = format!("the peer began with a {:?} instead of a hello", frame.kind);
+        let text = format!(
+            "expected a hello message from the peer, got {:?}",
+            frame.kind
+        );
         return Err(CodedError::new(ErrorCode::PeerProtocol, text));
     }
     let theirs = VersionRange::from_bytes(&frame.payload).map_err(|error| failed(&error))?;

@@ -428,7 +428,7 @@ impl Driver {
                 live.peer.leave().await;
             } else {
                 live.peer
-                    .close(CloseCode::Done, "the migration is over")
+                    .close(CloseCode::Done, "the migration has finished")
                     .await;
             }
             live.rounds.end().await;
@@ -496,7 +496,7 @@ impl Driver {
                     spawn_blocking(move || {
                         *over.lock().unwrap_or_else(PoisonError::into_inner) = true;
                         if let Err(error) = log.stop() {
-                            tracing::warn!(%error, "the dirty log goes on");
+                            tracing::warn!(%error, "cannot stop dirty page tracking");
                         }
                     });
                 }
@@ -517,7 +517,7 @@ impl Driver {
                     // If the kernel refuses to release the disks, the target cannot lock them; it
                     // then reports that the guest did not start.
                     if let Err(error) = self.guest.guest.relinquish() {
-                        tracing::error!(%error, ?epoch, "the guest's disks are not given up");
+                        tracing::error!(%error, ?epoch, "cannot release the VM's disks");
                     }
                 }
                 Command::Finish(_) => {}
@@ -537,7 +537,7 @@ impl Driver {
                 Ok(_) => Event::WindowOpened,
                 Err(_) => Event::Failed {
                     step: Step::OpenWindow,
-                    error: CodedError::new(ErrorCode::Cancelled, "nobody lets the guest go"),
+                    error: CodedError::new(ErrorCode::Cancelled, "the handover was not authorized"),
                 },
             };
             let _ = sender.send(Happening::Event(event));

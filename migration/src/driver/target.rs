@@ -67,7 +67,7 @@ pub trait TargetHost: Send + Sync + 'static {
     fn discard(&self);
 }
 
-const NO_POST_COPY: &str = "this host cannot run a guest before its memory is there";
+const NO_POST_COPY: &str = "this host does not support post-copy migration";
 
 /// Inputs of a migration besides the link.
 pub struct Watched {
@@ -177,7 +177,7 @@ pub async fn receive(
     if let Some(live) = driver.live.take() {
         live.listener.abort();
         live.peer
-            .close(CloseCode::Done, "the migration is over")
+            .close(CloseCode::Done, "the migration has finished")
             .await;
     }
     (outcome, receiver)
@@ -249,7 +249,9 @@ impl Driver {
             Happening::Flushed(_) if self.outcome.is_some() => return,
             Happening::Flushed(round) => return self.say(&FromTarget::RoundAck { round }).await,
             Happening::Link(_) if !self.ready => {
-                return tracing::warn!("the source came again although it has the guest");
+                return tracing::warn!(
+                    "ignoring a reconnection from the source: the VM was not handed over"
+                );
             }
             Happening::Link(link) => {
                 if self.live.is_some() {
@@ -321,7 +323,7 @@ impl Driver {
                         match announcing.await {
                             Ok(first_frame) => self.first_frame = Some(first_frame),
                             Err(error) => {
-                                tracing::error!(%error, "the host failed over the guest's networks");
+                                tracing::error!(%error, "the task that announces the VM on its networks failed");
                             }
                         }
                     }
@@ -471,19 +473,19 @@ impl Driver {
                         && let Err(error) = verify::note(&*prepared.memory, &digests)
                     {
                         // The guest can arrive all the same; its way back will take longer.
-                        tracing::info!(%error, "what is kept of the guest cannot be read");
+                        tracing::info!(%error, "cannot read the guest memory retained from an earlier migration");
                     }
                     let destination = Destination::new(prepared.memory.clone(), digests);
                     Happening::Prepared(prepared, destination)
                 }
                 Ok(prepared) => {
                     let text = format!(
-                        "the guest has {} pages here, {} at the source",
+                        "the VM has {} pages on the target but {} on the source",
                         prepared.memory.pages(),
                         offer.pages
                     );
                     let error = CodedError::new(ErrorCode::PeerProtocol, text).with_fix(
-                        "if the guest's process is of an older build, stop the guest and start it again",
+                        "if the VM process runs an older version of Godwit, stop the VM and start it again",
                     );
                     Happening::Event(Event::Refused(vec![error]))
                 }
@@ -522,7 +524,7 @@ impl Driver {
             };
             let arriving = following.make_absent(&pages, Box::new(tell))?;
             if destination.arriving.set(arriving).is_err() {
-                return Err("memory follows the guest already".into());
+                return Err("post-copy has already started".into());
             }
             Ok(Event::MissingRegistered)
         });
@@ -552,7 +554,10 @@ impl Driver {
         work: impl FnOnce(&Prepared) -> Result<Event, PortError> + Send + 'static,
     ) {
         let Some((prepared, _)) = &self.prepared else {
-            let error = CodedError::new(ErrorCode::WrongState, "no guest has been built");
+            let error = CodedError::new(
+                ErrorCode::WrongState,
+                "the VM has not been created on the target",
+            );
             return self.tell(Happening::Event(Event::Failed { step, error }));
         };
         let (prepared, sender) = (prepared.clone(), self.sender.clone());
@@ -565,7 +570,7 @@ impl Driver {
     async fn with_host(&self, tell: impl FnOnce(&dyn TargetHost) + Send + 'static) {
         let host = self.host.clone();
         if let Err(error) = spawn_blocking(move || tell(&*host)).await {
-            tracing::error!(%error, "the host failed over what it was told");
+            tracing::error!(%error, "the task that notifies the host failed");
         }
     }
 

@@ -90,11 +90,7 @@ fn in_parallel<T: Sync, R: Send>(
         let workers: Vec<_> = (1..threads).map(|_| scope.spawn(worker)).collect();
         let mut all = worker()?;
         for worker in workers {
-            all.extend(
-                worker
-                    .join()
-                    .map_err(|_| "a thread that digests failed")??,
-            );
+            all.extend(worker.join().map_err(|_| "a checksum thread failed")??);
         }
         Ok(all)
     })

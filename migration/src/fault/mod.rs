@@ -121,7 +121,7 @@ impl Faults {
         });
         let due: Vec<_> = taken.map(|awaited| awaited.injection).collect();
         for injection in &due {
-            tracing::warn!(fault = %injection, "a fault is injected");
+            tracing::warn!(fault = %injection, "injecting a fault");
         }
         due
     }

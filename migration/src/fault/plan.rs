@@ -156,37 +156,39 @@ impl FromStr for Injection {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// The text does not have the form of a plan.
-    #[error("{text:?} is not of the form SIDE:STEP[@N]=FAULT")]
+    #[error("invalid fault {text:?}: expected SIDE:STEP[@N]=FAULT")]
     Form {
         /// The text.
         text: String,
     },
     /// No machine takes this step.
-    #[error("there is no step {step:?}")]
+    #[error("unknown step {step:?}")]
     NoSuchStep {
         /// The text.
         step: String,
     },
     /// There is no such fault.
-    #[error("there is no fault {fault:?}; there are {}", Fault::FORMS.join(", "))]
+    #[error("unknown fault {fault:?}; valid faults: {}", Fault::FORMS.join(", "))]
     NoSuchFault {
         /// The text.
         fault: String,
     },
     /// Neither milliseconds nor seconds, or more than a day.
-    #[error("{time:?} is no time such as 500ms or 2s, of a day at most")]
+    #[error("invalid duration {time:?}: expected a value such as 500ms or 2s, up to one day")]
     NoSuchTime {
         /// The text.
         time: String,
     },
     /// The step is taken outside the machine, where a cancel cannot arrive.
-    #[error("a cancel cannot come at {step}; use a step before or after it")]
+    #[error("cannot cancel at {step}; use an earlier or later step")]
     NotThere {
         /// The step.
         step: Step,
     },
     /// The step has no way to fail.
-    #[error("{step} cannot fail; it can be delayed, the link cut there, the process killed")]
+    #[error(
+        "cannot inject a failure at {step}; delay the step, drop the connection or kill the process instead"
+    )]
     CannotFail {
         /// The step.
         step: Step,

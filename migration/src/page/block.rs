@@ -79,7 +79,7 @@ impl BlockDecompressor {
     pub(crate) fn decompress(&mut self, frame: &[u8], block: &mut [u8]) -> io::Result<()> {
         let length = self.context.decompress_to_buffer(frame, block)?;
         if length != block.len() {
-            let text = format!("{length} bytes instead of {}", block.len());
+            let text = format!("got {length} bytes, expected {}", block.len());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         Ok(())

@@ -30,7 +30,7 @@ pub struct PageDecoder {
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     /// The pages that a delta is made to could not be read.
-    #[error("cannot read {count} pages of the guest from {first} on")]
+    #[error("cannot read {count} pages of guest memory starting at page {first}")]
     Base {
         /// The first page.
         first: u64,
@@ -41,7 +41,7 @@ pub enum ApplyError {
         source: PortError,
     },
     /// The guest's memory could not be written.
-    #[error("cannot {verb} {count} pages of the guest from {first} on")]
+    #[error("cannot {verb} {count} pages of guest memory starting at page {first}")]
     Memory {
         /// "write" or "clear".
         verb: &'static str,
@@ -63,7 +63,7 @@ pub enum ApplyError {
         source: io::Error,
     },
     /// A delta is damaged.
-    #[error("cannot apply the difference of page {page}")]
+    #[error("cannot apply the delta for page {page}")]
     Delta {
         /// The page.
         page: u64,
@@ -72,14 +72,14 @@ pub enum ApplyError {
         source: DeltaError,
     },
     /// The deltas do not exactly fill the payload.
-    #[error("the differences of {pages} pages do not fill their batch")]
+    #[error("the deltas for {pages} pages do not match the batch length")]
     DeltaLength {
         /// Pages of the batch.
         pages: u32,
     },
     /// The pages are not those of the source: the batch was damaged, or a delta was made to another
     /// base than the target has.
-    #[error("batch {sequence} of round {round} does not match its check")]
+    #[error("checksum mismatch in batch {sequence} of round {round}")]
     Check {
         /// Sequence number on its stream.
         sequence: u64,

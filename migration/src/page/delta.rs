@@ -15,10 +15,10 @@ const MIN_EQUAL_BYTES: usize = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeltaError {
     /// An integer or the new bytes are cut off.
-    #[error("the difference of a page is cut off")]
+    #[error("truncated page delta")]
     CutOff,
     /// A pair reaches beyond the end of the page, or replaces nothing.
-    #[error("the difference of a page replaces {length} bytes after skipping {skip} at {at}")]
+    #[error("invalid page delta: replaces {length} bytes after skipping {skip} at offset {at}")]
     Outside {
         /// The place in the page where the pair starts.
         at: usize,

@@ -59,16 +59,16 @@ pub struct DigestTable {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DigestTableError {
     /// The length is not that of a header and whole chunks.
-    #[error("a digest table of {found} bytes is cut off or too long")]
+    #[error("the digest table is truncated or too long ({found} bytes)")]
     Length {
         /// Bytes found.
         found: usize,
     },
     /// The bytes are no table, or one of a version that this build does not know.
-    #[error("these bytes are no digest table of version {VERSION}")]
+    #[error("not a version {VERSION} digest table")]
     Unknown,
     /// The table belongs to a guest of another size.
-    #[error("the digest table is for {found} pages, the guest has {expected}")]
+    #[error("the digest table covers {found} pages, but the VM has {expected}")]
     Pages {
         /// Pages in the table.
         found: u64,
@@ -76,13 +76,13 @@ pub enum DigestTableError {
         expected: u64,
     },
     /// A chunk is outside the guest, repeated or out of order.
-    #[error("chunk {index} of the digest table is outside the guest or out of order")]
+    #[error("chunk {index} of the digest table is outside guest memory or out of order")]
     Chunk {
         /// The index of the chunk.
         index: u64,
     },
     /// The bytes were altered.
-    #[error("the digest table does not match its checksum")]
+    #[error("checksum mismatch in the digest table")]
     Checksum,
 }
 

@@ -10,9 +10,9 @@ const SHOWN_ROUNDS: usize = 8;
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "guest      {} ({})", self.name, self.guest)?;
+        writeln!(f, "VM         {} ({})", self.name, self.guest)?;
         writeln!(f, "migration  {} ({})", self.migration, self.mode)?;
-        for (title, text) in [("asked by ", &self.asked_by), ("because  ", &self.why)] {
+        for (title, text) in [("requester", &self.asked_by), ("reason   ", &self.why)] {
             if !text.is_empty() {
                 writeln!(f, "{title}  {text}")?;
             }
@@ -21,7 +21,7 @@ impl fmt::Display for Receipt {
         writeln!(
             f,
             "outcome    {}",
-            outcome.map_or("under way", Outcome::name)
+            outcome.map_or("in progress", Outcome::name)
         )?;
         for error in outcome.map_or(&[][..], Outcome::errors) {
             writeln!(f, "           {error}")?;
@@ -33,7 +33,7 @@ impl fmt::Display for Receipt {
         if let Some(blackout) = &self.blackout {
             writeln!(
                 f,
-                "blackout   {}: pause {}, last pages {}, state {}, wire {}, resume {}",
+                "downtime   {}: pause {}, last pages {}, state {}, wire {}, resume {}",
                 Ms(blackout.total),
                 Ms(blackout.pause),
                 Ms(blackout.last_pages),
@@ -42,7 +42,7 @@ impl fmt::Display for Receipt {
                 Ms(blackout.resume),
             )?;
             if let Some(outside) = blackout.outside {
-                writeln!(f, "outside    {} to its first frame", Ms(outside))?;
+                writeln!(f, "network    {} until the VM's first packet", Ms(outside))?;
             }
         }
         writeln!(
@@ -62,7 +62,7 @@ impl fmt::Display for Receipt {
         )?;
         for endpoint in &self.endpoints {
             let sent = Bytes(endpoint.sent_bytes);
-            writeln!(f, "over       {sent} of packets to {}", endpoint.address)?;
+            writeln!(f, "path       {sent} sent to {}", endpoint.address)?;
         }
         if self.throttle_max_percent > 0 {
             writeln!(f, "throttle   up to {} %", self.throttle_max_percent)?;
@@ -88,7 +88,7 @@ impl Receipt {
         }
         writeln!(
             f,
-            "{:>5} {:>12} {:>10} {:>11} {:>10} {:>12} {:>8} {:>12}  then",
+            "{:>5} {:>12} {:>10} {:>11} {:>10} {:>12} {:>8} {:>12}  decision",
             "round", "time", "pages", "sent", "dirty", "link", "throttle", "predicted"
         )?;
         let left_out = self.rounds.len().saturating_sub(SHOWN_ROUNDS);

@@ -67,7 +67,7 @@ fn the_receipt_accounts_for_the_blackout_and_the_rounds() {
     assert!(json["blackout"]["total_ms"].as_f64().unwrap() > 0.0);
     let table = receipt.to_string();
     assert!(table.contains("outcome    completed"), "{table}");
-    assert!(table.contains("blackout"), "{table}");
+    assert!(table.contains("downtime"), "{table}");
 }
 
 #[test]

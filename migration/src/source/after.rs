@@ -130,9 +130,9 @@ impl After {
                 self.push(core);
             }
             Event::Tick if core.now >= self.deadline => {
-                let error = "the target took the guest over and cannot be reached any more";
+                let error = "the target became unreachable after the handover";
                 let error = CodedError::new(ErrorCode::Unconfirmed, error).with_fix(
-                    "see at the target whether the guest runs before starting it anywhere",
+                    "check whether the VM is running on the target before starting it anywhere",
                 );
                 return core.finish(Outcome::Unconfirmed(error));
             }
@@ -227,7 +227,7 @@ impl After {
         }
         core.recoveries += 1;
         if core.recoveries > MAX_RECOVERIES {
-            let error = "the link to the target was lost too often";
+            let error = "the connection to the target was lost too many times";
             let error = CodedError::new(ErrorCode::Unconfirmed, error);
             return core.finish(Outcome::Unconfirmed(error));
         }

@@ -80,9 +80,11 @@ impl GivingUp {
                 self.collecting = false;
                 self.since = core.now;
             }
-            Event::Control(_) => return core.protocol("a message that is none to stale pages"),
+            Event::Control(_) => {
+                return core.protocol("an unexpected message while discarding stale pages");
+            }
             Event::Tick if core.now >= self.deadline(core) => {
-                return core.timed_out("the target did not give stale pages up in time");
+                return core.timed_out("timed out waiting for the target to discard stale pages");
             }
             _ => {}
         }

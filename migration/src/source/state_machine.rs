@@ -225,7 +225,7 @@ impl Source {
             Event::Cancel | Event::Control(FromTarget::Cancel) => {
                 return core.stay(CodedError::new(
                     ErrorCode::Cancelled,
-                    "the migration was cancelled",
+                    "the migration was canceled",
                 ));
             }
             Event::LinkLost => {
@@ -264,13 +264,13 @@ impl Source {
 
 /// The error of a migration whose link ends while the guest is still at the source.
 fn link_lost(cause: Option<CodedError>) -> CodedError {
-    let lost = "the link to the target was lost";
+    let lost = "the connection to the target was lost";
     let error = match cause {
         Some(cause) => cause.causing(lost),
         None => CodedError::new(ErrorCode::LinkLost, lost),
     };
     error.with_fix(
-        "look at the log of the target, and at the network between the hosts; then move the guest again",
+        "check the target's log and the network between the hosts, then retry the migration",
     )
 }
 
@@ -278,15 +278,15 @@ fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
     match event {
         Event::Control(FromTarget::Accept(accept)) => {
             if accept.retained && core.offer.retained.is_none() {
-                return core.protocol("an accepted copy that was not offered");
+                return core.protocol("an acceptance of a retained copy that was not offered");
             }
             if !accept.post_copy && !core.policy.does_without_post_copy() {
                 return core.stay(
                     CodedError::new(
                         ErrorCode::Refused,
-                        "the target cannot run a guest before its memory is there",
+                        "the target does not support post-copy migration",
                     )
-                    .with_fix("let it use userfaultfd, or choose pre-copy"),
+                    .with_fix("allow userfaultfd on the target, or use pre-copy"),
                 );
             }
             core.post_copy = accept.post_copy;
@@ -324,9 +324,9 @@ fn offering(deadline: Duration, event: Event, core: &mut Core) -> Phase {
             core.finish(Outcome::Refused(reasons))
         }
         Event::Tick if core.now >= deadline => {
-            core.timed_out("the target did not answer the offer")
+            core.timed_out("the target did not respond to the migration request")
         }
-        Event::Control(_) => core.protocol("an answer that is none to an offer"),
+        Event::Control(_) => core.protocol("an unexpected response to the migration request"),
         _ => Phase::Offering { deadline },
     }
 }
@@ -381,9 +381,11 @@ impl Copying {
             (CopyStep::Collecting { sent, acked }, Event::Dirty(dirty)) => {
                 Self::choose(self.began, &sent, acked, dirty, core)
             }
-            (_, Event::Control(_)) => core.protocol("a message that does not belong into a round"),
+            (_, Event::Control(_)) => {
+                core.protocol("an unexpected message during a pre-copy round")
+            }
             (_, Event::Tick) if core.now >= core.copy_deadline() => {
-                core.timed_out("memory was not copied in time")
+                core.timed_out("timed out copying guest memory")
             }
             (step, _) => Phase::Copying(Self { step, ..self }),
         }
@@ -449,7 +451,7 @@ impl Copying {
             }
             Decision::GiveUp => {
                 debug_assert_eq!(choice.reason, Reason::TimeUp, "only time gives up");
-                core.timed_out("memory was not copied in time")
+                core.timed_out("timed out copying guest memory")
             }
         }
     }
@@ -490,9 +492,9 @@ impl OpeningWindow {
                 }
             }
             Event::Tick if core.now >= self.asked + core.options.prepare_timeout => {
-                core.timed_out("the change of owner could not be announced in time")
+                core.timed_out("timed out announcing the ownership change")
             }
-            Event::Control(_) => core.protocol("a message before the switch"),
+            Event::Control(_) => core.protocol("an unexpected message before the handover"),
             _ => Phase::OpeningWindow(self),
         }
     }

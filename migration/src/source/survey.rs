@@ -147,7 +147,7 @@ impl Survey {
                 }
             }
             Event::Control(_) => {
-                return core.protocol("a message that does not belong into a forecast");
+                return core.protocol("an unexpected message during a forecast");
             }
             Event::Dirty(dirty) if dirty.capacity() != core.offer.pages => {
                 return core.protocol("a dirty log of another guest");
@@ -237,7 +237,7 @@ impl Survey {
     /// # Errors
     /// A description of the message, if no round was sent that could be acknowledged.
     fn acknowledged(&mut self, core: &mut Core) -> Result<(), &'static str> {
-        const EARLY: &str = "an acknowledgement before its round was sent";
+        const EARLY: &str = "an acknowledgment for a round that has not been sent";
         let again = matches!(self.sending, Sending::Again(_));
         let (Sending::Sample(round) | Sending::Again(round)) = &mut self.sending else {
             return Err(EARLY);
@@ -289,7 +289,7 @@ impl Survey {
         let pages = self.places.pages;
         let measured = Measured::from_samples(&self.samples, self.again, pages, round_trip);
         let Some(measured) = measured else {
-            return core.timed_out("not one sample of memory got to the target in time");
+            return core.timed_out("timed out before any memory sample reached the target");
         };
         let measured = Measured {
             // The guest can write to holes as well.
@@ -301,7 +301,7 @@ impl Survey {
         core.forecast = Some(Forecast::of(&measured, &core.forecast_options()));
         core.stay(CodedError::new(
             ErrorCode::OnlyForecast,
-            "this was a forecast; the guest was not to move",
+            "forecast only; the VM was not migrated",
         ))
     }
 }

@@ -123,14 +123,15 @@ impl Switching {
             }
             Event::Control(FromTarget::Ready) => {
                 if !(self.pages_sent && self.state_sent) {
-                    return core.protocol("readiness for what it cannot have");
+                    return core
+                        .protocol("a ready message before all pages and the VM state were sent");
                 }
                 return After::relinquish(self.plan, core);
             }
             // Restoring the state may touch missing pages.
             Event::Control(FromTarget::PageRequest(run)) if self.state_sent => {
                 let Some(plan) = &mut self.plan else {
-                    return core.protocol("a request for pages that it has");
+                    return core.protocol("a request for pages that it already has");
                 };
                 if let Some(run) = plan.request(run) {
                     core.send_requested(run);
@@ -138,12 +139,12 @@ impl Switching {
             }
             Event::PagesSent { bytes, .. } => core.add_bytes(&bytes),
             Event::Control(_) => {
-                return core.protocol("a message that does not belong into a switch");
+                return core.protocol("an unexpected message during the handover");
             }
             Event::Tick if core.now >= self.deadline => {
                 return core.stay(CodedError::new(
                     ErrorCode::TimedOut,
-                    "the target was not ready for the paused guest in time",
+                    "timed out waiting for the target to be ready for the paused VM",
                 ));
             }
             _ => {}

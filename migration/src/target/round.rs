@@ -30,7 +30,7 @@ impl OpenRound {
 
     pub(super) fn begin(&mut self, round: u32) -> Result<(), &'static str> {
         if round != self.round || self.begun {
-            return Err("the beginning of a round out of order");
+            return Err("an out-of-order start-of-round message");
         }
         self.begun = true;
         Ok(())
@@ -44,10 +44,10 @@ impl OpenRound {
         pages: u64,
     ) -> Result<(), &'static str> {
         if round != self.round {
-            return Err("a batch of another round");
+            return Err("a batch for a different round");
         }
         let Some(applied) = self.applied.get_mut(usize::from(stream)) else {
-            return Err("a batch on a stream that was not offered");
+            return Err("a batch on a stream that was not negotiated");
         };
         *applied += 1;
         self.pages = self.pages.saturating_add(pages);
@@ -56,10 +56,10 @@ impl OpenRound {
 
     pub(super) fn end(&mut self, round: u32, totals: RoundTotals) -> Result<(), &'static str> {
         if round != self.round || !self.begun || self.totals.is_some() {
-            return Err("the end of a round out of order");
+            return Err("an out-of-order end-of-round message");
         }
         if totals.batches.len() != self.applied.len() {
-            return Err("a round's end with other streams than offered");
+            return Err("an end-of-round message whose streams differ from those negotiated");
         }
         self.totals = Some(totals);
         Ok(())
@@ -76,13 +76,13 @@ impl OpenRound {
             .zip(&totals.batches)
             .any(|(have, sent)| have > sent)
         {
-            return Err("more batches than a round's end counts");
+            return Err("more batches than its end-of-round message lists");
         }
         if self.applied != totals.batches {
             return Ok(false);
         }
         if self.pages != totals.pages {
-            return Err("another number of pages than a round's end counts");
+            return Err("a different number of pages than its end-of-round message lists");
         }
         Ok(true)
     }

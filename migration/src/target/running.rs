@@ -75,7 +75,7 @@ impl Running {
                 error,
             } => return self.lost(error, core),
             Event::Tick if self.deadline.is_some_and(|deadline| core.now >= deadline) => {
-                let error = "the source cannot be reached any more";
+                let error = "the source is no longer reachable";
                 let error = CodedError::new(ErrorCode::PagesLost, error);
                 return self.lost(error, core);
             }

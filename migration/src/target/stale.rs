@@ -43,13 +43,13 @@ impl Stale {
         last: bool,
     ) -> Result<Option<PageSet>, &'static str> {
         if self.busy || runs.len() > MAX_RUNS {
-            return Err("stale pages before it was told that others are given up, or too many");
+            return Err("too many stale pages, or more before the previous list was acknowledged");
         }
         for run in runs {
             let end = run.first.checked_add(run.count);
             match end.filter(|&end| end <= self.all.capacity()) {
                 Some(end) if run.count > 0 && run.first >= self.next => self.next = end,
-                _ => return Err("stale pages out of order or outside the guest"),
+                _ => return Err("stale pages that are out of order or outside guest memory"),
             }
             self.batch.insert_run(run.first, run.count);
         }

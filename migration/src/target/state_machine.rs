@@ -225,13 +225,12 @@ impl Target {
                 core.out.push(Command::SendControl(FromTarget::Cancel));
                 Some(CodedError::new(
                     ErrorCode::Cancelled,
-                    "the migration was cancelled",
+                    "the migration was canceled",
                 ))
             }
             Event::LinkLost => Some(
-                CodedError::new(ErrorCode::LinkLost, "the link to the source was lost").with_fix(
-                    "look at the log of the source, and at the network between the hosts",
-                ),
+                CodedError::new(ErrorCode::LinkLost, "the connection to the source was lost")
+                    .with_fix("check the source's log and the network between the hosts"),
             ),
             Event::Failed { ref error, .. }
             | Event::Malformed(ref error)
@@ -249,7 +248,7 @@ impl Target {
         };
         let late = matches!(event, Event::Tick) && core.now >= deadline;
         let error = error.or_else(|| {
-            late.then(|| CodedError::new(ErrorCode::TimedOut, "the source fell silent"))
+            late.then(|| CodedError::new(ErrorCode::TimedOut, "the source stopped responding"))
         });
         if let Some(error) = error {
             let offer = offer.cloned();
@@ -271,11 +270,14 @@ fn awaiting_offer(deadline: Duration, event: Event, core: &mut Core) -> Phase {
         Event::Control(FromSource::Offer(offer)) => {
             let max = core.limits.max_pages;
             if offer.pages == 0 || offer.pages > max {
-                let error = format!("the guest has {} pages, want 1 to {max}", offer.pages);
+                let error = format!("the VM has {} pages, expected 1 to {max}", offer.pages);
                 return core.refuse(vec![CodedError::new(ErrorCode::Memory, error)]);
             }
             if !(1..=MAX_STREAMS).contains(&offer.streams.into()) {
-                return core.protocol(None, "an offer without a usable number of streams");
+                return core.protocol(
+                    None,
+                    "a migration request with an invalid number of streams",
+                );
             }
             if core.limits.recovery_window.is_none() {
                 let asked = Duration::from_millis(offer.recovery_window_ms);
@@ -288,7 +290,7 @@ fn awaiting_offer(deadline: Duration, event: Event, core: &mut Core) -> Phase {
                 deadline: core.now + core.limits.prepare_timeout,
             }
         }
-        Event::Control(_) => core.protocol(None, "something else than an offer"),
+        Event::Control(_) => core.protocol(None, "a message other than a migration request"),
         _ => Phase::AwaitingOffer { deadline },
     }
 }
@@ -306,7 +308,10 @@ fn preparing(offer: Box<Offer>, deadline: Duration, event: Event, core: &mut Cor
             })
         }
         Event::Refused(reasons) => core.refuse(reasons),
-        Event::Control(_) => core.protocol(Some(offer), "a message before the answer to its offer"),
+        Event::Control(_) => core.protocol(
+            Some(offer),
+            "a message before its migration request was answered",
+        ),
         _ => Phase::Preparing { offer, deadline },
     }
 }
@@ -349,12 +354,15 @@ impl Receiving {
                     SwitchKind::Local => self.offer.mode == Mode::Local && self.open.is_untouched(),
                 };
                 if !fits {
-                    return core.protocol(Some(self.offer), "a switch that does not fit");
+                    return core.protocol(
+                        Some(self.offer),
+                        "a handover request that does not match the migration state",
+                    );
                 }
                 let stale = self.stale.all;
                 return Phase::Switching(Switching::new(self.offer, kind, self.open, stale, core));
             }
-            Event::Control(_) => Err("a message that does not belong into a round"),
+            Event::Control(_) => Err("an unexpected message during a pre-copy round"),
             _ => return Phase::Receiving(self),
         };
         self.deadline = core.now + core.limits.silence;
@@ -365,7 +373,7 @@ impl Receiving {
                 let round = self.open.round;
                 core.send(FromTarget::RoundAck { round });
                 let Some(next) = round.checked_add(1) else {
-                    return core.protocol(Some(self.offer), "more rounds than there are numbers");
+                    return core.protocol(Some(self.offer), "too many rounds");
                 };
                 self.open = OpenRound::new(next, self.offer.streams);
                 Phase::Receiving(self)
@@ -394,7 +402,7 @@ impl Ready {
                 self.deadline = core.now + core.recovery_window;
             }
             Event::Tick if core.now >= self.deadline => {
-                let error = "the source never gave the guest up";
+                let error = "timed out waiting for the source to hand over the VM";
                 let error = CodedError::new(ErrorCode::TimedOut, error);
                 return core.never_ran(Some(self.offer), error, true);
             }

@@ -67,7 +67,7 @@ impl<T> Listed<T> {
                 self.next = end;
                 Ok(())
             }
-            _ => Err("runs of pages that are out of order or outside the guest"),
+            _ => Err("page ranges that are out of order or outside guest memory"),
         }
     }
 }
@@ -102,7 +102,9 @@ impl Switching {
         let gathering = self.step == Step::Gathering;
         let done = match event {
             Event::Control(message) if gathering => self.control(message),
-            Event::Control(_) => Err("more after its last word before the switch"),
+            Event::Control(_) => {
+                Err("an unexpected message after its final message before the handover")
+            }
             Event::BatchApplied {
                 round,
                 stream,
@@ -111,7 +113,7 @@ impl Switching {
             Event::BatchApplied { .. } => Err("a batch after the last round"),
             Event::DigestsChecked { wrong } if self.step == Step::Checking => {
                 if wrong > 0 {
-                    let error = format!("{wrong} runs of pages differ from the source");
+                    let error = format!("{wrong} page ranges differ from the source");
                     let error = CodedError::new(ErrorCode::MemoryDiffers, error);
                     return core.never_ran(Some(self.offer), error, true);
                 }
@@ -158,7 +160,7 @@ impl Switching {
             FromSource::RoundEnd { round, totals } if last_round => self.open.end(round, totals),
             FromSource::Missing { runs, last } if !self.missing.complete => {
                 if runs.len() > MAX_RUNS {
-                    return Err("too many runs at once");
+                    return Err("too many page ranges in one message");
                 }
                 for run in runs {
                     self.missing.step(run, pages)?;
@@ -169,7 +171,7 @@ impl Switching {
             }
             FromSource::Digests { runs, last } if !self.digests.complete => {
                 if runs.len() > MAX_DIGESTS {
-                    return Err("too many digests at once");
+                    return Err("too many digests in one message");
                 }
                 for digest in &runs {
                     self.digests.step(digest.run, pages)?;
@@ -182,7 +184,7 @@ impl Switching {
                 self.state = Some(bytes);
                 Ok(())
             }
-            _ => Err("a message that does not belong into a switch"),
+            _ => Err("an unexpected message during the handover"),
         }
     }
 
@@ -192,10 +194,10 @@ impl Switching {
             SwitchKind::PostCopy | SwitchKind::Local => self.missing.complete,
         };
         if self.state.is_some() && !(self.missing.complete && self.digests.complete) {
-            return Err("the state before what it goes with");
+            return Err("the VM state before the missing-page list and digests were complete");
         }
         if self.missing.complete && !self.missing.found.contains_all(&self.stale) {
-            return Err("stale pages that do not follow");
+            return Err("a missing-page list that omits stale pages");
         }
         Ok(pages_here && self.state.is_some())
     }

@@ -12,13 +12,13 @@ pub struct Addresses(Vec<SocketAddr>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AddressesError {
     /// There are too few or too many addresses.
-    #[error("a target has 1 to {} addresses, not {count}", Addresses::MAX)]
+    #[error("a target must have 1 to {} addresses, got {count}", Addresses::MAX)]
     Count {
         /// The number of addresses.
         count: usize,
     },
     /// An address is given twice.
-    #[error("the address {address} is given twice")]
+    #[error("duplicate address {address}")]
     Twice {
         /// The address.
         address: SocketAddr,

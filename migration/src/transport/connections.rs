@@ -123,6 +123,6 @@ async fn end_together(
         _ => CloseCode::Internal.varint(),
     };
     for other in all {
-        other.close(code, b"another connection of the link ended");
+        other.close(code, b"another connection of this migration closed");
     }
 }

@@ -136,7 +136,7 @@ impl Dialer {
         tuning.check_addresses(to)?;
         let Reached { called, unreached } = self.caller.reach(to, grace, &bound).await?;
         for missing in &unreached {
-            tracing::warn!(address = %missing.address, why = missing.why, "an address of the target is not used");
+            tracing::warn!(address = %missing.address, why = missing.why, "skipping a target address");
         }
         let addresses: Vec<_> = called.iter().map(|called| called.address).collect();
         let mut spare: Vec<_> = called.into_iter().map(Some).collect();
@@ -198,7 +198,7 @@ impl Dialer {
         read.map_err(|error| match error {
             quinn::ReadExactError::ReadError(error) => TransportError::read(phase, error),
             quinn::ReadExactError::FinishedEarly(_) => TransportError::Protocol {
-                what: "answer cut short",
+                what: "truncated admission response",
             },
         })?;
         let answer = Answer::decode(bytes);
@@ -206,7 +206,7 @@ impl Dialer {
             && answer.bulk_connections <= ask.bulk_connections.min(MAX_BULK_CONNECTIONS)
             && Tuning::takes_window(answer.stream_window_bytes);
         if !granted {
-            let what = "granted what was not asked for";
+            let what = "admission response does not match the request";
             return Err(TransportError::Protocol { what });
         }
         // The buffer must be larger than bulk alone can fill: see `Tuning::connection_window`.

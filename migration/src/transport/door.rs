@@ -95,8 +95,12 @@ impl Door {
         let (address, limit) = (incoming.remote_address(), self.tuning.handshake_limit);
         match timeout(limit, self.admit(incoming, bulk_loop, admitted)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::info!(%address, %error, "source not let in"),
-            Err(_) => tracing::info!(%address, "source not let in: it said nothing"),
+            Ok(Err(error)) => {
+                tracing::info!(%address, %error, "rejected a connection from a source")
+            }
+            Err(_) => {
+                tracing::info!(%address, "rejected a connection from a source: no request received")
+            }
         }
     }
 
@@ -113,13 +117,13 @@ impl Door {
         let stream = connection.accept_bi().await;
         let (mut send, mut receive) = stream.map_err(TransportError::lost)?;
         if kind(&mut receive).await? != StreamKind::Admission {
-            let what = "first stream is not for admission";
+            let what = "first stream is not an admission stream";
             return Err(TransportError::Protocol { what });
         }
         let mut bytes = [0; ASK_BYTES];
         let read = receive.read_exact(&mut bytes).await;
         read.map_err(|_| TransportError::Protocol {
-            what: "ask cut short",
+            what: "truncated admission request",
         })?;
         let exported = exporter(&connection)?;
         let refused = |code: CloseCode| {
@@ -208,7 +212,7 @@ pub(super) async fn accept_on_loops(
 
 /// Reads the kind of a stream.
 pub(super) async fn kind(stream: &mut RecvStream) -> Result<StreamKind, TransportError> {
-    let what = "stream of no known kind";
+    let what = "unknown stream type";
     let mut byte = [0];
     let read = stream.read_exact(&mut byte).await;
     read.map_err(|error| match error {

@@ -67,9 +67,9 @@ close_codes! {
     /// The link is no longer needed.
     Done = 1, "done";
     /// The migration was cancelled.
-    Cancelled = 2, "cancelled";
+    Cancelled = 2, "canceled";
     /// The source does not have the secret of the token.
-    BadToken = 3, "the token is not the one of this target";
+    BadToken = 3, "the token is not valid for this target";
     /// A migration already began with the token.
     TokenUsed = 4, "the token was already used";
     /// The token has expired.
@@ -79,9 +79,9 @@ close_codes! {
     /// The peer made no progress.
     Stalled = 7, "no progress";
     /// Too many connections at once.
-    Busy = 8, "too many connections at once";
+    Busy = 8, "too many concurrent connections";
     /// This side failed.
-    Internal = 9, "internal failure";
+    Internal = 9, "internal error";
 }
 
 impl CloseCode {
@@ -117,9 +117,9 @@ pub enum Phase {
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Connect => "connecting",
-            Self::Admission => "admission",
-            Self::Streams => "opening streams",
+            Self::Connect => "the handshake",
+            Self::Admission => "the admission stream",
+            Self::Streams => "stream setup",
             Self::Control => "the control stream",
             Self::Fault => "the fault stream",
             Self::Bulk => "a bulk stream",
@@ -134,13 +134,16 @@ pub enum TransportError {
     #[error("peer is dead or unreachable")]
     DeadPeer,
     /// None of the target's several addresses can be reached.
-    #[error("no address of the target can be reached: {}", Reasons(addresses))]
+    #[error(
+        "the target is unreachable at all of its addresses: {}",
+        Reasons(addresses)
+    )]
     Unreachable {
         /// All addresses, each with the reason.
         addresses: Vec<Unreached>,
     },
     /// The target does not admit this source.
-    #[error("target refused the migration: {code}{}", Said(text))]
+    #[error("target rejected the migration: {code}{}", Said(text))]
     Refused {
         /// The reason.
         code: CloseCode,
@@ -148,7 +151,7 @@ pub enum TransportError {
         text: String,
     },
     /// The peer ended the link.
-    #[error("peer closed the link: {code}{}", Said(text))]
+    #[error("peer closed the connection: {code}{}", Said(text))]
     Closed {
         /// The reason.
         code: CloseCode,
@@ -156,10 +159,10 @@ pub enum TransportError {
         text: String,
     },
     /// This side ended the link.
-    #[error("the link was closed on this side")]
+    #[error("the connection was closed locally")]
     ClosedHere,
     /// The peer that answers is not the target of the token.
-    #[error("certificate of the peer is {found}, the token names {expected}")]
+    #[error("peer certificate mismatch: got {found}, but the token specifies {expected}")]
     PinMismatch {
         /// The fingerprint in the token.
         expected: Fingerprint,
@@ -168,12 +171,12 @@ pub enum TransportError {
     },
     /// The two builds have no version of the transport in common.
     #[error(
-        "peer does not speak {:?}",
+        "peer does not support protocol {:?}",
         String::from_utf8_lossy(super::config::ALPN)
     )]
     Version,
     /// The peer is alive but makes no progress.
-    #[error("no progress in {phase} for {} ms", waited.as_millis())]
+    #[error("{phase} stalled for {} ms", waited.as_millis())]
     Stalled {
         /// The activity.
         phase: Phase,
@@ -181,7 +184,7 @@ pub enum TransportError {
         waited: Duration,
     },
     /// The peer ended a stream too early.
-    #[error("peer ended {phase}: {code}")]
+    #[error("peer closed {phase}: {code}")]
     StreamEnded {
         /// The stream.
         phase: Phase,
@@ -189,13 +192,13 @@ pub enum TransportError {
         code: CloseCode,
     },
     /// The peer violated the protocol.
-    #[error("peer broke the protocol: {what}")]
+    #[error("protocol violation by the peer: {what}")]
     Protocol {
         /// The violation.
         what: &'static str,
     },
     /// A frame was refused.
-    #[error("frame refused on {phase}")]
+    #[error("invalid frame on {phase}")]
     Frame {
         /// The stream.
         phase: Phase,
@@ -204,13 +207,13 @@ pub enum TransportError {
         source: FrameError,
     },
     /// An earlier write was interrupted half way, so no other can follow.
-    #[error("an earlier message on {phase} was cut short")]
+    #[error("an earlier message on {phase} was truncated")]
     Broken {
         /// The stream.
         phase: Phase,
     },
     /// The UDP socket cannot be bound.
-    #[error("cannot bind a udp socket to {address}")]
+    #[error("cannot bind a UDP socket to {address}")]
     Bind {
         /// The requested address.
         address: SocketAddr,
@@ -219,10 +222,10 @@ pub enum TransportError {
         source: io::Error,
     },
     /// The thread of a connection for bulk cannot be set up.
-    #[error("cannot start the loop of a connection for bulk")]
+    #[error("cannot start the worker thread for a bulk connection")]
     Loop(#[source] io::Error),
     /// The address cannot be dialled.
-    #[error("cannot dial {address}")]
+    #[error("cannot connect to {address}")]
     Dial {
         /// The address.
         address: SocketAddr,
@@ -245,7 +248,7 @@ pub enum TransportError {
     #[error(transparent)]
     Token(#[from] TokenError),
     /// TLS cannot be set up.
-    #[error("cannot set up tls")]
+    #[error("cannot set up TLS")]
     Tls(#[from] rustls::Error),
     /// Any other end of a connection.
     #[error("connection failed")]

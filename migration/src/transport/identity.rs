@@ -47,7 +47,7 @@ impl fmt::Debug for Fingerprint {
 
 /// Why a certificate could not be made.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot make a certificate for the migration")]
+#[error("cannot generate a certificate for the migration")]
 pub struct IdentityError(#[from] rcgen::Error);
 
 /// A self-signed certificate with its private key, made for one migration.

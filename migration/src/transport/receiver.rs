@@ -187,7 +187,7 @@ impl Receiver {
             waited,
         }));
         if let Err(error) = &made {
-            connection.close(error.close_code().varint(), b"link not complete");
+            connection.close(error.close_code().varint(), b"connection setup incomplete");
             self.door.give_up(&ask, source);
         }
         made
@@ -205,7 +205,7 @@ impl Receiver {
                 return Ok(next);
             } else {
                 let code = CloseCode::Protocol.varint();
-                next.connection.close(code, b"not awaited");
+                next.connection.close(code, b"unexpected connection");
             }
         }
     }
@@ -229,11 +229,11 @@ impl Receiver {
                     .drain(..)
                     .chain([(first.connection, first.bulk_loop)])
                 {
-                    old.close(code, b"begun anew");
+                    old.close(code, b"replaced by a new connection");
                 }
                 first = next;
             } else {
-                next.connection.close(code, b"not awaited");
+                next.connection.close(code, b"unexpected connection");
             }
         }
         let Admitted {
@@ -258,7 +258,7 @@ impl Receiver {
             .await
             .map_err(TransportError::lost)?;
         if kind(&mut receive).await? != StreamKind::Fault {
-            let what = "second stream is not for faults";
+            let what = "second stream is not a fault stream";
             return Err(TransportError::Protocol { what });
         }
         prioritise(&send, StreamKind::Fault)?;
@@ -303,7 +303,7 @@ async fn bulk_streams(
         match slot {
             Some(slot) if slot.is_none() => *slot = Some(BulkReceiver::new(stream, over, shared)),
             _ => {
-                let what = "bulk stream twice, or without a number";
+                let what = "duplicate or unnumbered bulk stream";
                 return Err(TransportError::Protocol { what });
             }
         }

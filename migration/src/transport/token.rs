@@ -70,16 +70,16 @@ pub struct Token {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The text is no token at all.
-    #[error("a token begins with \"godwit1_\"")]
+    #[error("a token must start with \"godwit1_\"")]
     NotAToken,
     /// The token has a version that this build does not know.
-    #[error("the token is of version {found:?}, this build reads {VERSION:?}")]
+    #[error("unsupported token version {found:?}; this version of Godwit supports {VERSION:?}")]
     Version {
         /// The version, cut to 8 characters.
         found: String,
     },
     /// A character was changed, or is not in the alphabet.
-    #[error("the token is damaged: its checksum or alphabet is wrong")]
+    #[error("the token is corrupt: checksum mismatch or invalid characters")]
     Damaged,
     /// The checksum is right, but a field has a value that no target writes.
     #[error("the token's {field} is malformed")]
@@ -89,7 +89,7 @@ pub enum TokenError {
     },
     /// There are more addresses than a token can hold.
     #[error(
-        "a token holds at most {} addresses, not {count}",
+        "a token can hold at most {} addresses, got {count}",
         Token::MAX_ADDRESSES
     )]
     TooManyAddresses {
@@ -97,7 +97,7 @@ pub enum TokenError {
         count: usize,
     },
     /// The system has no random bytes for the secret.
-    #[error("the system gives no random bytes")]
+    #[error("cannot get random bytes from the operating system")]
     Random,
 }
 
@@ -236,7 +236,7 @@ impl Fields<'_> {
         let secret = Secret(self.take("secret")?);
         let mut guest = None;
         if flags & HAS_GUEST != 0 {
-            guest = Some(GuestId::from_bytes(self.take("guest id")?));
+            guest = Some(GuestId::from_bytes(self.take("VM ID")?));
         }
         let mut expires_unix_seconds = None;
         if flags & HAS_EXPIRY != 0 {
