@@ -32,7 +32,7 @@ pub(super) fn image() -> Option<PathBuf> {
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let Some(image) = image() else {
-        eprintln!("bench: a cloud image is not measured: GODWIT_BENCH_IMAGE names none");
+        eprintln!("bench: skipping the cloud image: GODWIT_BENCH_IMAGE is not set");
         return Ok(Vec::new());
     };
     let cluster = Cluster::new(bench)?;
@@ -56,9 +56,10 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let (mut login, mut own) = (Samples::new(), Samples::new());
     login.push(began.elapsed().as_secs_f64());
     own.push(cluster.boot_time(&key)?);
-    let what = "`vm create --image` to the first answer on port 22";
+    let what = "`vm create --image` to first response on port 22";
     let aim = Aim::AtMostOfPeer(1.2);
-    let booted = Row::new(what, "s", &login, aim).beside("the guest's own boot time", &own);
+    let booted =
+        Row::new(what, "s", &login, aim).beside("boot time reported by the guest OS", &own);
 
     let listener = cluster.outside.within(|| TcpListener::bind(OUTSIDE))?;
     let listener = listener.map_err(failed("listen"))?;
@@ -79,18 +80,18 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         total.push(number(&receipt["total_ms"]) / 1e3);
         Ok(())
     })?;
-    let what = "longest silence of a TCP connection through NAT in a move, beyond the blackout";
+    let what = "longest TCP stall through NAT during migration, excluding downtime";
     Ok(vec![
         booted,
         Row::new(what, "ms", &beyond, Aim::AtMost(100.0)),
         Row::new(
-            "of that: the guest runs again, and has sent nothing yet",
+            "of which: VM resume to first packet",
             "ms",
             &waking,
             Aim::Nothing,
         ),
         Row::new(
-            "the same move, with the guest's disk",
+            "same migration, including the VM's disk",
             "s",
             &total,
             Aim::Nothing,
@@ -104,8 +105,8 @@ impl Cluster {
         let guest = self.godwit(&["vm", "show", "web"], SHORT)?;
         let address = guest["networks"][0]["address"].as_str().unwrap_or_default();
         let address = format!("{address}:{port}").parse();
-        let address = address.map_err(|error| failed("find the guest")(io::Error::other(error)))?;
-        self.until("the guest answers", |cluster| {
+        let address = address.map_err(|error| failed("find the VM")(io::Error::other(error)))?;
+        self.until("the guest responds", |cluster| {
             let connected = cluster.nodes[0].within(|| {
                 let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1))?;
                 stream.set_read_timeout(Some(Duration::from_secs(5)))?;

@@ -93,7 +93,10 @@ impl Document {
                         measured(row.godwit, row.godwit_spread),
                         measured(row.peer, row.peer_spread),
                     ];
-                    eprintln!("bench:   {}: {godwit}, peer {peer} {}", row.what, row.unit);
+                    eprintln!(
+                        "bench:   {}: {godwit}, baseline {peer} {}",
+                        row.what, row.unit
+                    );
                 }
                 self.rows.extend(rows);
             }
@@ -113,7 +116,7 @@ impl Document {
     pub fn table(&self) -> String {
         let mut text = format!(
             "{}, {} x {}, Linux {}, load {:.1} before and {:.1} after, {}, revision {}, {:.0} s\n\n\
-             | what | godwit | peer | unit | ratio | aim | met | peer is | n |\n\
+             | benchmark | Godwit | baseline | unit | ratio | target | met | compared with | n |\n\
              |---|---|---|---|---|---|---|---|---|\n",
             self.date,
             self.machine.cpus,
@@ -121,7 +124,7 @@ impl Document {
             self.machine.kernel,
             self.machine.load_before,
             self.machine.load_after,
-            self.peer_version.as_deref().unwrap_or("no peer"),
+            self.peer_version.as_deref().unwrap_or("no baseline"),
             self.revision,
             self.seconds,
         );

@@ -28,8 +28,8 @@ const STEPS: [(&str, &str, f64); 5] = [
     ("L2-READY", "Debian 6.12, power-on to /init", 0.7),
     ("L2-FILLED", "64 MiB of /dev/urandom", 1.0),
     ("L2-SUMMED", "sha256sum of 64 MiB", 1.0),
-    ("L2-COUNTED", "loop of a shell, 100,000 rounds", 1.0),
-    ("L2-COPIED", "copies of 64 MiB, 30 times", 1.0),
+    ("L2-COUNTED", "shell loop, 100,000 iterations", 1.0),
+    ("L2-COPIED", "copy 64 MiB, 30 times", 1.0),
 ];
 
 /// The names of the parts.
@@ -92,7 +92,7 @@ fn debian(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         .as_ref()
         .and_then(|peer| Some((peer, peer.assets()?)))
     else {
-        return Err(BenchError::Peer("no Debian kernel can be fetched".into()));
+        return Err(BenchError::Peer("cannot download a Debian kernel".into()));
     };
     let assets = assets.clone().with_newer_kernel();
     let assets = &assets.map_err(|error| BenchError::Peer(error.to_string()))?;
@@ -142,12 +142,12 @@ fn debian(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     let row = Row::new(
-        "two sha256sum at once, 2 vCPUs",
+        "two concurrent sha256sum, 2 vCPUs",
         "x",
         &gain,
         Aim::AtLeast(1.7),
     );
-    rows.push(row.note("against one after the other; needs two idle processors"));
+    rows.push(row.note("compared with running them sequentially; needs two idle cores"));
     Ok(rows)
 }
 
@@ -180,7 +180,7 @@ fn built_in_guest(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     let row = Row::new(
-        "pages dirtied a second, thousands",
+        "dirty rate, thousands of pages",
         "/s",
         &ours,
         Aim::AtLeastOfPeer(2.0),
@@ -198,8 +198,6 @@ fn demo(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         took.push(begun.elapsed().as_secs_f64());
         Ok(())
     })?;
-    let row = Row::new("godwit demo, to its end", "s", &took, Aim::AtMost(20.0));
-    Ok(vec![
-        row.note("it fails when anything that must hold does not"),
-    ])
+    let row = Row::new("godwit demo, total time", "s", &took, Aim::AtMost(20.0));
+    Ok(vec![row.note("fails if any invariant is violated")])
 }

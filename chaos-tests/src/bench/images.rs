@@ -57,7 +57,7 @@ fn clone(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         remove(&copy)
     })?;
     remove(&image)?;
-    let what = "clone an image of 2 GiB";
+    let what = "clone a 2 GiB image";
     let row = Row::new(what, "ms", &ours, Aim::AtMost(1000.0)).beside("cp --reflink=auto", &peer);
     Ok(vec![row])
 }
@@ -87,7 +87,7 @@ fn convert(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         peer.push_ms(timed(&mut qemu_img(&["-O", "raw"], &image, &copy))?);
         remove(&copy)
     })?;
-    let what = "convert a qcow2 with 512 MiB, compressed by zlib";
+    let what = "convert a zlib-compressed qcow2 image with 512 MiB of data";
     let aim = Aim::AtMostOfPeer(1.1);
     Ok(vec![
         Row::new(what, "ms", &ours, aim).beside("qemu-img convert", &peer),

@@ -26,7 +26,7 @@ const WITHOUT: &str = "without the jail";
 const DISK_BYTES: u64 = 64 << 20;
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
-const PARTS: [Part; 3] = [("start", start), ("disk", disk), ("move", moves)];
+const PARTS: [Part; 3] = [("start", start), ("disk", disk), ("migration", moves)];
 
 pub(super) fn parts() -> Vec<&'static str> {
     PARTS.map(|(name, _)| name).to_vec()
@@ -56,7 +56,7 @@ impl Guest {
     ) -> Result<Self, BenchError> {
         let dir = bench.file(name);
         let system = |source| BenchError::System {
-            doing: format!("make {}", dir.display()),
+            doing: format!("create {}", dir.display()),
             source,
         };
         if dir.exists() {
@@ -140,7 +140,7 @@ fn spec(dir: &Path) -> GuestSpec {
 
 fn refused(error: &dyn std::error::Error) -> BenchError {
     BenchError::System {
-        doing: "run a guest process".into(),
+        doing: "run a VM process".into(),
         source: std::io::Error::other(super::chain(error)),
     }
 }
@@ -173,7 +173,7 @@ fn start(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let what = "process start to first heartbeat";
     Ok(vec![
         Row::new(what, "ms", &inside, Aim::Nothing).beside(WITHOUT, &outside),
-        Row::new("what the jail adds to it", "ms", &more, Aim::AtMost(5.0)),
+        Row::new("jail startup overhead", "ms", &more, Aim::AtMost(5.0)),
     ])
 }
 
@@ -181,7 +181,7 @@ fn disk(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let path = bench.file("disk");
     let made = fs::File::create(&path).and_then(|file| file.set_len(DISK_BYTES));
     made.map_err(|source| BenchError::System {
-        doing: "make a disk".into(),
+        doing: "create a disk".into(),
         source,
     })?;
     let [inside, outside] = compare(bench.repeats(5, 15), |in_jail| {
@@ -240,7 +240,7 @@ fn moves(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             }),
         }
     })?;
-    let what = "move of 64 MiB that do not compress";
+    let what = "migration of 64 MiB of incompressible memory";
     let row = Row::new(what, "ms", &inside, Aim::AtMostOfPeer(1.05));
     Ok(vec![row.beside(WITHOUT, &outside)])
 }

@@ -59,8 +59,8 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         vxlan.push(rate(&guests[0], &guests[1], "198.51.100.11:5001")?);
         Ok(())
     })?;
-    let what = "one TCP connection between guests on different nodes, encrypted";
+    let what = "one TCP connection between VMs on different nodes, encrypted";
     let row =
-        Row::new(what, "MB/s", &mesh, Aim::AtLeast(250.0)).beside("VXLAN, not encrypted", &vxlan);
+        Row::new(what, "MB/s", &mesh, Aim::AtLeast(250.0)).beside("VXLAN, unencrypted", &vxlan);
     Ok(vec![row])
 }

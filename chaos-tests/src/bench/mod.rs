@@ -56,7 +56,7 @@ pub enum BenchError {
         source: io::Error,
     },
     /// A program did not show what was waited for.
-    #[error("{program} showed no {expected:?}; its errors end with {said:?}")]
+    #[error("{program}: expected {expected:?}; stderr ends with {said:?}")]
     NotSeen {
         /// The program.
         program: String,
@@ -83,13 +83,13 @@ pub enum BenchError {
     #[error("QEMU: {0}")]
     Peer(String),
     /// The guest in this process did not do what it was asked.
-    #[error("guest in this process")]
+    #[error("in-process VM")]
     Guest(#[from] godwit_vmm::guest::GuestError),
     /// The emulated host did not do what it was asked.
     #[error("nested host")]
     Nested(#[from] HostError),
     /// The program to measure could not be built.
-    #[error("cargo built no godwit")]
+    #[error("cargo did not produce a godwit binary")]
     NoProgram,
 }
 
@@ -172,7 +172,7 @@ impl Bench {
             Subject::Control | Subject::Images | Subject::Operate
         );
         let this = std::env::current_exe().map_err(|source| BenchError::System {
-            doing: "find this program".into(),
+            doing: "locate this binary".into(),
             source,
         })?;
         let godwit = if has_guests { godwit::program()? } else { this };
@@ -181,7 +181,7 @@ impl Bench {
             .prefix("bench-")
             .tempdir_in(beside)
             .map_err(|source| BenchError::System {
-                doing: format!("make a folder in {}", beside.display()),
+                doing: format!("create a directory in {}", beside.display()),
                 source,
             })?;
         Ok(Self {
@@ -228,7 +228,7 @@ fn rounds(
     let deadline = Instant::now() + limit;
     for done in 0..repeats {
         if done > 0 && Instant::now() >= deadline {
-            eprintln!("bench: out of time after {done} of {repeats} rounds");
+            eprintln!("bench: time limit reached after {done} of {repeats} rounds");
             break;
         }
         round()?;

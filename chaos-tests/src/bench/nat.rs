@@ -56,7 +56,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         bridge.push(rate(&guest, &outside, BY_BRIDGE)?);
         Ok(())
     })?;
-    let what = "one TCP connection from a guest's network to the outside, through NAT";
+    let what = "one outbound TCP connection from a VM network through NAT";
     let row = Row::new(what, "MB/s", &nat, Aim::AtLeastOfPeer(0.95)).beside("a bridge", &bridge);
     Ok(vec![row])
 }

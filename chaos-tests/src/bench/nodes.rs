@@ -83,7 +83,7 @@ impl Cluster {
         let mut command = Command::new(&self.program);
         command.args(arguments).args(["-o", "json", "--socket"]);
         let said = external::run(command.arg(self.lab.socket(0)), limit)?;
-        serde_json::from_str(&said).map_err(|error| failed("read an answer")(error.into()))
+        serde_json::from_str(&said).map_err(|error| failed("read a response")(error.into()))
     }
 
     /// The names of all guests.

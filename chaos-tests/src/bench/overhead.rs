@@ -24,7 +24,7 @@ pub fn mib(pid: u32) -> Result<f64, BenchError> {
         .map(|kib| kib as f64 / 1024.0)
         .ok_or_else(|| BenchError::Report {
             line: path,
-            key: "mapping of guest memory".to_owned(),
+            key: "guest memory mapping".to_owned(),
         })
 }
 

@@ -37,7 +37,7 @@ impl Peer {
         let fetched = match Assets::fetch() {
             Ok(assets) => Some(Source::Fetched(assets)),
             Err(error) => {
-                eprintln!("bench: no QEMU of the nested tests: {error}");
+                eprintln!("bench: the QEMU used by the nested tests is unavailable: {error}");
                 None
             }
         };
@@ -50,7 +50,7 @@ impl Peer {
                 Some(Self { source, version })
             })
             .or_else(|| {
-                eprintln!("bench: NO PEER: every comparison is left out");
+                eprintln!("bench: NO BASELINE: skipping all comparisons");
                 None
             })
     }

@@ -74,7 +74,7 @@ impl Program {
     /// # Errors
     /// When the kernel does not tell it.
     pub fn processor_seconds(&self) -> Result<f64, BenchError> {
-        let doing = format!("read the processor time of {}", self.name);
+        let doing = format!("read the CPU time of {}", self.name);
         let stat = match std::fs::read_to_string(format!("/proc/{}/stat", self.pid())) {
             Ok(stat) => stat,
             Err(source) => return Err(BenchError::System { doing, source }),
@@ -184,13 +184,13 @@ impl Program {
             match self.reads.recv_timeout(left) {
                 Ok(_) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
-                Err(RecvTimeoutError::Timeout) => return Err(self.not_seen("its end")),
+                Err(RecvTimeoutError::Timeout) => return Err(self.not_seen("process exit")),
             }
         }
         // Its output is closed: it is about to be gone.
         match self.child.wait() {
             Ok(status) if status.success() => Ok(()),
-            _ => Err(self.not_seen("a good end")),
+            _ => Err(self.not_seen("a successful exit")),
         }
     }
 

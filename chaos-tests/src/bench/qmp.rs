@@ -56,7 +56,7 @@ impl Qmp {
         self.stream
             .get_mut()
             .write_all(request.as_bytes())
-            .map_err(|source| system("talk to QEMU", source))?;
+            .map_err(|source| system("write to QEMU", source))?;
         for _ in 0..MAX_EVENTS {
             let mut answer = self.receive()?;
             if let Some(error) = answer.get("error") {
@@ -66,7 +66,7 @@ impl Qmp {
                 return Ok(answer.take());
             }
         }
-        Err(BenchError::Peer(format!("{command}: no answer")))
+        Err(BenchError::Peer(format!("{command}: no response")))
     }
 
     /// Writes the guest to `path`. One that runs is stopped for it and will run when restored; it
@@ -86,7 +86,7 @@ impl Qmp {
                     return Err(BenchError::Peer(format!("migrate: {info}")));
                 }
                 _ if begin.elapsed() > limit => {
-                    return Err(BenchError::Peer(format!("migrate takes too long: {info}")));
+                    return Err(BenchError::Peer(format!("migrate timed out: {info}")));
                 }
                 _ => std::thread::sleep(POLL),
             }
@@ -98,9 +98,9 @@ impl Qmp {
         let count = self
             .stream
             .read_line(&mut line)
-            .map_err(|source| system("hear from QEMU", source))?;
+            .map_err(|source| system("read from QEMU", source))?;
         if count == 0 {
-            return Err(BenchError::Peer("it has gone".to_owned()));
+            return Err(BenchError::Peer("connection closed".to_owned()));
         }
         serde_json::from_str(&line).map_err(|_| BenchError::Peer(line))
     }

@@ -38,8 +38,8 @@ impl fmt::Display for Aim {
         match self {
             Self::AtMost(bound) => write!(f, "<= {bound}"),
             Self::AtLeast(bound) => write!(f, ">= {bound}"),
-            Self::AtMostOfPeer(bound) => write!(f, "<= {bound} x peer"),
-            Self::AtLeastOfPeer(bound) => write!(f, ">= {bound} x peer"),
+            Self::AtMostOfPeer(bound) => write!(f, "<= {bound} x baseline"),
+            Self::AtLeastOfPeer(bound) => write!(f, ">= {bound} x baseline"),
             Self::Nothing => f.write_str("-"),
         }
     }
@@ -110,7 +110,7 @@ impl Row {
         self.repeats[1] = peer.count();
         match self.peer {
             Some(_) => self.judged(),
-            None => self.judged().note("the peer was not measured"),
+            None => self.judged().note("the baseline was not measured"),
         }
     }
 

@@ -6,9 +6,9 @@ use godwit_chaos_tests::bench::{Bench, Subject, control};
 
 const USAGE: &str = "\
 usage: bench SUBJECT [--quick] [--json] [--only PART]
-  --quick  fewer repeats, ends in minutes
-  --json   one JSON document on standard output
-  --only   the parts whose name contains PART";
+  --quick  run fewer repetitions; finishes in minutes
+  --json   print the results as one JSON document
+  --only   run only the parts whose name contains PART";
 
 /// How it is used, with the subjects and their parts.
 fn usage() -> String {
@@ -17,6 +17,13 @@ fn usage() -> String {
         text += &format!("  {name}: {}\n", subject.parts().join("; "));
     }
     text
+}
+
+/// Translates former part names, so that `--only` still accepts them.
+fn current_name(part: &str) -> String {
+    part.replace("blackout", "downtime")
+        .replace("loop", "worker")
+        .replace("move", "migration")
 }
 
 /// A wrong command line.
@@ -42,14 +49,14 @@ fn main() -> ExitCode {
         match (argument.as_str(), Subject::named(&argument)) {
             ("--quick", _) => quick = true,
             ("--json", _) => json = true,
-            ("--only", _) => only = arguments.next().unwrap_or_default(),
+            ("--only", _) => only = current_name(&arguments.next().unwrap_or_default()),
             ("--help" | "-h", _) => {
                 print!("{}", usage());
                 return ExitCode::SUCCESS;
             }
             (_, Some(named)) if subject.is_none() => subject = Some(named),
             _ => {
-                eprintln!("bench: {argument:?} is not known here\n{}", usage());
+                eprintln!("bench: unknown argument {argument:?}\n{}", usage());
                 return ExitCode::from(USAGE_ERROR);
             }
         }
@@ -60,7 +67,7 @@ fn main() -> ExitCode {
     };
     if !subject.parts().iter().any(|part| part.contains(&only)) {
         let parts = subject.parts().join(", ");
-        eprintln!("bench: no part has {only:?} in its name; there are: {parts}");
+        eprintln!("bench: no part matches {only:?}; available parts: {parts}");
         return ExitCode::from(USAGE_ERROR);
     }
     let bench = match Bench::prepare(subject, quick, &only) {

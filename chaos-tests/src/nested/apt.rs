@@ -39,10 +39,10 @@ pub enum AptError {
     #[error("Debian's archive keys are missing at {KEYRING}")]
     NoKeys,
     /// A package has no candidate, or apt's answer was not understood.
-    #[error("apt found no way to install {0}")]
+    #[error("apt cannot install {0}")]
     NoCandidate(String),
     /// The private folders could not be written.
-    #[error("could not write apt's private folder {path}")]
+    #[error("could not write the private apt directory {path}")]
     Folder {
         /// The folder.
         path: PathBuf,

@@ -59,10 +59,10 @@ pub enum AssetsError {
         source: io::Error,
     },
     /// Another process has been filling the folder for too long.
-    #[error("waited {LOCK_LIMIT:?} for another process to finish with {0}")]
+    #[error("timed out after {LOCK_LIMIT:?} waiting for another process to release {0}")]
     Locked(PathBuf),
     /// The packages arrived but do not hold what is expected of them.
-    #[error("the packages hold no {0}")]
+    #[error("the packages do not contain {0}")]
     Content(String),
     /// The unpacked QEMU does not load.
     #[error("the unpacked QEMU does not load")]

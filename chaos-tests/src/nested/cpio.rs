@@ -78,7 +78,7 @@ impl<W: Write> Cpio<W> {
     fn claim(&mut self, path: &str) -> io::Result<String> {
         let path = path.trim_matches('/').to_owned();
         if path.is_empty() || !self.known.insert(path.clone()) {
-            let said = format!("archive path `{path}` is empty or taken");
+            let said = format!("archive path `{path}` is empty or already exists");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, said));
         }
         self.parents(&path)?;

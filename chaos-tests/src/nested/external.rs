@@ -24,7 +24,7 @@ pub enum ExternalError {
         source: io::Error,
     },
     /// It ended with a failure.
-    #[error("`{program}` ended with {status}: {stderr}")]
+    #[error("`{program}` exited with {status}: {stderr}")]
     Failed {
         /// What was run.
         program: String,

@@ -49,7 +49,7 @@ impl Files {
         let _one_at_a_time = assets::lock(&nested)?;
         remove_abandoned(&nested);
         let system = |source| HostError::System {
-            doing: format!("create a folder in {}", nested.display()),
+            doing: format!("create a directory in {}", nested.display()),
             source,
         };
         let folder = tempfile::Builder::new()
@@ -108,7 +108,7 @@ impl Drop for Files {
             let kept = fs::create_dir_all(&folder)
                 .and_then(|()| fs::copy(self.path(log), folder.join(log)));
             if let Err(error) = kept {
-                eprintln!("nested: {log} was not kept: {error}");
+                eprintln!("nested: could not save {log}: {error}");
             }
         }
         eprintln!("nested: the logs are in {}", folder.display());

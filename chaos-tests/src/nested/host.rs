@@ -76,7 +76,7 @@ pub enum HostError {
     #[error("no assets for an emulated host")]
     Assets(#[from] AssetsError),
     /// Its initramfs could not be made.
-    #[error("could not make an initramfs")]
+    #[error("could not create an initramfs")]
     Image(#[from] ImageError),
     /// A file or process of this machine failed.
     #[error("could not {doing}")]
@@ -88,10 +88,10 @@ pub enum HostError {
         source: io::Error,
     },
     /// QEMU ended, or its machine powered off.
-    #[error("the emulated host ended while {0}")]
+    #[error("the emulated host exited while {0}")]
     Ended(String),
     /// It did not answer in time.
-    #[error("the emulated host did not answer within {limit:?} while {doing}")]
+    #[error("the emulated host did not respond within {limit:?} while {doing}")]
     Silent {
         /// What it was doing.
         doing: String,
@@ -99,13 +99,13 @@ pub enum HostError {
         limit: Duration,
     },
     /// Its answer is not the agent's protocol.
-    #[error("the emulated host answered nonsense: {0:?}")]
+    #[error("invalid response from the emulated host: {0:?}")]
     Protocol(String),
     /// An earlier failure made the machine unusable.
     #[error("the emulated host was lost earlier")]
     Lost,
     /// A command that had to succeed failed.
-    #[error("`{command}` ended with {status} in the emulated host: {output}")]
+    #[error("`{command}` exited with {status} in the emulated host: {output}")]
     Command {
         /// The command.
         command: String,
@@ -115,7 +115,7 @@ pub enum HostError {
         output: String,
     },
     /// A program in the host did not show what was waited for.
-    #[error("`{program}` showed no {expected:?} within {limit:?}; it ended with:\n{tail}")]
+    #[error("`{program}` did not print {expected:?} within {limit:?}; last output:\n{tail}")]
     NotSeen {
         /// The program's name.
         program: String,
@@ -375,7 +375,7 @@ impl Agent {
         };
         let root = files.path("root");
         let archive = File::open(files.path("host-initrd")).map_err(system("open an image"))?;
-        std::fs::create_dir(&root).map_err(system("create a folder"))?;
+        std::fs::create_dir(&root).map_err(system("create a directory"))?;
         let unpacked = Command::new(assets.busybox())
             .args(["cpio", "-idmu"])
             .current_dir(&root)
@@ -384,7 +384,7 @@ impl Agent {
             .status()
             .map_err(system("unpack an image"))?;
         if !unpacked.success() {
-            let text = format!("cpio ended with {unpacked}");
+            let text = format!("cpio exited with {unpacked}");
             return Err(system("unpack an image")(io::Error::other(text)));
         }
         let mut command = ends_with_its_test();

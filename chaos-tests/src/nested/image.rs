@@ -79,10 +79,10 @@ pub enum ImageError {
         source: ExternalError,
     },
     /// Its libraries are missing.
-    #[error("could not carry stress-ng")]
+    #[error("could not add stress-ng to the image")]
     Stress(#[source] AssetsError),
     /// The assets do not hold a working QEMU.
-    #[error("could not carry QEMU")]
+    #[error("could not add QEMU to the image")]
     Qemu(#[source] AssetsError),
 }
 

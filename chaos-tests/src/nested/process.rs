@@ -188,9 +188,9 @@ impl<'host> Process<'host> {
             Ok(said) => {
                 let said = said.text();
                 let (_, short) = said.rsplit_once(IN_SHORT).unwrap_or(("", &said));
-                format!("\n--- how it stands: {short}")
+                format!("\n--- diagnostics: {short}")
             }
-            Err(error) => format!("\n--- how it stands is not known: {error}"),
+            Err(error) => format!("\n--- diagnostics unavailable: {error}"),
         }
     }
 

@@ -325,7 +325,7 @@ impl<'host> Guest<'host> {
                 });
             }
             eprintln!(
-                "nested: the peer was silent, moving {} again",
+                "nested: the peer did not respond; retrying the migration of {}",
                 self.spec.name
             );
             attempt += 1;
@@ -366,8 +366,8 @@ impl<'host> Guest<'host> {
 /// guest may be about to say why.
 fn last_words(process: &mut Process<'_>) -> String {
     let ended = match process.wait(LAST_WORDS) {
-        Ok(status) => format!("ended with {status}"),
-        Err(_) => "runs on".to_owned(),
+        Ok(status) => format!("exited with {status}"),
+        Err(_) => "is still running".to_owned(),
     };
     let said = process.errors().unwrap_or_else(|error| error.to_string());
     format!("{ended}, standard error: {said}")

@@ -23,13 +23,13 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let count = match std::env::var("GODWIT_BENCH_AGENTS") {
         Err(_) => bench.repeats(500, 5000),
         Ok(text) => (text.parse().ok().filter(|count| *count > 0)).ok_or_else(|| {
-            system("take GODWIT_BENCH_AGENTS for a number of agents")(
+            system("parse GODWIT_BENCH_AGENTS as a number of agents")(
                 ErrorKind::InvalidInput.into(),
             )
         })?,
     };
     let nodes = Nodes::start(&godwit::program()?, VOTERS, Leases::Default)?;
-    nodes.wait("all nodes vote", |nodes| {
+    nodes.wait("all nodes are voters", |nodes| {
         let status = nodes.ask(0, &["cluster", "status"]).ok()?;
         let voters = status["voters"].as_array()?.len();
         (voters == VOTERS).then_some(())
@@ -55,7 +55,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mut placed = Placed::default();
     // What was measured before is told all the same.
     if let Err(error) = place(&nodes, &swarm, count, bench.repeats(2, 5), &mut placed) {
-        eprintln!("bench: guests are not placed to the end: {error}");
+        eprintln!("bench: VM placement did not complete: {error}");
     }
     let lost = count - swarm.ready().min(count);
     let what = |doing: &str| format!("leader of {count} agents, {doing}");
@@ -64,30 +64,30 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     per_node.push(each(&memory) * 1024.0 / count as f64);
     Ok(vec![
         Row::new(
-            what("heartbeats alone"),
-            "% of a processor",
+            what("heartbeats only"),
+            "% of a core",
             &idle,
             Aim::AtMost(100.0),
         )
         .note(format!(
-            "{rate:.0} heartbeats a second; {:.1} % without them",
+            "{rate:.0} heartbeats/s; {:.1} % without them",
             alone.share
         )),
         Row::new(
-            what(&format!("{GUESTS_PER_SECOND} guests placed a second")),
-            "% of a processor",
+            what(&format!("placing {GUESTS_PER_SECOND} VMs/s")),
+            "% of a core",
             &placed.share,
             Aim::AtMost(100.0),
         )
         .note(format!("{lost} agents without a lease at the end")),
         Row::new(
-            "guest asked for to its agent told, p50",
+            "VM create request to agent notification, p50",
             "ms",
             &placed.told,
             Aim::Nothing,
         ),
         Row::new(what("memory"), "MiB resident", &memory, Aim::Nothing),
-        Row::new("the same, for each agent", "KiB", &per_node, Aim::Nothing),
+        Row::new("leader memory per agent", "KiB", &per_node, Aim::Nothing),
     ])
 }
 
@@ -112,7 +112,7 @@ fn taken(nodes: &Nodes, time: Duration) -> Result<Taken, BenchError> {
 }
 
 fn leader(nodes: &Nodes) -> Result<Pid, BenchError> {
-    let at = nodes.wait("somebody leads", Nodes::leader)?;
+    let at = nodes.wait("a leader is elected", Nodes::leader)?;
     let gone = || BenchError::System {
         doing: "find the leader's daemon".into(),
         source: ErrorKind::NotFound.into(),
@@ -135,8 +135,8 @@ fn place(
     rounds: usize,
     placed: &mut Placed,
 ) -> Result<(), BenchError> {
-    let at = nodes.wait("somebody leads", Nodes::leader)?;
-    let mut http = nodes.http(at).map_err(system("ask the leader"))?;
+    let at = nodes.wait("a leader is elected", Nodes::leader)?;
+    let mut http = nodes.http(at).map_err(system("query the leader"))?;
     let daemon = leader(nodes)?;
     let mut asked = Vec::new();
     for _ in 0..rounds {
@@ -149,7 +149,7 @@ fn place(
             let body = format!(r#"{{"name":"{name}","node":"agent-{node}"}}"#);
             let at = Instant::now();
             let answer = http.ask("POST", "/v1/guests", &body);
-            let (status, said) = answer.map_err(system("place a guest"))?;
+            let (status, said) = answer.map_err(system("place a VM"))?;
             if !(200..300).contains(&status) {
                 return Err(BenchError::NotSeen {
                     program: "POST /v1/guests".into(),
@@ -165,7 +165,7 @@ fn place(
             .push(spent * 100.0 / begin.elapsed().as_secs_f64());
     }
     for (name, at) in &asked {
-        let told = nodes.wait("an agent knows of its guest", |_| swarm.learned(name))?;
+        let told = nodes.wait("an agent is notified of its VM", |_| swarm.learned(name))?;
         placed.told.push_ms(told.saturating_duration_since(*at));
     }
     Ok(())

@@ -30,7 +30,7 @@ struct Writer {
 impl Writer {
     fn start(folder: &Path) -> Result<Self, BenchError> {
         let path = folder.join("busy");
-        let mut file = File::create(&path).map_err(system("make a file"))?;
+        let mut file = File::create(&path).map_err(system("create a file"))?;
         let is_over = Arc::new(AtomicBool::new(false));
         let thread = {
             let is_over = Arc::clone(&is_over);
@@ -94,7 +94,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     commits::prepare(&voters)?;
     let etcd = Members::start(&folder);
     if let Err(why) = &etcd {
-        eprintln!("bench: NO ETCD: its columns stay empty: {why}");
+        eprintln!("bench: NO ETCD: its columns will be empty: {why}");
     }
     let load = Load {
         clients: 1,
@@ -122,13 +122,13 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let version = etcd.map_or("etcd".to_owned(), |members| members.version.clone());
     let failed = |of: &Measured| format!("{} of {}", of.failed, of.failed + of.done);
     let note = format!(
-        "one writer for 10 s; {} of ours failed, {} of etcd's",
+        "one writer for 10 s; failed requests: Godwit {}, etcd {}",
         failed(&ours),
         failed(&theirs)
     );
     Ok(vec![
         Row::new(
-            "leaders elected while the voters' disk is busy",
+            "leader elections with a busy voter disk",
             "",
             &ours.elections,
             Aim::AtMost(0.0),
@@ -136,7 +136,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         .beside(&version, &theirs.elections)
         .note(note),
         Row::new(
-            "the same: durable commit, p99",
+            "durable commit with a busy voter disk, p99",
             "ms",
             &ours.p99,
             Aim::Nothing,

@@ -45,7 +45,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let etcd = match Members::start(&folder) {
         Ok(members) => Some(members),
         Err(why) => {
-            eprintln!("bench: NO ETCD: its columns stay empty: {why}");
+            eprintln!("bench: NO ETCD: its columns will be empty: {why}");
             None
         }
     };
@@ -72,9 +72,9 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     if ours.failed + theirs.failed > 0 {
         return Err(BenchError::NotSeen {
             program: "servers".into(),
-            expected: "every request done".into(),
+            expected: "all requests succeeded".into(),
             said: format!(
-                "{} of ours and {} of etcd's failed",
+                "failed requests: Godwit {}, etcd {}",
                 ours.failed, theirs.failed
             ),
         });
@@ -135,8 +135,8 @@ fn rows(
     [sync, majority]: [&Samples; 2],
     version: &str,
 ) -> Vec<Row> {
-    let how = "three processes each with its own store on one disk, loopback TCP; ours asked in \
-               frames, etcd over gRPC";
+    let how = "three processes with separate stores on one disk, loopback TCP; Godwit via its frame \
+               protocol, etcd via gRPC";
     let p99 = |measured: &Measured| measured.one_p99.median().unwrap_or(f64::NAN);
     vec![
         Row::new(
@@ -160,7 +160,7 @@ fn rows(
             &ours.one,
             Aim::Nothing,
         )
-        .beside("two of three fdatasyncs at once", majority),
+        .beside("two of three concurrent fdatasyncs", majority),
         Row::new(
             "durable commit, 3 voters, one writer",
             "us",

@@ -40,14 +40,14 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mut rows = vec![
         Row::new("daemon, start to ready", "ms", &ready, Aim::AtMost(300.0)),
         Row::new(
-            "daemon of the leader, idle",
-            "% of a processor",
+            "leader daemon, idle CPU usage",
+            "% of a core",
             &idle,
             Aim::AtMost(1.0),
         )
-        .note("three nodes, no guests"),
+        .note("three nodes, no VMs"),
         Row::new(
-            "daemon of the leader, memory",
+            "leader daemon, memory",
             "MiB resident",
             &memory,
             Aim::AtMost(60.0),
@@ -93,14 +93,14 @@ fn timed(
     count: usize,
     request: impl Fn(usize) -> [&'static str; 3],
 ) -> Result<Samples, BenchError> {
-    let mut http = nodes.http(0).map_err(system("reach the API"))?;
+    let mut http = nodes.http(0).map_err(system("connect to the API"))?;
     let mut times = Samples::new();
     for turn in 0..count {
         let [method, path, body] = request(turn);
         let begin = Instant::now();
         let (status, answer) = http
             .ask(method, path, body)
-            .map_err(system("ask the API"))?;
+            .map_err(system("query the API"))?;
         times.push_ms(begin.elapsed());
         if !(200..300).contains(&status) {
             return Err(BenchError::NotSeen {

@@ -16,7 +16,7 @@ const BYTES: [u8; 512] = [0x5a; 512];
 /// Microseconds of appending to a file and syncing it, `count` times.
 pub(super) fn sync(folder: &Path, count: usize) -> Result<Samples, BenchError> {
     let path = folder.join("fdatasync");
-    let mut file = File::create(&path).map_err(system("make a file"))?;
+    let mut file = File::create(&path).map_err(system("create a file"))?;
     let mut times = Samples::new();
     for _ in 0..count {
         let begin = Instant::now();
@@ -49,7 +49,7 @@ pub(super) fn majority(folder: &Path, count: usize) -> Result<Samples, BenchErro
         let all: Vec<io::Result<_>> = (0..count).map(once).collect();
         all.into_iter().collect::<io::Result<Vec<_>>>()
     };
-    let files = files.map_err(system("make a file"))?;
+    let files = files.map_err(system("create a file"))?;
     let written: io::Result<Vec<_>> = std::thread::scope(|scope| {
         let threads = [0, 1, 2].map(|at| {
             let file = &files[at];

@@ -27,7 +27,7 @@ impl Members {
     /// Starts them, or says why there are none.
     pub(super) fn start(folder: &Path) -> Result<Self, String> {
         let etcd = Etcd::fetch().map_err(|error| super::super::chain(&error))?;
-        let version = etcd.version().ok_or("it does not run here")?;
+        let version = etcd.version().ok_or("etcd does not run on this host")?;
         let started = Self::spawn(&etcd, folder, version);
         started.map_err(|error| super::super::chain(&error))
     }

@@ -28,26 +28,27 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let guest = [&guest[..], &["--cmdline", WORDS]].concat();
         nodes.ask(0, &guest)?;
         let mut times = Samples::new();
-        let mut at = nodes.wait("the guest runs", |nodes| nodes.runs_on(0, "ha"))?;
+        let mut at = nodes.wait("the VM is running", |nodes| nodes.runs_on(0, "ha"))?;
         rounds(repeats, Duration::from_secs(300), || {
             let ask = (at + 1) % 3;
             let begin = Instant::now();
             nodes.kill(at);
-            let to = nodes.wait("the guest runs elsewhere", |nodes| {
+            let to = nodes.wait("the VM is running on another node", |nodes| {
                 nodes.runs_on(ask, "ha").filter(|node| *node != at)
             })?;
             times.push(begin.elapsed().as_secs_f64());
             nodes.spawn(at)?;
-            nodes.wait("the killed one is back", |nodes| {
+            nodes.wait("the killed node is back", |nodes| {
                 let status = nodes.ask(ask, &["cluster", "status"]).ok()?;
                 (status["nodes"]["ready"] == 3).then_some(())
             })?;
             at = to;
             Ok(())
         })?;
-        let what = format!("node killed to guest elsewhere, leases of {name}");
+        let what = format!("node failure to VM restart on another node, leases of {name}");
         rows.push(
-            Row::new(what, "s", &times, Aim::AtMost(aim_s)).note("SIGKILL to daemon and guests"),
+            Row::new(what, "s", &times, Aim::AtMost(aim_s))
+                .note("SIGKILL to the daemon and VM processes"),
         );
     }
     Ok(rows)

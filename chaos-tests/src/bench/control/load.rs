@@ -74,7 +74,7 @@ impl Load {
             }
             Ok(all)
         });
-        let seen: Seen = seen.map_err(system("ask for commits"))?;
+        let seen: Seen = seen.map_err(system("request commits"))?;
         let rate = seen.done as f64 / begin.elapsed().as_secs_f64();
         Ok((seen, rate))
     }

@@ -93,7 +93,7 @@ impl Nodes {
         all.extend(["-o", "json", "--socket", &socket]);
         let said = self.run(&all)?;
         serde_json::from_str(&said).map_err(|error| BenchError::System {
-            doing: format!("read what {arguments:?} answers"),
+            doing: format!("parse the output of {arguments:?}"),
             source: io::Error::other(error),
         })
     }

@@ -26,7 +26,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let program = godwit::program()?;
     let nodes = Nodes::start(&program, 3, Leases::Fast)?;
     let pool = nodes.folder().join("pool");
-    fs::create_dir(&pool).map_err(system("make a pool"))?;
+    fs::create_dir(&pool).map_err(system("create a pool"))?;
     let path = pool.to_string_lossy();
     nodes.ask(
         0,
@@ -44,10 +44,10 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     for (name, more) in GUESTS {
         let guest = ["vm", "create", name, "--memory", "64M", "--cmdline", &words];
         // Nodes look at a new pool within seconds.
-        nodes.wait("a place for the guest", |nodes| {
+        nodes.wait("the VM is placed", |nodes| {
             nodes.ask(0, &[&guest[..], more].concat()).ok()
         })?;
-        nodes.wait("the guest runs", |nodes| nodes.runs_on(0, name))?;
+        nodes.wait("the VM is running", |nodes| nodes.runs_on(0, name))?;
     }
     let length = Duration::from_secs(if bench.quick { 20 } else { 60 });
     let logs: Vec<PathBuf> = (0..3)
@@ -67,26 +67,26 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         worst.push_ms(longest);
     }
     let note = format!(
-        "{} guests, one needs no lease, one has it on a disk; all daemons stopped for {} s, leases of 3 s",
+        "{} VMs, one needs no lease, one has a disk lease; all daemons stopped for {} s, 3 s leases",
         logs.len(),
         length.as_secs()
     );
     Ok(vec![
         Row::new(
-            "all voters stopped: pauses of a guest",
+            "all voters stopped: VM pauses",
             "",
             &paused,
             Aim::AtMost(0.0),
         )
         .note(note),
         Row::new(
-            "the same: longest silence of a guest",
+            "all voters stopped: longest guest heartbeat gap",
             "ms",
             &worst,
             Aim::Nothing,
         )
         .note(format!(
-            "it speaks every {BEAT_MS} ms, and is heard every {} ms",
+            "heartbeat every {BEAT_MS} ms, sampled every {} ms",
             LOOK.as_millis()
         )),
     ])
@@ -102,7 +102,7 @@ fn watch(logs: &[PathBuf], length: Duration) -> Result<(Vec<f64>, Vec<Duration>)
     while begin.elapsed() < length {
         thread::sleep(LOOK);
         for (index, log) in logs.iter().enumerate() {
-            let now = said(log).map_err(system("look at a guest's output"))?;
+            let now = said(log).map_err(system("read a VM's output"))?;
             let (before, since, is_paused) = &mut last[index];
             longest[index] = longest[index].max(since.elapsed());
             if now != *before {

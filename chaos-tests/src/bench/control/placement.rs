@@ -27,7 +27,7 @@ fn cpu_seconds() -> Result<f64, BenchError> {
         .and_then(|n| n.parse::<f64>().ok());
     let nanoseconds = nanoseconds.ok_or_else(|| BenchError::Report {
         line: stat.clone(),
-        key: "time on a processor".into(),
+        key: "CPU time".into(),
     })?;
     Ok(nanoseconds / 1e9)
 }
@@ -45,12 +45,12 @@ pub(super) fn decisions(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     let row = Row::new(
-        "placement, 5,000 nodes, 100,000 guests",
-        "decisions/s of a core",
+        "placement, 5,000 nodes, 100,000 VMs",
+        "decisions/s per core",
         &rates,
         Aim::AtLeast(50_000.0),
     );
-    Ok(vec![row.note(format!("{found} of {asked} found a place"))])
+    Ok(vec![row.note(format!("{found} of {asked} placed"))])
 }
 
 /// What a snapshot takes: the copy, for which applying waits, and the bytes, for which it does not.
@@ -70,17 +70,17 @@ pub(super) fn state(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         length = chunks.iter().map(Vec::len).sum();
         Ok(())
     })?;
-    let what = "state of 5,000 nodes and 100,000 guests";
+    let what = "state of 5,000 nodes and 100,000 VMs";
     let mib = length as f64 / f64::from(1 << 20);
     Ok(vec![
         Row::new(
-            format!("{what}: copied for a snapshot"),
+            format!("{what}: snapshot copy"),
             "ms",
             &copies,
             Aim::Nothing,
         ),
         Row::new(
-            format!("{what}: written as a snapshot"),
+            format!("{what}: snapshot write"),
             "ms",
             &bytes,
             Aim::Nothing,

@@ -214,7 +214,7 @@ impl Simulated {
         let entry = entry.encode();
         let entry = entry.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
         let request = PeerRequest::Propose(entry);
-        let mut last = CodedError::new(ErrorCode::NoQuorum, "nobody leads");
+        let mut last = CodedError::new(ErrorCode::NoQuorum, "no leader");
         for _ in 0..20 {
             match self.peers.call(&leader, &request, ANSWER_TIME).await {
                 Ok(PeerResponse::Proposed(_)) => return Ok(leader),
@@ -362,7 +362,7 @@ fn follow(request: RaftRequest) -> Option<RaftReply> {
 }
 
 fn refused(node: NodeId) -> PeerResponse {
-    let text = format!("{node} is simulated, and cannot do that");
+    let text = format!("{node} is simulated and does not support this operation");
     PeerResponse::Error(CodedError::new(ErrorCode::RequestInvalid, text))
 }
 
@@ -376,7 +376,7 @@ fn cpu() -> Result<NodeCpu, BenchError> {
         )?)
     };
     told().map_err(|error| BenchError::System {
-        doing: "look what the processors can do".into(),
+        doing: "detect CPU features".into(),
         source: std::io::Error::other(error),
     })
 }
@@ -407,7 +407,7 @@ fn cluster(nodes: &Nodes, voters: usize) -> Result<(Authority, Vec<Peer>), Coded
             address: NodeConfig::load(&data)?.address(),
         });
     }
-    let missing = || CodedError::new(ErrorCode::Other, "no node has the authority's key");
+    let missing = || CodedError::new(ErrorCode::Other, "no node has the CA key");
     Ok((found.ok_or_else(missing)?, peers))
 }
 

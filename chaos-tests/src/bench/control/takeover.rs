@@ -24,7 +24,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let (mut times, mut hung) = (Samples::new(), 0_u32);
     rounds(bench.repeats(TRIES.0, TRIES.1), ALL, || {
         let leader = voters.leader()?;
-        voters.wait("all voters at one", |status| status.leader == leader)?;
+        voters.wait("all voters agree", |status| status.leader == leader)?;
         let others: Vec<u8> = [1, 2, 3].into_iter().filter(|n| *n != leader).collect();
         let links: io::Result<Vec<TcpStream>> = others.iter().map(|n| voters.connect(*n)).collect();
         let mut links = links.map_err(super::system("connect to the other voters"))?;
@@ -38,25 +38,27 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let applied = voters
             .status(voters.leader()?)
             .map_or(0, |status| status.applied);
-        voters.wait("the killed one back", |status| status.applied >= applied)
+        voters.wait("the killed voter is back", |status| {
+            status.applied >= applied
+        })
     })?;
     let (mut p99, mut hangs) = (Samples::new(), Samples::new());
     p99.extend(times.quantile(0.99));
     hangs.push(f64::from(hung));
     let [least, most] = times.spread().unwrap_or([f64::NAN; 2]);
     let note = format!(
-        "of {} tries: median {:.0} ms, {least:.0} to {most:.0}; {hung} hung; SIGKILL, default timing",
+        "{} attempts: median {:.0} ms, {least:.0} to {most:.0}; {hung} hung; SIGKILL, default timing",
         times.count() + hung as usize,
         times.median().unwrap_or(f64::NAN),
     );
     let row = Row::new(
-        "leader killed to next commit, p99",
+        "leader failure to next commit, p99",
         "ms",
         &p99,
         Aim::AtMost(500.0),
     );
     let told = Row::new(
-        "leader killed, tries that hung",
+        "leader failure, hung attempts",
         "",
         &hangs,
         Aim::AtMost(0.0),

@@ -34,12 +34,14 @@ pub(super) fn node(number: u8) -> NodeId {
 /// Arguments that are wrong, a store that cannot be opened, a port that cannot be had.
 pub fn run(arguments: &[String]) -> Result<(), String> {
     let [number, port, directory, first] = arguments else {
-        return Err("want NUMBER PORT DIRECTORY FIRST".into());
+        return Err("expected NUMBER PORT DIRECTORY FIRST".into());
     };
     let number: u8 = number
         .parse()
-        .map_err(|_| "NUMBER is a number".to_owned())?;
-    let port: u16 = port.parse().map_err(|_| "PORT is a number".to_owned())?;
+        .map_err(|_| "NUMBER must be a number".to_owned())?;
+    let port: u16 = port
+        .parse()
+        .map_err(|_| "PORT must be a number".to_owned())?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -137,7 +139,7 @@ async fn answer(replica: &Replica, request: &Frame) -> Result<Vec<u8>, String> {
             status.extend_from_slice(&role.term.to_le_bytes());
             Ok(status)
         }
-        kind => Err(format!("kind {kind} is not known")),
+        kind => Err(format!("unknown kind {kind}")),
     }
 }
 
@@ -147,7 +149,7 @@ fn text(error: impl std::fmt::Display) -> String {
 
 fn split_id(bytes: &[u8]) -> Result<(NodeId, &[u8]), String> {
     let split = bytes.split_first_chunk::<16>();
-    let (id, rest) = split.ok_or("a node's id is missing")?;
+    let (id, rest) = split.ok_or("missing node ID")?;
     Ok((NodeId::from_bytes(*id), rest))
 }
 
@@ -276,7 +278,7 @@ impl Connections {
             }
             None => {
                 lock(&self.0).remove(address);
-                Err(unreachable("the connection broke".into()))
+                Err(unreachable("connection lost".into()))
             }
         }
     }

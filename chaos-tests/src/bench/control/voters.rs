@@ -48,7 +48,7 @@ impl Voters {
     /// Starts three and makes them one cluster.
     pub(super) fn start(folder: &Path) -> Result<Self, BenchError> {
         let mut voters = Self {
-            program: std::env::current_exe().map_err(system("find this program"))?,
+            program: std::env::current_exe().map_err(system("locate this binary"))?,
             folder: folder.to_owned(),
             ports: free_ports()?,
             children: [None, None, None],

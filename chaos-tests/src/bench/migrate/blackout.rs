@@ -87,13 +87,20 @@ impl Compared {
     fn row(&self, what: &str, aim: Aim) -> Row {
         let row = Row::new(what, "ms", &self.godwit, aim);
         let own = |samples: &Samples| samples.median().map_or("-".into(), |ms| format!("{ms:.2}"));
-        let mut note = format!("Godwit's receipt says {} ms", own(&self.godwit_own));
+        let mut note = format!(
+            "Godwit's migration report shows {} ms",
+            own(&self.godwit_own)
+        );
         let Some((tuning, samples)) = best(&self.qemu, false) else {
             return row.note(note);
         };
         for ((tuning, samples), (_, said)) in self.qemu.iter().zip(&self.qemu_own) {
             let seen = own(samples);
-            note += &format!("; {}: {seen} ms, by itself {} ms", tuning.name(), own(said));
+            note += &format!(
+                "; {}: {seen} ms, self-reported {} ms",
+                tuning.name(),
+                own(said)
+            );
         }
         row.beside(tuning.name(), samples).note(note)
     }
@@ -112,7 +119,7 @@ pub(super) fn idle(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         &IDLE_TUNINGS,
         repeats,
     )?;
-    let what = "blackout, idle guest of 1 GiB";
+    let what = "downtime, idle 1 GiB VM";
     let mut last = Samples::new();
     if let Some(p99) = compared.godwit.quantile(0.99) {
         last.push(p99);
@@ -150,7 +157,7 @@ pub(super) fn with_devices(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         seen.push_ms(once(bench, &link, &guest, Mover::Godwit, &asked)?.blackout);
         Ok(())
     })?;
-    let what = "blackout, guest of 1 GiB with 2 vCPUs, a disk and a network card";
+    let what = "downtime, 1 GiB VM with 2 vCPUs, a disk and a NIC";
     Ok(vec![Row::new(what, "ms", &seen, Aim::Nothing)])
 }
 
@@ -172,12 +179,12 @@ pub(super) fn half_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     };
     let repeats = bench.repeats(3, 21);
     let compared = compare(bench, &link, &guest, &asked, &BUSY_TUNINGS, repeats)?;
-    let what = "blackout, dirtying at half of 1 Gb/s";
+    let what = "downtime, dirty rate at half of 1 Gb/s";
     let mut worst = Samples::new();
     if let Some([_, most]) = compared.godwit.spread() {
         worst.push(most / DOWNTIME_LIMIT_MS as f64);
     }
-    let longest = format!("{what}, longest / the limit of {DOWNTIME_LIMIT_MS} ms");
+    let longest = format!("{what}, maximum / {DOWNTIME_LIMIT_MS} ms limit");
     let mut longest = Row::new(longest, "x", &worst, Aim::AtMost(1.1));
     longest.repeats[0] = compared.godwit.count();
     Ok(vec![compared.row(what, Aim::AtMostOfPeer(0.2)), longest])

@@ -42,9 +42,16 @@ pub(super) fn contents(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let all = (IDLE_MIB << 20) as f64;
     // The time for some kilobytes is not the wire's.
     rows.extend(
-        of_guest(bench, &link, &idle, "idle guest of zeros", all, 0.001)?
-            .into_iter()
-            .take(1),
+        of_guest(
+            bench,
+            &link,
+            &idle,
+            "idle VM with zeroed memory",
+            all,
+            0.001,
+        )?
+        .into_iter()
+        .take(1),
     );
     Ok(rows)
 }
@@ -92,14 +99,12 @@ fn of_guest(
     })?;
     let handed = given.median().unwrap_or(0.0);
     let mut bytes = Row::new(
-        format!("wire / guest bytes, {name}"),
+        format!("wire bytes / guest memory, {name}"),
         "x",
         &wire,
         Aim::AtMost(aim),
     )
-    .note(format!(
-        "what was given to the link, without headers: {handed:.4}"
-    ));
+    .note(format!("payload only, without headers: {handed:.4}"));
     let what = format!("total time / (wire bytes / 1 Gb/s), {name}");
     let mut total = Row::new(what, "x", &time, Aim::AtMost(1.05));
     if let Some((tuning, samples)) = best(&tried, false) {
@@ -113,7 +118,7 @@ fn of_guest(
     if let Some((tuning, samples)) = best(&tried_seconds, false) {
         whole = whole.beside(tuning.name(), samples);
     }
-    let what = format!("processor time of both ends at 1 Gb/s, {name}");
+    let what = format!("CPU time on both hosts at 1 Gb/s, {name}");
     let cost = Row::new(what, "s/GiB", &ours, Aim::AtMostOfPeer(1.0)).beside(ZSTD.name(), &theirs);
     Ok(vec![bytes, total, whole, cost])
 }
@@ -155,12 +160,12 @@ pub(super) fn small_writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         }
         Ok(())
     })?;
-    let what = "wire bytes for 8,000 small writes a second, beyond those of a still guest";
+    let what = "extra wire bytes for 8,000 small writes/s, compared with an idle VM";
     let count = counts.median().unwrap_or(0.0);
     let row = Row::new(what, "MiB", &extra[0], Aim::AtMostOfPeer(0.25));
     Ok(vec![
         row.beside(ZSTD.name(), &extra[1])
-            .note(format!("Godwit made {count} rounds")),
+            .note(format!("Godwit took {count} rounds")),
     ])
 }
 
@@ -185,7 +190,7 @@ pub(super) fn there_and_back(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     let row = Row::new(
-        "wire bytes of the way back / of the way there",
+        "wire bytes, return migration / first migration",
         "x",
         &ratio,
         Aim::AtMost(0.1),

@@ -45,7 +45,7 @@ pub(super) fn choices(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             Row::new(what, "s", &seconds[0], Aim::AtMostOfPeer(1.0)).beside(&peer, &seconds[1]),
         );
         if speed == Speed::Gigabit {
-            let what = "the same, wire / guest bytes";
+            let what = "same migration, wire bytes / guest memory";
             rows.push(Row::new(what, "x", &wire[0], Aim::Nothing).beside(&peer, &wire[1]));
         }
     }

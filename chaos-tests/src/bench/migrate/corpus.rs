@@ -27,7 +27,7 @@ pub(super) enum Kind {
 impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Self::Files => "files of Debian packages",
+            Self::Files => "Debian package files",
             Self::Database => "database pages",
             Self::Random => "random bytes",
         }
@@ -76,7 +76,9 @@ fn files(bench: &Bench, length: usize) -> Result<Vec<u8>, BenchError> {
     let root = program
         .as_deref()
         .and_then(|program| program.ancestors().nth(3));
-    let root = root.ok_or(BenchError::Peer("its packages were not fetched".to_owned()))?;
+    let root = root.ok_or(BenchError::Peer(
+        "its packages were not downloaded".to_owned(),
+    ))?;
     let mut paths = Vec::new();
     walk(root, 0, &mut paths)?;
     paths.sort();

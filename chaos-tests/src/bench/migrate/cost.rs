@@ -48,7 +48,7 @@ pub(super) fn throughput(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     })?;
     let what = "guest throughput during pre-copy / before";
     let row = Row::new(what, "x", &godwit, Aim::AtLeast(0.85));
-    let total = Row::new("the same move, total time", "s", &seconds[0], Aim::Nothing);
+    let total = Row::new("same migration, total time", "s", &seconds[0], Aim::Nothing);
     Ok(vec![
         row.beside(TUNING.name(), &qemu),
         total.beside(TUNING.name(), &seconds[1]),
@@ -71,7 +71,7 @@ fn undisturbed(trip: &Trip) -> Result<f64, BenchError> {
         (Some(before), Some(during)) => Ok(during / before),
         _ => Err(BenchError::Report {
             line: format!("{} lines before, {} during", before.len(), during.len()),
-            key: "two lines of dirty on each side".to_owned(),
+            key: "two dirty lines both before and during the migration".to_owned(),
         }),
     }
 }
@@ -112,13 +112,13 @@ pub(super) fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     })?;
     let bound = 64.0 + MEMORY_MIB as f64 * 0.002;
     let row = |side: usize, name: &str| {
-        let what = format!("memory beyond the guest's 1 GiB, {name}");
+        let what = format!("memory overhead for a 1 GiB VM, {name}");
         Row::new(what, "MiB", &godwit[side], Aim::AtMost(bound)).beside(TUNING.name(), &qemu[side])
     };
     let mut rows = vec![row(0, "source"), row(1, "target")];
     for (_, speed, peaks) in &with_loops {
         for (name, peak) in ["source", "target"].into_iter().zip(peaks) {
-            let what = format!("the same with 8 loops, {speed}, {name}");
+            let what = format!("memory overhead with 8 workers, {speed}, {name}");
             rows.push(Row::new(what, "MiB", peak, Aim::AtMost(bound)));
         }
     }

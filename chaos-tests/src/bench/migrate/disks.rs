@@ -55,7 +55,7 @@ pub(super) fn sizes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             0 => (Aim::Nothing, Aim::Nothing),
             _ => (Aim::AtMost(base_seconds * 1.3), Aim::AtMost(base_ms + 2.0)),
         };
-        let what = |figure: &str| format!("1 GiB of data on a disk of {name}: {figure}");
+        let what = |figure: &str| format!("1 GiB of data on a {name} disk: {figure}");
         rows.push(Row::new(what("time"), "s", &costs.seconds, time));
         rows.push(Row::new(
             what("downtime"),
@@ -65,7 +65,7 @@ pub(super) fn sizes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         ));
         let memory = Aim::AtMost(64.0 + 32.0 * gib as f64 / 1024.0);
         for (end, peak) in ["source", "target"].into_iter().zip(&costs.peak_mib) {
-            let what = what(&format!("peak memory beyond the guest's, {end}"));
+            let what = what(&format!("peak memory overhead, {end}"));
             rows.push(Row::new(what, "MiB", peak, memory));
         }
     }

@@ -56,13 +56,13 @@ pub(super) fn four_times_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError>
         }
         Ok(())
     })?;
-    let what = "dirtying at 4 x 1 Gb/s, hybrid";
+    let what = "dirty rate at 4 x 1 Gb/s, hybrid";
     let mut times = Samples::new();
     if let (Some(busy), Some(idle)) = (godwit.median(), base.median()) {
         times.push(busy / idle);
     }
     let mut by_idle = Row::new(
-        format!("{what}, blackout / idle blackout"),
+        format!("{what}, downtime / idle downtime"),
         "x",
         &times,
         Aim::AtMost(1.5),
@@ -71,10 +71,10 @@ pub(super) fn four_times_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError>
     by_idle.repeats[0] = godwit.count();
     Ok(vec![
         by_idle,
-        Row::new(format!("{what}, blackout"), "ms", &godwit, Aim::Nothing)
+        Row::new(format!("{what}, downtime"), "ms", &godwit, Aim::Nothing)
             .beside(peer_name(), &qemu)
             .note(format!(
-                "Godwit's receipt says {:.2} ms",
+                "Godwit's migration report shows {:.2} ms",
                 own.median().unwrap_or(0.0)
             )),
         Row::new(
@@ -85,8 +85,7 @@ pub(super) fn four_times_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError>
         )
         .beside(peer_name(), &totals[1])
         .note(format!(
-            "every move ended at the target; asked to write {rate:.0} pages a second, the guest \
-                 wrote {:.0} before the move",
+            "all migrations completed; dirty rate before migration: {rate:.0} pages/s requested, {:.0} achieved",
             wrote.median().unwrap_or(0.0)
         )),
     ])
@@ -121,7 +120,8 @@ pub(super) fn faults(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         }
         Ok(())
     })?;
-    let what = "post-copy under full push, longest wait in 5 ms with one random page";
+    let what =
+        "post-copy during background push, longest stall per 5 ms with one random page access";
     let row = |share: f64, name: &str, aim: f64| {
         let at = |samples: &Samples| {
             let mut one = Samples::new();

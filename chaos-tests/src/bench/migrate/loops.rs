@@ -18,10 +18,10 @@ const CONTENT_MIB: u64 = 768;
 const OTHER_MIB: u64 = 64;
 /// The first is the one that the others are compared with.
 const CASES: [(Speed, u16, &str); 4] = [
-    (Speed::Unshaped, 1, "1 loop"),
-    (Speed::Unshaped, 2, "2 loops"),
-    (Speed::Unshaped, 4, "4 loops"),
-    (Speed::UnshapedOrdinary, 1, "1 loop, packets of 1,500 bytes"),
+    (Speed::Unshaped, 1, "1 worker"),
+    (Speed::Unshaped, 2, "2 workers"),
+    (Speed::Unshaped, 4, "4 workers"),
+    (Speed::UnshapedOrdinary, 1, "1 worker, 1,500-byte packets"),
 ];
 
 pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
@@ -46,7 +46,7 @@ pub(super) fn scaling(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();
     for ((speed, _, case), of_case) in CASES.into_iter().zip(&costs).skip(1) {
         for (end, name) in ["source", "target"].into_iter().enumerate() {
-            let what = format!("random bytes, {case}, processor time of the {name}");
+            let what = format!("random bytes, {case}, {name} CPU time");
             let aim = match speed {
                 Speed::Unshaped => Aim::AtMostOfPeer(1.2),
                 _ => Aim::Nothing,

@@ -28,9 +28,9 @@ type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
 const PARTS: [Part; 14] = [
-    ("idle blackout", blackout::idle),
+    ("idle downtime", blackout::idle),
     ("devices", blackout::with_devices),
-    ("busy blackout", blackout::half_the_link),
+    ("busy downtime", blackout::half_the_link),
     ("four times the link", follow::four_times_the_link),
     ("post-copy faults", follow::faults),
     ("bytes", bytes::contents),
@@ -38,7 +38,7 @@ const PARTS: [Part; 14] = [
     ("small writes", bytes::small_writes),
     ("return", bytes::there_and_back),
     ("encrypted", rate::encrypted),
-    ("loops", loops::scaling),
+    ("workers", loops::scaling),
     ("throughput", cost::throughput),
     ("memory", cost::memory),
     ("disks", disks::sizes),

@@ -209,7 +209,7 @@ impl QemuProcess {
                     return Err(BenchError::Peer(format!("migrate: {info}")));
                 }
                 _ if begin.elapsed() > asked.patience => {
-                    return Err(BenchError::Peer(format!("migrate takes too long: {info}")));
+                    return Err(BenchError::Peer(format!("migrate timed out: {info}")));
                 }
                 _ => std::thread::sleep(POLL),
             }

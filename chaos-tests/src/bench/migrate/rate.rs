@@ -70,7 +70,7 @@ fn of_content(bench: &Bench, link: &Link, kind: Kind) -> Result<Vec<Row>, BenchE
             .beside("copy over TLS and TCP", &limit),
     ];
     for (end, name) in ["source", "target"].into_iter().enumerate() {
-        let what = format!("{what}, processor time of the {name}");
+        let what = format!("{what}, {name} CPU time");
         let row = Row::new(what, "s/GiB", &ours[end], Aim::AtMostOfPeer(1.3));
         rows.push(row.beside("copy over TLS and TCP", &theirs[end]));
     }
@@ -81,7 +81,7 @@ fn of_content(bench: &Bench, link: &Link, kind: Kind) -> Result<Vec<Row>, BenchE
         );
         rows.push(
             Row::new(&what, "MB/s", &godwit, Aim::Nothing)
-                .beside(format!("{}, not encrypted", OPEN.name()), &open),
+                .beside(format!("{}, unencrypted", OPEN.name()), &open),
         );
     }
     Ok(rows)

@@ -233,7 +233,9 @@ impl Pair {
                     target: GodwitProcess::receive(bench, link, End::Source, None)?,
                 })
             }
-            Self::Qemu { .. } => Err(BenchError::Peer("it does not go back".to_owned())),
+            Self::Qemu { .. } => Err(BenchError::Peer(
+                "return migration is not supported".to_owned(),
+            )),
         }
     }
 }

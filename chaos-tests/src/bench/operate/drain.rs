@@ -50,7 +50,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         cluster.godwit(&["node", "uncordon", "a"], SHORT)?;
         Ok(())
     })?;
-    let what = format!("drain of {GUESTS} idle guests over 1 Gb/s");
+    let what = format!("drain of {GUESTS} idle VMs over 1 Gb/s");
     Ok(vec![
         Row::new(
             format!("{what}, time / (wire bytes / 1 Gb/s)"),
@@ -58,8 +58,13 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             &ratio,
             Aim::AtMost(1.3),
         ),
-        Row::new("the same: guests stopped", "", &stopped, Aim::AtMost(0.0)),
-        Row::new("the same: longest blackout", "ms", &blackout, Aim::Nothing),
+        Row::new("same drain, VMs stopped", "", &stopped, Aim::AtMost(0.0)),
+        Row::new(
+            "same drain, maximum downtime",
+            "ms",
+            &blackout,
+            Aim::Nothing,
+        ),
     ])
 }
 

@@ -21,12 +21,12 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let (mut paint, mut live, mut bytes) = (Samples::new(), Samples::new(), Samples::new());
     for line in said.lines() {
         let visit: Value = serde_json::from_str(line)
-            .map_err(|error| system("read what the browser measured")(error.into()))?;
+            .map_err(|error| system("read the browser's measurements")(error.into()))?;
         paint.extend(visit["paint_ms"].as_f64());
         live.extend(visit["live_ms"].as_f64());
         bytes.extend(visit["bytes"].as_f64().map(|bytes| bytes / 1024.0));
     }
-    let what = "the dashboard's first visit";
+    let what = "first dashboard load";
     Ok(vec![
         Row::new(
             format!("{what}, first paint"),
@@ -35,7 +35,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             Aim::AtMost(300.0),
         ),
         Row::new(
-            format!("{what}, shows the cluster"),
+            format!("{what}, cluster visible"),
             "ms",
             &live,
             Aim::Nothing,

@@ -29,7 +29,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         times.push_ms(began.elapsed());
         leaving = plan.moves.len();
     }
-    let what = format!("plan of a drain, {} guests, 50 nodes", count(node));
+    let what = format!("drain plan, {} VMs, 50 nodes", count(node));
     let row = Row::new(what, "ms", &times, Aim::AtMost(50.0));
-    Ok(vec![row.note(format!("{leaving} of them find a place"))])
+    Ok(vec![row.note(format!("{leaving} VMs placed"))])
 }

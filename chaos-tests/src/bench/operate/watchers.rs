@@ -29,7 +29,7 @@ impl Watcher {
         let mut chunk = [0; 16 << 10];
         loop {
             match self.stream.read(&mut chunk) {
-                Ok(0) => return Err(ended("one ended early")),
+                Ok(0) => return Err(ended("a watch closed early")),
                 Ok(length) => {
                     let first = self.bytes == 0;
                     self.bytes += length;
@@ -47,14 +47,14 @@ impl Watcher {
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let nodes = Nodes::start(&godwit::program()?, 1, Leases::Default)?;
-    let gone = || ended("the daemon is gone");
+    let gone = || ended("the daemon has exited");
     let daemon = nodes.daemon(0).ok_or_else(gone)?;
     let (mut memory, mut share) = (Samples::new(), Samples::new());
     let before = resident_mib(daemon)?;
     let mut watchers = Vec::new();
     for number in 0..WATCHERS {
         let stream = UnixStream::connect(nodes.socket(0));
-        let mut stream = stream.map_err(system("reach the node"))?;
+        let mut stream = stream.map_err(system("connect to the node"))?;
         let path = PATHS[number % PATHS.len()];
         let request = format!("GET {path} HTTP/1.1\r\nhost: godwit\r\n\r\n");
         let written = stream.write_all(request.as_bytes());
@@ -63,7 +63,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             .map_err(system("watch"))?;
         watchers.push(Watcher { stream, bytes: 0 });
     }
-    let mut http = nodes.http(0).map_err(system("reach the node"))?;
+    let mut http = nodes.http(0).map_err(system("connect to the node"))?;
     for _ in 0..bench.repeats(1, 4) {
         let (began, spent) = (Instant::now(), busy(daemon)?);
         let mut turn = 0;
@@ -71,7 +71,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             let (verb, body) = [("cordon", "{}"), ("uncordon", "")][turn % 2];
             let path = format!("/v1/nodes/node-0/{verb}");
             let changed = http.ask("POST", &path, body);
-            changed.map_err(system("change something"))?;
+            changed.map_err(system("make a change"))?;
             turn += 1;
             for watcher in &mut watchers {
                 watcher.read()?;
@@ -82,15 +82,15 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         share.push(spent * 100.0 / began.elapsed().as_secs_f64());
         memory.push(resident_mib(daemon)? - before);
         if watchers.iter().any(|watcher| watcher.bytes == 0) {
-            return Err(ended("one was told nothing"));
+            return Err(ended("a watcher received no events"));
         }
     }
-    let what = format!("{WATCHERS} watchers of a node, memory");
+    let what = format!("{WATCHERS} watchers on one node, memory");
     Ok(vec![
         Row::new(what, "MiB", &memory, Aim::AtMost(50.0)),
         Row::new(
-            "the same, with some 15 changes a second",
-            "% of a processor",
+            "same watchers, CPU usage at about 15 changes/s",
+            "% of a core",
             &share,
             Aim::Nothing,
         ),

@@ -29,14 +29,16 @@ type Found = BTreeMap<String, [Samples; 2]>;
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let Some(before) = std::env::var_os(OTHER) else {
-        eprintln!("bench: left out: {OTHER} names no `bench` of another revision to compare with");
+        eprintln!(
+            "bench: skipped: set {OTHER} to the `bench` binary of another revision to compare with"
+        );
         return Ok(Vec::new());
     };
     let Some(assets) = bench.peer.as_ref().and_then(|peer| peer.assets()) else {
-        return Err(BenchError::Peer("no emulated host can be had".into()));
+        return Err(BenchError::Peer("no emulated host is available".into()));
     };
     let this = std::env::current_exe().map_err(|source| BenchError::System {
-        doing: "find this program".into(),
+        doing: "locate this binary".into(),
         source,
     })?;
     let mut spec = HostSpec::new("instructions");
@@ -62,7 +64,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     let row = |(what, [this, before]): (&String, &[Samples; 2])| {
-        Row::new(format!("by instructions: {what}"), "ms", this, AIM)
+        Row::new(format!("instruction-counted time: {what}"), "ms", this, AIM)
             .beside("the other revision", before)
     };
     Ok(found.iter().map(row).collect())

@@ -27,7 +27,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         Ok(())
     })?;
     let row = Row::new(
-        "idle memory beyond the guest's (PSS)",
+        "idle memory overhead (PSS)",
         "MiB",
         &godwit,
         Aim::AtMost(12.0),

@@ -87,10 +87,10 @@ const CASES: [Case; 7] = [
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let Some(assets) = bench.peer.as_ref().and_then(|peer| peer.assets()) else {
-        eprintln!("bench: SKIPPED nested Linux: its pieces cannot be had here");
+        eprintln!("bench: SKIPPED nested Linux: its dependencies are unavailable on this host");
         let empty = Samples::new();
         let row = |case: &Case| {
-            Row::new(case.name, case.unit, &empty, case.aim).note("skipped: no nested machine")
+            Row::new(case.name, case.unit, &empty, case.aim).note("skipped: no nested host")
         };
         return Ok(CASES.iter().map(row).collect());
     };

@@ -137,7 +137,7 @@ fn bind(port: u16) -> Result<UdpSocket, BenchError> {
             socket.set_read_timeout(Some(ECHO_LIMIT))?;
             Ok(socket)
         })
-        .map_err(failed("make a socket"))
+        .map_err(failed("create a socket"))
 }
 
 fn round_trip_us(socket: &UdpSocket, count: usize) -> Result<f64, BenchError> {
@@ -151,7 +151,10 @@ fn round_trip_us(socket: &UdpSocket, count: usize) -> Result<f64, BenchError> {
             .send_to(&question, GUEST_ECHO)
             .map_err(failed("send to the guest"))?;
         // An answer that comes late belongs to an earlier question.
-        while socket.recv(&mut answer).map_err(failed("hear the guest"))? != ECHO_BYTES
+        while socket
+            .recv(&mut answer)
+            .map_err(failed("receive from the guest"))?
+            != ECHO_BYTES
             || answer != question
         {}
         if number >= WARM_UP {
