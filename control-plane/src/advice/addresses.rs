@@ -22,17 +22,17 @@ pub(super) fn taken(state: &State, guest: &Guest) -> Vec<String> {
             .iter()
             .filter(|rival| rival.template.networks.iter().any(clashes));
         let holder = match (earlier, others.next()) {
-            (Some(earlier), _) => format!("its card {}", earlier.id),
+            (Some(earlier), _) => format!("its NIC {}", earlier.id),
             (None, Some(rival)) => match others.count() {
-                0 => format!("guest {}", rival.meta.name),
-                more => format!("guest {} and {more} more", rival.meta.name),
+                0 => format!("VM {}", rival.meta.name),
+                more => format!("VM {} and {more} more", rival.meta.name),
             },
             (None, None) => return None,
         };
         let network = state.network(card.network)?;
         Some(format!(
-            "card {} of guest {} has the MAC address {} on network {}, and so has {holder}: packets get lost while both \
-             are in use; a card that is made without mac= is given an address of its own",
+            "NIC {} of VM {} has MAC address {} on network {}, which is also used by {holder}: packets are lost while \
+             both are in use; omit mac= to generate a unique address",
             card.id,
             guest.meta.name,
             text(card.mac),
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(told(&mut workload, &[(0, MAC)]), none, "the first one");
         assert_eq!(told(&mut workload, &[(1, MAC)]), none, "another bridge");
         assert_eq!(told(&mut workload, &[(0, [0x52; 6])]), none);
-        for (network, holders) in [(0, "so has guest guest-0:"), (9, " and 1 more:")] {
+        for (network, holders) in [(0, "also used by VM guest-0:"), (9, " and 1 more:")] {
             let [said] = &told(&mut workload, &[(network, MAC)])[..] else {
                 panic!("one card, one sentence");
             };
@@ -107,6 +107,6 @@ mod tests {
         let [said] = &told(&mut workload, &[(1, [2; 6]), (1, [2; 6])])[..] else {
             panic!("a pair is told once");
         };
-        assert!(said.contains("its card net0"), "{said}");
+        assert!(said.contains("its NIC net0"), "{said}");
     }
 }

@@ -73,14 +73,14 @@ fn contradict(one: &RuleKind, other: &RuleKind) -> bool {
 fn contradiction(rule: &PlacementRule, other: &PlacementRule) -> String {
     let is_required = |rule: &PlacementRule| rule.strength == Strength::Required;
     let comes_of_it = match (is_required(rule), is_required(other), &rule.kind) {
-        (true, true, RuleKind::NodeAffinity { .. }) => "no node can take such guests".into(),
-        (true, true, _) => "only one such guest can run".into(),
-        (true, false, _) => format!("only {} counts", rule.meta.name),
-        (false, true, _) => format!("only {} counts", other.meta.name),
-        (false, false, _) => "the one of more weight counts".into(),
+        (true, true, RuleKind::NodeAffinity { .. }) => "no node can run these VMs".into(),
+        (true, true, _) => "only one of these VMs can run".into(),
+        (true, false, _) => format!("only {} applies", rule.meta.name),
+        (false, true, _) => format!("only {} applies", other.meta.name),
+        (false, false, _) => "the rule with the higher weight applies".into(),
     };
     format!(
-        "rule {} ({}) contradicts rule {} ({}) for the same guests: {comes_of_it}; delete one of the two",
+        "rule {} ({}) conflicts with rule {} ({}) for the same VMs: {comes_of_it}; delete one of them",
         rule.meta.name,
         says(&rule.kind),
         other.meta.name,
@@ -92,7 +92,9 @@ fn says(kind: &RuleKind) -> String {
     match kind {
         RuleKind::NodeAffinity { nodes } => format!("on nodes with {}", Selector(nodes)),
         RuleKind::Affinity(scope) => format!("together on one {}", scope_name(*scope)),
-        RuleKind::AntiAffinity(scope) => format!("apart, each on another {}", scope_name(*scope)),
+        RuleKind::AntiAffinity(scope) => {
+            format!("apart, each on a different {}", scope_name(*scope))
+        }
     }
 }
 
@@ -109,7 +111,7 @@ fn too_few(state: &State, rule: &PlacementRule, guests: &[&Guest]) -> Option<Str
             let (guests, places, name) = (guests.len(), places.len(), scope_name(*scope));
             (guests > places).then(|| {
                 format!(
-                    "{guests} guests are to live apart, each on another {name}, and there are {places}: no more than \
+                    "{guests} VMs must each run on a different {name}, but the cluster has only {places}: at most \
                      {places} of them can run"
                 )
             })
@@ -120,7 +122,7 @@ fn too_few(state: &State, rule: &PlacementRule, guests: &[&Guest]) -> Option<Str
             let labels = Selector(nodes);
             (!is_there).then(|| {
                 format!(
-                    "no node has the labels {labels}: such guests start nowhere until one has them, by `godwit node \
+                    "no node has the labels {labels}: these VMs cannot start until you label a node with `godwit node \
                      set NODE --label ...`"
                 )
             })
@@ -147,7 +149,7 @@ fn broken(state: &State, rule: &PlacementRule, guests: &[&Guest]) -> Option<Stri
             match rule.kind {
                 RuleKind::AntiAffinity(_) => {
                     let shared = places.values().filter(|count| **count > 1);
-                    (shared.sum(), format!("share a {name} with another"))
+                    (shared.sum(), format!("share a {name}"))
                 }
                 _ if places.len() > 1 => {
                     let doing = format!("run on {} {name}s", places.len());
@@ -158,7 +160,8 @@ fn broken(state: &State, rule: &PlacementRule, guests: &[&Guest]) -> Option<Stri
         }
     };
     (count > 0).then(|| {
-        format!("{count} of its guests {doing} now, and stay there until they are moved: `godwit vm migrate`")
+        format!("{count} of the rule's VMs currently {doing}, and will stay there until you migrate them with `godwit vm \
+            migrate`")
     })
 }
 
@@ -280,11 +283,11 @@ mod tests {
         assert_eq!(world.rule(&db, APART, Strength::Required), "");
         assert_eq!(world.rule(&web, TOGETHER, Strength::Required), "");
         let said = world.rule(&db, TOGETHER, Strength::Required);
-        assert!(said.contains("contradicts rule r1 (apart"), "{said}");
-        assert!(said.contains("only one such guest can run"), "{said}");
+        assert!(said.contains("conflicts with rule r1 (apart"), "{said}");
+        assert!(said.contains("only one of these VMs can run"), "{said}");
         let narrower = [("app", "db"), ("zone", "a")];
         let said = world.rule(&narrower, TOGETHER, Strength::Preferred { weight: 1 });
-        assert!(said.contains("only r1 counts"), "{said}");
+        assert!(said.contains("only r1 applies"), "{said}");
 
         // Whether a guest is under both shows only when there is one.
         assert_eq!(
@@ -294,7 +297,7 @@ mod tests {
         let said = world.guest(&[("app", "db"), ("zone", "b")], None);
         assert!(said.contains("r1") && said.contains("r5"), "{said}");
         let said = world.rule(&[("zone", "b")], TOGETHER, Strength::Required);
-        assert!(said.contains("contradicts rule r1"), "{said}");
+        assert!(said.contains("conflicts with rule r1"), "{said}");
     }
 
     #[test]
@@ -306,19 +309,25 @@ mod tests {
         let db = [("app", "db")];
         let said = world.rule(&db, APART, Strength::Required);
         assert!(
-            said.contains("4 guests") && said.contains("there are 3"),
+            said.contains("4 VMs") && said.contains("has only 3"),
             "{said}"
         );
-        assert!(said.contains("2 of its guests share a node"), "{said}");
+        assert!(
+            said.contains("2 of the rule's VMs currently share a node"),
+            "{said}"
+        );
         let said = world.rule(&db, APART, Strength::Preferred { weight: 1 });
-        assert!(!said.contains("there are 3"), "{said}");
+        assert!(!said.contains("has only 3"), "{said}");
 
         let mut world = World::new();
         for node in [0, 1, 1] {
             world.guest(&db, Some(node));
         }
         let said = world.rule(&db, TOGETHER, Strength::Required);
-        assert!(said.contains("3 of its guests run on 2 nodes"), "{said}");
+        assert!(
+            said.contains("3 of the rule's VMs currently run on 2 nodes"),
+            "{said}"
+        );
         let said = world.rule(
             &db,
             RuleKind::Affinity(Scope::FailureDomain),
@@ -328,7 +337,7 @@ mod tests {
         let said = world.rule(&db, on("disk", "tape"), Strength::Required);
         assert!(said.contains("no node has the labels disk=tape"), "{said}");
         assert!(
-            said.contains("3 of its guests run on other nodes"),
+            said.contains("3 of the rule's VMs currently run on other nodes"),
             "{said}"
         );
     }

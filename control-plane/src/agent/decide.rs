@@ -178,7 +178,7 @@ impl Look<'_> {
     fn owned(&mut self, desired: &DesiredGuest, process: &Found) {
         if process.is_relinquished() {
             // The target is gone as well, so the guest was lost there.
-            let message = "the guest was handed over and lost there";
+            let message = "the VM was lost on the target node after the handover";
             let error = CodedError::new(ErrorCode::Unconfirmed, message);
             self.report(desired, Some(process), ObservedState::Failed(error));
             return;
@@ -359,5 +359,5 @@ pub(super) fn gone() -> ObservedState {
 }
 
 pub(super) fn process_gone() -> CodedError {
-    CodedError::new(ErrorCode::Other, "the guest's process is gone")
+    CodedError::new(ErrorCode::Other, "the VM process no longer exists")
 }

@@ -31,7 +31,7 @@ impl Look<'_> {
             (Role::Source(moving) | Role::Target(moving), _) => {
                 let is_closed = moving.window == Window::Closed;
                 if is_closed {
-                    let text = "the host of its source or target is shutting down";
+                    let text = "the source or target host is shutting down";
                     self.propose(Command::Migration(MigrationCommand::Abort {
                         migration: moving.migration,
                         cause: AbortCause::NotOpened,

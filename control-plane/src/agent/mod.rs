@@ -69,13 +69,15 @@ pub struct Agent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LearnError {
     /// The desired state is for another node.
-    #[error("the desired state is that of node {node}")]
+    #[error("the desired state belongs to another node ({node})")]
     OtherNode {
         /// The node that it is for.
         node: NodeId,
     },
     /// The desired state is older than one that was seen.
-    #[error("the desired state is that of revision {found}, and {seen} was seen")]
+    #[error(
+        "the desired state is outdated: it has revision {found}, but revision {seen} was already seen"
+    )]
     Older {
         /// The revision of the desired state.
         found: Revision,

@@ -62,7 +62,7 @@ impl Look<'_> {
                 Window::Open => AbortCause::SourceGone,
                 Window::Closed => AbortCause::NotOpened,
             };
-            let error = CodedError::new(ErrorCode::WrongState, "the guest ended");
+            let error = CodedError::new(ErrorCode::WrongState, "the VM exited");
             self.abort(moving, cause, error);
             return;
         }
@@ -72,7 +72,7 @@ impl Look<'_> {
                 // A restarted daemon has not heard yet whether the process has handed the VM over.
                 None if process.doing == Doing::Starting => {}
                 None => {
-                    let error = CodedError::new(ErrorCode::Cancelled, "it is to be stopped");
+                    let error = CodedError::new(ErrorCode::Cancelled, "the VM is being stopped");
                     self.abort(moving, AbortCause::SourceKept, error);
                 }
             }
@@ -256,5 +256,5 @@ impl Sending {
 
 /// Source and target each have a process of the guest, so an error has to say which one failed.
 fn at_target(error: CodedError) -> CodedError {
-    error.causing("the target of the move has failed")
+    error.causing("the migration failed on the target node")
 }

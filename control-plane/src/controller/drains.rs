@@ -270,7 +270,7 @@ fn told(failures: &Failures<'_>) -> CodedError {
         count => format!("{count} times"),
     };
     let message = format!(
-        "its move failed {times}, and is tried again: {}",
+        "migration failed {times} and will be retried: {}",
         error.message
     );
     let end = message.floor_char_boundary(limits::MAX_TEXT_BYTES);

@@ -59,19 +59,19 @@ impl Controller {
         };
         for (end, node) in [("source", migration.source), ("target", migration.target)] {
             if lost(node) {
-                let message = format!("the {end}'s lease has lapsed");
+                let message = format!("the {end} node's lease expired");
                 return Some(CodedError::new(ErrorCode::NodeNotReady, message));
             }
         }
         let guest = state.guest(migration.guest)?;
         if guest.intent == RunIntent::Stopped {
-            let message = "the guest is to be stopped";
+            let message = "the VM is being stopped";
             return Some(CodedError::new(ErrorCode::Cancelled, message));
         }
         let since = self.unready.get(&migration.id)?;
         (now >= *since + READY_IN).then(|| {
             let seconds = READY_IN.as_secs();
-            let message = format!("the target was not ready within {seconds} s");
+            let message = format!("the target node was not ready within {seconds} s");
             CodedError::new(ErrorCode::TimedOut, message)
         })
     }

@@ -91,13 +91,13 @@ pub enum Violation {
     #[error("not linearizable:\n{0}")]
     NotLinearizable(Piece),
     /// The history needs too many configurations to be decided.
-    #[error("undecided after {calls} calls: more than {MAX_CONFIGURATIONS} configurations")]
+    #[error("inconclusive after {calls} calls: more than {MAX_CONFIGURATIONS} configurations")]
     Undecided {
         /// The number of calls that were answered until then.
         calls: usize,
     },
     /// A call was answered before it began.
-    #[error("call {0} was answered before it began")]
+    #[error("call {0} returned before it started")]
     Backwards(usize),
 }
 
@@ -115,11 +115,11 @@ pub struct Piece {
 
 impl fmt::Display for Piece {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "  for sure       {}", self.certain)?;
+        writeln!(f, "  known state    {}", self.certain)?;
         for call in &self.calls {
             writeln!(f, "  {call}")?;
         }
-        writeln!(f, "  the last fits none of what it may have been:")?;
+        writeln!(f, "  the last call matches none of the possible states:")?;
         for state in &self.possible {
             writeln!(f, "    {state}")?;
         }
@@ -427,6 +427,6 @@ fn line<C: Debug, A: Debug>(record: &Record<C, A>) -> String {
             let ended = ended.as_secs_f64();
             format!("{began:.6}..{ended:.6} client {client}: {call:?} -> {answer:?}")
         }
-        None => format!("{began:.6}..?        client {client}: {call:?} -> nobody knows"),
+        None => format!("{began:.6}..?        client {client}: {call:?} -> unknown"),
     }
 }

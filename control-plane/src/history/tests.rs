@@ -52,7 +52,7 @@ fn a_read_of_what_was_there_before_an_acknowledged_write_is_refused_with_what_sh
         call(2, 6, 7, Call::Read, found(1)),
     ];
     let said = piece(&history);
-    assert!(said.contains("for sure       Slot"), "{said}");
+    assert!(said.contains("known state    Slot"), "{said}");
     assert!(said.contains("value: 2"), "{said}");
     assert!(said.contains("client 2: Read -> Found(1, None)"), "{said}");
     assert!(!said.contains("client 1"), "that has nothing to do with it");

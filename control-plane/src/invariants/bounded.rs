@@ -17,11 +17,11 @@ pub(super) fn check(state: &State) -> Vec<String> {
             limits::MAX_FORMER_NODES,
         ),
         (
-            "admitted machines",
+            "admitted hosts",
             state.admitted().len(),
             limits::MAX_ADMITTED,
         ),
-        ("guests", state.guests().len(), limits::MAX_GUESTS),
+        ("VMs", state.guests().len(), limits::MAX_GUESTS),
         ("volumes", state.volumes().len(), limits::MAX_VOLUMES),
         ("images", state.images().len(), limits::MAX_IMAGES),
         ("pools", state.pools().len(), limits::MAX_POOLS),
@@ -44,6 +44,6 @@ pub(super) fn check(state: &State) -> Vec<String> {
     ]
     .into_iter()
     .filter(|(_, found, max)| found > max)
-    .map(|(what, found, max)| format!("{found} {what}, at most {max}"))
+    .map(|(what, found, max)| format!("{found} {what} exceed the limit of {max}"))
     .collect()
 }

@@ -14,13 +14,13 @@ pub(super) fn check(state: &State) -> Vec<String> {
         let name = &node.meta.name;
         let is_empty = state.guests_on(node.id).next().is_none();
         if is_empty && state.served_by(node.id).next().is_none() {
-            wrong.push(format!("node {name} is empty and still drained"));
+            wrong.push(format!("node {name} is empty but still draining"));
         }
         if state
             .operation(operation)
             .is_none_or(|o| o.state.is_finished())
         {
-            wrong.push(format!("node {name} is drained by nothing"));
+            wrong.push(format!("node {name} is draining without a drain operation"));
         }
     }
     for operation in state.operations().filter(|o| !o.state.is_finished()) {
@@ -29,7 +29,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
         let operation = operation.id;
         if scheduling != Some(&Scheduling::Draining { operation }) {
             wrong.push(format!(
-                "operation {operation} drains a node that is not drained"
+                "operation {operation} drains a node that is not marked as draining"
             ));
         }
     }

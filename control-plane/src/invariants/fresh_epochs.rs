@@ -10,7 +10,10 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
     for guest in after.guests() {
         let Some(earlier) = before.guest(guest.id) else {
             if guest.ownership.runners().next().is_some() {
-                wrong.push(format!("guest {} runs as it is made", guest.meta.name));
+                wrong.push(format!(
+                    "VM {} was already running when it was created",
+                    guest.meta.name
+                ));
             }
             continue;
         };
@@ -22,14 +25,17 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
                     && (handoff.target, handoff.successor) == (node, epoch));
             if !ran && !reserved && epoch <= earlier.highest {
                 wrong.push(format!(
-                    "guest {} came to node {node} under epoch {epoch}, and {} was given out",
+                    "VM {} was assigned to node {node} with epoch {epoch}, but epoch {} was already issued",
                     guest.meta.name, earlier.highest
                 ));
             }
         }
         let epochs: Vec<_> = guest.ownership.runners().map(|(_, epoch)| epoch).collect();
         if epochs.iter().any(|epoch| *epoch > guest.ownership.highest) || !epochs.is_sorted() {
-            wrong.push(format!("guest {} has epochs {epochs:?}", guest.meta.name));
+            wrong.push(format!(
+                "VM {} has invalid epochs {epochs:?}",
+                guest.meta.name
+            ));
         }
     }
     wrong

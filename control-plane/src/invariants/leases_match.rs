@@ -15,7 +15,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
         let held = lease.state == LeaseState::Held;
         if held != (node.state == NodeState::Ready) {
             wrong.push(format!(
-                "node {name} is {:?}, its lease {:?}",
+                "node {name} is {:?}, but its lease is {:?}",
                 node.state, lease.state
             ));
         }

@@ -31,28 +31,28 @@ type OfStep = fn(&State, &State) -> Vec<String>;
 
 const OF_STATE: [(&str, OfState); 7] = [
     ("memory is bounded", bounded::check),
-    ("a drain ends when its node is empty", drains_end::check),
-    ("indexes follow from the state", index_follows::check),
+    ("a drain finishes when its node is empty", drains_end::check),
+    ("indexes match the state", index_follows::check),
     (
         "a node is ready while it holds its lease",
         leases_match::check,
     ),
-    ("nothing outlives its use", nothing_outlives_its_use::check),
-    ("a guest has at most one handoff", one_handoff::check),
+    ("no stale data is kept", nothing_outlives_its_use::check),
+    ("a VM has at most one handover", one_handoff::check),
     (
-        "a volume has at most one guest",
+        "a volume is attached to at most one VM",
         volumes_have_one_guest::check,
     ),
 ];
 
 const OF_STEP: [(&str, OfStep); 3] = [
     (
-        "whoever comes to run a guest has a fresh epoch",
+        "every new owner of a VM has a fresh epoch",
         fresh_epochs::check,
     ),
-    ("numbers only grow", numbers_grow::check),
+    ("counters never decrease", numbers_grow::check),
     (
-        "a guest is taken only from those whose lease has lapsed",
+        "a VM fails over only after its node's lease has expired",
         taken_only_when_lapsed::check,
     ),
 ];

@@ -10,7 +10,9 @@ pub(super) fn check(state: &State) -> Vec<String> {
     for migration in state.migrations() {
         if migration.phase.is_finished() && migration.token.is_some() {
             let name = &migration.meta.name;
-            wrong.push(format!("migration {name} has ended and has a token"));
+            wrong.push(format!(
+                "migration {name} has finished but still has a token"
+            ));
         }
     }
     for guest in state.guests() {
@@ -21,7 +23,9 @@ pub(super) fn check(state: &State) -> Vec<String> {
             matches!(guest.ownership.owner, Owner::Node { epoch, .. } if revives < epoch);
         if !is_older {
             let name = &guest.meta.name;
-            wrong.push(format!("guest {name} revives what is not its owner's"));
+            wrong.push(format!(
+                "VM {name} resumes a copy that is not from an earlier epoch of its owner"
+            ));
         }
     }
     wrong

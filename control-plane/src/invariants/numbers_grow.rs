@@ -12,17 +12,18 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
         .into_iter()
         .filter_map(|(key, earlier)| {
             let later = numbers.get(&key)?;
-            (*later < earlier).then(|| format!("{} of {} from {earlier} to {later}", key.1, key.0))
+            (*later < earlier)
+                .then(|| format!("{} of {} decreased from {earlier} to {later}", key.1, key.0))
         });
     let mut wrong: Vec<String> = fell.collect();
     let (earlier, later) = (before.revision(), after.revision());
     if later != earlier && later != earlier.next() {
         wrong.push(format!(
-            "one entry took the revision from {earlier} to {later}"
+            "a single entry changed the revision from {earlier} to {later}"
         ));
     }
     if after.now() < before.now() {
-        wrong.push("the time went back".into());
+        wrong.push("time went backward".into());
     }
     wrong
 }

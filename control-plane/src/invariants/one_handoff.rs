@@ -12,7 +12,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
         for node in guest.ownership.hosts() {
             if state.node(node).is_none() {
                 wrong.push(format!(
-                    "guest {name} belongs to node {node}, which is gone"
+                    "VM {name} is assigned to node {node}, which does not exist"
                 ));
             }
         }
@@ -21,7 +21,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
         };
         let Some(migration) = state.migration(handoff.migration) else {
             wrong.push(format!(
-                "guest {name} moves by a migration that is not there"
+                "VM {name} refers to a migration that does not exist"
             ));
             continue;
         };
@@ -35,9 +35,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
             && handoff.source != handoff.target
             && handoff.epoch < handoff.successor;
         if !same {
-            wrong.push(format!(
-                "guest {name} and its migration say different things"
-            ));
+            wrong.push(format!("VM {name} is inconsistent with its migration"));
         }
     }
     for migration in state.migrations().filter(|m| !m.phase.is_finished()) {
@@ -45,7 +43,10 @@ pub(super) fn check(state: &State) -> Vec<String> {
             .guest(migration.guest)
             .map(|guest| guest.ownership.owner);
         if !matches!(owner, Some(Owner::Moving(handoff)) if handoff.migration == migration.id) {
-            wrong.push(format!("migration {} moves nothing", migration.meta.name));
+            wrong.push(format!(
+                "migration {} has no migrating VM",
+                migration.meta.name
+            ));
         }
     }
     wrong

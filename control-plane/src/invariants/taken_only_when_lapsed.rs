@@ -28,7 +28,7 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
                 .is_none_or(|node| node.state == NodeState::Lost);
             if !lapsed {
                 wrong.push(format!(
-                    "guest {} was taken from node {owner}, which holds its lease",
+                    "VM {} was taken from node {owner}, which still holds its lease",
                     guest.meta.name
                 ));
             }

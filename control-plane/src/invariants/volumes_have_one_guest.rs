@@ -11,7 +11,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
         for attachment in &guest.template.volumes {
             if let Some(other) = holders.insert(attachment.volume, guest.id) {
                 wrong.push(format!(
-                    "{} is of {other} and {}",
+                    "volume {} is attached to both {other} and {}",
                     attachment.volume, guest.id
                 ));
             }
@@ -20,14 +20,17 @@ pub(super) fn check(state: &State) -> Vec<String> {
     for volume in state.volumes() {
         if volume.attached != holders.get(&volume.id).copied() {
             let name = &volume.meta.name;
-            wrong.push(format!("volume {name} says it is of {:?}", volume.attached));
+            wrong.push(format!(
+                "volume {name} is wrongly recorded as attached to {:?}",
+                volume.attached
+            ));
         }
         holders.remove(&volume.id);
     }
     wrong.extend(
         holders
             .into_keys()
-            .map(|volume| format!("{volume} is not there")),
+            .map(|volume| format!("volume {volume} does not exist")),
     );
     wrong
 }

@@ -48,7 +48,7 @@ pub struct Grant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RenewError {
     /// The node does not hold this lease, or the lease was reported as lapsed.
-    #[error("the node does not hold lease {incarnation}; it has to be granted one")]
+    #[error("the node does not hold lease {incarnation}; it must be granted a new lease")]
     NotHeld {
         /// The lease that the node asked to renew.
         incarnation: Incarnation,

@@ -124,9 +124,9 @@ pub(super) fn is_only_busy(rejections: &[Rejection]) -> bool {
 
 pub(super) fn not_running(guest: &Guest) -> Blocker {
     let name = &guest.meta.name;
-    let message = format!("guest {name} is not known to run, so it cannot be moved");
+    let message = format!("cannot migrate VM {name}: it has not been reported as running");
     let error = CodedError::new(ErrorCode::WrongState, message)
-        .with_fix("wait until its node reports it, or stop it");
+        .with_fix("wait for its node to report its state, or stop the VM");
     Blocker {
         guest: guest.id,
         error,

@@ -52,7 +52,7 @@ pub fn evacuate(state: &State, space: &Space, node: NodeId, reasons: bool) -> Ev
                 planned.push(Evacuated {
                     guest: guest.id,
                     target: handoff.target,
-                    reason: "it is on its way there".into(),
+                    reason: "already migrating to this node".into(),
                 });
             }
             continue;

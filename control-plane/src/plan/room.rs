@@ -51,8 +51,8 @@ pub fn check_room_to_start(state: &State, guest: &Guest, node: NodeId) -> Result
         return Ok(());
     }
     let refusal = RefusedChange {
-        sentence: format!("guest {} is not started", guest.meta.name),
-        fix: "add a node, or give the guest less memory or fewer vCPUs",
+        sentence: format!("cannot start VM {}", guest.meta.name),
+        fix: "add a node, or reduce the VM's memory or vCPUs",
         has_force: true,
     };
     let mut after = Outlook::of(state);
@@ -74,9 +74,9 @@ pub fn check_room_to_drain(state: &State, node: NodeId) -> Result<(), CodedError
 
 fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedError> {
     let (node, verb) = match command {
-        NodeCommand::Cordon { node, .. } => (*node, "cordoned"),
-        NodeCommand::Drain { node, .. } => (*node, "drained"),
-        NodeCommand::Remove { node, force: false } => (*node, "removed"),
+        NodeCommand::Cordon { node, .. } => (*node, "cordon"),
+        NodeCommand::Drain { node, .. } => (*node, "drain"),
+        NodeCommand::Remove { node, force: false } => (*node, "remove"),
         _ => return Ok(()),
     };
     let Some(found) = state.node(node) else {
@@ -92,12 +92,12 @@ fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedE
         return Ok(());
     }
     let refusal = RefusedChange {
-        sentence: format!("node {} is not {verb}", found.meta.name),
+        sentence: format!("cannot {verb} node {}", found.meta.name),
         fix: match command {
             NodeCommand::Remove { .. } => {
-                "add a node, stop guests, or first cordon this one with --force"
+                "add a node, stop some VMs, or first cordon this node with --force"
             }
-            _ => "add a node, or stop guests",
+            _ => "add a node, or stop some VMs",
         },
         // That of a removal is for machines that are off: elsewhere guests would run twice.
         has_force: !matches!(command, NodeCommand::Remove { .. }),
@@ -137,8 +137,8 @@ fn check_size(state: &State, id: GuestId, template: &GuestTemplate) -> Result<()
         return Ok(());
     };
     let refusal = RefusedChange {
-        sentence: format!("guest {} is not changed", guest.meta.name),
-        fix: "add a node, or give the guest less memory or fewer vCPUs",
+        sentence: format!("cannot update VM {}", guest.meta.name),
+        fix: "add a node, or reduce the VM's memory or vCPUs",
         has_force: false,
     };
     let changed = Guest {
@@ -164,8 +164,11 @@ fn check_policy(state: &State, id: GuestId, failover: FailoverPolicy) -> Result<
         return Ok(());
     };
     let refusal = RefusedChange {
-        sentence: format!("the failover of guest {} is not changed", guest.meta.name),
-        fix: "add a node, or stop guests",
+        sentence: format!(
+            "cannot change the failover policy of VM {}",
+            guest.meta.name
+        ),
+        fix: "add a node, or stop some VMs",
         has_force: false,
     };
     let mut after = Outlook::of(state);
@@ -325,7 +328,7 @@ fn closest(
     let reasons: Vec<String> = reasons.iter().map(ToString::to_string).collect();
     let (guest, reasons) = (&guest.meta.name, reasons.join(", "));
     Some(format!(
-        "guest {guest} on node {node}, which comes closest: {reasons}"
+        "the closest fit for VM {guest} is node {node}: {reasons}"
     ))
 }
 
@@ -357,12 +360,12 @@ impl RefusedChange {
             sum.plus(Amount::of_guest(&guest.template))
         });
         let message = format!(
-            "{}: too little room would be left for the loss of a node",
+            "{}: not enough failover capacity (N+1) would remain",
             self.sentence
         );
         let mut error = CodedError::new(ErrorCode::NoRoomForNodeLoss, message);
         error.causes.push(format!(
-            "if node {node_name} died, there would be no place for {names}, with {} MiB of memory and {} vCPUs",
+            "if node {node_name} failed, there would be no capacity to restart {names} ({} MiB of memory, {} vCPUs)",
             needed.memory_mib,
             needed.cpu_milli / 1000
         ));
@@ -370,11 +373,11 @@ impl RefusedChange {
             .causes
             .extend(node.and_then(|node| after.shortage(node.id)));
         let force = match self.has_force {
-            true => "; --force (force=true) does it nevertheless",
+            true => "; use --force (force=true) to proceed anyway",
             false => "",
         };
         error.with_fix(format!(
-            "{}{force}; `godwit cluster settings --keep-room-for-node-loss off` ends such refusals",
+            "{}{force}; `godwit cluster settings --keep-room-for-node-loss off` disables this check",
             self.fix
         ))
     }

@@ -18,16 +18,16 @@ use crate::store::StoreError;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The replica's store cannot be opened.
-    #[error("cannot open the replica's store")]
+    #[error("cannot open the Raft store")]
     Store(#[source] Arc<StoreError>),
     /// The state in the store's snapshot cannot be read.
-    #[error("cannot read the state in the store's snapshot")]
+    #[error("cannot read the cluster state from the stored snapshot")]
     State(#[source] RestoreError),
     /// The configured timing is invalid.
-    #[error("the replica's timing cannot be: {0}")]
+    #[error("invalid Raft timing: {0}")]
     Timing(String),
     /// Raft refuses the content of the store.
-    #[error("cannot begin with what the store holds: {0}")]
+    #[error("cannot start from the contents of the store: {0}")]
     Content(String),
 }
 
@@ -40,8 +40,7 @@ impl OpenError {
             Self::Timing(_) => CodedError::from_error(ErrorCode::ConfigInvalid, self),
             Self::State(_) | Self::Content(_) => CodedError::from_error(ErrorCode::Store, self)
                 .with_fix(
-                    "remove this node from the cluster, move the directory away and join again \
-                     under a new id",
+                    "remove this node from the cluster, move the directory aside, and join again under a new ID",
                 ),
         }
     }
@@ -61,10 +60,10 @@ impl From<StateMachineError> for OpenError {
 #[derive(Debug, thiserror::Error)]
 pub enum InitializeError {
     /// This node has a log or has voted, so it belongs to a cluster already.
-    #[error("the node belongs to a cluster already")]
+    #[error("the node already belongs to a cluster")]
     Exists,
     /// The given member is not this node.
-    #[error("node {0} is not this one")]
+    #[error("node {0} is not the local node")]
     OtherNode(NodeId),
     /// The replica has stopped.
     #[error(transparent)]
@@ -75,11 +74,11 @@ pub enum InitializeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stopped {
     /// The replica was shut down.
-    #[error("the replica was shut down")]
+    #[error("the Raft replica was shut down")]
     Shutdown,
     /// The store or an internal check failed. The replica acknowledges nothing until it is opened
     /// again.
-    #[error("the replica failed: {0}")]
+    #[error("the Raft replica failed: {0}")]
     Failed(String),
 }
 
@@ -96,16 +95,16 @@ impl From<Fatal<TypeConfig>> for Stopped {
 #[derive(Debug, thiserror::Error)]
 pub enum HandleError {
     /// The peer may not send this request, or the message is malformed.
-    #[error("refused a message of a peer")]
+    #[error("rejected a message from a peer")]
     Message(#[from] MessageError),
     /// The sender was removed from the cluster, or never was a member.
-    #[error("node {0} is no member of the cluster")]
+    #[error("node {0} is not a member of the cluster")]
     NotMember(NodeId),
     /// The request needs a voter, and as far as this node can find out the sender is none.
-    #[error("node {0} does not vote, as far as this node and the voters that it can ask know")]
+    #[error("node {0} is not a voter, according to this node and the voters that it can reach")]
     NotVoter(NodeId),
     /// The snapshot in the request cannot be read.
-    #[error("refused a snapshot of a peer")]
+    #[error("rejected a snapshot from a peer")]
     Snapshot(#[from] RestoreError),
     /// The replica has stopped.
     #[error(transparent)]
@@ -134,20 +133,20 @@ pub enum ProposeError {
         leader: Option<Member>,
     },
     /// The leader reaches no majority of the voters. The entry was not accepted.
-    #[error("no majority of the voters can be reached")]
+    #[error("no quorum: a majority of the voters is unreachable")]
     NoQuorum,
     /// The entry was accepted, but then the majority or the lead was lost. Whether the entry is, or
     /// will be, committed is not known. Retrying is safe only with the same request id.
-    #[error("it is not known whether the entry was committed")]
+    #[error("it is unknown whether the entry was committed")]
     Undecided,
     /// The entry cannot be encoded.
-    #[error("the entry cannot be written")]
+    #[error("cannot write the entry")]
     Entry(#[from] EntryError),
     /// The store failed, and the replica has stopped.
     #[error("the store failed: {0}")]
     Storage(String),
     /// The replica was shut down.
-    #[error("the replica was shut down")]
+    #[error("the Raft replica was shut down")]
     Shutdown,
 }
 
@@ -170,7 +169,7 @@ pub enum ReadError {
         leader: Option<Member>,
     },
     /// The leader reaches no majority of the voters.
-    #[error("no majority of the voters can be reached")]
+    #[error("no quorum: a majority of the voters is unreachable")]
     NoQuorum,
     /// The replica has stopped.
     #[error(transparent)]
@@ -187,20 +186,20 @@ pub enum ChangeError {
         leader: Option<Member>,
     },
     /// The leader reaches no majority of the voters.
-    #[error("no majority of the voters can be reached")]
+    #[error("no quorum: a majority of the voters is unreachable")]
     NoQuorum,
     /// It is not known whether the change was made. It may be half made; making it again completes
     /// it.
-    #[error("it is not known whether the members were changed")]
+    #[error("it is unknown whether the membership change was committed")]
     Undecided,
     /// Another membership change is in progress.
-    #[error("another change of the members is under way")]
+    #[error("another membership change is in progress")]
     InProgress,
     /// The node is not a member.
     #[error("node {0} is not a member")]
     NotMember(NodeId),
     /// The node cannot become a voter yet: its log is too far behind.
-    #[error("node {node} lacks {missing} entries of the log")]
+    #[error("node {node} is {missing} log entries behind")]
     Lagging {
         /// The node.
         node: NodeId,
@@ -211,7 +210,7 @@ pub enum ChangeError {
     #[error("the last voter cannot be removed")]
     LastVoter,
     /// Raft refuses the change.
-    #[error("the members cannot be changed so: {0}")]
+    #[error("invalid membership change: {0}")]
     Refused(String),
     /// The replica has stopped.
     #[error(transparent)]
@@ -220,7 +219,7 @@ pub enum ChangeError {
 
 fn not_leader(leader: Option<&Member>) -> String {
     match leader {
-        Some(leader) => format!("node {} at {} leads", leader.id, leader.address),
-        None => "no node is known to lead".into(),
+        Some(leader) => format!("the leader is node {} at {}", leader.id, leader.address),
+        None => "no leader is known".into(),
     }
 }

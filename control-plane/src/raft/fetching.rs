@@ -30,7 +30,7 @@ const KEPT: Duration = Duration::from_secs(30);
 
 /// Why a replica could not catch up.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot follow node {from}: {why}")]
+#[error("cannot replicate from node {from}: {why}")]
 pub struct FetchError {
     from: godwit_proto::id::NodeId,
     why: String,
@@ -168,7 +168,7 @@ pub(super) async fn catch_up(
             _ => return Err(error(CallError::Mismatch.to_string())),
         };
         let taken = match reply {
-            FetchReply::Leaderless => return Err(error("it knows of no leader".into())),
+            FetchReply::Leaderless => return Err(error("it has no leader".into())),
             FetchReply::Entries(entries) => take_entries(raft, request, entries).await,
             FetchReply::Snapshot(piece) => take_piece(raft, &arriving, from, request, piece).await,
         };
@@ -187,7 +187,7 @@ async fn take_entries(
 ) -> Result<Option<FetchRequest>, HandleError> {
     link::check_append(&entries)?;
     if entries.previous != request.after {
-        return Err(MessageError::Content("entries are not those asked for".into()).into());
+        return Err(MessageError::Content("the entries do not match the request".into()).into());
     }
     let last = entries.entries.last().map(|entry| entry.id);
     // Entries that are committed in the meantime are left to the next call: otherwise constant
@@ -218,7 +218,7 @@ async fn take_piece(
             // The part continues nothing that came before. Fail, so that the restart from the first
             // part happens later and not in a tight loop.
             SnapshotReply::Taken { next: 0 } => {
-                let text = "part of a snapshot fits to none before it";
+                let text = "a snapshot chunk does not follow the previous one";
                 return Err(MessageError::Content(text.into()).into());
             }
             SnapshotReply::Taken { next } => FetchRequest {

@@ -195,7 +195,7 @@ impl Arriving {
     fn add(&mut self, piece: SnapshotPiece) -> Result<u32, MessageError> {
         self.bytes += piece.bytes.len();
         if self.bytes > MAX_SNAPSHOT_BYTES || self.chunks.len() == MAX_SNAPSHOT_CHUNKS {
-            return Err(MessageError::Content("snapshot is too long".into()));
+            return Err(MessageError::Content("the snapshot is too large".into()));
         }
         match self.open_chunk.is_empty() {
             true => self.open_chunk = piece.bytes,

@@ -48,13 +48,13 @@ pub trait PeerLink: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkError {
     /// The node cannot be reached now; an immediate retry is useless.
-    #[error("cannot reach the node: {0}")]
+    #[error("the node is unreachable: {0}")]
     Unreachable(String),
     /// No reply came in time.
-    #[error("no reply within {0:?}")]
+    #[error("no response within {0:?}")]
     TimedOut(Duration),
     /// The node refused the request.
-    #[error("the node refused the request: {0}")]
+    #[error("the node rejected the request: {0}")]
     Refused(String),
 }
 
@@ -62,7 +62,7 @@ pub enum LinkError {
 #[derive(Debug, thiserror::Error)]
 pub enum MessageError {
     /// The message is too long.
-    #[error("a message of {length} bytes is longer than {MAX_MESSAGE_BYTES}")]
+    #[error("a message of {length} bytes exceeds the limit of {MAX_MESSAGE_BYTES} bytes")]
     TooLong {
         /// The length of the message, in bytes.
         length: usize,
@@ -71,7 +71,7 @@ pub enum MessageError {
     #[error("malformed message")]
     Record(#[from] RecordError),
     /// The message names a sender other than the authenticated peer.
-    #[error("node {proved} speaks for {claimed}")]
+    #[error("node {proved} sent a message that claims to be from node {claimed}")]
     Sender {
         /// The authenticated peer.
         proved: NodeId,
@@ -79,13 +79,13 @@ pub enum MessageError {
         claimed: NodeId,
     },
     /// The message is for another node.
-    #[error("the message is for node {0}")]
+    #[error("the message is addressed to another node ({0})")]
     Addressee(NodeId),
     /// The message belongs to another cluster.
-    #[error("the message is of cluster {0}")]
+    #[error("the message belongs to another cluster ({0})")]
     Cluster(ClusterId),
     /// The content of the message is inconsistent.
-    #[error("the message's {0}")]
+    #[error("invalid message: {0}")]
     Content(String),
 }
 
@@ -162,14 +162,14 @@ fn check_content(call: &RaftCall) -> Result<(), MessageError> {
 pub(super) fn check_piece(piece: &SnapshotPiece) -> Result<(), MessageError> {
     match piece.vote.committed {
         true => Ok(()),
-        false => Err(MessageError::Content("sender does not lead".into())),
+        false => Err(MessageError::Content("the sender is not the leader".into())),
     }
 }
 
 /// Checks that entries come from a leader and follow one another.
 pub(super) fn check_append(append: &AppendRequest) -> Result<(), MessageError> {
     if !append.vote.committed {
-        return Err(MessageError::Content("sender does not lead".into()));
+        return Err(MessageError::Content("the sender is not the leader".into()));
     }
     let mut next = append
         .previous
@@ -178,7 +178,9 @@ pub(super) fn check_append(append: &AppendRequest) -> Result<(), MessageError> {
     for LogEntry { id, .. } in &append.entries {
         if next != Some(id.index) || id.term < term || id.term > append.vote.term {
             let index = id.index;
-            return Err(MessageError::Content(format!("entry {index} follows none")));
+            return Err(MessageError::Content(format!(
+                "entry {index} is out of sequence"
+            )));
         }
         next = id.index.checked_add(1);
         term = id.term;

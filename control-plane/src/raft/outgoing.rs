@@ -122,12 +122,12 @@ pub(super) enum CallError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Message(#[from] MessageError),
-    #[error("the reply is to another request")]
+    #[error("the response does not match the request")]
     Mismatch,
     /// The node lacks entries that it had acknowledged.
     #[error("the node has lost its log")]
     Lost,
-    #[error("no majority answers this leader, and it lets the others elect")]
+    #[error("this leader has lost quorum and is letting the other nodes elect a new one")]
     HeldBack,
 }
 
@@ -269,7 +269,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
                 if previous
                     .is_some_and(|id| self.network.stored.has(self.to.id, leader, id.index)) =>
             {
-                tracing::error!(node = %self.to.id, "a member has lost its log; it must join anew");
+                tracing::error!(node = %self.to.id, "a member has lost its log and must join again as a new node");
                 Err(CallError::Lost.into_rpc())
             }
             Ok(RaftReply::Append(reply)) => Ok(match reply {

@@ -215,7 +215,7 @@ impl Replica {
         }
         let stopped = self.inner.role.borrow().stopped.clone();
         let failed = stopped.filter(|why| *why != Stopped::Shutdown)?;
-        Some(CodedError::from_error(ErrorCode::Store, &failed).with_fix("start the node again"))
+        Some(CodedError::from_error(ErrorCode::Store, &failed).with_fix("restart the node"))
     }
 
     /// Commits and applies an entry. Concurrent proposals share messages and disk writes.
@@ -535,7 +535,7 @@ impl Replica {
     /// Stops the replica and all its clones, writes pending data and closes the store.
     pub async fn shutdown(self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "the replica did not stop as it should");
+            tracing::error!(%error, "the Raft replica did not shut down cleanly");
         }
         self.inner.store.close().await;
     }

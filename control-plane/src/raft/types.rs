@@ -48,7 +48,7 @@ pub(super) struct Outcome {
 
 /// A membership without voters, or with a voter that is not a member.
 #[derive(Debug, thiserror::Error)]
-#[error("a membership of {voters} voters and {members} members does not fit together")]
+#[error("inconsistent membership: {voters} voters and {members} members")]
 pub(super) struct BadMembership {
     voters: usize,
     members: usize,

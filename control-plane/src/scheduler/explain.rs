@@ -104,11 +104,11 @@ impl Explanation {
         counts.sort_by_key(|(count, what)| (std::cmp::Reverse(*count), *what));
         let message = match self.nodes.len() {
             0 => format!(
-                "guest {} fits nowhere: the cluster has no nodes",
+                "cannot schedule VM {}: the cluster has no nodes",
                 self.guest
             ),
-            1 => format!("the only node cannot take guest {}", self.guest),
-            nodes => format!("none of {nodes} nodes can take guest {}", self.guest),
+            1 => format!("the only node cannot run VM {}", self.guest),
+            nodes => format!("none of the {nodes} nodes can run VM {}", self.guest),
         };
         let mut error = CodedError::new(ErrorCode::Unschedulable, message);
         error.causes = match self.nodes.as_slice() {
@@ -137,26 +137,26 @@ impl Explanation {
         let others: Vec<Behind> = others.collect();
         let able = others.len() + 1;
         match self.strategy {
-            _ if others.is_empty() => "the only node that can take it".into(),
+            _ if others.is_empty() => "the only eligible node".into(),
             _ if others.iter().all(|behind| *behind == Behind::Failure) => {
                 format!(
-                    "of {able} nodes that can take it, the one where the guest did not fail, or failed first"
+                    "of {able} eligible nodes, the one where the VM has not failed, or failed longest ago"
                 )
             }
             _ if others.iter().all(|behind| *behind == Behind::Software) => {
-                format!("the only one with KVM of {able} nodes that can take it")
+                format!("the only one of {able} eligible nodes that has KVM")
             }
             _ if others.contains(&Behind::Preference) => {
-                format!("the one that preferred rules favour, of {able} nodes that can take it")
+                format!("the best match for the preferred rules among {able} eligible nodes")
             }
             _ if !others.contains(&Behind::Strategy) => {
-                format!("no worse than any other of {able} nodes that can take it")
+                format!("tied for best among {able} eligible nodes")
             }
-            Strategy::Pack => format!("the fullest of {able} nodes that can take it"),
-            Strategy::Spread => format!("the emptiest of {able} nodes that can take it"),
+            Strategy::Pack => format!("the most allocated of {able} eligible nodes"),
+            Strategy::Spread => format!("the least allocated of {able} eligible nodes"),
             Strategy::Balanced => {
                 format!(
-                    "of the emptiest of {able} nodes that can take it, the one then used most evenly"
+                    "the best CPU and memory balance among the least allocated of {able} eligible nodes"
                 )
             }
         }

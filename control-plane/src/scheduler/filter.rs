@@ -132,7 +132,7 @@ impl fmt::Display for Rejection {
         match self {
             Self::NotReady {
                 state: NodeState::Lost,
-            } => f.write_str("its lease has lapsed"),
+            } => f.write_str("its lease expired"),
             Self::NotReady { .. } => f.write_str("it has no lease yet"),
             Self::Cordoned { reason } if reason.is_empty() => f.write_str("it is cordoned"),
             Self::Cordoned { reason } => write!(f, "it is cordoned ({reason})"),
@@ -142,14 +142,14 @@ impl fmt::Display for Rejection {
                 free_mib,
             } => write!(
                 f,
-                "{needed_mib} MiB of memory are needed, {free_mib} MiB are free"
+                "insufficient memory ({needed_mib} MiB needed, {free_mib} MiB free)"
             ),
             Self::Cpu {
                 needed_milli,
                 free_milli,
             } => write!(
                 f,
-                "{} vCPUs are needed, {} are free",
+                "insufficient CPU ({} vCPUs needed, {} free)",
                 Thousandths(*needed_milli),
                 Thousandths(*free_milli)
             ),
@@ -159,12 +159,12 @@ impl fmt::Display for Rejection {
             Self::CpuLevel { wanted, found } => write!(
                 f,
                 "its CPU is {}, below {}",
-                found.map_or("of no known level", CpuLevel::name),
+                found.map_or("of an unknown level", CpuLevel::name),
                 wanted.name()
             ),
             Self::SoftwareVcpus { needed, most } => write!(
                 f,
-                "it has no KVM, and its software processor gives a guest {most} vCPUs, not {needed}"
+                "it has no KVM, and the emulator supports at most {most} vCPUs per VM ({needed} needed)"
             ),
             Self::Label { key, .. } if key == Firmware::NODE_LABEL.0 => {
                 f.write_str("it has no UEFI firmware installed")
@@ -173,31 +173,31 @@ impl fmt::Display for Rejection {
                 Some(found) => write!(f, "label {key} is {found}, not {wanted}"),
                 None => write!(f, "it has no label {key}={wanted}"),
             },
-            Self::PoolUnreachable { pool } => write!(f, "it does not reach pool {pool}"),
+            Self::PoolUnreachable { pool } => write!(f, "it has no access to pool {pool}"),
             Self::PoolSpace { pool, shortage } => {
-                write!(f, "pool {pool} has too little free space ({shortage})")
+                write!(f, "pool {pool} has insufficient free space ({shortage})")
             }
             Self::VolumeElsewhere { volume, node } => {
-                write!(f, "volume {volume} is on the disks of node {node}")
+                write!(f, "volume {volume} is local to node {node}")
             }
             Self::NoNetwork { network } => write!(f, "it does not have network {network}"),
             Self::NodeAffinity { rule, wanted } => {
-                write!(f, "rule {rule} wants nodes with {}", Selector(wanted))
+                write!(f, "rule {rule} requires a node with {}", Selector(wanted))
             }
             Self::Affinity { rule, scope } => write!(
                 f,
-                "rule {rule} wants it in the same {} as guests that are elsewhere",
+                "rule {rule} requires the same {} as VMs that run elsewhere",
                 scope_name(*scope)
             ),
             Self::AntiAffinity { rule, scope, guest } => write!(
                 f,
-                "rule {rule} wants it apart from guest {guest}, which is in the same {}",
+                "rule {rule} keeps the VM apart from VM {guest}, which is in the same {}",
                 scope_name(*scope)
             ),
             Self::MigrationLimit { limit } => {
-                write!(f, "it takes part in {limit} migrations already")
+                write!(f, "it is at its limit of {limit} concurrent migrations")
             }
-            Self::IsSource => f.write_str("the guest is there already"),
+            Self::IsSource => f.write_str("the VM is already on this node"),
         }
     }
 }
@@ -207,14 +207,14 @@ impl Rejection {
     #[must_use]
     pub fn remedy(&self, node: &str) -> Option<String> {
         Some(match self {
-            Self::NotReady { .. } => format!("bring node {node} back"),
+            Self::NotReady { .. } => format!("bring node {node} back online"),
             Self::Cordoned { .. } => format!("uncordon node {node}"),
             Self::Draining => format!("abort the drain of node {node}"),
             Self::Memory {
                 needed_mib,
                 free_mib,
             } => format!(
-                "free {} MiB on node {node}, or give the guest {free_mib} MiB",
+                "free {} MiB on node {node}, or reduce the VM's memory to {free_mib} MiB",
                 needed_mib.saturating_sub(*free_mib)
             ),
             Self::Cpu {
@@ -225,14 +225,14 @@ impl Rejection {
                 let free = format!("free {lacks} vCPUs on node {node}");
                 match free_milli / 1000 {
                     0 => free,
-                    vcpus => format!("{free}, or give the guest {vcpus}"),
+                    vcpus => format!("{free}, or reduce the VM's vCPUs to {vcpus}"),
                 }
             }
             Self::CpuFeatures { .. } | Self::CpuLevel { .. } => {
-                "give the guest a lower CPU profile while it is stopped".into()
+                "stop the VM and select a lower CPU profile".into()
             }
             Self::SoftwareVcpus { most, .. } => {
-                format!("give the guest {most} vCPUs, or node {node} a usable /dev/kvm")
+                format!("reduce the VM's vCPUs to {most}, or make /dev/kvm usable on node {node}")
             }
             Self::Label { key, .. } if key == Firmware::NODE_LABEL.0 => {
                 format!("install {} on node {node}", Firmware::PACKAGE)
@@ -247,23 +247,23 @@ impl Rejection {
             }
             Self::VolumeElsewhere { node: home, .. } => {
                 format!(
-                    "start the guest on node {home}; while it runs it can move, with its volumes"
+                    "start the VM on node {home}; once it is running, it can migrate with its volumes"
                 )
             }
             Self::NoNetwork { network } => {
                 format!(
-                    "add the bridge of network {network} to node {node}, whose daemon must be allowed to make taps"
+                    "add the bridge for network {network} to node {node}, and allow its daemon to create tap devices"
                 )
             }
             Self::NodeAffinity { rule, wanted } => format!(
-                "label node {node} with {}, or make rule {rule} a preference",
+                "label node {node} with {}, or change rule {rule} to preferred",
                 Selector(wanted)
             ),
-            Self::Affinity { rule, .. } => format!("make rule {rule} a preference"),
+            Self::Affinity { rule, .. } => format!("change rule {rule} to preferred"),
             Self::AntiAffinity { rule, guest, .. } => {
-                format!("move guest {guest} away, or make rule {rule} a preference")
+                format!("migrate VM {guest} elsewhere, or change rule {rule} to preferred")
             }
-            Self::MigrationLimit { .. } => format!("wait for a migration of node {node} to end"),
+            Self::MigrationLimit { .. } => format!("wait for a migration on node {node} to finish"),
             Self::IsSource => return None,
         })
     }
@@ -275,21 +275,21 @@ impl Rejection {
             Self::NotReady { .. } => "not ready",
             Self::Cordoned { .. } => "cordoned",
             Self::Draining => "being drained",
-            Self::Memory { .. } => "without enough free memory",
-            Self::Cpu { .. } => "without enough free processors",
-            Self::CpuFeatures { .. } => "without CPU features that the guest was promised",
-            Self::CpuLevel { .. } => "with a CPU below the guest's level",
-            Self::SoftwareVcpus { .. } => "without KVM, for a guest with so many vCPUs",
-            Self::Label { .. } => "without a wanted label",
-            Self::PoolUnreachable { .. } => "without a pool",
-            Self::PoolSpace { .. } => "without enough free space in a pool",
-            Self::VolumeElsewhere { .. } => "without a volume that is on one node only",
-            Self::NoNetwork { .. } => "without a network",
-            Self::NodeAffinity { .. } => "ruled out by node affinity",
-            Self::Affinity { .. } => "ruled out by affinity",
-            Self::AntiAffinity { .. } => "ruled out by anti-affinity",
-            Self::MigrationLimit { .. } => "at the limit of migrations",
-            Self::IsSource => "where the guest is already",
+            Self::Memory { .. } => "with insufficient memory",
+            Self::Cpu { .. } => "with insufficient CPU",
+            Self::CpuFeatures { .. } => "without the CPU features that the VM requires",
+            Self::CpuLevel { .. } => "with a CPU below the VM's CPU level",
+            Self::SoftwareVcpus { .. } => "without KVM, which this many vCPUs require",
+            Self::Label { .. } => "without a required label",
+            Self::PoolUnreachable { .. } => "without a required pool",
+            Self::PoolSpace { .. } => "with insufficient free space in a pool",
+            Self::VolumeElsewhere { .. } => "without access to a local volume",
+            Self::NoNetwork { .. } => "without a required network",
+            Self::NodeAffinity { .. } => "excluded by node affinity",
+            Self::Affinity { .. } => "excluded by affinity",
+            Self::AntiAffinity { .. } => "excluded by anti-affinity",
+            Self::MigrationLimit { .. } => "at the migration limit",
+            Self::IsSource => "already running the VM",
         }
     }
 }
@@ -384,7 +384,7 @@ fn check_cpu(state: &State, demand: &Demand<'_>, node: &Node) -> Option<Rejectio
         CpuNeed::Baseline(id) => {
             let missing = match state.baseline(id) {
                 Some(baseline) => baseline.features.missing_in(&node.cpu.features),
-                None => vec![format!("baseline {id}, which is not known")],
+                None => vec![format!("baseline {id} (unknown)")],
             };
             (!missing.is_empty()).then_some(Rejection::CpuFeatures { missing })
         }
@@ -472,7 +472,7 @@ fn neighbour_name(
             .flat_map(|node| state.guests_on(node.id))
             .find(is_other)
     });
-    found.map_or_else(|| "that is planned".into(), |guest| guest.meta.name.clone())
+    found.map_or_else(|| "(planned)".into(), |guest| guest.meta.name.clone())
 }
 
 /// The place that guests share that live together.

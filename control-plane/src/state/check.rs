@@ -18,7 +18,7 @@ pub(super) fn name(field: &str, name: &str) -> Result<(), Refusal> {
         false => Err(Refusal::invalid(
             field,
             format!(
-                "must be 1 to {} of a-z, 0-9 and inner dashes, not {:?}",
+                "must be 1 to {} characters (a-z, 0-9 and dashes, with no dash at either end), not {:?}",
                 limits::MAX_NAME_BYTES,
                 quote(name)
             ),
@@ -68,7 +68,7 @@ pub(super) fn labels(field: &str, labels: &Labels) -> Result<(), Refusal> {
             return Err(Refusal::invalid(
                 field,
                 format!(
-                    "must have keys and values of at most {} of A-Z, a-z, 0-9 and -_./, not {:?}",
+                    "must have keys and values of at most {} characters (A-Z, a-z, 0-9 and -_./), not {:?}",
                     limits::MAX_LABEL_BYTES,
                     quote(&format!("{key}={value}"))
                 ),
@@ -85,7 +85,7 @@ pub(super) fn capacity(capacity: &Capacity) -> Result<(), Refusal> {
         return Err(Refusal::invalid("memory", "must be at most 4 PiB"));
     }
     if !(1..=1 << 16).contains(&capacity.cpus) {
-        return Err(Refusal::invalid("processors", "must be 1 to 65536"));
+        return Err(Refusal::invalid("CPU count", "must be 1 to 65536"));
     }
     Ok(())
 }
@@ -96,7 +96,7 @@ pub(super) fn cpu(cpu: &CpuFeatures) -> Result<(), Refusal> {
     if cpu.features.len() > max {
         return Err(Refusal::invalid(
             "CPU features",
-            format!("must be at most {max}"),
+            format!("must have at most {max} entries"),
         ));
     }
     if !cpu.features.is_sorted() {
@@ -106,16 +106,16 @@ pub(super) fn cpu(cpu: &CpuFeatures) -> Result<(), Refusal> {
     if cpu.components.len() > max {
         return Err(Refusal::invalid(
             "XSAVE components",
-            format!("must be at most {max}"),
+            format!("must have at most {max} entries"),
         ));
     }
     let needed = cpu.components.iter().flat_map(|part| &part.needed_by);
     for (index, feature) in cpu.features.iter().chain(needed).enumerate() {
-        longest("name of a CPU feature", feature, limits::MAX_LABEL_BYTES)?;
+        longest("CPU feature name", feature, limits::MAX_LABEL_BYTES)?;
         if index > 16 * limits::MAX_CPU_FEATURES {
             return Err(Refusal::invalid(
                 "XSAVE components",
-                "name too many features",
+                "refer to too many features",
             ));
         }
     }
@@ -139,7 +139,7 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         HugePages::None | HugePages::Transparent => PAGE_BYTES,
     };
     if !template.memory_bytes.is_multiple_of(page) {
-        let problem = format!("must be a multiple of {page} bytes, the size of its pages");
+        let problem = format!("must be a multiple of the page size ({page} bytes)");
         return Err(Refusal::invalid("memory", problem));
     }
     labels("node selector", &template.node_selector)?;
@@ -149,7 +149,7 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         Kernel::File(path) => filled("kernel", path)?,
         // Builds that know no firmware could not read it; see `Firmware::in_cluster`.
         Kernel::Firmware(_) | Kernel::CloudHv(_) => {
-            let problem = "must name firmware as guests of a cluster do";
+            let problem = "must refer to firmware in the form that cluster VMs use";
             return Err(Refusal::invalid("kernel", problem));
         }
     }
@@ -166,14 +166,14 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         let max = limits::MAX_GUEST_VOLUMES;
         return Err(Refusal::invalid(
             "volumes",
-            format!("must be at most {max}"),
+            format!("must have at most {max} entries"),
         ));
     }
     if template.networks.len() > limits::MAX_GUEST_NETWORKS {
         let max = limits::MAX_GUEST_NETWORKS;
         return Err(Refusal::invalid(
             "networks",
-            format!("must be at most {max}"),
+            format!("must have at most {max} entries"),
         ));
     }
     let volumes = template.volumes.iter().map(|volume| &volume.id);
@@ -181,11 +181,11 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         .chain(template.networks.iter().map(|n| &n.id))
         .collect();
     for (index, device) in devices.iter().enumerate() {
-        name("name of a device", device)?;
+        name("device name", device)?;
         if devices[..index].contains(device) {
             return Err(Refusal::invalid(
-                "name of a device",
-                format!("{device} is there twice"),
+                "device name",
+                format!("{device} is used more than once"),
             ));
         }
     }
@@ -193,12 +193,14 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         // Multicast addresses are not for devices (IEEE 802, section 8.2).
         let problem = match net.mac {
             [0, 0, 0, 0, 0, 0] => "is all zeros",
-            [first, ..] if first & 1 != 0 => "is one for groups (multicast): its first byte is odd",
+            [first, ..] if first & 1 != 0 => "is a multicast address (its first byte is odd)",
             _ => continue,
         };
         return Err(Refusal::invalid(
             format!("MAC address of {}", net.id),
-            format!("{problem}; use one like 52:54:00:12:34:56, or none to be given one"),
+            format!(
+                "{problem}; use an address such as 52:54:00:12:34:56, or omit it to have one generated"
+            ),
         ));
     }
     Ok(())
@@ -218,19 +220,16 @@ pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
         settings.migrations_per_cluster,
     ];
     if limits.iter().any(|limit| !(1..=10_000).contains(limit)) {
-        return Err(Refusal::invalid(
-            "limits on migrations",
-            "must be 1 to 10000",
-        ));
+        return Err(Refusal::invalid("migration limits", "must be 1 to 10000"));
     }
     let lease = settings.lease;
     if !(1_000..=600_000).contains(&lease.duration_ms) {
-        return Err(Refusal::invalid("lease", "must last 1 s to 10 min"));
+        return Err(Refusal::invalid("lease", "duration must be 1 s to 10 min"));
     }
     if lease.renew_ms < 100 || lease.renew_ms > lease.duration_ms / 2 {
         return Err(Refusal::invalid(
             "lease renewal",
-            "must be every 100 ms to half of its duration",
+            "interval must be between 100 ms and half the lease duration",
         ));
     }
     Ok(())

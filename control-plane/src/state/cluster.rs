@@ -46,7 +46,7 @@ impl State {
         let name = self.nodes.find(node).map(|node| node.meta.name.clone());
         // The first leader leads before it has joined as a member.
         let name = name.unwrap_or_else(|| node.to_string());
-        let message = format!("node {name} leads the cluster");
+        let message = format!("node {name} was elected leader");
         self.happened(context, object, EventKind::Elected, message);
         object
     }
@@ -83,7 +83,7 @@ impl State {
         self.index.inventory.configure(&settings, self.nodes.iter());
         self.settings = settings;
         self.changed(context, object);
-        let message = "the cluster's settings were changed".into();
+        let message = "cluster settings were updated".into();
         self.happened(context, object, EventKind::Updated, message);
         Ok(object)
     }
@@ -93,7 +93,7 @@ impl State {
         let Some((first, rest)) = features.split_first() else {
             return Err(Refusal::invalid(
                 "CPU baseline",
-                "is that of the members: there is none",
+                "cannot be computed: the cluster has no nodes",
             ));
         };
         // Nodes of different vendors cannot join the same cluster, so this should not occur.
@@ -103,14 +103,15 @@ impl State {
         let Some(common) = common else {
             return Err(Refusal::invalid(
                 "CPU baseline",
-                "is not common to several vendors",
+                "cannot be computed: the nodes have different CPU vendors",
             ));
         };
         let id = self.intern(context, &common)?;
         self.settings.baseline = Some(id);
         self.settings.meta.revision = context.revision;
         self.changed(context, ObjectRef::Settings);
-        let message = "new guests are promised what the members have in common now".into();
+        let message =
+            "the CPU baseline for new VMs was set to the features that all nodes support".into();
         self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
         Ok(ObjectRef::Settings)
     }
@@ -132,8 +133,8 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let mut operation = self.want_operation(id)?.clone();
         let verb = match state {
-            OperationState::Paused => "is paused",
-            _ => "goes on",
+            OperationState::Paused => "was paused",
+            _ => "was resumed",
         };
         operation.state = state;
         operation.meta.generation = operation.meta.generation.next();
@@ -180,7 +181,7 @@ impl State {
         let mut operation = operation.clone();
         let verb = match &state {
             OperationState::Aborted { .. } => "was aborted",
-            _ => "is done",
+            _ => "completed",
         };
         operation.state = state;
         operation.blockers = Vec::new();
@@ -201,7 +202,7 @@ impl State {
             let max = limits::MAX_BLOCKERS;
             return Err(Refusal::invalid(
                 "blockers",
-                format!("must be at most {max}"),
+                format!("must have at most {max} entries"),
             ));
         }
         for blocker in blockers {

@@ -57,7 +57,7 @@ impl State {
         let object = match command {
             Command::Node(command) => self.apply_node(context, command)?,
             Command::Cluster(command) => self.apply_cluster(context, command)?,
-            _ => return Err(Refusal::invalid("drain plan", "belongs to a drain")),
+            _ => return Err(Refusal::invalid("drain plan", "is only valid for a drain")),
         };
         // A plan that fits nothing counts as absent, as it does for builds that know no plans.
         if belongs {
@@ -86,7 +86,7 @@ impl State {
 
 fn check_plan(plan: &DrainPlan) -> Result<(), Refusal> {
     if plan.moves.len() > limits::MAX_PLANNED_MOVES {
-        let problem = format!("must have at most {} moves", limits::MAX_PLANNED_MOVES);
+        let problem = format!("must have at most {} migrations", limits::MAX_PLANNED_MOVES);
         return Err(Refusal::invalid("drain plan", problem));
     }
     let departures = plan.moves.iter().filter_map(|one| one.departure.as_ref());

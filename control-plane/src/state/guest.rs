@@ -17,7 +17,7 @@ use crate::scheduler::Purpose;
 /// # Errors
 /// A name, a label or a part of the guest that every cluster would refuse.
 pub fn check_new_guest(new: &NewGuest) -> Result<(), CodedError> {
-    check::name("guest name", &new.name)
+    check::name("VM name", &new.name)
         .and_then(|()| check::labels("labels", &new.labels))
         .and_then(|()| check::template(&new.template))
         .map_err(|refusal| refusal.to_coded_error())
@@ -92,7 +92,7 @@ impl State {
         context: &Context<'_>,
         new: &NewGuest,
     ) -> Result<ObjectRef, Refusal> {
-        check::name("guest name", &new.name)?;
+        check::name("VM name", &new.name)?;
         check::labels("labels", &new.labels)?;
         self.guests.check_new(new.id, &new.name)?;
         self.check_template(new.id, &new.template, new.failover)?;
@@ -102,7 +102,7 @@ impl State {
         self.attach(context, &guest);
         self.put_guest(context, guest);
         let object = ObjectRef::Guest(new.id);
-        let message = format!("guest {} was made", new.name);
+        let message = format!("created VM {}", new.name);
         self.happened(context, object, EventKind::Created, message);
         Ok(object)
     }
@@ -121,7 +121,10 @@ impl State {
             let name = &volume.meta.name;
             let earlier = &template.volumes[..index];
             if earlier.iter().any(|other| other.volume == volume.id) {
-                return Err(Refusal::invalid("volumes", format!("name {name} twice")));
+                return Err(Refusal::invalid(
+                    "volumes",
+                    format!("must not include {name} twice"),
+                ));
             }
             if let Some(holder) = volume.attached.filter(|holder| *holder != guest) {
                 return Err(self.in_use(
@@ -132,7 +135,7 @@ impl State {
             if volume.erasing {
                 return Err(Refusal::invalid(
                     "volumes",
-                    format!("name {name}, which is being deleted"),
+                    format!("must not include {name}, which is being deleted"),
                 ));
             }
             let Some(node) = volume.node else {
@@ -141,7 +144,9 @@ impl State {
             if home.is_some_and(|home| home != node) {
                 return Err(Refusal::invalid(
                     "volumes",
-                    format!("must be reachable from one node: {name} is on the disks of another"),
+                    format!(
+                        "must all be accessible from one node: {name} is local to a different node"
+                    ),
                 ));
             }
             home = Some(node);
@@ -149,8 +154,8 @@ impl State {
                 return Err(Refusal::invalid(
                     "failover",
                     format!(
-                        "is not possible with volume {name}, which is on the disks of one node; \
-                         use a shared pool, or no failover"
+                        "is not possible with volume {name}, which is local to one node; use a shared pool, or disable \
+                         failover"
                     ),
                 ));
             }
@@ -185,10 +190,10 @@ impl State {
             None => Ok(guest.clone()),
             Some(node) => {
                 let node = self.nodes.find(node);
-                let node = node.map_or("a node that is gone", |node| &node.meta.name);
+                let node = node.map_or("(removed)", |node| &node.meta.name);
                 Err(Refusal::GuestState {
                     name: guest.meta.name.clone(),
-                    found: format!("belongs to node {node}"),
+                    found: format!("is assigned to node {node}"),
                     fix,
                 })
             }
@@ -210,7 +215,7 @@ impl State {
         guest.baseline = self.promised(template.cpu);
         guest.meta.generation = guest.meta.generation.next();
         self.attach(context, &guest);
-        let message = format!("guest {} is made of something else", guest.meta.name);
+        let message = format!("updated the configuration of VM {}", guest.meta.name);
         self.put_guest(context, guest);
         let object = ObjectRef::Guest(id);
         self.happened(context, object, EventKind::Updated, message);
@@ -234,8 +239,8 @@ impl State {
             // The target of the migration would not learn of the new policy.
             return Err(Refusal::GuestState {
                 name: guest.meta.name,
-                found: "is being moved".into(),
-                fix: "wait for the migration to end",
+                found: "is being migrated".into(),
+                fix: "wait for the migration to finish",
             });
         }
         guest.meta.generation = guest.meta.generation.next();
@@ -245,7 +250,7 @@ impl State {
         guest.meta.labels = labels.clone();
         guest.failover = failover;
         let message = format!(
-            "guest {} has other labels or another policy",
+            "updated the labels or failover policy of VM {}",
             guest.meta.name
         );
         self.put_guest(context, guest);
@@ -261,16 +266,12 @@ impl State {
         node: NodeId,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
-        let mut guest = self.want_stopped(id, expected, "it is started already")?;
+        let mut guest = self.want_stopped(id, expected, "it is already started")?;
         self.check_fits(&guest, node, Purpose::Start)?;
         if guest.intent == RunIntent::Stopped {
             guest.meta.generation = guest.meta.generation.next();
         }
-        let message = format!(
-            "guest {} is started on {}",
-            guest.meta.name,
-            self.name_of(node)
-        );
+        let message = format!("starting VM {} on {}", guest.meta.name, self.name_of(node));
         self.give(context, guest, node)?;
         let object = ObjectRef::Guest(id);
         self.happened(context, object, EventKind::Started, message);
@@ -288,13 +289,13 @@ impl State {
         if guest.intent == RunIntent::Stopped {
             return Err(Refusal::GuestState {
                 name: guest.meta.name,
-                found: "is stopped, or being stopped".into(),
+                found: "is already stopped or stopping".into(),
                 fix: "",
             });
         }
         guest.intent = RunIntent::Stopped;
         guest.meta.generation = guest.meta.generation.next();
-        let message = format!("guest {} is to be stopped", guest.meta.name);
+        let message = format!("stopping VM {}", guest.meta.name);
         self.put_guest(context, guest);
         self.happened(context, object, EventKind::Updated, message);
         Ok(object)
@@ -315,14 +316,17 @@ impl State {
             });
         }
         if report.generation > guest.meta.generation {
-            return Err(Refusal::invalid("generation", "was never asked for"));
+            return Err(Refusal::invalid(
+                "generation",
+                "is newer than the VM's current generation",
+            ));
         }
         let object = ObjectRef::Guest(guest.id);
         guest.observed.generation = guest.observed.generation.max(report.generation);
         match &report.state {
             ObservedState::Starting | ObservedState::Unknown => Err(Refusal::invalid(
                 "state",
-                "is nothing that an owner can see",
+                "is not one that a node can report",
             )),
             ObservedState::Running | ObservedState::Paused => {
                 // A running guest holds every lease that it needs, so no other copy can be left.
@@ -340,12 +344,12 @@ impl State {
             ObservedState::Stopped => {
                 // The guest was stopped, or powered itself off. It stays off in both cases.
                 guest.intent = RunIntent::Stopped;
-                let message = format!("guest {} has stopped", guest.meta.name);
+                let message = format!("VM {} stopped", guest.meta.name);
                 self.ended(context, &guest, report, EventKind::Stopped, message)?;
                 Ok(object)
             }
             ObservedState::Failed(error) => {
-                let message = format!("guest {} failed: {error}", guest.meta.name);
+                let message = format!("VM {} failed: {error}", guest.meta.name);
                 let failed_on = &mut guest.observed.failed_on;
                 failed_on.retain(|node| *node != report.node);
                 if failed_on.len() == limits::MAX_FAILED_ON {
@@ -371,11 +375,11 @@ impl State {
             if handoff.window == Window::Open {
                 return Err(Refusal::GuestState {
                     name: guest.meta.name.clone(),
-                    found: "may be handed over at any moment".into(),
+                    found: "is in the handover phase of a migration".into(),
                     fix: "complete or abort the migration first",
                 });
             }
-            let error = CodedError::new(ErrorCode::WrongState, "the guest ended");
+            let error = CodedError::new(ErrorCode::WrongState, "the VM exited");
             self.abort_migration(context, handoff.migration, error);
         }
         self.release(context, guest, report.state.clone());
@@ -396,13 +400,13 @@ impl State {
         let owner = guest.ownership.owner;
         self.check_fits(&restarted, node, Purpose::Start)?;
         let message = format!(
-            "guest {} was taken from a lost node and is started on {}",
+            "restarting VM {} on {} because its node was lost",
             restarted.meta.name,
             self.name_of(node)
         );
         self.give(context, restarted, node)?;
         if let Owner::Moving(handoff) = owner {
-            let error = CodedError::new(ErrorCode::NodeNotReady, "its node was lost");
+            let error = CodedError::new(ErrorCode::NodeNotReady, "the VM's node was lost");
             self.abort_migration(context, handoff.migration, error);
         }
         let object = ObjectRef::Guest(id);
@@ -421,7 +425,7 @@ impl State {
         self.detach(context, &guest);
         self.remove_guest(context, id);
         let object = ObjectRef::Guest(id);
-        let message = format!("guest {} was deleted", guest.meta.name);
+        let message = format!("deleted VM {}", guest.meta.name);
         self.happened(context, object, EventKind::Deleted, message);
         Ok(object)
     }
@@ -438,8 +442,8 @@ fn check_gone(guest: &Guest) -> Result<(), Refusal> {
         false => Ok(()),
         true => Err(Refusal::GuestState {
             name: guest.meta.name.clone(),
-            found: "may still run on the lost node that it was taken from".into(),
-            fix: "start it: it runs when that one has let go of its disk",
+            found: "may still be running on the lost node that it failed over from".into(),
+            fix: "start the VM; it will run once the lost node has released its disk",
         }),
     }
 }

@@ -35,7 +35,8 @@ fn check_name(name: &str) -> Result<(), Refusal> {
             Err(Refusal::invalid(
                 "image name",
                 format!(
-                    "must be 1 to {} of a-z, 0-9 and inner dashes and dots, not {shown:?}",
+                    "must be 1 to {} characters (a-z, 0-9, dashes and dots, with no dash or dot at either end), not \
+                     {shown:?}",
                     limits::MAX_NAME_BYTES
                 ),
             ))
@@ -76,7 +77,10 @@ impl State {
             } => {
                 check_name(name)?;
                 if !(1..=MAX_BYTES).contains(size_bytes) {
-                    return Err(Refusal::invalid("size", "must not be 0, nor beyond 4 EiB"));
+                    return Err(Refusal::invalid(
+                        "size",
+                        "must be greater than 0 and at most 4 EiB",
+                    ));
                 }
                 self.images.check_new(*id, name)?;
                 self.nodes.want(*home)?;

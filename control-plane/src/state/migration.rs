@@ -88,9 +88,12 @@ impl State {
         };
         let (source, epoch) = match guest.ownership.owner {
             Owner::Node { node, epoch } => (node, epoch),
-            Owner::Nobody => return refuse("runs nowhere", "start it with `godwit vm start`"),
+            Owner::Nobody => return refuse("is not running", "start it with `godwit vm start`"),
             Owner::Moving(_) => {
-                return refuse("is being moved already", "wait for the migration to end");
+                return refuse(
+                    "is already being migrated",
+                    "wait for the migration to finish",
+                );
             }
         };
         if guest.intent == RunIntent::Stopped {
@@ -101,7 +104,10 @@ impl State {
             ObservedState::Running | ObservedState::Paused
         );
         if !moves {
-            return refuse("is not known to run", "wait until its node reports it");
+            return refuse(
+                "has not been reported as running",
+                "wait for its node to report its state",
+            );
         }
         self.want_ready(source)?;
         self.check_migration_limits(source)?;
@@ -130,7 +136,7 @@ impl State {
             memory_follows: false,
         };
         let message = format!(
-            "guest {} moves from {} to {}",
+            "migrating VM {} from {} to {}",
             guest.meta.name,
             self.name_of(source),
             self.name_of(target)
@@ -157,7 +163,7 @@ impl State {
         if here >= self.settings.migrations_per_node {
             return Err(Refusal::TooManyMigrations {
                 count: here,
-                place: format!("at {}", self.name_of(source)),
+                place: format!("on {}", self.name_of(source)),
             });
         }
         if everywhere >= self.settings.migrations_per_cluster {
@@ -176,7 +182,7 @@ impl State {
             state => Err(Refusal::NodeState {
                 name: node.meta.name.clone(),
                 state,
-                fix: "wait until it is back",
+                fix: "wait until the node is ready",
             }),
         }
     }
@@ -213,7 +219,7 @@ impl State {
         }
         check::filled("token", token)?;
         if migration.token.is_some() {
-            return Err(Refusal::invalid("token", "was told already"));
+            return Err(Refusal::invalid("token", "is already set"));
         }
         let mut migration = migration.clone();
         migration.token = Some(token.into());
@@ -252,7 +258,7 @@ impl State {
         handoff.window = Window::Open;
         guest.ownership.owner = Owner::Moving(handoff);
         migration.phase = MigrationPhase::WindowOpen;
-        let message = format!("guest {} may be handed over", guest.meta.name);
+        let message = format!("VM {} is ready for handover", guest.meta.name);
         self.put_guest(context, guest);
         self.put_migration(context, migration);
         let object = ObjectRef::Migration(id);
@@ -296,7 +302,7 @@ impl State {
         migration.memory_follows = receipt.is_none() && migration.terms.may_leave_memory();
         migration.token = None;
         let message = format!(
-            "guest {} runs on {}",
+            "migrated VM {} to {}",
             guest.meta.name,
             self.name_of(handoff.target)
         );

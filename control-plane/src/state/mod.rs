@@ -480,7 +480,7 @@ impl State {
     fn called(&self, object: ObjectRef) -> String {
         let named = match object {
             ObjectRef::Node(id) => self.nodes.find(id).map(|it| ("node", &it.meta)),
-            ObjectRef::Guest(id) => self.guests.find(id).map(|it| ("guest", &it.meta)),
+            ObjectRef::Guest(id) => self.guests.find(id).map(|it| ("VM", &it.meta)),
             ObjectRef::Pool(id) => self.pools.find(id).map(|it| ("pool", &it.meta)),
             ObjectRef::Volume(id) => self.volumes.find(id).map(|it| ("volume", &it.meta)),
             ObjectRef::Image(id) => self.images.find(id).map(|it| ("image", &it.meta)),

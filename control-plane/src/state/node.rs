@@ -49,7 +49,7 @@ impl State {
                 check::labels("labels", labels)?;
                 node.meta.labels = labels.clone();
                 node.meta.generation = node.meta.generation.next();
-                Ok(self.update_node(context, node, "has other labels"))
+                Ok(self.update_node(context, node, "has new labels"))
             }
             NodeCommand::Cordon { node, reason } => self.cordon(context, *node, reason),
             NodeCommand::Uncordon { node } => self.uncordon(context, *node),
@@ -84,7 +84,7 @@ impl State {
             Some(node) if node.meta.name != report.name => {
                 return Err(Refusal::invalid(
                     "name",
-                    format!("of node {} cannot change", node.meta.name),
+                    format!("of node {} cannot be changed", node.meta.name),
                 ));
             }
             Some(_) => {}
@@ -150,7 +150,7 @@ impl State {
         let object = ObjectRef::Node(node.id);
         let (kind, what) = match is_new {
             true => (EventKind::Created, "joined"),
-            false => (EventKind::Updated, "told anew what it has"),
+            false => (EventKind::Updated, "updated its inventory"),
         };
         let message = format!("node {} {what}", node.meta.name);
         self.put_node(context, node);
@@ -168,13 +168,13 @@ impl State {
         for (index, pool) in report.pools.iter().enumerate() {
             self.pools.want(*pool)?;
             if report.pools[..index].contains(pool) {
-                return Err(Refusal::invalid("pools", "name one twice"));
+                return Err(Refusal::invalid("pools", "must not contain duplicates"));
             }
         }
         for (index, network) in report.networks.iter().enumerate() {
             self.networks.want(*network)?;
             if report.networks[..index].contains(network) {
-                return Err(Refusal::invalid("networks", "name one twice"));
+                return Err(Refusal::invalid("networks", "must not contain duplicates"));
             }
         }
         Ok(())
@@ -259,7 +259,7 @@ impl State {
         if lease.state == LeaseState::Held {
             return Err(Refusal::LeaseState {
                 name: node.meta.name,
-                found: "is held already",
+                found: "is already held",
             });
         }
         lease.state = LeaseState::Held;
@@ -267,7 +267,7 @@ impl State {
         lease.profile = self.settings.lease;
         self.put_lease(context, lease);
         node.state = NodeState::Ready;
-        let message = format!("node {} holds a lease", node.meta.name);
+        let message = format!("node {} acquired its lease and is ready", node.meta.name);
         self.put_node(context, node);
         self.happened(context, ObjectRef::Node(id), EventKind::NodeReady, message);
         Ok(ObjectRef::Lease(id))
@@ -289,8 +289,8 @@ impl State {
         let mut node = self.nodes.want(id)?.clone();
         let mut lease = self.want_lease(id)?.clone();
         let found = match lease.state {
-            LeaseState::Lapsed => Some("has lapsed already"),
-            LeaseState::Held if lease.incarnation != incarnation => Some("is another one by now"),
+            LeaseState::Lapsed => Some("has already expired"),
+            LeaseState::Held if lease.incarnation != incarnation => Some("has since been replaced"),
             LeaseState::Held => None,
         };
         if let Some(found) = found {
@@ -300,7 +300,7 @@ impl State {
         lease.state = LeaseState::Lapsed;
         self.put_lease(context, lease);
         node.state = NodeState::Lost;
-        let message = format!("the lease of node {} has lapsed", node.meta.name);
+        let message = format!("node {} is lost: its lease expired", node.meta.name);
         self.put_node(context, node);
         let owned = self.guests_on(id);
         let owned = owned.filter(|guest| guest.ownership.runners().any(|(node, _)| node == id));
@@ -353,7 +353,7 @@ impl State {
             reason: reason.into(),
         };
         node.meta.generation = node.meta.generation.next();
-        Ok(self.update_node(context, node, "is cordoned"))
+        Ok(self.update_node(context, node, "was cordoned"))
     }
 
     fn uncordon(&mut self, context: &Context<'_>, id: NodeId) -> Result<ObjectRef, Refusal> {
@@ -370,7 +370,7 @@ impl State {
         }
         node.scheduling = Scheduling::Enabled;
         node.meta.generation = node.meta.generation.next();
-        Ok(self.update_node(context, node, "takes guests again"))
+        Ok(self.update_node(context, node, "was uncordoned"))
     }
 
     fn drain(
@@ -392,12 +392,12 @@ impl State {
         }
         if self.running_operations() >= limits::MAX_RUNNING_OPERATIONS {
             return Err(Refusal::Limit {
-                what: "operations under way",
+                what: "operations in progress",
                 max: limits::MAX_RUNNING_OPERATIONS,
             });
         }
         let name = format!("drain-{}", node.meta.name);
-        let message = format!("node {} is being emptied", node.meta.name);
+        let message = format!("draining node {}", node.meta.name);
         node.scheduling = Scheduling::Draining { operation };
         node.meta.generation = node.meta.generation.next();
         self.put_node(context, node);
@@ -449,7 +449,7 @@ impl State {
         }
         let residents: Vec<_> = self.guests_on(id).cloned().collect();
         if let (Some(guest), false) = (residents.first(), force) {
-            return Err(self.in_use(object, format!("guest {}", guest.meta.name)));
+            return Err(self.in_use(object, format!("VM {}", guest.meta.name)));
         }
         let served: Vec<_> = self.served_by(id).cloned().collect();
         if let (Some(migration), false) = (served.first(), force) {
@@ -457,14 +457,14 @@ impl State {
             let name = guest.map_or_else(String::new, |guest| format!(" {}", guest.meta.name));
             return Err(self.in_use(
                 object,
-                format!("guest{name}, whose memory follows it from there"),
+                format!("VM{name}, which is still fetching memory from it (post-copy)"),
             ));
         }
         if !residents.is_empty() && node.state == NodeState::Ready {
             return Err(Refusal::NodeState {
                 name: node.meta.name,
                 state: node.state,
-                fix: "drain it, or stop it and wait for its lease to lapse",
+                fix: "drain the node, or stop it and wait for its lease to expire",
             });
         }
         for guest in &residents {
@@ -510,7 +510,7 @@ impl State {
         self.index.told.remove(&id);
         self.deleted(context, object);
         self.remember_removed(context, &node);
-        let message = format!("node {} was removed", node.meta.name);
+        let message = format!("removed node {}", node.meta.name);
         self.happened(context, object, EventKind::Deleted, message);
         Ok(object)
     }

@@ -129,20 +129,20 @@ impl State {
         };
         if guest.failover == FailoverPolicy::Never {
             return state(
-                "is not started elsewhere when its node is lost",
-                "remove the node by force when it is known to be down",
+                "does not have failover enabled",
+                "once you are sure that the node is down, remove it with --force",
             );
         }
         if guest.intent == RunIntent::Stopped {
-            return state("is to be stopped", "start it when it has stopped");
+            return state("is being stopped", "start it after it has stopped");
         }
         if guest.ownership.owner == Owner::Nobody {
-            return state("runs nowhere", "start it");
+            return state("is not running", "start it");
         }
         if guest.observed.generation < guest.leased_from {
             return state(
-                "may run without a lease: its owner never learned that it needs one",
-                "remove the node by force when it is known to be down",
+                "may be running without a lease: its node never confirmed that failover was enabled",
+                "once you are sure that the node is down, remove it with --force",
             );
         }
         // While a window is open, both the source and the target can prove that they own the guest.
@@ -152,7 +152,7 @@ impl State {
                 return Err(Refusal::NodeState {
                     name: node.meta.name.clone(),
                     state: node.state,
-                    fix: "wait for its lease to lapse",
+                    fix: "wait for its lease to expire",
                 });
             }
         }
@@ -208,7 +208,7 @@ impl State {
         let Some(mut migration) = self.migrations.get(&id).cloned() else {
             return;
         };
-        let message = format!("migration {} was given up: {error}", migration.meta.name);
+        let message = format!("migration {} was aborted: {error}", migration.meta.name);
         migration.phase = MigrationPhase::Aborted {
             at: context.now,
             error,

@@ -10,26 +10,26 @@ use crate::scheduler::Rejection;
 const MAX_CAUSES: usize = 16;
 
 /// How a machine that was a node becomes one again. Volumes may be in its data directory, so that is kept.
-pub const JOIN_ANEW: &str = "stop its daemon, move its data directory aside, for disks of guests may be in it, and join it as \
-                             a new node with a token of a member: `godwit cluster join`";
+pub const JOIN_ANEW: &str = "stop its daemon, move its data directory aside (it may contain VM disks), and join it as a \
+    new node with `godwit cluster join` and a token from a cluster member";
 
 /// Why a command is refused. It has changed nothing then.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The object of the command does not exist.
-    #[error("there is no {object}")]
+    #[error("{object} not found")]
     NotFound {
         /// The missing object.
         object: ObjectRef,
     },
     /// The object to create exists already.
-    #[error("{object} exists already")]
+    #[error("{object} already exists")]
     Exists {
         /// The existing object.
         object: ObjectRef,
     },
     /// Another object of the same kind has this name.
-    #[error("the name {name:?} is taken by {object}")]
+    #[error("the name {name:?} is already used by {object}")]
     NameTaken {
         /// The name.
         name: String,
@@ -37,7 +37,7 @@ pub enum Refusal {
         object: ObjectRef,
     },
     /// The object has changed since the client read it.
-    #[error("{object} changed at revision {found}, after revision {expected} that was read")]
+    #[error("{object} was modified at revision {found}, after it was read at revision {expected}")]
     Conflict {
         /// The changed object.
         object: ObjectRef,
@@ -47,7 +47,7 @@ pub enum Refusal {
         found: Revision,
     },
     /// The maximum number of these objects exists already.
-    #[error("there are {max} {what} already, as many as there can be")]
+    #[error("limit reached: the cluster already has {max} {what}")]
     Limit {
         /// The kind of object, in the plural.
         what: &'static str,
@@ -63,7 +63,7 @@ pub enum Refusal {
         problem: String,
     },
     /// The object is in use.
-    #[error("{object} is used by {user}")]
+    #[error("{object} is in use by {user}")]
     InUse {
         /// The object.
         object: String,
@@ -71,7 +71,7 @@ pub enum Refusal {
         user: String,
     },
     /// The guest's state does not allow the command.
-    #[error("guest {name} {found}")]
+    #[error("VM {name} {found}")]
     GuestState {
         /// The guest's name.
         name: String,
@@ -81,7 +81,7 @@ pub enum Refusal {
         fix: &'static str,
     },
     /// The node that reports on a guest does not own it any more.
-    #[error("guest {name} is at epoch {current}; epoch {found} there must not run it")]
+    #[error("VM {name} is at epoch {current}; a copy with epoch {found} must not run")]
     StaleEpoch {
         /// The guest's name.
         name: String,
@@ -91,7 +91,7 @@ pub enum Refusal {
         found: Epoch,
     },
     /// The chosen node cannot take the guest.
-    #[error("node {node} cannot take guest {guest}")]
+    #[error("node {node} cannot run VM {guest}")]
     DoesNotFit {
         /// The guest's name.
         guest: String,
@@ -111,7 +111,7 @@ pub enum Refusal {
         fix: &'static str,
     },
     /// A node with this id has joined with another certificate.
-    #[error("node {name} is known by another certificate")]
+    #[error("node {name} is registered with a different certificate")]
     OtherCertificate {
         /// The node's name.
         name: String,
@@ -123,18 +123,16 @@ pub enum Refusal {
         name: String,
     },
     /// The machine was admitted, but its admission was revoked before it joined.
-    #[error(
-        "this machine was admitted and never joined: its time to join is over, or it was removed"
-    )]
+    #[error("this host was admitted but never joined: its admission expired, or it was removed")]
     NeverJoined,
     /// The last node of a cluster cannot be removed.
-    #[error("node {name} is the last one of the cluster")]
+    #[error("node {name} is the last node in the cluster")]
     LastNode {
         /// The node's name.
         name: String,
     },
     /// A node lacks CPU features that new guests are promised.
-    #[error("node {name} lacks CPU features of the cluster's baseline: {}", missing.join(", "))]
+    #[error("node {name} lacks features of the cluster's CPU baseline: {}", missing.join(", "))]
     BelowBaseline {
         /// The node's name.
         name: String,
@@ -152,7 +150,9 @@ pub enum Refusal {
         found: &'static str,
     },
     /// The command comes from a leader whose reign is over.
-    #[error("the reign that began at revision {reign} is over; that of revision {current} began")]
+    #[error(
+        "the leader changed: the term that began at revision {reign} ended, and a new one began at revision {current}"
+    )]
     Deposed {
         /// The reign of the leader that proposed the command.
         reign: Revision,
@@ -166,7 +166,7 @@ pub enum Refusal {
         phase: MigrationPhase,
     },
     /// The limit on concurrent migrations is reached.
-    #[error("{count} migrations are under way {place}, as many as there may be")]
+    #[error("migration limit reached: {count} in progress {place}")]
     TooManyMigrations {
         /// The number of migrations.
         count: u32,
@@ -174,10 +174,10 @@ pub enum Refusal {
         place: String,
     },
     /// The operation has ended already.
-    #[error("the operation has ended")]
+    #[error("the operation has already finished")]
     OperationEnded,
     /// The idempotency key was used for another request.
-    #[error("the idempotency key was used for another request")]
+    #[error("the idempotency key was already used for a different request")]
     KeyReused,
 }
 
@@ -220,7 +220,7 @@ impl Refusal {
     #[must_use]
     pub fn fix(&self) -> Option<String> {
         Some(match self {
-            Self::Conflict { .. } => "read it again and decide anew".into(),
+            Self::Conflict { .. } => "fetch the latest version and try again".into(),
             Self::NameTaken { .. } => "choose another name".into(),
             Self::GuestState { fix, .. } | Self::NodeState { fix, .. } if !fix.is_empty() => {
                 (*fix).into()
@@ -232,24 +232,24 @@ impl Refusal {
                 let steps = rejections.iter().map(|rejection| rejection.remedy(node));
                 let steps: Option<Vec<String>> = steps.collect();
                 steps.map_or_else(
-                    || "let the scheduler choose".into(),
+                    || "let the scheduler choose a node".into(),
                     |steps| steps.join(", and "),
                 )
             }
             Self::OtherCertificate { name } => {
-                format!("if node {name} was wiped, remove it by force and join under a new id")
+                format!("if node {name} was wiped, remove it with --force and join it under a new ID")
             }
             Self::BelowBaseline {
                 can_lower: true, ..
-            } => "start this node with `godwit node --lower-cpu-baseline`: guests that are started from \
-                  then on see less, and those that run by then cannot move to it"
+            } => "start this node with `godwit node --lower-cpu-baseline`: VMs started afterwards get fewer CPU \
+                features, and VMs that are already running cannot migrate to this node"
                 .into(),
             Self::BelowBaseline {
                 can_lower: false, ..
-            } => "make a cluster for each CPU vendor".into(),
-            Self::TooManyMigrations { .. } => "wait for one to end, or raise the limit".into(),
+            } => "create a separate cluster for each CPU vendor".into(),
+            Self::TooManyMigrations { .. } => "wait for a migration to finish, or raise the limit".into(),
             Self::Former { .. } | Self::NeverJoined => JOIN_ANEW.into(),
-            Self::LastNode { .. } => "to end the cluster, stop the daemon".into(),
+            Self::LastNode { .. } => "to shut down the cluster, stop the daemon".into(),
             Self::KeyReused => "use a new key for each request".into(),
             _ => return None,
         })
@@ -274,15 +274,15 @@ const fn state_text(state: NodeState) -> &'static str {
     match state {
         NodeState::Ready => "is ready",
         NodeState::Joining => "has no lease yet",
-        NodeState::Lost => "is lost: its lease has lapsed",
+        NodeState::Lost => "is lost: its lease expired",
     }
 }
 
 const fn phase_text(phase: &MigrationPhase) -> &'static str {
     match phase {
-        MigrationPhase::Prepared => "may not hand over yet",
-        MigrationPhase::WindowOpen => "may hand over at any moment",
-        MigrationPhase::Completed { .. } => "is completed",
+        MigrationPhase::Prepared => "is not ready for handover yet",
+        MigrationPhase::WindowOpen => "is in the handover phase",
+        MigrationPhase::Completed { .. } => "has already completed",
         MigrationPhase::Aborted { .. } => "was aborted",
     }
 }

@@ -123,25 +123,25 @@ impl State {
         if volume.size_bytes == 0 || !volume.size_bytes.is_multiple_of(512) {
             return Err(Refusal::invalid(
                 "size",
-                "must be a multiple of 512 bytes, and not 0",
+                "must be a nonzero multiple of 512 bytes",
             ));
         }
         let pool = self.pools.want(volume.pool)?;
         match (pool.kind, volume.node) {
             (PoolKind::Shared, None) => {}
             (PoolKind::Shared, Some(_)) => {
-                let problem = format!("must not be named: pool {} is shared", pool.meta.name);
+                let problem = format!("must not be specified: pool {} is shared", pool.meta.name);
                 return Err(Refusal::invalid("node", problem));
             }
             (PoolKind::Local, None) => {
-                let problem = format!("must be named: pool {} is local", pool.meta.name);
+                let problem = format!("must be specified: pool {} is local", pool.meta.name);
                 return Err(Refusal::invalid("node", problem));
             }
             (PoolKind::Local, Some(node)) => {
                 let node = self.nodes.want(node)?;
                 if !node.pools.contains(&pool.id) {
                     let (node, pool) = (&node.meta.name, &pool.meta.name);
-                    let problem = format!("{node} does not reach pool {pool}");
+                    let problem = format!("{node} has no access to pool {pool}");
                     return Err(Refusal::invalid("node", problem));
                 }
             }
@@ -168,7 +168,7 @@ impl State {
             volume.erasing = true;
             volume.meta.revision = context.revision;
             volume.meta.generation = volume.meta.generation.next();
-            let message = format!("the image of volume {} is removed", volume.meta.name);
+            let message = format!("deleting the file of volume {}", volume.meta.name);
             self.volumes.put(volume);
             self.changed(context, object);
             self.happened(context, object, EventKind::Updated, message);
@@ -242,7 +242,7 @@ impl State {
             networks.any(|attachment| attachment.network == id)
         });
         if let Some(guest) = user {
-            return Err(self.in_use(object, format!("guest {}", guest.meta.name)));
+            return Err(self.in_use(object, format!("VM {}", guest.meta.name)));
         }
         self.strip_nodes(context, |node| {
             let before = node.networks.len();
@@ -304,7 +304,7 @@ impl State {
         name: &str,
     ) -> ObjectRef {
         self.changed(context, object);
-        let message = format!("{what} {name} was made");
+        let message = format!("created {what} {name}");
         self.happened(context, object, EventKind::Created, message);
         object
     }
@@ -317,7 +317,7 @@ impl State {
         name: &str,
     ) -> ObjectRef {
         self.deleted(context, object);
-        let message = format!("{what} {name} was deleted");
+        let message = format!("deleted {what} {name}");
         self.happened(context, object, EventKind::Deleted, message);
         object
     }
@@ -327,7 +327,7 @@ fn check_selector(field: &str, selector: &Labels) -> Result<(), Refusal> {
     match selector.is_empty() {
         true => Err(Refusal::invalid(
             field,
-            "must be chosen by at least one label",
+            "must be selected by at least one label",
         )),
         false => check::labels(field, selector),
     }

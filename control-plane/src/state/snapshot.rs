@@ -29,13 +29,13 @@ const MAX_NUMBER: u64 = 1 << 62;
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The snapshot contains invalid records.
-    #[error("malformed snapshot of the cluster's state")]
+    #[error("malformed cluster state snapshot")]
     Record(#[from] RecordError),
     /// The snapshot does not start with a header.
-    #[error("a snapshot of the cluster's state begins with its header")]
+    #[error("the cluster state snapshot does not start with a header")]
     NoHeader,
     /// The snapshot has too few or too many records.
-    #[error("a snapshot of {wanted} objects has {found}")]
+    #[error("the snapshot should have {wanted} objects but has {found}")]
     Objects {
         /// The number of records according to the header.
         wanted: u64,
@@ -43,7 +43,7 @@ pub enum RestoreError {
         found: u64,
     },
     /// The content of the snapshot is inconsistent.
-    #[error("the snapshot's {object} {problem}")]
+    #[error("inconsistent snapshot: {object} {problem}")]
     Inconsistent {
         /// The object concerned.
         object: String,
@@ -336,7 +336,7 @@ impl Restore {
                     {
                         return Err(RestoreError::Inconsistent {
                             object: "removed node".into(),
-                            problem: "is there twice, or was removed later than the state is of",
+                            problem: "is a duplicate, or was removed after the snapshot's revision",
                         });
                     }
                 }
@@ -378,8 +378,8 @@ impl Restore {
             return Ok(());
         }
         Err(RestoreError::Inconsistent {
-            object: "admitted machine".into(),
-            problem: "is there twice, or one too many",
+            object: "admitted host".into(),
+            problem: "is a duplicate, or exceeds the limit",
         })
     }
 
@@ -389,8 +389,8 @@ impl Restore {
             return Ok(());
         }
         Err(RestoreError::Inconsistent {
-            object: "plan of a drain".into(),
-            problem: "is there twice, or one too many",
+            object: "drain plan".into(),
+            problem: "is a duplicate, or exceeds the limit",
         })
     }
 
@@ -421,7 +421,7 @@ impl Restore {
             true => Ok(()),
             false => Err(RestoreError::Inconsistent {
                 object: "object".into(),
-                problem: "is there twice, or one of its kind with its name is",
+                problem: "has a duplicate ID or name",
             }),
         }
     }
@@ -454,7 +454,7 @@ fn max_objects() -> u64 {
 fn check_numbers(state: &State) -> Result<(), RestoreError> {
     let too_high = |object: &str| RestoreError::Inconsistent {
         object: object.into(),
-        problem: "has a number beyond any that was given out",
+        problem: "has a counter that is out of range",
     };
     let metas = state
         .nodes()
@@ -495,20 +495,26 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
             .hosts()
             .any(|node| state.node(node).is_none())
         {
-            return Err(wrong(object, "belongs to a node that is not there"));
+            return Err(wrong(object, "is assigned to a node that does not exist"));
         }
         if let Owner::Moving(handoff) = guest.ownership.owner {
             if handoff.source == handoff.target {
-                return Err(wrong(object, "moves to where it is"));
+                return Err(wrong(
+                    object,
+                    "is migrating to the node that it is already on",
+                ));
             }
             let migration = state.migration(handoff.migration);
             if migration.is_none_or(|m| m.guest != guest.id || m.phase.is_finished()) {
-                return Err(wrong(object, "moves by a migration that is not under way"));
+                return Err(wrong(
+                    object,
+                    "refers to a migration that is not in progress",
+                ));
             }
         }
         let amount = crate::scheduler::Amount::of_guest(&guest.template);
         if amount.memory_mib > 1 << 30 || guest.template.vcpus > 1 << 20 {
-            return Err(wrong(object, "takes more than any guest may"));
+            return Err(wrong(object, "exceeds the resource limits for a VM"));
         }
     }
     for node in state.nodes() {
@@ -521,20 +527,23 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
         if node.capacity.memory_bytes > 1 << 60 {
             return Err(wrong(
                 ObjectRef::Node(node.id),
-                "has more than any node has",
+                "has a capacity that is out of range",
             ));
         }
     }
     for machine in state.admitted() {
         let id = machine.id;
         if state.node(id).is_some() || state.former_node(id).is_some() {
-            return Err(wrong(ObjectRef::Node(id), "waits to join, and did"));
+            return Err(wrong(
+                ObjectRef::Node(id),
+                "is waiting to join but has already joined",
+            ));
         }
     }
     if state.leases().len() != state.nodes().len() {
         return Err(wrong(
             ObjectRef::Settings,
-            "has leases of nodes that are not there",
+            "include leases of nodes that do not exist",
         ));
     }
     Ok(())

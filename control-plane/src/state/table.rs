@@ -46,13 +46,7 @@ macro_rules! named {
 }
 
 named!(Node, NodeId, ObjectRef::Node, "nodes", limits::MAX_NODES);
-named!(
-    Guest,
-    GuestId,
-    ObjectRef::Guest,
-    "guests",
-    limits::MAX_GUESTS
-);
+named!(Guest, GuestId, ObjectRef::Guest, "VMs", limits::MAX_GUESTS);
 named!(Pool, PoolId, ObjectRef::Pool, "pools", limits::MAX_POOLS);
 named!(
     Volume,

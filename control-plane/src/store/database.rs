@@ -72,7 +72,7 @@ impl Database {
         if damaged.try_exists().map_err(at(&damaged))? {
             return Err(StoreError::Damaged {
                 path,
-                problem: "it was found damaged when it was opened before".into(),
+                problem: "damage was detected when it was previously opened".into(),
             });
         }
         let owner = directory.join(OWNER);
@@ -84,7 +84,7 @@ impl Database {
             if length == 0 {
                 return Err(StoreError::Damaged {
                     path,
-                    problem: "the file is gone or empty".into(),
+                    problem: "the file is missing or empty".into(),
                 });
             }
         }
@@ -96,7 +96,7 @@ impl Database {
                 write_durably(directory, DAMAGED, note).map_err(at(&damaged))?;
                 return Err(StoreError::Damaged {
                     path,
-                    problem: "pages are not what was written".into(),
+                    problem: "its pages failed the integrity check".into(),
                 });
             }
             Ok(database) => database,
@@ -138,7 +138,7 @@ impl Database {
             }),
             Some(_) => Ok(begun),
             None if begun.is_empty()? => begun.claim(identity),
-            None => Err(begun.damaged("nobody's name is on it")),
+            None => Err(begun.damaged("it has no node identity")),
         }
         .map_err(Opening::Store)
     }
@@ -170,7 +170,7 @@ impl Database {
         };
         let chunks = table(read.open_table(CHUNKS))?;
         if usize::try_from(head.chunks) != Ok(head.checksums.len()) {
-            return Err(self.damaged("its snapshot does not fit together"));
+            return Err(self.damaged("its snapshot is inconsistent"));
         }
         for (chunk, wanted) in (0..head.chunks).zip(&head.checksums) {
             let found = match &chunks {
@@ -178,7 +178,7 @@ impl Database {
                 None => None,
             };
             if found.is_none_or(|bytes| crc32c::crc32c(bytes.value()) != *wanted) {
-                return Err(self.damaged(format!("chunk {chunk} of its snapshot")));
+                return Err(self.damaged(format!("snapshot chunk {chunk} is missing or corrupt")));
             }
         }
         Ok(())
@@ -198,7 +198,7 @@ impl Database {
                 .map(|found| found.value().to_vec())
                 .unwrap_or_default();
             if crc32c::crc32c(&bytes) != *wanted {
-                return Err(self.damaged(format!("chunk {chunk} of its snapshot")));
+                return Err(self.damaged(format!("snapshot chunk {chunk} is missing or corrupt")));
             }
             chunks.push(bytes);
         }
@@ -370,7 +370,7 @@ impl Opening {
             Self::Store(error) => error,
             Self::Mended => StoreError::Damaged {
                 path: path.to_owned(),
-                problem: "pages are not what was written".into(),
+                problem: "its pages failed the integrity check".into(),
             },
         }
     }
@@ -408,7 +408,7 @@ fn guarded<T>(path: &Path, work: impl FnOnce() -> Result<T, Opening>) -> Result<
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(Opening::Store(StoreError::Damaged {
             path: path.to_owned(),
-            problem: format!("reading it failed: {}", text.unwrap_or("no reason given")),
+            problem: format!("read failed: {}", text.unwrap_or("no reason given")),
         }))
     })
 }

@@ -65,7 +65,7 @@ impl Disk {
         let (log, found) = match log_files {
             Some(known) => Log::open(files, identity, &known, marks.purged, window)?,
             None if vote.is_some() || snapshot.is_some() || marks != Marks::default() => {
-                return Err(database.damaged("it does not say where its log is"));
+                return Err(database.damaged("it has no record of its log files"));
             }
             None => {
                 let log = Log::create(files, identity)?;
@@ -148,10 +148,10 @@ impl Disk {
 fn check(content: &Content) -> Result<(), &'static str> {
     let in_snapshot = index_after(content.snapshot.as_ref().and_then(|head| head.last));
     if index_after(content.marks.purged) > in_snapshot {
-        return Err("entries are purged that no snapshot has");
+        return Err("purged entries are not covered by any snapshot");
     }
     if index_after(content.marks.committed) > index_after(content.last).max(in_snapshot) {
-        return Err("entries that were committed are missing");
+        return Err("committed entries are missing");
     }
     Ok(())
 }

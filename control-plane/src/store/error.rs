@@ -12,7 +12,7 @@ use godwit_proto::record::RecordError;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The store's directory or a file in it cannot be used.
-    #[error("cannot use the store's {path}")]
+    #[error("cannot access the store at {path}")]
     Io {
         /// The file.
         path: PathBuf,
@@ -44,7 +44,7 @@ pub enum StoreError {
         problem: String,
     },
     /// A record in the store cannot be read.
-    #[error("the store's {what} cannot be read")]
+    #[error("cannot read the store's {what}")]
     Record {
         /// The kind of record.
         what: String,
@@ -53,7 +53,7 @@ pub enum StoreError {
         source: RecordError,
     },
     /// A command in the log cannot be read.
-    #[error("the store's log entry {index} cannot be read")]
+    #[error("cannot read log entry {index} from the store")]
     Command {
         /// The index of the entry.
         index: u64,
@@ -63,7 +63,7 @@ pub enum StoreError {
     },
     /// The store belongs to another node or cluster.
     #[error(
-        "the store belongs to node {} of cluster {}, not to {} of {}",
+        "the store belongs to node {} of cluster {}, not to node {} of cluster {}",
         found.node, found.cluster, wanted.node, wanted.cluster
     )]
     OtherOwner {
@@ -104,21 +104,20 @@ impl StoreError {
     }
 
     fn fix(&self) -> Option<&'static str> {
-        const REJOIN: &str = "remove this node from the cluster, move the directory away and join \
-                              again under a new id; the other nodes have everything";
+        const REJOIN: &str = "remove this node from the cluster, move the directory aside, and join again under a new \
+            ID; the other nodes have all the data";
         match self {
             Self::Io { .. } | Self::Database { .. } => Some(
-                "free space on the device, or mend or replace it, then start the node again: \
-                 nothing that was acknowledged is lost",
+                "free space on the device, or repair or replace it, then restart the node; no acknowledged data is lost",
             ),
-            Self::InUse { .. } => Some("stop the other process that uses this directory"),
+            Self::InUse { .. } => Some("stop the other process that is using this directory"),
             Self::Record { source, .. } if source.is_from_newer_build() => Some(UPGRADE),
             Self::Command {
                 source: EntryError::Record(source),
                 ..
             } if source.is_from_newer_build() => Some(UPGRADE),
             Self::Damaged { .. } | Self::Record { .. } | Self::Command { .. } => Some(REJOIN),
-            Self::OtherOwner { .. } => Some("start the node with the directory that is its own"),
+            Self::OtherOwner { .. } => Some("start the node with its own data directory"),
             Self::Gap { .. } | Self::Closed => None,
         }
     }
@@ -130,4 +129,4 @@ pub(super) fn record_error(what: &str) -> impl FnOnce(RecordError) -> StoreError
     move |source| StoreError::Record { what, source }
 }
 
-const UPGRADE: &str = "a newer build has written here: start that one";
+const UPGRADE: &str = "this store was written by a newer version of Godwit; run that version";

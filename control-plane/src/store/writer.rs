@@ -121,7 +121,7 @@ impl Writer {
         if self.failure.is_none()
             && let Err(error) = commit(&self.inner, &writes, &mut self.written)
         {
-            tracing::error!(%error, "the store failed; nothing more is acknowledged");
+            tracing::error!(%error, "the store failed; no further writes will be acknowledged");
             let error = Arc::new(error);
             self.inner.fail(Arc::clone(&error));
             self.failure = Some(error);

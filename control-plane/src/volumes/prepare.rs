@@ -30,18 +30,18 @@ impl VolumeError {
                 format!("the file of volume {name} is missing or incomplete: {path}"),
                 format!(
                     "mount the pool's file system, or restore the file under another name and then rename it; to fill \
-                     what is missing with zeros instead, run `truncate -s {} FILE` on that path",
+                     the missing part with zeros instead, run `truncate -s {} FILE` on that path",
                     volume.size_bytes
                 ),
             ),
             Self::Conflict(copy) => (
                 format!(
-                    "volume {name} has conflicting copies in {directory}, such as {copy}, and the cluster cannot tell \
-                     which is current"
+                    "volume {name} has conflicting copies in {directory}, such as {copy}, and the cluster cannot \
+                     determine which is current"
                 ),
                 format!(
-                    "compare the files whose names begin with {}, also below the pool's mount point; give the one to \
-                     use that name, and move the others out of the directory",
+                    "compare the files whose names begin with {}, including any hidden under the pool's mount point; \
+                     rename the correct one to that name, and move the others out of the directory",
                     volume.id
                 ),
             ),
@@ -51,7 +51,7 @@ impl VolumeError {
             ),
             Self::InUse => (
                 format!("volume {name} cannot migrate to this node: {path} exists and is in use"),
-                "if both nodes use the same directory, create a pool of kind shared for it".into(),
+                "if both nodes use the same directory, create a shared pool for it".into(),
             ),
         };
         CodedError::new(ErrorCode::Disk, text).with_fix(fix)

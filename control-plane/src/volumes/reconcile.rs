@@ -108,7 +108,7 @@ impl Pass<'_> {
                 );
                 self.report(&name, reason);
             }
-            Location::Nowhere => self.report(&name, "no volume of this pool has this id".into()),
+            Location::Nowhere => self.report(&name, "no volume in this pool has this ID".into()),
         }
     }
 

@@ -128,10 +128,10 @@ fn a_start_that_takes_the_room_is_refused_with_what_lacks() {
     let (large, small) = (trio.guest("large", 10), trio.guest("small", 6));
     let refused = trio.refused(&trio.start(large, 2)).to_string();
     for told in [
-        "guest large is not started: too little room would be left for the loss of a node",
-        "if node a died, there would be no place for of-a, with 10240 MiB of memory and 1 vCPUs",
-        "guest of-a on node b, which comes closest: 10240 MiB of memory are needed, 6144 MiB are free",
-        "add a node, or give the guest less memory",
+        "cannot start VM large: not enough failover capacity (N+1) would remain",
+        "if node a failed, there would be no capacity to restart of-a (10240 MiB of memory, 1 vCPUs)",
+        "the closest fit for VM of-a is node b: insufficient memory (10240 MiB needed, 6144 MiB free)",
+        "add a node, or reduce the VM's memory",
         "--force",
         "--keep-room-for-node-loss off",
     ] {
@@ -186,8 +186,8 @@ fn a_guest_without_failover_takes_room_and_needs_none() {
 fn a_node_that_the_others_need_is_neither_cordoned_drained_nor_removed() {
     let mut trio = Trio::with([10, 10, 0]);
     let refused = trio.refused(&trio.cordon(2)).to_string();
-    assert!(refused.contains("node c is not cordoned"), "{refused}");
-    assert!(refused.contains("if node a died"), "{refused}");
+    assert!(refused.contains("cannot cordon node c"), "{refused}");
+    assert!(refused.contains("if node a failed"), "{refused}");
     trio.refused(&trio.drain(2));
     let refused = trio.refused(&trio.remove(2)).to_string();
     assert!(
@@ -270,7 +270,7 @@ fn a_guest_that_failed_is_not_enlarged_beyond_the_room() {
     trio.world.workload.report(guest, failed).unwrap();
     trio.accepted(&size(&trio, 6));
     let refused = trio.refused(&size(&trio, 8)).to_string();
-    assert!(refused.contains("guest of-c is not changed"), "{refused}");
+    assert!(refused.contains("cannot update VM of-c"), "{refused}");
     // A stopped guest takes no room; its start is checked.
     let stopped = trio.guest("stopped", 1);
     let mut template = trio.state().guest(stopped).unwrap().template.clone();

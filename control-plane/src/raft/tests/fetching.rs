@@ -60,7 +60,7 @@ async fn who_is_no_voter_is_down_or_knows_no_leader_is_an_error_and_nothing_chan
             .to_string()
     };
     let unknown = error(9).await;
-    assert!(unknown.contains("does not vote"), "{unknown}");
+    assert!(unknown.contains("is not a voter"), "{unknown}");
     hub.stop(2).await;
     let down = error(2).await;
     assert!(down.contains("it is down"), "{down}");

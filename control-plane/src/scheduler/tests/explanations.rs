@@ -78,14 +78,14 @@ fn a_node_with_everything_against_it_says_all_of_it() {
         against(&explanation, node),
         [
             "it is cordoned (new disks)",
-            "2048 MiB of memory are needed, 1024 MiB are free",
-            "9 vCPUs are needed, 4 are free",
+            "insufficient memory (2048 MiB needed, 1024 MiB free)",
+            "insufficient CPU (9 vCPUs needed, 4 free)",
             "its CPU is x86-64-v2, below x86-64-v4",
             "label disk is hdd, not ssd",
             "it has no label gpu=yes",
-            "it does not reach pool pool-0",
+            "it has no access to pool pool-0",
             "it does not have network net-0",
-            "rule apart wants nodes with zone=a",
+            "rule apart requires a node with zone=a",
         ]
     );
     let error = explanation.to_error().unwrap();
@@ -122,12 +122,12 @@ fn what_would_make_it_fit_is_the_smallest_change() {
     let explanation = world.explain_new(&new);
     assert_eq!(
         explanation.remedies,
-        ["free 4096 MiB on node a, or give the guest 16384 MiB"],
+        ["free 4096 MiB on node a, or reduce the VM's memory to 16384 MiB"],
         "the same would help on the other"
     );
     assert_eq!(
         explanation.to_error().unwrap().causes,
-        ["a, b: 20480 MiB of memory are needed, 16384 MiB are free"]
+        ["a, b: insufficient memory (20480 MiB needed, 16384 MiB free)"]
     );
     world.apply(Command::Node(NodeCommand::Cordon {
         node: a,
@@ -136,7 +136,7 @@ fn what_would_make_it_fit_is_the_smallest_change() {
     let explanation = world.explain_new(&new);
     assert_eq!(
         explanation.remedies,
-        ["free 4096 MiB on node b, or give the guest 16384 MiB"],
+        ["free 4096 MiB on node b, or reduce the VM's memory to 16384 MiB"],
         "one step rather than two"
     );
 }
@@ -259,7 +259,7 @@ fn a_node_without_kvm_takes_only_what_no_other_can_take() {
     assert_eq!(explanation.chosen, None);
     assert_eq!(
         against(&explanation, slow),
-        ["it has no KVM, and its software processor gives a guest 2 vCPUs, not 3"]
+        ["it has no KVM, and the emulator supports at most 2 vCPUs per VM (3 needed)"]
     );
 }
 
@@ -272,6 +272,6 @@ fn a_large_cluster_is_summed_up() {
     let mut new = world.new_guest("huge", &[]);
     new.template.memory_bytes = 20 << 30;
     let error = world.explain_new(&new).to_error().unwrap();
-    assert_eq!(error.message, "none of 12 nodes can take guest huge");
-    assert_eq!(error.causes, ["12 without enough free memory"]);
+    assert_eq!(error.message, "none of the 12 nodes can run VM huge");
+    assert_eq!(error.causes, ["12 with insufficient memory"]);
 }

@@ -29,12 +29,12 @@ fn guests_that_must_be_apart_are_and_the_last_one_is_told_who_is_in_its_way() {
     let texts = [against(&explanation, a), against(&explanation, b)].concat();
     assert_eq!(texts.len(), 2);
     assert!(
-        texts[0].contains("rule web-apart wants it apart from guest web-"),
+        texts[0].contains("rule web-apart keeps the VM apart from VM web-"),
         "{texts:?}"
     );
     let error = explanation.to_error().unwrap().to_string();
     assert!(
-        error.contains("make rule web-apart a preference"),
+        error.contains("change rule web-apart to preferred"),
         "{error}"
     );
     assert_eq!(world.start(new), None);
@@ -60,13 +60,13 @@ fn guests_that_must_not_share_a_rack_do_not() {
     let guest = world.start_on(new, a1);
     let new = world.new_guest("web-2", web);
     let explanation = world.explain_new(&new);
-    assert!(against(&explanation, a2)[0].contains("apart from guest web-1"));
+    assert!(against(&explanation, a2)[0].contains("apart from VM web-1"));
     assert!(against(&explanation, b1).is_empty() && against(&explanation, alone).is_empty());
     // The guest does not conflict with itself.
     assert!(against(&world.explain_move(guest), a2).is_empty());
     assert_eq!(
         against(&world.explain_move(guest), a1),
-        ["the guest is there already"]
+        ["the VM is already on this node"]
     );
 }
 
@@ -93,11 +93,11 @@ fn guests_that_must_be_together_follow_the_first_one() {
         .unwrap();
     assert_eq!(
         against(&explanation, other.node),
-        ["rule pair wants it in the same node as guests that are elsewhere"]
+        ["rule pair requires the same node as VMs that run elsewhere"]
     );
     assert_eq!(
         against(&explanation, first.unwrap()),
-        ["15360 MiB of memory are needed, 14336 MiB are free"]
+        ["insufficient memory (15360 MiB needed, 14336 MiB free)"]
     );
 }
 

@@ -39,7 +39,7 @@ fn names_that_are_no_names_are_refused() {
         let create = GuestCommand::Create(Box::new(new));
         let refusal = refused(&mut workload, Command::Guest(create));
         assert!(
-            refusal.to_string().starts_with("guest name must be"),
+            refusal.to_string().starts_with("VM name must be"),
             "{refusal}"
         );
         assert_eq!(refusal.code(), ErrorCode::RequestInvalid);
@@ -80,7 +80,7 @@ fn guests_that_cannot_be_are_refused_with_the_field() {
         ("MAC address", |new| {
             new.template.networks[0].mac = [0xff; 6];
         }),
-        ("name of a device", |new| {
+        ("device name", |new| {
             let again = new.template.networks[0].clone();
             new.template.networks.push(again);
         }),
@@ -128,7 +128,7 @@ fn a_wiped_node_under_its_old_name_is_told_what_to_do() {
     report.certificate = [0xaa; 32];
     let refusal = refused(&mut workload, join(report));
     assert!(
-        refusal.fix().unwrap().contains("remove it by force"),
+        refusal.fix().unwrap().contains("remove it with --force"),
         "{refusal}"
     );
 }
@@ -227,7 +227,8 @@ fn what_is_not_there_is_not_found() {
     };
     let refusal = refused(&mut workload, Command::Guest(stop));
     assert_eq!(refusal.code(), ErrorCode::NotFound);
-    assert_eq!(refusal.to_string(), format!("there is no guest {guest}"));
+    let object = godwit_proto::cluster::ObjectRef::Guest(guest);
+    assert_eq!(refusal.to_string(), format!("{object} not found"));
 }
 
 #[test]

@@ -107,12 +107,15 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
         })
     };
     let nameless = workload.apply(create(None)).unwrap_err();
-    assert!(nameless.to_string().contains("must be named"), "{nameless}");
+    assert!(
+        nameless.to_string().contains("must be specified"),
+        "{nameless}"
+    );
     let unreachable = workload.apply(create(Some(node))).unwrap_err();
     assert!(
         unreachable
             .to_string()
-            .contains("does not reach pool local")
+            .contains("has no access to pool local")
     );
     let known = workload.state.node(node).unwrap().clone();
     let mut report = workload.node(0);
@@ -137,7 +140,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
     };
     let refused = made(&mut workload, &new).unwrap_err();
     assert!(
-        refused.to_string().contains("on the disks of one node"),
+        refused.to_string().contains("local to one node"),
         "{refused}"
     );
     new.failover = FailoverPolicy::Never;
@@ -156,10 +159,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
     let refused = workload.apply(Command::Guest(start)).unwrap_err();
     assert!(matches!(refused, Refusal::DoesNotFit { .. }));
     let causes = refused.to_coded_error().causes.join("; ");
-    assert!(
-        causes.contains("volume root is on the disks of node"),
-        "{causes}"
-    );
+    assert!(causes.contains("volume root is local to node"), "{causes}");
     let mut second = workload.guest();
     second.template.volumes[0].volume = volume;
     second.failover = FailoverPolicy::Never;

@@ -271,7 +271,7 @@ impl Log {
         for number in files {
             if let Err(error) = self.files.remove(*number) {
                 let path = self.files.path(*number);
-                tracing::warn!(%error, path = %path.display(), "a file of the log is not removed");
+                tracing::warn!(%error, path = %path.display(), "cannot remove a log file");
             }
         }
     }

@@ -61,7 +61,7 @@ impl<'a> Replay<'a> {
             self.read(number)?;
         }
         if self.state.commit < self.known.reached {
-            return Err(damaged(self.files, last, "commits are missing in it"));
+            return Err(damaged(self.files, last, "commits are missing"));
         }
         let places = &mut self.state.places;
         if !places.places.is_empty() && places.start > self.after_purged {
@@ -81,13 +81,13 @@ impl<'a> Replay<'a> {
             .files
             .open(number)
             .map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => damaged("the file is gone"),
+                io::ErrorKind::NotFound => damaged("the file is missing"),
                 _ => failed(self.files, number)(error),
             })?;
         let length = file.bytes().map_err(failed(self.files, number))?;
         let is_last = number == self.known.last;
         if is_last && length != self.known.bytes {
-            return Err(damaged("the file is longer or shorter than it was made"));
+            return Err(damaged("the file size has changed since it was created"));
         }
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
         file.read(0, &mut bytes)
@@ -101,7 +101,7 @@ impl<'a> Replay<'a> {
         let (mut end, mut last) = (0, 0..0);
         while let Some(frame) = Frame::read(self.seed, self.state.commit + 1, &bytes[end..]) {
             if frame.head.written > self.known.written {
-                return Err(damaged("it is of a later time than the database"));
+                return Err(damaged("it is newer than the database"));
             }
             self.take(number, end as u64, &frame)?;
             last = end..end + frame.bytes();
@@ -111,7 +111,7 @@ impl<'a> Replay<'a> {
         if frame::used(rest) > 0
             && (!is_last || Frame::is_followed(self.seed, self.state.commit + 1, rest))
         {
-            return Err(damaged("a commit in it is not what was written"));
+            return Err(damaged("it contains a corrupt commit"));
         }
         if is_last {
             let mended = mend(&*file, end, rest, last.start, &bytes[last]);

@@ -253,7 +253,11 @@ async fn a_store_of_a_newer_build_says_so() {
     assert_eq!(record[0], Kind::RaftLogEntry.number().to_le_bytes()[0]);
     let error = opened_after(2, &[&record]).await.unwrap_err();
     assert!(
-        error.to_coded_error().fix.unwrap().contains("newer build"),
+        error
+            .to_coded_error()
+            .fix
+            .unwrap()
+            .contains("newer version"),
         "{error}"
     );
 }
