@@ -36,7 +36,7 @@ async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
         (r#"{"name": "web", "name": "db"}"#, "duplicate field `name`"),
         (r#"{"name": "web", "cpu": "486"}"#, "cpu"),
         (r#"{"vcpus": 2}"#, "missing field `name`"),
-        (r#"{"name": "Web"}"#, "guest name"),
+        (r#"{"name": "Web"}"#, "VM name"),
         (r#"{"name": "web", "vcpus": 0}"#, "vCPUs"),
         (r#"{"name": "web", "labels": {"a b": "c"}}"#, "labels"),
         (r#"{"name": "web"} x"#, "trailing"),

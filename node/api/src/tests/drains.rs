@@ -61,7 +61,7 @@ async fn a_drain_is_planned_begun_by_that_plan_and_undone() {
     assert_eq!(names(&plan["steps"], "target"), [goes("one"), goes("two")]);
     assert_eq!(
         plan["steps"][0]["reasons"],
-        json!(["the only node that can take it"])
+        json!(["the only eligible node"])
     );
     assert!(
         plan["steps"][0]["forecast"].is_null(),

@@ -196,7 +196,7 @@ async fn a_node_that_is_named_is_taken_or_says_why_not() {
         .await
         .refused(422, 63);
     assert!(
-        refused.error().contains("node b cannot take guest db"),
+        refused.error().contains("node b cannot run VM db"),
         "{}",
         refused.error()
     );
@@ -362,7 +362,7 @@ async fn where_a_guest_would_go_is_explained() {
     assert!(explained["chosen"].is_null());
     assert_eq!(
         explained["nodes"][1]["reasons"],
-        json!(["the guest is there already"])
+        json!(["the VM is already on this node"])
     );
     world
         .get("/v1/guests/nobody/explain")
@@ -381,7 +381,7 @@ async fn a_guest_that_gets_no_kvm_is_told_why() {
     assert_eq!(
         explained["nodes"][1]["reasons"],
         json!([
-            "the only node that can take it",
+            "the only eligible node",
             "it has no KVM, but the VM does not fit or has failed on every KVM node"
         ])
     );
@@ -448,11 +448,11 @@ async fn of_two_guests_with_one_address_the_later_is_told_of_the_other() {
     let told = [(one.ok(), "two"), (two.ok(), "one")];
     let warned = told.iter().filter(|(made, other)| {
         let warnings = made["warnings"].to_string();
-        warnings.contains(&format!("guest {other}")) && warnings.contains("52:54:00:aa:bb:cc")
+        warnings.contains(&format!("VM {other}")) && warnings.contains("52:54:00:aa:bb:cc")
     });
     assert!(warned.count() > 0, "{told:?}");
     let started = world.post("/v1/guests/one/start", json!({})).await.ok();
-    assert!(started["warnings"].to_string().contains("guest two"));
+    assert!(started["warnings"].to_string().contains("VM two"));
     let stopped = world
         .with_body("POST", "/v1/guests/one/stop", "", None)
         .await;

@@ -224,8 +224,8 @@ async fn a_volume_gets_the_content_of_an_image_and_at_least_its_size() {
         (json!({"image": "j"}), 404, 60, "image"),
         (json!({"pool": "moon"}), 404, 60, "pool"),
         (json!({"node": "a"}), 400, 65, "shared"),
-        (json!({"name": "same"}), 409, 61, "taken"),
-        (json!({"seed": {}}), 400, 65, "exclude"),
+        (json!({"name": "same"}), 409, 61, "already used"),
+        (json!({"seed": {}}), 400, 65, "mutually exclusive"),
     ] {
         let refused = world.post("/v1/volumes", volume("v", more)).await;
         let refused = refused.refused(status, code);

@@ -145,7 +145,10 @@ async fn rules_that_contradict_each_other_are_told_with_the_second() {
     assert_eq!(first.ok().get("warnings"), None);
     let second = world.post("/v1/rules", rule("near", "affinity")).await.ok();
     let warnings = second["warnings"].to_string();
-    assert!(warnings.contains("contradicts rule spread"), "{warnings}");
+    assert!(
+        warnings.contains("conflicts with rule spread"),
+        "{warnings}"
+    );
     assert_eq!(second["object"]["name"], "near", "it is made all the same");
 }
 

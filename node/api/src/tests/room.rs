@@ -26,7 +26,7 @@ async fn room_for_a_node_loss_is_kept_on_request_and_force_takes_it() {
         .report("web", godwit_proto::cluster::ObservedState::Running);
     let refused = world.post("/v1/guests", guest("db", "b")).await;
     let refused = refused.refused(422, 79).error();
-    assert!(refused.contains("if node a died"), "{refused}");
+    assert!(refused.contains("if node a failed"), "{refused}");
     world.get("/v1/guests/db").await.refused(404, 60);
     for (path, undo) in [("cordon", "uncordon"), ("drain", "uncordon")] {
         let node = if path == "drain" { "a" } else { "b" };

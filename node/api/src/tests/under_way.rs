@@ -146,7 +146,11 @@ async fn what_cannot_be_migrated_says_why() {
     let here = world
         .post("/v1/guests/web/migrate", json!({"target": "a"}))
         .await;
-    assert!(here.refused(422, 63).error().contains("there already"));
+    assert!(
+        here.refused(422, 63)
+            .error()
+            .contains("already on this node")
+    );
     let within = json!({"terms": {"mode": "local"}});
     let refused = world.post("/v1/guests/web/migrate", within).await;
     assert!(refused.refused(400, 65).error().contains("within a host"));
@@ -173,7 +177,11 @@ async fn what_cannot_be_migrated_says_why() {
         "{}",
         nowhere.error()
     );
-    assert!(nowhere.error().contains("a: the guest is there already"));
+    assert!(
+        nowhere
+            .error()
+            .contains("a: the VM is already on this node")
+    );
 }
 
 #[tokio::test]

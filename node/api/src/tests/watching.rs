@@ -99,7 +99,7 @@ async fn a_watch_says_where_it_begins_and_tells_what_happens() {
     );
     assert_eq!(
         (&event["message"], &event["actor"]),
-        (&json!("pool p was made"), &json!("internal"))
+        (&json!("created pool p"), &json!("internal"))
     );
 }
 
@@ -136,7 +136,7 @@ async fn a_watch_is_resumed_where_it_broke_off() {
             from = event["revision"].as_u64().unwrap();
         }
     }
-    let wanted = (0..12).map(|n| format!("pool p{}-{} was made", n / 3, n % 3));
+    let wanted = (0..12).map(|n| format!("created pool p{}-{}", n / 3, n % 3));
     assert_eq!(seen, wanted.collect::<Vec<_>>());
 }
 
@@ -195,7 +195,7 @@ async fn a_watcher_that_has_missed_too_much_or_is_of_another_cluster_is_told_so_
         json!({"type": "resync", "revision": now})
     );
     pool(&world, "p").await;
-    assert_eq!(watching.news().await["message"], "pool p was made");
+    assert_eq!(watching.news().await["message"], "created pool p");
 }
 
 #[tokio::test]
@@ -240,7 +240,7 @@ async fn the_last_events_are_listed() {
         .map(|e| e["message"].clone());
     assert_eq!(
         messages.collect::<Vec<_>>(),
-        ["pool q was made", "pool r was made"]
+        ["created pool q", "created pool r"]
     );
     for bad in [
         "limit=0",

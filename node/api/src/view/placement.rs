@@ -48,10 +48,10 @@ fn verdict(explanation: &Explanation, node: &NodeVerdict) -> api::Verdict {
                 (Behind::Failure, _) => "the VM previously failed on this node",
                 (Behind::Software, _) => "it has no KVM, and a KVM node is available",
                 (Behind::Preference, _) => "preferred rules favor another node",
-                (Behind::Strategy, Strategy::Pack) => "another node has less free capacity",
-                (Behind::Strategy, Strategy::Spread) => "another node has more free capacity",
+                (Behind::Strategy, Strategy::Pack) => "another node is more heavily allocated",
+                (Behind::Strategy, Strategy::Spread) => "another node is less allocated",
                 (Behind::Strategy, Strategy::Balanced) => {
-                    "another node has more free capacity, or would be used more evenly"
+                    "another node is less allocated, or has a better CPU and memory balance"
                 }
                 (Behind::Id, _) => "another node has the same score and a lower ID",
             };
