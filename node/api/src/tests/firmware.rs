@@ -74,7 +74,10 @@ async fn what_firmware_cannot_start_is_refused() {
     for (request, part) in [
         (json!({"boot": {"cmdline": "quiet"}}), "mutually exclusive"),
         (json!({"memory_bytes": 64 << 20}), "at least 128"),
-        (json!({"memory_bytes": (128 << 20) + 4096}), "whole MiB"),
+        (
+            json!({"memory_bytes": (128 << 20) + 4096}),
+            "multiple of 1 MiB",
+        ),
         (
             json!({"firmware": "OVMF.fd"}),
             "firmware must be an absolute path",
