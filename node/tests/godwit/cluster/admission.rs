@@ -70,7 +70,7 @@ fn without_a_majority_no_machine_is_admitted_and_its_token_stays_good() {
     let refused = cluster.join(new, &token);
     assert_eq!(refused.status.code(), Some(71), "{refused:?}");
     let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(said.contains("the token stays good"), "{said}");
+    assert!(said.contains("the token is still valid"), "{said}");
     cluster.start(1);
     let id = cluster.until("it is admitted", |cluster| {
         let joined = cluster.join(new, &token);

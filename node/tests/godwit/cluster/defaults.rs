@@ -70,7 +70,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
     // The disk of a guest is not the kernel of another, and the directory no second pool.
     let kernel = ["vm", "create", "sly", "--kernel", file.to_str().unwrap()];
     let refused = cluster.refused(1, &kernel, 65);
-    assert!(refused.contains("the node's own"), "{refused}");
+    assert!(refused.contains("is reserved for the node"), "{refused}");
     cluster.refused(0, &["pool", "create", "second"], 61);
 
     cluster.done(0, &["vm", "stop", "db", "--force"]);

@@ -133,15 +133,14 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
     let told = format!("3 of {} VMs are still running on node a", guests());
     assert!(drained.stderr.contains(&told), "{}", drained.stderr);
     let reasons = [
-        "it does not reach pool nvme",
-        "rule licensed wants nodes with licence=db",
+        "it has no access to pool nvme",
+        "rule licensed requires a node with licence=db",
         "exists and is in use",
     ];
     for (guest, reason) in STAYING.iter().zip(reasons) {
-        let told = drained
-            .stderr
-            .lines()
-            .any(|line| line.contains(&format!("{guest} stays: ")) && line.contains(reason));
+        let told = drained.stderr.lines().any(|line| {
+            line.contains(&format!("{guest} cannot migrate: ")) && line.contains(reason)
+        });
         assert!(told, "{guest}, {reason}: {}", drained.stderr);
     }
     let operation = cluster.done(2, &["node", "drain", "a", "--pause"])["object"].clone();

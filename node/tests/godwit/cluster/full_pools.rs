@@ -134,7 +134,7 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
             .filter(|found| found.contains("aborted"))
     });
     assert!(
-        aborted.contains("pool default has too little free space"),
+        aborted.contains("pool default has insufficient free space"),
         "{aborted}"
     );
     assert_eq!(cluster.runs_on(0, "big"), Some(0));
@@ -144,7 +144,7 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
 
     // A drain migrates what fits, and the rest when there is space.
     let refused = cluster.refused(0, &["node", "drain", "a"], 63);
-    assert!(refused.contains("too little free space"), "{refused}");
+    assert!(refused.contains("insufficient free space"), "{refused}");
     fs::remove_file(&filler).unwrap();
     cluster.done(0, &["node", "drain", "a", "--wait"]);
     assert_eq!(cluster.runs_on(0, "big"), Some(1));

@@ -133,7 +133,7 @@ fn a_leader_that_is_removed_has_another_one_lead() {
     cluster.remove(ask, other, &[]);
     let last = cluster.ask(ask, &["node", "remove", NAMES[ask]]);
     assert_eq!(last.code, Some(24), "{}", last.stderr);
-    assert!(last.stderr.contains("last one"), "{}", last.stderr);
+    assert!(last.stderr.contains("last node"), "{}", last.stderr);
 }
 
 /// A node's certificate in hands that do as they please.
@@ -202,10 +202,10 @@ fn the_time_of_what_happens_is_the_leaders(cluster: &Cluster, ask: usize) {
     stream.write_all(request.as_bytes()).unwrap();
     let mut events = String::new();
     stream.read_to_string(&mut events).unwrap();
-    assert!(events.contains("is cordoned"), "{events}");
+    assert!(events.contains("was cordoned"), "{events}");
     assert!(!events.contains("\"2200-"), "{events}");
     let log = cluster.log(ask);
-    assert_eq!(log.matches("the clock of a node is").count(), 1, "{log}");
+    assert_eq!(log.matches("another node's clock is").count(), 1, "{log}");
 }
 
 fn entry(command: NodeCommand) -> PeerRequest {
@@ -517,7 +517,7 @@ fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_w
     let refused = cluster.ask(last, &["cluster", "leave"]);
     assert_eq!(refused.code, Some(24), "{}", refused.stderr);
     assert!(
-        refused.stderr.contains("the last one"),
+        refused.stderr.contains("the last node"),
         "{}",
         refused.stderr
     );

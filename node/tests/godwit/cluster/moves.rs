@@ -189,7 +189,7 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
     let guest = cluster.done(0, &["vm", "show", "far"]);
     assert_eq!(guest["memory_from"]["name"], NAMES[at], "{guest:#}");
     let refused = cluster.refused(0, &["node", "remove", NAMES[at]], 66);
-    assert!(refused.contains("guest far"), "{refused}");
+    assert!(refused.contains("VM far"), "{refused}");
 
     cluster.done(0, &["node", "drain", NAMES[at], "--retain", "0"]);
     let guest = cluster.done(0, &["vm", "show", "far"]);

@@ -98,7 +98,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     cluster.done(0, &[&arguments[..], &published[..]].concat());
     let other = ["vm", "create", "other", "--no-start", "--net", card];
     let refused = cluster.refused(0, &other, 65);
-    assert!(refused.contains("is taken"), "{refused}");
+    assert!(refused.contains("is in use or out of range"), "{refused}");
     let first = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
     let guest = cluster.answered(0, &["vm", "show", "web"]).document;
     assert_eq!(guest["networks"][0]["address"], "10.86.0.2");
@@ -327,7 +327,7 @@ fn a_process_opens_no_tap_by_name_once_it_was_handed_taps() {
     };
     let refused = process.client().unwrap().create(&spec).unwrap_err();
     assert_eq!(refused.coded().code(), ErrorCode::Tap, "{refused}");
-    assert!(refused.to_string().contains("handed over"), "{refused}");
+    assert!(refused.to_string().contains("queues for tap"), "{refused}");
     // The process is as good as before for a guest that needs none.
     let spec = GuestSpec {
         nets: Vec::new(),
@@ -395,7 +395,10 @@ fn a_node_that_may_not_make_taps_has_no_network() {
     // As long as it takes a node that may.
     std::thread::sleep(Duration::from_secs(5));
     let refused = cluster.refused(0, &["vm", "create", "web", "--net", "lan"], 63);
-    for part in ["it does not have network lan", "allowed to make taps"] {
+    for part in [
+        "it does not have network lan",
+        "allow its daemon to create tap devices",
+    ] {
         assert!(refused.contains(part), "{refused}");
     }
     // Guests that need none run there.

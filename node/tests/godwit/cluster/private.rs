@@ -35,7 +35,7 @@ fn a_join_token_is_read_from_a_file_or_standard_input() {
     // None, and two.
     let none = join(&dir.join("three"), &["-"], Stdio::null());
     assert_eq!(none.status.code(), Some(2), "{none:?}");
-    assert!(String::from_utf8_lossy(&none.stderr).contains("no token in standard input"));
+    assert!(String::from_utf8_lossy(&none.stderr).contains("no token found in standard input"));
     for wrong in [&[][..], &[by_file[0], by_file[1], "-"]] {
         let refused = join(&dir.join("three"), wrong, Stdio::null());
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");

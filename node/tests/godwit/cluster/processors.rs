@@ -22,5 +22,5 @@ fn a_node_without_kvm_says_so_and_so_do_its_guests() {
     assert!(said.contains("below x86-64-v4"), "{said}");
     let wide = ["vm", "create", "wide", "--vcpus", "9"];
     let said = cluster.refused(0, &wide, 63);
-    assert!(said.contains("8 vCPUs, not 9"), "{said}");
+    assert!(said.contains("at most 8 vCPUs per VM (9 needed)"), "{said}");
 }

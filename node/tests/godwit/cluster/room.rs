@@ -50,8 +50,8 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
     let status = cluster.done(2, &["cluster", "status"]);
     assert_eq!(status["survival"]["survives_loss"], true, "{status:#}");
     let refused = cluster.refused(0, &["node", "drain", "c"], 79);
-    assert!(refused.contains("node c is not drained"), "{refused}");
-    assert!(refused.contains("vCPUs are needed"), "{refused}");
+    assert!(refused.contains("cannot drain node c"), "{refused}");
+    assert!(refused.contains("vCPUs needed"), "{refused}");
     let refused = cluster.refused(2, &["cluster", "leave"], 79);
     assert!(refused.contains("godwit node drain c --force"), "{refused}");
 
