@@ -97,7 +97,9 @@ fn passes(host: &Host, godwit: &Path, name: &str) -> StepResult {
         ),
         LIMIT,
     )?;
-    let ran = said.contains("1 passed") && !said.contains("software processor");
+    // The first is in the product's notice, the second in a test's reason for skipping.
+    let without_kvm = said.contains("the emulator") || said.contains("software processor");
+    let ran = said.contains("1 passed") && !without_kvm;
     ensure(ran, || format!("it did not run: {said}"))
 }
 
