@@ -134,8 +134,8 @@ fn a_node_is_made_only_at_an_address_that_others_can_use() {
         ("https://node1:7400", "write node1:7400"),
         ("2001:db8::1", "write [2001:db8::1]:7400"),
         (" node1:7400 ", "write node1:7400"),
-        ("0.0.0.0:7400", "nobody can be reached"),
-        ("node1:0", "nobody can be reached"),
+        ("0.0.0.0:7400", "is not a reachable address"),
+        ("node1:0", "is not a reachable address"),
     ] {
         let ended = init(&[&listen[..], &[advertise]].concat());
         refused(&ended, 2, &["--advertise", what]);
@@ -277,7 +277,7 @@ fn a_damaged_snapshot_is_refused_and_a_whole_one_is_not() {
     let at = flipped.iter().position(|&byte| byte != 0).unwrap();
     flipped[at] ^= 1;
     fs::write(&memory, flipped).unwrap();
-    refused(&restore(&["--eager"]), 17, &["damaged"]);
+    refused(&restore(&["--eager"]), 17, &["corrupt"]);
     fs::remove_file(&memory).unwrap();
     refused(&restore(&[]), 17, &["memory"]);
     refused(

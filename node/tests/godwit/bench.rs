@@ -39,7 +39,7 @@ fn test_guests_are_moved_as_often_as_asked_and_measured() {
     assert_eq!(table.code, Some(0), "{}", table.stderr);
     let mut lines = table.stdout.iter();
     assert!(
-        lines.any(|line| line.starts_with("blackout ")),
+        lines.any(|line| line.starts_with("downtime ")),
         "{table:#?}"
     );
     let ended = target.end();

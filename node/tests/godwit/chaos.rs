@@ -204,7 +204,11 @@ fn bad_input_is_rejected_before_anything_starts() {
         2,
         "cannot read missing",
     );
-    rejected(start(path, &["run", "--seed", "7@0"]), 2, "another version");
+    rejected(
+        start(path, &["run", "--seed", "7@0"]),
+        2,
+        "different generator version",
+    );
     rejected(start(path, &["run", "--faults", "meteor"]), 2, "power-cut");
     rejected(start(path, &["run", "--report", "r.pdf"]), 2, ".html");
     rejected(

@@ -208,10 +208,10 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     assert_eq!(daemon.ok(&["vm", "list", "--node", "a"]).lines().count(), 2);
     let shown = daemon.ok(&["vm", "show", "web"]);
     assert!(shown.contains("labels    tier=web\n"), "{shown}");
-    let uses = "uses      1.25 processors, 300 MiB of memory, writes 12 MiB/s of it\n";
+    let uses = "usage     1.25 CPUs, 300 MiB of memory, dirty rate 12 MiB/s\n";
     assert!(shown.contains(uses), "{shown}");
     let old_news = daemon.ok(&["vm", "show", "web", "--stale"]);
-    assert!(!old_news.contains("uses "), "{old_news}");
+    assert!(!old_news.contains("usage "), "{old_news}");
     let json = daemon.json(&["vm", "show", "web"]);
     assert_eq!(
         (&json["name"], &json["memory_bytes"]),
@@ -241,7 +241,7 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     daemon.ok(&["vm", "stop", "web", "--force"]);
     daemon.ok(&["vm", "delete", "web"]);
     let refused = daemon.fails(60, &["vm", "show", "web"]);
-    assert_eq!(refused.trim(), "error: there is no guest \"web\"");
+    assert_eq!(refused.trim(), "error: VM \"web\" not found");
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn a_guest_that_cannot_be_started_fails_its_command() {
     assert!(refused.contains("there is no kernel"), "{refused}");
     let refused = daemon.fails(63, &["vm", "create", "big", "--memory", "64G"]);
     assert!(
-        refused.contains("a, b: 65536 MiB of memory are needed"),
+        refused.contains("a, b: insufficient memory (65536 MiB needed"),
         "{refused}"
     );
     daemon.fails(65, &["vm", "create", "Web"]);
@@ -301,7 +301,7 @@ fn placement_is_explained_by_commands() {
         "{explained}"
     );
     assert!(
-        explained.contains("would help: uncordon node b"),
+        explained.contains("suggestion: uncordon node b"),
         "{explained}"
     );
     daemon.ok(&["node", "uncordon", "b"]);
@@ -369,7 +369,7 @@ fn a_node_is_emptied_and_removed_by_commands() {
     let shown = daemon.ok(&["node", "show", "a"]);
     assert!(shown.contains("placement    draining"), "{shown}");
     let refused = daemon.fails(66, &["node", "remove", "a"]);
-    assert!(refused.contains("guest web"), "{refused}");
+    assert!(refused.contains("VM web"), "{refused}");
     let done = daemon.ok(&["node", "drain", "b"]);
     assert_eq!(done.trim(), "node b is empty");
     daemon.ok(&["node", "remove", "b"]);
@@ -384,16 +384,13 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     for part in [
         "VM web is running on node b",
         "completed in 361.1 ms",
-        "blackout 6.25 ms",
+        "downtime 6.25 ms",
         "copying at 1.5 ms",
     ] {
         assert!(moved.contains(part), "{part}: {moved}");
     }
     let table = daemon.ok(&["migration", "list"]);
-    assert!(
-        table.contains("web-2  web    a     b   completed"),
-        "{table}"
-    );
+    assert!(table.contains("web-2  web  a     b   completed"), "{table}");
     let receipt = daemon.json(&["migration", "receipt", "web-2"]);
     assert_eq!(receipt["rounds_total"], 3);
     let back = daemon.json(&["vm", "migrate", "web", "--to", "a"]);
@@ -412,7 +409,7 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
         "{failed}"
     );
     let forecast = daemon.ok(&["vm", "forecast", "web"]);
-    assert!(forecast.contains("converges    yes"), "{forecast}");
+    assert!(forecast.contains("converges      yes"), "{forecast}");
     daemon.fails(60, &["migration", "receipt", "web-9"]);
 }
 
@@ -483,7 +480,7 @@ fn what_may_not_work_is_told_by_the_command_that_asks_for_it() {
         "{}",
         second.stderr
     );
-    assert!(second.stderr.contains("guest one"), "{}", second.stderr);
+    assert!(second.stderr.contains("VM one"), "{}", second.stderr);
 
     assert_eq!(daemon.run(&["vm", "list"]).stderr, "");
     daemon.fake.lose_kvm(1, "b");
@@ -512,7 +509,7 @@ fn without_a_majority_commands_say_so_and_read_old_news_when_asked() {
     assert_eq!(ran.code, 0);
     assert!(ran.stderr.contains("may be out of date"), "{}", ran.stderr);
     let status = daemon.ok(&["cluster", "status"]);
-    assert!(status.contains("majority    NOT reachable"), "{status}");
+    assert!(status.contains("quorum      NOT reachable"), "{status}");
     assert_eq!(daemon.json(&["cluster", "status"])["quorum"], false);
 }
 
@@ -548,13 +545,10 @@ fn events_are_told_as_they_happen() {
         &mut daemon.command(&["event", "watch", "--from", "0"]),
     );
     let joined = watching.line("1970-01-01T00:00:00.00");
-    assert!(joined.contains("pool shared was made"), "{joined}");
+    assert!(joined.contains("created pool shared"), "{joined}");
     daemon.ok(&["vm", "create", "web"]);
     loop {
-        if watching
-            .line("1970")
-            .contains("guest web is started on node a")
-        {
+        if watching.line("1970").contains("starting VM web on node a") {
             break;
         }
     }

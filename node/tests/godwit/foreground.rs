@@ -17,7 +17,7 @@ fn the_built_in_guest_beats_until_the_user_leaves() {
     guest.type_keys(b"\x01x");
     let ended = guest.end();
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert_eq!(ended.stderr, "godwit: guest stopped as asked\n");
+    assert_eq!(ended.stderr, "godwit: VM stopped on request\n");
     assert!(names(dir.path()).is_empty(), "the socket is gone");
 }
 
@@ -64,9 +64,9 @@ fn each_end_of_a_guest_has_its_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     for (end, code, said) in [
         ("end=poweroff", 0, "godwit: guest powered off"),
-        ("end=reset", 0, "godwit: guest reset itself"),
+        ("end=reset", 0, "godwit: guest requested a reset"),
         ("end=triple-fault", 20, "error: guest crashed: triple fault"),
-        ("end=kvm-error", 21, "error: guest cannot go on"),
+        ("end=kvm-error", 21, "error: VM failed on vCPU"),
     ] {
         let args = ["run", "--memory", "32M", "--no-reboot", "--cmdline", end];
         let ended = godwit(dir.path(), &args);

@@ -25,7 +25,11 @@ fn a_moved_guest_goes_on_and_finds_its_memory_right() {
         assert!(receipt["blackout"]["total_ms"].as_f64().unwrap() > 0.0);
         let left = source.end();
         assert_eq!(left.code, Some(0));
-        assert!(left.stderr.contains("runs elsewhere"), "{}", left.stderr);
+        assert!(
+            left.stderr.contains("VM migrated to the target"),
+            "{}",
+            left.stderr
+        );
 
         let first = target.line("heartbeat ");
         assert!(
@@ -154,7 +158,7 @@ fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
         failed.stderr
     );
     assert!(
-        failed.stderr.contains("in use by another guest"),
+        failed.stderr.contains("in use by another VM"),
         "{}",
         failed.stderr
     );

@@ -98,7 +98,7 @@ fn without_an_address_the_guest_goes_where_the_token_says() {
     let moved = godwit(dir, &args);
     assert_eq!(moved.code, Some(0), "{}", moved.stderr);
     for address in to {
-        let told = |line: &String| line.starts_with("over ") && line.ends_with(&address);
+        let told = |line: &String| line.starts_with("path ") && line.ends_with(&address);
         assert!(moved.stdout.iter().any(told), "{:?}", moved.stdout);
     }
     assert_eq!(source.end().code, Some(0));

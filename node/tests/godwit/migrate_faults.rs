@@ -451,14 +451,14 @@ impl Lane {
 
 /// Waits until it is read that the process injected the fault.
 fn await_struck(process: &Running, fault: &str) {
-    let struck = format!("a fault is injected {fault}");
+    let struck = format!("injecting a fault {fault}");
     let deadline = Instant::now() + PATIENCE;
     loop {
         let said = process.said();
         if said.contains(&struck) {
             return;
         }
-        let missed = said.contains(&format!("did not reach its step {fault}"));
+        let missed = said.contains(&format!("did not reach that step {fault}"));
         assert!(!missed && Instant::now() < deadline, "no {struck}: {said}");
         thread::sleep(Duration::from_millis(5));
     }
@@ -512,7 +512,7 @@ fn run(mut cases: Vec<Case>) {
                     while let Err(text) = lane.try_case(case) {
                         lane = Lane::default();
                         // What the target says may overtake what the source was about to do.
-                        let came = !text.contains("the migration did not reach its step");
+                        let came = !text.contains("the migration did not reach that step");
                         if came || tries == MAX_TRIES {
                             failures.lock().unwrap().insert(format!("{case:?}"), text);
                             break;

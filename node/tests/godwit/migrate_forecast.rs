@@ -182,7 +182,7 @@ fn a_forecast_by_a_table_says_the_same() {
     ];
     let told = godwit(dir, &[&words[..], &["--forecast=1"]].concat());
     assert_eq!(told.code, Some(0), "{}", told.stderr);
-    for title in ["ending ", "converges ", "total ", "blackout ", "link "] {
+    for title in ["result ", "converges ", "total ", "downtime ", "link "] {
         let mut lines = told.stdout.iter();
         assert!(lines.any(|line| line.starts_with(title)), "{told:#?}");
     }

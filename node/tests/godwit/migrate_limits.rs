@@ -243,7 +243,7 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
     let (target, to, token) = receive_by(dir, "token2", &["--overcommit"], limited());
     let moved = migrate(dir, "a.sock", &to, &token);
     assert_code(&moved, ErrorCode::LinkLost);
-    for told in ["peer is dead or unreachable", "the log of the target"] {
+    for told in ["peer is dead or unreachable", "the target's log"] {
         assert!(moved.stderr.contains(told), "{}", moved.stderr);
     }
     assert_eq!(target.end().code, None, "killed");

@@ -204,7 +204,7 @@ fn memory_that_is_not_kept_as_asked_is_told_to_who_asked() {
                 receipt["warnings"][0].as_str().unwrap().to_owned()
             }
         };
-        assert!(told.contains("memory is not kept"), "{told}");
+        assert!(told.contains("cannot retain guest memory"), "{told}");
         assert_eq!(source.end().code, Some(0));
         assert_healthy(&mut target);
     }

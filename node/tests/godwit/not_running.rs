@@ -57,7 +57,7 @@ fn an_address_that_the_machine_does_not_have_yet_is_waited_for_until_a_signal() 
     let deadline = Instant::now() + PATIENCE;
     while !ask(dir)
         .stderr
-        .contains("does not have the address 192.0.2.1")
+        .contains("address 192.0.2.1 is not configured on this host")
     {
         assert!(Instant::now() < deadline, "{}", daemon.said());
     }
@@ -65,7 +65,7 @@ fn an_address_that_the_machine_does_not_have_yet_is_waited_for_until_a_signal() 
     let ended = daemon.end();
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
     assert_eq!(
-        ended.stderr.matches("waiting for").count(),
+        ended.stderr.matches("waiting up to").count(),
         1,
         "{}",
         ended.stderr

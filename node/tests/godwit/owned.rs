@@ -280,7 +280,7 @@ fn a_target_takes_the_guest_that_its_node_describes_and_no_other() {
                 parting: Parting::Kept(error),
                 ..
             }) => {
-                assert!(error.to_string().contains("memory differ"), "{error}");
+                assert!(error.to_string().contains("mismatch in memory)"), "{error}");
                 Some(())
             }
             _ => None,
@@ -298,7 +298,9 @@ fn a_target_takes_the_guest_that_its_node_describes_and_no_other() {
     source.leave(MOVE, local).unwrap();
     until(&mut source, |source| {
         let kept = |parting: &Parting| match parting {
-            Parting::Kept(error) => error.to_string().contains("within a host"),
+            Parting::Kept(error) => error
+                .to_string()
+                .contains("local migration is not supported"),
             _ => false,
         };
         matches!(leaving(source), Some(Leaving::Ended { parting, .. }) if kept(&parting))

@@ -48,6 +48,6 @@ fn doctor_asks_a_daemon_that_runs_outside() {
     let ran = doctor.current_dir(dir).output().unwrap();
     // The daemon's limits cannot be read from there.
     let said = String::from_utf8_lossy(&ran.stdout);
-    assert!(said.contains("this shell may have"), "{ran:?}");
+    assert!(said.contains("this shell is limited to"), "{ran:?}");
     assert!(!String::from_utf8_lossy(&ran.stderr).contains("panicked"));
 }

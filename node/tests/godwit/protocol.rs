@@ -258,7 +258,10 @@ fn a_bounded_number_of_clients_is_served() {
     let mut clients: Vec<Client> = (0..16).map(|_| process.client().unwrap()).collect();
     let mut late = process.client().unwrap();
     let refusal = late.stats().unwrap_err();
-    assert!(refusal.to_string().contains("16 clients"), "{refusal}");
+    assert!(
+        refusal.to_string().contains("too many clients: 16 "),
+        "{refusal}"
+    );
     clients.pop();
     let deadline = std::time::Instant::now() + PATIENCE;
     while !matches!(
@@ -304,7 +307,7 @@ fn a_process_is_found_again_through_its_socket() {
     let Err(SpawnError::Ended { said, .. }) = second else {
         panic!("{second:?}");
     };
-    assert!(said.contains("another process listens"), "{said}");
+    assert!(said.contains("another process is listening"), "{said}");
     process.client().unwrap().stop().unwrap();
     assert_eq!(exit_code(process), Some(0));
 }

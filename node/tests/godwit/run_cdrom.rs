@@ -129,5 +129,5 @@ fn a_system_on_a_cd_is_seen_and_typed_at() {
     // The key with which its user leaves it, and it restarts the machine.
     viewer.press(ESCAPE);
     let end = guest.end();
-    assert!(end.stderr.contains("guest reset itself"), "{end:?}");
+    assert!(end.stderr.contains("guest requested a reset"), "{end:?}");
 }

@@ -100,7 +100,7 @@ fn an_image_that_cannot_run_is_refused_with_the_reason() {
             vec![at("empty.img"), "--snapshot-dir".into(), at("snaps")],
             "--keep FILE",
         ),
-        (vec![at("empty.img")], "cannot boot from the guest's disk"),
+        (vec![at("empty.img")], "cannot boot from the VM's disk"),
         (vec![at("cut.qcow2")], "cut.qcow2"),
         (
             vec![at("empty.img"), "--ssh-key".into(), at("key")],

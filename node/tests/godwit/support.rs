@@ -13,8 +13,8 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// The program under test.
 pub const GODWIT: &str = env!("CARGO_BIN_EXE_godwit");
 
-/// What users are told where guests have the software processor; there the other lines are looked at alone.
-pub const NOTICE: &str = "godwit: guests have the software processor";
+/// What users are told where VMs run in the emulator; there the other lines are looked at alone.
+pub const NOTICE: &str = "godwit: VMs run in the emulator";
 
 /// Says that a test is skipped, past the test runner's capture of output.
 pub fn say_skipped(why: &str) {

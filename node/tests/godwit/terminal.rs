@@ -59,7 +59,7 @@ fn the_terminal_is_raw_for_the_guest_and_as_before_afterwards() {
                 .intersects(LocalModes::ICANON | LocalModes::ISIG | LocalModes::ECHO)
         );
         assert!(raw.output_modes.contains(OutputModes::OPOST));
-        assert!(shown.contains("Ctrl-A x to leave"), "{shown}");
+        assert!(shown.contains("Ctrl-A x to exit"), "{shown}");
         match how {
             // Ctrl-C is the guest's.
             How::Keys => control.write_all(b"\x03\x01x").unwrap(),

@@ -49,7 +49,7 @@ fn a_local_port_leads_each_connection_to_the_guest() {
     let mut command = daemon.command(&["vm", "forward", "web", "0:22"]);
     let forward = Running::spawn(daemon.dir.path(), &mut command);
     let line = said(&forward, "to port 22 of VM web");
-    let address = line.split(' ').nth(1).unwrap();
+    let address = line.split(' ').nth(2).unwrap();
     assert!(address.starts_with("127.0.0.1:"), "{line}");
     // Two at a time, and one after another.
     let mut connections: Vec<_> = (0..2)
@@ -70,7 +70,7 @@ fn a_local_port_leads_each_connection_to_the_guest() {
     let mut command = daemon.command(&["vm", "forward", "web", "0:80"]);
     let forward = Running::spawn(daemon.dir.path(), &mut command);
     let line = said(&forward, "to port 80 of VM web");
-    let mut refused = TcpStream::connect(line.split(' ').nth(1).unwrap()).unwrap();
+    let mut refused = TcpStream::connect(line.split(' ').nth(2).unwrap()).unwrap();
     assert_eq!(refused.read(&mut [0]).unwrap_or(0), 0);
     said(&forward, "a connection was closed: ");
     daemon.fails(60, &["vm", "forward", "nobody", "0:80"]);

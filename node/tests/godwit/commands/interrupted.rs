@@ -94,7 +94,7 @@ fn a_move_is_tried_without_moving_the_guest() {
         plan.starts_with("VM web would be placed on node b\n"),
         "{plan}"
     );
-    assert!(plan.contains("converges    yes"), "{plan}");
+    assert!(plan.contains("converges      yes"), "{plan}");
     let plan = daemon.json(&["vm", "migrate", "web", "--dry-run", "--to", "b"]);
     assert_eq!(plan["forecast"]["converges"], true);
     assert_eq!(plan["explanation"]["chosen"]["name"], "b");

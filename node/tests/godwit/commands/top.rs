@@ -31,7 +31,7 @@ fn what_is_used_is_a_table_or_a_document_without_a_terminal() {
         "web|b|1.25|1|300 MiB|512 MiB|4 MiB/s|512 KiB/s"
     );
     assert!(!tables.contains("off"), "{tables}");
-    assert!(!daemon.ok(&["top", "--guests"]).contains("NODE   STATE"));
+    assert!(!daemon.ok(&["top", "--guests"]).contains("NODE  STATE"));
     let found = daemon.json(&["top", "--nodes", "--sort", "name"]);
     assert!(found["guests"].is_null());
     assert_eq!(
