@@ -22,6 +22,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use super::decide::{Look, gone, process_gone};
 use super::{Action, Doing, End, Found, Sending, Stage};
 use crate::ownership::Origin;
+use crate::state::truncate_error;
 
 impl Look<'_> {
     pub(super) fn source(&mut self, desired: &DesiredGuest, moving: &Move, process: &Found) {
@@ -242,7 +243,7 @@ impl Look<'_> {
         self.propose(Command::Migration(MigrationCommand::Abort {
             migration: moving.migration,
             cause,
-            error,
+            error: truncate_error(error),
         }));
     }
 }

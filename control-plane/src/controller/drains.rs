@@ -16,7 +16,7 @@ use super::Controller;
 use super::in_flight::Subject;
 use crate::plan::{self, Plan, Step};
 use crate::scheduler::{Space, has_local_volumes};
-use crate::state::State;
+use crate::state::{State, truncate_error};
 
 /// The wait before another migration of a guest whose migration failed. It doubles with each
 /// failure.
@@ -269,13 +269,11 @@ fn told(failures: &Failures<'_>) -> CodedError {
         1 => "once".into(),
         count => format!("{count} times"),
     };
-    let message = format!(
+    error.message = format!(
         "migration failed {times} and will be retried: {}",
         error.message
     );
-    let end = message.floor_char_boundary(limits::MAX_TEXT_BYTES);
-    error.message = message[..end].into();
-    error
+    truncate_error(error)
 }
 
 /// An id that is the same for the same attempt: if a deposed leader proposed the migration as well,

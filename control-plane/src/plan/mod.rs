@@ -22,7 +22,7 @@ use godwit_proto::id::{GuestId, MigrationId, NodeId, Revision};
 use crate::scheduler::{
     Demand, Inventory, Purpose, Rejection, Scheduler, Space, check, explain, local_volumes,
 };
-use crate::state::State;
+use crate::state::{State, truncate_error};
 
 pub use drain::{Round, drain, drain_round};
 pub use evacuation::{Evacuated, Evacuation, evacuate};
@@ -180,7 +180,7 @@ impl<'a> Draft<'a> {
         match explanation.to_error() {
             Some(error) => self.plan.blocked.push(Blocker {
                 guest: guest.id,
-                error,
+                error: truncate_error(error),
             }),
             None => self.plan.waiting += 1,
         }

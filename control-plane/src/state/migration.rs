@@ -401,15 +401,27 @@ impl State {
     }
 }
 
+const MAX_ERROR_CAUSES: usize = 16;
+
 /// Checks an error that was reported by a node. It is shown to users, so its size must be bounded.
 pub(super) fn check_error(error: &CodedError) -> Result<(), Refusal> {
     let max = limits::MAX_TEXT_BYTES;
     check::longest("error message", &error.message, max)?;
-    if error.causes.len() > 16 {
+    if error.causes.len() > MAX_ERROR_CAUSES {
         return Err(Refusal::invalid("error", "has too many causes"));
     }
     let texts = error.causes.iter().chain(&error.fix);
     texts
         .into_iter()
         .try_for_each(|text| check::longest("error", text, max))
+}
+
+/// Truncates an error so that [`check_error`] accepts it. A rejected command would be proposed again without end.
+pub(crate) fn truncate_error(mut error: CodedError) -> CodedError {
+    error.causes.truncate(MAX_ERROR_CAUSES);
+    let texts = error.causes.iter_mut().chain(&mut error.fix);
+    for text in texts.chain([&mut error.message]) {
+        text.truncate(text.floor_char_boundary(limits::MAX_TEXT_BYTES));
+    }
+    error
 }

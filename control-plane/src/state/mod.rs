@@ -60,6 +60,7 @@ pub use admission::TIME_TO_JOIN;
 pub use guest::check_new_guest;
 pub use image::check_image_name;
 pub use journal::Watch;
+pub(crate) use migration::truncate_error;
 pub use node::check_identity;
 pub(crate) use ownership::as_restarted;
 pub use refusal::{JOIN_ANEW, Refusal};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
     AbortCause, ClusterCommand, Command, Migration, MigrationCommand, NodeCommand, ObservedState,
-    OperationState, Owner, RunIntent, Scheduling,
+    OperationState, Owner, RunIntent, Scheduling, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId};
@@ -102,6 +102,25 @@ fn a_drain_does_not_stop_at_the_first_failure() {
         let reason = error.contains("times") && error.contains("its disk is not there");
         assert!(reason, "{error}");
     }
+}
+
+#[test]
+fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
+    let mut world = World::new(3, 3);
+    let node = world.owner(world.guests()[0]);
+    for other in world.nodes().into_iter().filter(|other| *other != node) {
+        world.apply(Command::Node(NodeCommand::Cordon {
+            node: other,
+            reason: "é".repeat(limits::MAX_TEXT_BYTES / 2),
+        }));
+    }
+    let operation = OPERATION;
+    world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+    world.pass(8, &[]);
+    let state = &world.workload.state;
+    let blockers = &state.operation(OPERATION).unwrap().blockers;
+    assert_eq!(blockers.len(), state.guests_on(node).count());
+    assert!(blockers[0].error.causes.concat().contains("éé"));
 }
 
 #[test]
