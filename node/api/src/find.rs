@@ -57,11 +57,11 @@ find!(
     rule: PlacementRule, "placement rule", rule, State::rule_named
 );
 find!(
-    /// A migration; the latest if several have the name. Otherwise the latest migration of the VM with that name.
+    /// A migration; the latest if several have the name. Otherwise the latest migration of the VM with that name or ID.
     migration: Migration, "migration", migration, |state: &'a State, name: &str| {
         let named = state.migrations().filter(|m| m.meta.name == name);
         named.max_by_key(|m| m.meta.created).or_else(|| {
-            let guest = state.guest_named(name)?.id;
+            let guest = guest(state, name).ok()?.id;
             let of_guest = state.migrations().filter(|m| m.guest == guest);
             of_guest.max_by_key(|m| m.successor)
         })
@@ -93,7 +93,7 @@ pub(super) fn events_about(
     let id = match name.split_once('/') {
         // A deleted object has no name, but may have events.
         None => name.to_owned(),
-        Some(("guest", name)) => guest(state, name)?.id.to_string(),
+        Some(("guest" | "vm", name)) => guest(state, name)?.id.to_string(),
         Some(("node", name)) => node(state, name)?.id.to_string(),
         Some(("pool", name)) => pool(state, name)?.id.to_string(),
         Some(("volume", name)) => volume(state, name)?.id.to_string(),

@@ -197,7 +197,10 @@ fn of_migrations(routes: Routes) -> Routes {
         .get(
             "/v1/migrations/{migration}",
             migrations::show,
-            shows::<Migration>("showMigration", "Shows a migration."),
+            shows::<Migration>("showMigration", "Shows a migration.").note(
+                "In every migration path, the name or ID of a VM selects that VM's latest migration. A migration's own \
+                 name (`VM-EPOCH`) takes precedence over a VM's name.",
+            ),
         )
         .get(
             "/v1/migrations/{migration}/progress",

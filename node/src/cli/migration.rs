@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use godwit_proto::api::Migration;
+use godwit_proto::api::{Guest, Migration};
 use godwit_proto::codes::CodedError;
 use hyper::Method;
 use serde_json::Value;
 
-use super::client::segment;
+use super::client::{read, segment};
 use super::find::{Kind, Purpose};
 use super::receipt::receipt;
 use super::session::{Reach, Session};
@@ -43,16 +43,34 @@ struct Name {
     /// Migration name or ID; otherwise a VM name, which stands for that VM's latest migration
     #[arg(value_name = "MIGRATION")]
     name: String,
+    /// Always treat MIGRATION as a VM, even if a migration has the same name
+    #[arg(long)]
+    vm: bool,
 }
 
 impl Name {
-    fn find(&self, session: &mut Session, purpose: Purpose) -> Result<Self, CodedError> {
-        let name = session.find(Kind::Migration, &self.name, purpose)?;
-        Ok(Self { name })
-    }
-
-    fn path(&self, rest: &str) -> String {
-        format!("/v1/migrations/{}{rest}", segment(&self.name))
+    /// The migration's path in the API.
+    fn path(&self, session: &mut Session, purpose: Purpose) -> Result<String, CodedError> {
+        if self.vm {
+            let vm = session.find(Kind::Guest, &self.name, purpose)?;
+            let vm: Guest = session.fetch(&format!("/v1/guests/{}", segment(&vm)))?;
+            return Ok(format!("/v1/migrations/{}", vm.id));
+        }
+        let name = segment(&session.find(Kind::Migration, &self.name, purpose)?);
+        let path = format!("/v1/migrations/{name}");
+        // Migrations are named `VM-EPOCH`, so `web-2` can be both a VM and a migration of `web`. The migration takes
+        // precedence, because scripts rely on that.
+        let mut local = |path: &str| session.client.get(&format!("{path}?stale=true")).ok();
+        if let Some(vm) = local(&format!("/v1/guests/{name}"))
+            && let Some(migration) = local(&path)
+            && migration["guest"]["id"] != vm["id"]
+        {
+            let other = migration["guest"]["name"].as_str().unwrap_or_default();
+            session.output.say(&format!(
+                "warning: {name} is a migration of VM {other}; for the latest migration of VM {name}, add --vm"
+            ));
+        }
+        Ok(path)
     }
 }
 
@@ -61,20 +79,23 @@ impl MigrationArgs {
         self.reach.run(|session| match &self.command {
             Command::List => list(session),
             Command::Watch(migration) => {
-                let migration = migration.find(session, Purpose::Use)?;
-                let found: Migration = session.fetch(&migration.path(""))?;
+                let path = migration.path(session, Purpose::Use)?;
+                let found: Migration = session.fetch(&path)?;
                 follow(session, &found.id)
             }
             Command::Cancel(migration) => {
-                let migration = migration.find(session, Purpose::End)?;
-                let path = migration.path("/cancel");
+                let path = migration.path(session, Purpose::End)? + "/cancel";
                 let told: Value = session.client.change::<()>(&Method::POST, &path, None)?;
-                let line = format!("requested cancellation of migration {}", migration.name);
+                let Migration { name, guest, .. } = read(told.clone())?;
+                let line = format!(
+                    "requested cancellation of migration {name} of VM {}",
+                    guest.name
+                );
                 session.done(&told, &line)
             }
             Command::Receipt(migration) => {
-                let migration = migration.find(session, Purpose::Use)?;
-                session.show(&migration.path("/receipt"), receipt)
+                let path = migration.path(session, Purpose::Use)? + "/receipt";
+                session.show(&path, receipt)
             }
         })
     }

@@ -29,3 +29,22 @@ fn a_memory_size_without_a_unit_is_rejected_with_the_unit_that_was_assumed() {
     let error = Daemon::start().fails(65, &["vm", "create", "web", "--memory", "2048"]);
     assert!(error.contains("without a unit is in bytes"), "{error}");
 }
+
+#[test]
+fn a_vm_with_the_name_of_another_vms_migration_is_selected_with_an_option() {
+    let daemon = Daemon::start();
+    daemon.ok(&["vm", "create", "web", "--node", "a"]);
+    daemon.ok(&["vm", "migrate", "web"]);
+    let migrations = daemon.json(&["migration", "list"]);
+    let name = migrations["items"][0]["name"].as_str().unwrap();
+    daemon.ok(&["vm", "create", name, "--node", "a"]);
+    daemon.ok(&["vm", "migrate", name]);
+
+    let output = daemon.command(&["migration", "watch", name]).output();
+    let output = output.unwrap();
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(warning.contains("is a migration of VM web;"), "{warning}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("VM web is running"));
+    let text = daemon.ok(&["migration", "watch", "--vm", name]);
+    assert!(text.contains(&format!("VM {name} is running")), "{text}");
+}
