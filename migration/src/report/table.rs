@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Outcome, Receipt, RoundReport};
+use super::{Outcome, Phase, Receipt, RoundReport};
+use crate::policy::Reason;
 
 /// The most rounds shown: the first and the last ones.
 const SHOWN_ROUNDS: usize = 8;
@@ -33,7 +34,7 @@ impl fmt::Display for Receipt {
         if let Some(blackout) = &self.blackout {
             writeln!(
                 f,
-                "downtime   {}: pause {}, last pages {}, state {}, wire {}, resume {}",
+                "downtime   {}: pause {}, last pages {}, state {}, network {}, resume {}",
                 Ms(blackout.total),
                 Ms(blackout.pause),
                 Ms(blackout.last_pages),
@@ -42,7 +43,11 @@ impl fmt::Display for Receipt {
                 Ms(blackout.resume),
             )?;
             if let Some(outside) = blackout.outside {
-                writeln!(f, "network    {} until the VM's first packet", Ms(outside))?;
+                writeln!(
+                    f,
+                    "           {} until the first network frame",
+                    Ms(outside)
+                )?;
             }
         }
         writeln!(
@@ -75,7 +80,12 @@ impl fmt::Display for Receipt {
             )?;
         }
         for time in &self.phases {
-            writeln!(f, "phase      {:>12}  {:?}", Ms(time.began), time.phase)?;
+            writeln!(
+                f,
+                "phase      {:>12}  {}",
+                Ms(time.began),
+                phase(time.phase)
+            )?;
         }
         self.write_rounds(f)
     }
@@ -105,10 +115,36 @@ impl Receipt {
     }
 }
 
+const fn phase(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Preparing => "preparing the target",
+        Phase::Copying => "pre-copy",
+        Phase::Forecasting => "forecast",
+        Phase::OpeningWindow => "announcing the handover",
+        Phase::Switching => "VM paused",
+        Phase::HandedOver => "handed over",
+        Phase::PostCopy => "post-copy",
+        Phase::Recovering => "reconnecting",
+        Phase::Unwinding => "resuming on the source",
+        Phase::Finished => "finished",
+    }
+}
+
+const fn decision(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Converging => "converging",
+        Reason::WorthAnotherRound => "another round reduces downtime",
+        Reason::AtMinimum => "downtime is minimal",
+        Reason::Stalled => "not converging",
+        Reason::Throttled => "throttling",
+        Reason::ThrottledToTheLimit => "maximum throttle reached",
+        Reason::CannotConverge => "switching to post-copy",
+        Reason::TimeUp => "timed out",
+    }
+}
+
 fn write_round(f: &mut fmt::Formatter<'_>, round: &RoundReport) -> fmt::Result {
-    let then = round
-        .reason
-        .map_or_else(|| "last".into(), |reason| format!("{reason:?}"));
+    let then = round.reason.map_or("last round", decision);
     writeln!(
         f,
         "{:>5} {:>12} {:>10} {:>11} {:>10} {:>10}/s {:>6} % {:>12}  {then}",
