@@ -7,7 +7,7 @@ use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_proto::codes::ErrorCode;
 
 use crate::moving::{CHECK, assert_healthy, receive, report, run, with_disk};
-use crate::support::{Ended, field, godwit};
+use crate::support::{Ended, field, godwit, say_skipped};
 
 fn migrate_locally(dir: &Path, socket: &str, to: &str, token: &str) -> Ended {
     let mode = ["migrate", "--mode", "local", "--json"];
@@ -117,7 +117,7 @@ fn a_tap_goes_along_and_carries_what_was_sent_meanwhile() {
         String::from_utf8_lossy(&run.stderr),
     );
     if stderr.contains("unshare failed") || stderr.contains("ip: command not found") {
-        println!("SKIPPED: no network namespaces, or no `ip` here: {stderr}");
+        say_skipped(&format!("no network namespaces, or no `ip` here: {stderr}"));
         return;
     }
     assert!(run.status.success(), "{stdout}{stderr}");

@@ -78,6 +78,7 @@ fn group_name(name: &str) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::io::Write;
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Child, Command, Stdio};
     use std::thread;
@@ -133,7 +134,13 @@ mod tests {
     fn open() -> Option<ControlGroups> {
         let opened = ControlGroups::open();
         opened
-            .inspect_err(|error| eprintln!("SKIPPED: no control groups here: {error}"))
+            .inspect_err(|error| {
+                writeln!(
+                    std::io::stderr(),
+                    "SKIPPED: cgroups are unavailable: {error}"
+                )
+                .unwrap()
+            })
             .ok()
     }
 

@@ -51,8 +51,8 @@ impl Cluster {
 fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
     let probe = tempfile::tempfile().unwrap();
     if probe.set_len(DISK_BYTES).is_err() || seek(&probe, SeekFrom::Data(0)).is_ok() {
-        return eprintln!(
-            "SKIPPED: the temporary directory does not support sparse files of 8 TiB"
+        return crate::support::say_skipped(
+            "the temporary directory does not support sparse files of 8 TiB",
         );
     }
     let cluster = Cluster::of(2);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::env;
 use std::fs;
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
@@ -167,7 +168,7 @@ pub(crate) fn run(tool: &str, arguments: &[&str]) -> Option<String> {
         .output()
         .unwrap();
     if output.status.code() == Some(127) {
-        eprintln!("skipped: {tool} is not installed");
+        writeln!(std::io::stderr(), "SKIPPED: {tool} is not installed").unwrap();
         return None;
     }
     let error = String::from_utf8_lossy(&output.stderr);
