@@ -52,9 +52,9 @@ if [[ -n $is_static ]]; then
 
 ==== GNU C Library $(ldd --version | sed -n '1s/.* //p')
 
-The program contains this library, under the GNU Lesser General Public License, version 2.1 or later. Its source is at
-https://ftp.gnu.org/gnu/glibc/. In Godwit's source, \`deploy/archive/build.sh\` links the program with the C library of
-the machine that it runs on.
+The binary contains this library, under the GNU Lesser General Public License, version 2.1 or later. Its source is at
+https://ftp.gnu.org/gnu/glibc/. In Godwit's source, \`deploy/archive/build.sh\` links the binary with the C library of
+the build machine.
 
 END
 fi

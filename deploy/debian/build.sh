@@ -2,7 +2,7 @@
 # Makes target/debian/godwit_VERSION_amd64.deb from a built program, and prints its path. The same program and commit give
 # the same bytes.
 #   deploy/debian/build.sh [PROGRAM [VERSION]]
-# PROGRAM is target/release/godwit unless given, VERSION that of Cargo.toml.
+# PROGRAM is target/release/godwit unless given, VERSION that of Cargo.toml. DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
 umask 022
 export LC_ALL=C TZ=UTC
@@ -14,6 +14,7 @@ cd "$(dirname "$0")/../.."
 need dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev strip:binutils
 version=${2:-$(workspace_version)}
 dpkg --validate-version "$version" || fail "$version is not a valid package version"
+maintainer=${DEBFULLNAME:-The Godwit authors}
 
 mkdir -p target/debian
 work=$(mktemp -d target/debian/build.XXXXXX)
@@ -33,9 +34,9 @@ deploy/notices.sh >"$doc/libraries"
 cat >"$doc/changelog" <<END
 godwit ($version) unstable; urgency=medium
 
-  * Release $version. The commits of the repository say what has changed.
+  * Release $version. See the repository's commit log for the changes.
 
- -- $(sed -n 's/^Maintainer: //p' deploy/debian/control)  $(date -R -d "@$SOURCE_DATE_EPOCH")
+ -- $maintainer <${DEBEMAIL:-}>  $(date -R -d "@$SOURCE_DATE_EPOCH")
 END
 gzip -9n "$doc"/{changelog,libraries}
 
@@ -44,8 +45,8 @@ mkdir "$work/debian"
 touch "$work/debian/control"
 depends=$(cd "$work" && dpkg-shlibdeps -O root/usr/bin/godwit)
 size=$(du -sk --apparent-size "$root/usr" | cut -f 1)
-sed "s/@VERSION@/$version/; s/@INSTALLED_SIZE@/$size/; s/@DEPENDS@/${depends#*=}/" deploy/debian/control \
-    >"$root/DEBIAN/control"
+control=$(sed "s/@VERSION@/$version/; s/@INSTALLED_SIZE@/$size/; s/@DEPENDS@/${depends#*=}/" deploy/debian/control)
+printf '%s\n' "${control/@MAINTAINER@/"$maintainer${DEBEMAIL:+ <$DEBEMAIL>}"}" >"$root/DEBIAN/control"
 install -m 755 deploy/debian/{postinst,prerm,postrm} "$root/DEBIAN"
 (cd "$root" && find usr -type f -print0 | sort -z | xargs -0 md5sum) >"$root/DEBIAN/md5sums"
 

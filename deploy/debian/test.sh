@@ -32,7 +32,8 @@ export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
 # Versions that no package has.
 package() {
     local made
-    made=$(timeout 60 deploy/debian/build.sh "$program" "$1")
+    # lintian requires an address.
+    made=$(DEBEMAIL=test@example.invalid timeout 60 deploy/debian/build.sh "$program" "$1")
     mv "$made" "$work/$2"
 }
 package 0.0.1~test old.deb
