@@ -100,7 +100,7 @@ fn parse<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<T, ApiError> {
     // rely on the order of fields.
     let sent: Value = serde_json::from_str(&text).unwrap_or_default();
     let meant = serde_json::to_value(&value).unwrap_or_default();
-    match array_for_object("the document", &sent, &meant) {
+    match array_for_object("the body", &sent, &meant) {
         None => Ok(value),
         Some(path) => Err(invalid_body(&format!(
             "{path} is an array, but must be an object"

@@ -46,7 +46,7 @@ pub struct NodeConfig {
     /// The allowed paths for pools, kernels and initrds. If absent, the default paths are allowed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest_files: Option<Vec<PathBuf>>,
-    /// What happens to the node's VMs when the host shuts down. Released versions reject this field.
+    /// What happens to the node's VMs when the host shuts down. Versions `249b1025` and `0126b1b` reject this field.
     #[serde(default, skip_serializing_if = "host_shutdown::Settings::is_default")]
     pub host_shutdown: host_shutdown::Settings,
     /// The cluster to create. Only set on its first node.
@@ -490,7 +490,7 @@ mod tests {
             assert_eq!(told(Some(advertise), "0.0.0.0:7400"), Ok(()));
         }
         let error = told(Some("node1"), "192.0.2.7:7400").unwrap_err();
-        let parts = ["config.json: advertise: ", "write node1:7400"];
+        let parts = ["config.json: advertise: ", "use node1:7400"];
         assert!(parts.iter().all(|part| error.contains(part)), "{error}");
         let error = told(None, "0.0.0.0:7400").unwrap_err();
         assert!(error.contains("config.json: listen: "), "{error}");

@@ -116,8 +116,8 @@ fn details(state: &State, me: NodeId, guest: &Guest, stalled: &Stalled) -> Optio
         Stalled::Pages(migration) => {
             let source = state.node(state.migration(*migration)?.source)?;
             let restart = match guest.failover {
-                FailoverPolicy::Never => "is removed or comes back without them",
-                FailoverPolicy::Restart { .. } => "is lost or comes back without them",
+                FailoverPolicy::Never => "is removed or returns without the pages",
+                FailoverPolicy::Restart { .. } => "is lost or returns without the pages",
             };
             format!(
                 "post-copy source node {} is not sending the missing pages; the VM resumes when they arrive, and \

@@ -75,7 +75,7 @@ pub(crate) async fn check_host(request: Request, next: Next) -> Response {
     }
     let text = "this server only accepts requests for 127.0.0.1 and localhost";
     let error = CodedError::new(ErrorCode::RequestInvalid, text)
-        .with_fix("open the URL printed by `godwit ui`");
+        .with_fix("open the link printed by `godwit ui`");
     ApiError::with_status(StatusCode::MISDIRECTED_REQUEST, error).into_response()
 }
 
@@ -122,8 +122,8 @@ fn of_websocket(headers: &HeaderMap) -> Option<&str> {
 }
 
 fn refused() -> ApiError {
-    let text = "this browser is not signed in, or the sign-in URL has already been used";
+    let text = "this browser is not logged in, or the login link has already been used";
     let error = CodedError::new(ErrorCode::TokenInvalid, text)
-        .with_fix("run `godwit ui` again and open the URL it prints");
+        .with_fix("run `godwit ui` again and open the link it prints");
     ApiError::with_status(StatusCode::UNAUTHORIZED, error)
 }

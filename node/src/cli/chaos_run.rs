@@ -172,8 +172,8 @@ impl Run {
         if self.socket.is_none()
             && std::env::var_os("GODWIT_API").is_some_and(|api| !api.is_empty())
         {
-            let error = CodedError::new(ErrorCode::Usage, "--cluster cannot use GODWIT_API");
-            return Err(error.with_fix("run it on a node, with --socket or without that variable"));
+            let error = CodedError::new(ErrorCode::Usage, "--cluster does not support GODWIT_API");
+            return Err(error.with_fix("run it on a node, and unset GODWIT_API or use --socket"));
         }
         let planned = cluster::Planned::new(cluster::Options {
             socket: self.socket.clone().unwrap_or_else(default_socket),
@@ -263,7 +263,7 @@ impl Common {
             (!interrupted && Instant::now() < deadline).then_some(())?;
             let steps = candidate.steps.len();
             self.output()
-                .say(&format!("shrinking: trying {steps} steps (Ctrl-C stops)"));
+                .say(&format!("shrinking: trying {steps} steps (Ctrl-C to stop)"));
             let (tried, _) = local::run(&options, &Plan::Scenario(candidate.clone())).ok()?;
             interrupted = tried
                 .error

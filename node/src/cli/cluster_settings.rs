@@ -163,7 +163,7 @@ fn facts(settings: &Settings) -> String {
         .add(
             "overcommit",
             format!(
-                "{} vCPUs per CPU, {} times the memory",
+                "{} vCPUs per CPU, {}x memory",
                 ratio(settings.overcommit.cpu_permille),
                 ratio(settings.overcommit.memory_permille)
             ),

@@ -99,7 +99,7 @@ impl Drain {
         for (asked, verb, done) in [
             (self.pause, "pause", "is paused"),
             (self.resume, "resume", "has resumed"),
-            (self.abort, "abort", "is aborted; the node stays cordoned"),
+            (self.abort, "abort", "was aborted; the node stays cordoned"),
         ] {
             if asked {
                 let operation = drained_by(session, name)?;
@@ -250,7 +250,7 @@ fn left_of(node: &Node, drain: Option<&Operation>) -> String {
         let (guest, target) = (&departure.guest.name, &departure.target.name);
         let (planned, reason) = (&departure.planned.name, &departure.reason);
         text.push_str(&format!(
-            "\n  {guest} migrates to {target} instead of {planned}: {reason}"
+            "\n  {guest} will migrate to {target} instead of {planned}: {reason}"
         ));
     }
     for reason in held_up_by(drain) {
@@ -350,9 +350,9 @@ pub(super) fn survival(survival: &Survival) -> String {
         let node = &worst.name;
         return match survival.waiting {
             0 => "the VMs of any one failed node can restart elsewhere".into(),
-            1 => format!("if {node} failed, 1 of its VMs would wait until it is back"),
+            1 => format!("if {node} failed, 1 of its VMs would be down until it returns"),
             waiting => {
-                format!("if {node} failed, {waiting} of its VMs would wait until it is back")
+                format!("if {node} failed, {waiting} of its VMs would be down until it returns")
             }
         };
     }
@@ -403,7 +403,7 @@ impl BringBack {
             }
             let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
             if is_over && home == called {
-                return session.done(&now, &format!("VMs restored to node {name}: {home}"));
+                return session.done(&now, &format!("VMs migrated back to node {name}: {home}"));
             }
             if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
                 let text = format!(

@@ -201,7 +201,7 @@ impl FromStr for DiskArg {
                 ("format", "raw") => disk.is_raw = true,
                 _ => {
                     return Err(format!(
-                        "{part:?} is not id=ID, readonly, discard, direct or format=raw"
+                        "invalid option {part:?}; use id=ID, readonly, discard, direct or format=raw"
                     ));
                 }
             }
@@ -255,13 +255,13 @@ impl FromStr for NetArg {
                 ("offload", "off") => net.offload = false,
                 _ => {
                     return Err(format!(
-                        "{part:?} is not tap=NAME, mac=MAC, id=ID, queues=N or offload=on|off"
+                        "invalid option {part:?}; use tap=NAME, mac=MAC, id=ID, queues=N or offload=on|off"
                     ));
                 }
             }
         }
         match net.tap.is_empty() {
-            true => Err("the TAP device is missing; use tap=NAME".into()),
+            true => Err("the tap device is missing; use tap=NAME".into()),
             false => Ok(net),
         }
     }

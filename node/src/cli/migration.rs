@@ -86,11 +86,11 @@ impl MigrationArgs {
             Command::Cancel(migration) => {
                 let path = migration.path(session, Purpose::End)? + "/cancel";
                 let told: Value = session.client.change::<()>(&Method::POST, &path, None)?;
-                let Migration { name, guest, .. } = read(told.clone())?;
-                let line = format!(
-                    "requested cancellation of migration {name} of VM {}",
-                    guest.name
-                );
+                let found: Option<Migration> = read(told.clone())?;
+                let which = found.map_or_else(String::new, |found| {
+                    format!(" {} of VM {}", found.name, found.guest.name)
+                });
+                let line = format!("requested cancellation of migration{which}");
                 session.done(&told, &line)
             }
             Command::Receipt(migration) => {

@@ -95,7 +95,7 @@ impl PrepareShutdown {
             let listed = or_warn(output, "cannot read the VMs' grace periods", listed);
             vms.extend(listed.into_iter().flatten().map(|vm| (vm.id.clone(), vm)));
         }
-        or_warn(output, "the daemon may start VMs again", record(Step::Stop));
+        or_warn(output, "cannot block VM restarts", record(Step::Stop));
         let graces = vms.into_iter().map(|(id, vm): (String, Guest)| {
             let grace = grace_of(&vm).max(requested_grace(&mut session.client, &vm));
             (id, (vm.name, grace))

@@ -402,7 +402,7 @@ pub(super) fn tell_started(
     let (name, node) = (&guest.name, place(&guest));
     let line = match (guest.state, node.as_str()) {
         (GuestState::Starting, node) => format!("VM {name} is starting on node {node}"),
-        (GuestState::Stopped, _) => format!("VM {name} has exited"),
+        (GuestState::Stopped, _) => format!("VM {name} has stopped"),
         (state, node) => format!("VM {name} is {} on node {node}", state.name()),
     };
     session.done(&guest, &line)
@@ -411,7 +411,7 @@ pub(super) fn tell_started(
 fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     let (name, nodes) = (&guest.name, names(&guest.failed_on, " and "));
     error.message = format!("VM {name} failed on {nodes}: {}", error.message);
-    let fix = format!("the cluster retries automatically; `godwit vm delete {name}` stops that");
+    let fix = format!("the cluster retries until you run `godwit vm delete {name}`");
     error.fix.get_or_insert(fix);
     error
 }

@@ -128,7 +128,7 @@ impl VolumeArgs {
             } => {
                 let volume = session.find(Kind::Volume, volume, Purpose::End)?;
                 confirm.ask(&match keep_image {
-                    true => format!("Delete volume {volume}, and keep its image?"),
+                    true => format!("Delete volume {volume} but keep its image file?"),
                     false => format!("Delete volume {volume} and all its data?"),
                 })?;
                 delete(session, &volume, *keep_image, *wait)
@@ -170,8 +170,8 @@ pub(super) fn warn_of_newer_copies(session: &mut Session, node: &str) -> Result<
         let holder = volume.in_doubt.map(|doubt| doubt.node);
         if let Some(holder) = holder.filter(|holder| holder.name == node || holder.id == node) {
             session.output.say(&format!(
-                "warning: node {} may have the newest copy of volume {}; without the node, its VM restarts from the \
-                 copy from before the migration",
+                "warning: node {} may have the newest copy of volume {}; without that node, the VM restarts from the \
+                 older, pre-migration copy",
                 holder.name, volume.name
             ));
         }
@@ -206,10 +206,10 @@ fn import(
         let node = request.node.get_or_insert_with(|| here.id.clone());
         if *node != here.id && *node != here.name {
             let text = format!(
-                "{} can be copied to node {node} only from that host",
+                "cannot copy {} to node {node} from a different host",
                 from.display()
             );
-            let fix = "run this command there";
+            let fix = "run this command on that node";
             return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
         }
     }
@@ -284,7 +284,7 @@ fn delete(
     let path = format!("/v1/volumes/{}{how}", segment(name));
     let deleted: Written<Value> = session.client.write::<()>(&Method::DELETE, &path, None)?;
     if keep_image {
-        let line = format!("deleted volume {name}; its image is kept as {}", deleted.id);
+        let line = format!("deleted volume {name}; kept its image file {}", deleted.id);
         return session.done(&deleted, &line);
     }
     if wait.is_detached() {
@@ -324,7 +324,7 @@ fn await_removal(
             None => format!("a node with access to pool {}", left.pool.name),
         };
         if began.elapsed() >= longest {
-            let text = format!("{by} has not yet removed the image of volume {name}");
+            let text = format!("{by} has not yet removed the image file of volume {name}");
             let fix = "the removal continues; see the node's log for the reason, or use --keep-image to delete only the volume";
             return Err(CodedError::new(ErrorCode::Busy, text).with_fix(fix));
         }
@@ -332,7 +332,7 @@ fn await_removal(
             told = true;
             session
                 .output
-                .say(&format!("waiting until {by} has removed its image"));
+                .say(&format!("waiting until {by} has removed the image file"));
         }
         std::thread::sleep(LOOK_EVERY);
     }

@@ -35,10 +35,10 @@ const CHUNK: usize = 1024;
 const MAX_SNAPSHOTS: u32 = 9999;
 
 const HELP: &str = "Ctrl-A x  stop the VM and exit\n\
-                    Ctrl-A s  write a snapshot into --snapshot-dir\n\
+                    Ctrl-A s  save a snapshot in --snapshot-dir\n\
                     Ctrl-A p  press the power button\n\
                     Ctrl-A r  reset the VM\n\
-                    Ctrl-A h  this help\n\
+                    Ctrl-A h  show this help\n\
                     Ctrl-A Ctrl-A  send Ctrl-A to the guest";
 
 /// A guest that runs in the foreground.

@@ -26,10 +26,10 @@ pub(crate) fn bind(port: Option<u16>) -> Result<OwnPort, CodedError> {
         None => OwnPort::bind(VNC_PORTS),
     };
     bound.map_err(|error| {
-        let port = port.map_or("for VNC viewers".into(), |port| port.to_string());
+        let port = port.map_or("any VNC port".into(), |port| format!("port {port}"));
         CodedError::new(
             ErrorCode::Usage,
-            format!("cannot listen on port {port}: {error}"),
+            format!("cannot listen on {port}: {error}"),
         )
         .with_fix("choose another port, or 0 for any free port")
     })
@@ -50,7 +50,7 @@ pub(crate) fn serve(port: OwnPort, machine: Arc<GuestSlot>, output: Output) -> i
                     // The calls for both kinds of sockets are the same.
                     let viewer = UnixStream::from(OwnedFd::from(viewer));
                     if let Err(error) = machine.attach(ConsoleKind::Screen, viewer) {
-                        tracing::warn!(%error, "cannot serve a VNC viewer");
+                        tracing::warn!(%error, "cannot serve a VNC client");
                     }
                 }
                 Ok(None) => tracing::warn!("rejected a VNC connection from another user"),

@@ -32,12 +32,12 @@ impl AddressError {
         match self {
             Self::Form {
                 meant: Some(meant), ..
-            } => format!("write {meant}"),
+            } => format!("use {meant}"),
             Self::Form { .. } => {
                 "use an address such as node1:7400, 192.0.2.1:7400 or [2001:db8::1]:7400".into()
             }
             Self::Unreachable { .. } => {
-                "specify a host name or IP address, and a port, at which other hosts can reach this host".into()
+                "specify a hostname or IP address and a port that other hosts can reach".into()
             }
         }
     }
@@ -84,12 +84,12 @@ pub fn to_listen(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     text.parse().map_err(|_| match meant(text, None) {
         _ if parts(text).is_some() => {
-            "specify one of this host's IP addresses instead of a host name".into()
+            "specify one of this host's IP addresses instead of a hostname".into()
         }
         Some(meant) if meant.ends_with(ANY_PORT) => {
-            format!("write {meant}, with a number for PORT")
+            format!("use {meant}, replacing PORT with a port number")
         }
-        Some(meant) => format!("write {meant}"),
+        Some(meant) => format!("use {meant}"),
         None => "use an address such as 192.0.2.1:7400 or [2001:db8::1]:7400".into(),
     })
 }
@@ -158,16 +158,16 @@ mod tests {
             check_reachable(text, None).unwrap();
         }
         for (text, fix) in [
-            ("node1.example.com", "write node1.example.com:7400"),
-            ("node1:", "write node1:7400"),
-            ("https://node1:7443", "write node1:7443"),
-            ("http://node1/", "write node1:7400"),
-            ("2001:db8::1", "write [2001:db8::1]:7400"),
-            ("2001:db8::1:7400", "write [2001:db8::1]:7400"),
-            ("[2001:db8::1]", "write [2001:db8::1]:7400"),
-            (" node1:7400 ", "write node1:7400"),
-            ("node1:7400/", "write node1:7400"),
-            ("192.0.2.1", "write 192.0.2.1:7400"),
+            ("node1.example.com", "use node1.example.com:7400"),
+            ("node1:", "use node1:7400"),
+            ("https://node1:7443", "use node1:7443"),
+            ("http://node1/", "use node1:7400"),
+            ("2001:db8::1", "use [2001:db8::1]:7400"),
+            ("2001:db8::1:7400", "use [2001:db8::1]:7400"),
+            ("[2001:db8::1]", "use [2001:db8::1]:7400"),
+            (" node1:7400 ", "use node1:7400"),
+            ("node1:7400/", "use node1:7400"),
+            ("192.0.2.1", "use 192.0.2.1:7400"),
             ("192.0.2.300:7400", "use an address such as"),
             ("node 1:7400", "use an address such as"),
             ("node1:70000", "use an address such as"),
@@ -202,15 +202,15 @@ mod tests {
         }
         assert_eq!(
             of_other("2001:db8::1").unwrap_err(),
-            "write [2001:db8::1]:PORT"
+            "use [2001:db8::1]:PORT"
         );
         let any = to_listen(" 0.0.0.0:0 ").unwrap();
         assert!(any.ip().is_unspecified());
         for (text, fix) in [
-            ("node1:7400", "instead of a host name"),
+            ("node1:7400", "instead of a hostname"),
             ("192.0.2.1", "192.0.2.1:PORT"),
             ("2001:db8::1", "[2001:db8::1]:PORT"),
-            ("udp://192.0.2.1:7400", "write 192.0.2.1:7400"),
+            ("udp://192.0.2.1:7400", "use 192.0.2.1:7400"),
             ("7400", "use an address such as"),
             ("", "use an address such as"),
         ] {

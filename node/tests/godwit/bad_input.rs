@@ -130,10 +130,10 @@ fn a_node_is_made_only_at_an_address_that_others_can_use() {
     };
     let listen = ["--listen", "127.0.0.1:7400", "--advertise"];
     for (advertise, what) in [
-        ("node1.example.com", "write node1.example.com:7400"),
-        ("https://node1:7400", "write node1:7400"),
-        ("2001:db8::1", "write [2001:db8::1]:7400"),
-        (" node1:7400 ", "write node1:7400"),
+        ("node1.example.com", "use node1.example.com:7400"),
+        ("https://node1:7400", "use node1:7400"),
+        ("2001:db8::1", "use [2001:db8::1]:7400"),
+        (" node1:7400 ", "use node1:7400"),
         ("0.0.0.0:7400", "is not a reachable address"),
         ("node1:0", "is not a reachable address"),
     ] {

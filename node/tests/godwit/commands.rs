@@ -329,7 +329,7 @@ fn placement_is_explained_by_commands() {
 fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
     let daemon = Daemon::start();
     let shown = daemon.ok(&["cluster", "settings"]);
-    assert!(shown.contains("1 times the memory"), "{shown}");
+    assert!(shown.contains("1x memory"), "{shown}");
     let changed = daemon.ok(&[
         "cluster",
         "settings",
@@ -345,7 +345,7 @@ fn settings_of_the_cluster_are_shown_and_changed_by_commands() {
     ]);
     for fact in [
         "pack: ",
-        "1.5 times the memory",
+        "1.5x memory",
         "at most 7 at a time",
         "3 s, renewed every 1 s",
     ] {
@@ -455,7 +455,7 @@ fn resources_and_rules_are_made_listed_and_deleted_by_commands() {
     daemon.fails(66, &["volume", "delete", "root"]);
     daemon.ok(&["vm", "delete", "db"]);
     let kept = daemon.ok(&["volume", "delete", "root", "--keep-image"]);
-    assert!(kept.contains("its image is kept"), "{kept}");
+    assert!(kept.contains("kept its image file"), "{kept}");
     for (kind, name) in [("network", "dmz"), ("pool", "fast"), ("rule", "near")] {
         daemon.ok(&[kind, "delete", name]);
         daemon.fails(60, &[kind, "delete", name]);

@@ -40,7 +40,7 @@ async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
         (r#"{"name": "web", "vcpus": 0}"#, "vCPUs"),
         (r#"{"name": "web", "labels": {"a b": "c"}}"#, "labels"),
         (r#"{"name": "web"} x"#, "trailing"),
-        (r#"["web"]"#, "the document is an array"),
+        (r#"["web"]"#, "the body is an array"),
         (r#"{"name": "web", "boot": ["/k"]}"#, "boot is an array"),
         (
             r#"{"name": "web", "failover": {"restart": [1]}}"#,

@@ -117,7 +117,7 @@ export default function drain([name]) {
     rows.sort((a, b) => rank(a) - rank(b) || (a.move?.ended < b.move?.ended ? -1 : 0));
     const limit = db.settings.migrations_per_node;
     if (!rows.length) return null;
-    return h('section', { 'aria-labelledby': 'steps' }, h('h2', { id: 'steps' }, 'Migration plan'), h('p', { class: 'quiet' }, `Largest VM first, up to ${limit} at a time.${usual ? ` Target, unless noted: ${usual}.` : ''}`),
+    return h('section', { 'aria-labelledby': 'steps' }, h('h2', { id: 'steps' }, 'Migration plan'), h('p', { class: 'quiet' }, `Largest VM first, up to ${limit} at a time.${usual ? ` Reason for each target, unless noted: ${usual}.` : ''}`),
       h('table', { class: 'plain steps', role: 'table' },
         h('thead', {}, h('tr', {}, ['VM', 'Memory', 'Target', 'Duration', 'Downtime', 'Risk'].map((text) => h('th', { scope: 'col', class: /Memory|Duration|Downtime/.test(text) ? 'n' : '' }, text)))),
         h('tbody', {}, rows.map((row) => {

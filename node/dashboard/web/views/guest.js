@@ -55,7 +55,7 @@ export default function guest([name, tab = 'placement']) {
     if (begun) location.hash = to.move(begun);
   };
   const stop = async () => {
-    const sure = await ask({ title: `Stop ${name}?`, text: 'This asks the guest OS to shut down, like pressing the power button. The VM stays stopped until you start it.', yes: 'Stop VM', danger: true });
+    const sure = await ask({ title: `Stop ${name}?`, text: 'This sends a shutdown request to the guest OS, like pressing the power button. The VM stays stopped until you start it.', yes: 'Stop VM', danger: true });
     if (sure !== null) act('POST', `${path}/stop`, null, `Sent a shutdown request to ${name}`);
   };
   const force = async () => {

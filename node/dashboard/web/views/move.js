@@ -22,7 +22,7 @@ function telling(now, move) {
       if (now.throttle_percent) return `The dirty rate is close to the link bandwidth. The vCPUs are throttled by ${percent(now.throttle_percent / 100)} so that the migration can converge.`;
       if (now.round < 2) return `Copying all memory while the VM keeps running.${now.link_rate && db.usage.guests[move.guest.id]?.dirty_bytes_per_second > now.link_rate ? ' The dirty rate exceeds the link bandwidth, so the VM may be throttled.' : ''}`;
       return 'Resending dirty pages in rounds until few remain.';
-    case 'opening-window': return 'Almost all memory is copied. The handover can start at any moment.';
+    case 'opening-window': return 'Almost all memory has been copied. The handover can start at any moment.';
     case 'switching': return 'The VM is paused briefly for the handover.';
     case 'post-copy': return `The VM is running on ${target.name}. It depends on both nodes until post-copy has transferred the remaining memory.`;
     case 'recovering': return `The connection to ${target.name} was lost. Reconnecting.`;

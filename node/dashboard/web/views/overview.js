@@ -20,7 +20,7 @@ function verdict() {
   if (!worst) {
     const worse = loss();
     const text = !worse?.worst ? 'No nodes have joined yet.' : worse.waiting ? `If ${worse.worst.name} fails, ${count(worse.waiting, 'VM')} will be down until it returns.` : 'The cluster has enough failover capacity for one node failure.';
-    return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'Cluster is healthy'), h('p', {}, text)));
+    return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'The cluster is healthy'), h('p', {}, text)));
   }
   return h('section', { class: `verdict ${worst.tone}` }, icon(worst.tone), h('div', {},
     h('h1', { tabindex: -1 }, titled(worst)), h('p', {}, worst.text),
@@ -39,7 +39,7 @@ function facts() {
     fact('VMs', h('b', {}, `${cluster.guests.running ?? 0} running`), h('small', {}, off.length ? off.join(', ') : 'none stopped or failed')),
     fact('Failover capacity', h('b', { class: worst && !worst.survives_loss ? 'warn' : '' }, !worst ? '–' : worst.survives_loss ? 'Sufficient' : `${bytes(worst.missing_bytes)} short`),
       h('small', {}, worst?.worst ? `worst case: ${worst.worst.name}${worst.waiting ? `; ${count(worst.waiting, 'VM')} would not fail over` : ''}` : 'no nodes yet'),
-      cluster.keep_room_for_node_loss ? h('small', {}, 'N+1 enforced: changes that would use it are rejected') : null));
+      cluster.keep_room_for_node_loss ? h('small', {}, 'N+1 enforced: changes that would use this capacity are rejected') : null));
 }
 
 /** How far a migration is, from what the cluster knows: the rest is on its own page. */

@@ -167,7 +167,7 @@ impl Client {
                 None => return Ok(Page { items, ..page }),
             }
         }
-        let message = format!("the daemon's list {path} has more than {MAX_PAGES} pages");
+        let message = format!("the daemon returned more than {MAX_PAGES} pages for {path}");
         Err(CodedError::new(ErrorCode::PeerProtocol, message))
     }
 

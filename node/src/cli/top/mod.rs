@@ -216,7 +216,7 @@ fn follow(mut client: Client, sender: &Sender<Result<Usage, CodedError>>) -> Cod
             let usage =
                 usage.map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
             last = Instant::now();
-            let gone = |_| CodedError::new(ErrorCode::Other, "nobody takes readings any more");
+            let gone = |_| CodedError::new(ErrorCode::Other, "the display has closed");
             sender.send(Ok(usage)).map_err(gone)
         });
         match watched {

@@ -265,7 +265,7 @@ impl FromStr for DiskArg {
             match part.split_once('=').unwrap_or((&part, "")) {
                 ("id", id) => disk.id = Some(id.into()),
                 ("readonly", "") => disk.read_only = true,
-                _ => return Err(format!("{part:?} is not id=ID or readonly")),
+                _ => return Err(format!("unknown option {part:?}; use id=ID or readonly")),
             }
         }
         Ok(Self(disk))
@@ -283,7 +283,7 @@ impl FromStr for PublishArg {
         let (ports, protocol) = match text.rsplit_once('/') {
             None | Some((_, "tcp")) => (text.trim_end_matches("/tcp"), Protocol::Tcp),
             Some((ports, "udp")) => (ports, Protocol::Udp),
-            Some((_, other)) => return Err(format!("{other:?} is not tcp or udp")),
+            Some((_, other)) => return Err(format!("unknown protocol {other:?}; use tcp or udp")),
         };
         let port = |text: &str| {
             let port = text.parse::<NonZeroU16>();
@@ -313,7 +313,7 @@ impl FromStr for NetArg {
             match part.split_once('=').unwrap_or((&part, "")) {
                 ("id", id) => card.id = Some(id.into()),
                 ("mac", mac) => card.mac = Some(mac.into()),
-                _ => return Err(format!("{part:?} is not mac=MAC or id=ID")),
+                _ => return Err(format!("unknown option {part:?}; use mac=MAC or id=ID")),
             }
         }
         Ok(Self(card))

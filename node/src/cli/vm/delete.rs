@@ -57,7 +57,7 @@ impl Delete {
             (none, _) if none.is_empty() => format!("deleted VM {name}"),
             (names, true) => format!("deleted VM {name} and its volumes: {names}"),
             (names, false) => format!(
-                "deleted VM {name}; its volumes are kept until `godwit volume delete`: {names}"
+                "deleted VM {name}; its volumes are kept (remove them with `godwit volume delete`): {names}"
             ),
         };
         session.done(&deleted, &line)

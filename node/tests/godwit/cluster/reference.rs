@@ -56,6 +56,29 @@ fn add_help(page: &mut String, words: &[&str]) {
     }
 }
 
+fn command_line() -> String {
+    let mut help = String::new();
+    add_help(&mut help, &[]);
+    // Some sixty commands have the same options for the connection, so the page lists them once.
+    let (_, common) = help.split_once("\nDaemon:\n").unwrap();
+    let (common, _) = common.split_once("\n```").unwrap();
+    let mut page = page(
+        "Command line",
+        "The `--help` of every command. [Exit codes](exit-codes.md) are the same for all of them.",
+    );
+    let link = |name: &str| format!("[`{name}`](#godwit-{})", name.replace(' ', "-"));
+    for line in help.lines() {
+        if let Some(name) = line.strip_prefix("## godwit ") {
+            write!(page, "\n- {}", link(name)).unwrap();
+        } else if let Some(name) = line.strip_prefix("### godwit ") {
+            write!(page, ", {}", link(name)).unwrap();
+        }
+    }
+    writeln!(page, "\n\n## Daemon options\n\n```text\n{common}\n```").unwrap();
+    let section = format!("Daemon:\n{common}");
+    page + &help.replace(&section, "Also accepts the daemon options.")
+}
+
 /// Follows a reference, and picks the alternative of an optional value that is not null.
 fn resolve<'a>(root: &'a Value, schema: &'a Value) -> &'a Value {
     match (schema["$ref"].as_str(), schema["anyOf"].get(0)) {
@@ -146,11 +169,7 @@ fn metrics(exposition: &str) -> String {
 
 #[test]
 fn the_pages_on_commands_and_exit_codes_are_current() {
-    let mut commands = page(
-        "Command line",
-        "The `--help` of every command. [Exit codes](exit-codes.md) are the same for all of them.",
-    );
-    add_help(&mut commands, &[]);
+    let commands = command_line();
     assert!(commands.contains("### godwit vm migrate\n"));
     assert_current("cli.md", &commands);
 
