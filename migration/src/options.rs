@@ -277,7 +277,7 @@ mod tests {
             [
                 "downtime limit",
                 "timeout",
-                "bandwidth cap",
+                "bandwidth limit",
                 "throttle max",
                 "throttle start",
                 "throttle step",

@@ -327,7 +327,7 @@ mod tests {
         bytes.extend([0; 49]);
         for (flags, extra, error) in [
             (4, 0, TokenError::Malformed { field: "flags" }),
-            (1, 0, TokenError::Malformed { field: "guest id" }),
+            (1, 0, TokenError::Malformed { field: "VM ID" }),
             (0, 1, TokenError::Malformed { field: "length" }),
         ] {
             let mut bytes = bytes.clone();

@@ -421,7 +421,7 @@ fn outcome(who: Who, answer: &Result<PeerResponse, String>) -> char {
             let text = error.to_string();
             match error.code() {
                 ErrorCode::NotMember => NO_MEMBER,
-                _ if text.contains("does not vote") => NO_VOTER,
+                _ if text.contains("is not a voter") => NO_VOTER,
                 _ if text.contains("only nodes of this cluster") => NO_NODE,
                 _ if text.contains("is already a cluster node") => OUT_OF_PLACE,
                 _ => HEARD,
