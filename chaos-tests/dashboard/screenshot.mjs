@@ -34,7 +34,7 @@ async function capture() {
   await ask('PATCH', '/v1/cluster/settings', { migrations_per_node: 1 });
   // On a signal, Playwright would exit before the cluster is removed.
   browser = await browse(tools('playwright-core'), { handleSIGINT: false, handleSIGTERM: false, handleSIGHUP: false });
-  const page = await browser.newPage({ viewport: { width: 1200, height: 700 }, colorScheme: 'light', reducedMotion: 'reduce' });
+  const page = await browser.newPage({ viewport: { width: 1200, height: 570 }, colorScheme: 'light', reducedMotion: 'reduce' });
   page.setDefaultTimeout(90_000);
   await page.goto(address);
   await page.locator('.connection', { hasText: 'Live' }).waitFor();
