@@ -113,11 +113,10 @@ fn is_root() -> bool {
 #[test]
 fn a_guest_process_that_was_broken_into_reaches_nothing_in_any_phase_of_its_life() {
     if !is_root() {
-        return writeln!(
+        return drop(writeln!(
             std::io::stderr(),
             "SKIPPED: only root can set up every layer of the jail"
-        )
-        .unwrap();
+        ));
     }
     // Without the jail all of it can be done, or nothing would be proven.
     for (options, came_of_it) in [(&[][..], "refused"), (&["--no-jail"], "done")] {
@@ -157,11 +156,10 @@ fn a_guest_process_that_was_broken_into_reaches_nothing_in_any_phase_of_its_life
 #[test]
 fn a_guest_process_that_starts_a_program_dies_of_it_and_the_operator_is_told() {
     if !is_root() {
-        return writeln!(
+        return drop(writeln!(
             std::io::stderr(),
             "SKIPPED: only root can set up every layer of the jail"
-        )
-        .unwrap();
+        ));
     }
     let cluster = Cluster::of(1, &[]);
     cluster.try_all(&[("program", "/bin/true".into())]);

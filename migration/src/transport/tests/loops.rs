@@ -91,7 +91,7 @@ async fn bulk_does_not_need_the_listeners_thread_at_any_address_of_a_wildcard() 
     ] {
         let (wildcard, at): (SocketAddr, _) = (wildcard.parse().unwrap(), at.parse().unwrap());
         if wildcard.is_ipv6() && std::net::UdpSocket::bind("[::1]:0").is_err() {
-            return writeln!(std::io::stderr(), "SKIPPED: there is no IPv6").unwrap();
+            return drop(writeln!(std::io::stderr(), "SKIPPED: there is no IPv6"));
         }
         let tuning = Tuning {
             dead_after: PATIENCE,

@@ -135,11 +135,10 @@ mod tests {
         let opened = ControlGroups::open();
         opened
             .inspect_err(|error| {
-                writeln!(
+                drop(writeln!(
                     std::io::stderr(),
                     "SKIPPED: cgroups are unavailable: {error}"
-                )
-                .unwrap()
+                ))
             })
             .ok()
     }

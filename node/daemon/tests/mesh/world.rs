@@ -145,11 +145,10 @@ impl World {
         let has = |program: &str, flag| Command::new(program).arg(flag).output().is_ok();
         let may = rustix::process::geteuid().is_root() && File::open("/dev/net/tun").is_ok();
         if !may || !has("ip", "-V") || !has("nft", "-v") {
-            writeln!(
+            drop(writeln!(
                 std::io::stderr(),
                 "SKIPPED: needs root, /dev/net/tun, ip and nft"
-            )
-            .unwrap();
+            ));
             return None;
         }
         let outside = Namespace::new("outside");

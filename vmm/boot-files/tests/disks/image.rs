@@ -168,7 +168,10 @@ pub(crate) fn run(tool: &str, arguments: &[&str]) -> Option<String> {
         .output()
         .unwrap();
     if output.status.code() == Some(127) {
-        writeln!(std::io::stderr(), "SKIPPED: {tool} is not installed").unwrap();
+        drop(writeln!(
+            std::io::stderr(),
+            "SKIPPED: {tool} is not installed"
+        ));
         return None;
     }
     let error = String::from_utf8_lossy(&output.stderr);
