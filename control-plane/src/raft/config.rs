@@ -86,6 +86,8 @@ impl Default for Limits {
 
 /// The most entries in one message.
 pub(super) const MAX_ENTRIES: u64 = 2048;
+/// The most entries that a member may lack to become a voter.
+pub(super) const MAX_LAG: u64 = 1000;
 
 impl ReplicaConfig {
     pub(super) fn to_library(&self) -> Result<Arc<Config>, OpenError> {
@@ -99,7 +101,7 @@ impl ReplicaConfig {
             election_timeout_max: election_max,
             install_snapshot_timeout: 60_000,
             max_payload_entries: MAX_ENTRIES,
-            replication_lag_threshold: super::replica::MAX_LAG,
+            replication_lag_threshold: MAX_LAG,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.limits.snapshot_entries.max(1)),
             max_in_snapshot_log_to_keep: self.limits.kept_entries,
             purge_batch_size: 256,

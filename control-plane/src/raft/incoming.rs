@@ -15,14 +15,13 @@ use openraft::raft::{
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
 
-use super::Engine;
 use super::error::HandleError;
-use super::fetching::Served;
+use super::fetch_server::Served;
 use super::link::MessageError;
-use super::state_machine::Image;
+use super::state_machine::{Engine, Image, Snapshot};
 use super::types::{
-    self, BadMembership, Snapshot, SnapshotMeta, TypeConfig, log_id, log_id_record,
-    stored_membership, vote, vote_record,
+    self, BadMembership, SnapshotMeta, TypeConfig, log_id, log_id_record, stored_membership, vote,
+    vote_record,
 };
 use crate::store::{Logged, Store};
 

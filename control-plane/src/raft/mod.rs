@@ -24,9 +24,19 @@
 //! This module does not decide which nodes vote ([`voters`](crate::voters)) or what an entry means.
 //! It is not pure: it has tasks and uses clocks. The caller provides the transport to other
 //! replicas ([`PeerLink`]).
+//!
+//! The files are layered. Each imports only from files listed before it:
+//!
+//! 1. Types, storage and transport: `types`, `log`, `state_machine`, `link`, `error`.
+//! 2. Configuration and status: `config`, `role`.
+//! 3. Outgoing requests: `silence`, `notices`, `outgoing`.
+//! 4. Incoming requests: `senders`, `fetch_server`, `incoming`.
+//! 5. Catch-up outside of the Raft group: `fetching`.
+//! 6. The interface: `replica`.
 
 mod config;
 mod error;
+mod fetch_server;
 mod fetching;
 mod incoming;
 mod link;
@@ -52,6 +62,3 @@ pub use fetching::FetchError;
 pub use link::{BoxFuture, LinkError, MessageError, PeerLink};
 pub use replica::{Committed, Replica, SLOW_DISK};
 pub use role::Role;
-
-/// openraft with this module's types.
-type Engine = openraft::Raft<types::TypeConfig, state_machine::ReplicatedState>;

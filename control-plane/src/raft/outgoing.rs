@@ -23,10 +23,10 @@ use openraft::raft::{
 use super::link::{self, LinkError, MessageError, PeerLink};
 use super::notices;
 use super::silence::Silence;
-use super::state_machine::Image;
+use super::state_machine::{Image, Snapshot};
 use super::types::{
-    self, Address, Peer, Snapshot, TypeConfig, Vote, log_id, log_id_record,
-    stored_membership_record, vote, vote_record,
+    self, Address, Peer, TypeConfig, Vote, log_id, log_id_record, stored_membership_record, vote,
+    vote_record,
 };
 
 /// How long a follower may take to write entries to its disk. Heartbeats have less time.

@@ -21,12 +21,12 @@ use openraft::{ChangeMembers, LinearizerOption, RaftMetrics};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::Engine;
-use super::config::{ReplicaConfig, Timing};
+use super::config::{MAX_LAG, ReplicaConfig, Timing};
 use super::error::{
     ChangeError, HandleError, InitializeError, OpenError, ProposeError, ReadError, Stopped,
 };
-use super::fetching::{self, FetchError, Served};
+use super::fetch_server::Served;
+use super::fetching::{self, FetchError};
 use super::incoming::Incoming;
 use super::link::{self, PeerLink};
 use super::log::Log;
@@ -34,13 +34,11 @@ use super::outgoing::{Network, Stored};
 use super::role::Role;
 use super::senders::Senders;
 use super::silence::Silence;
-use super::state_machine::{ReplicatedState, Shared};
+use super::state_machine::{Engine, ReplicatedState, Shared};
 use super::types::{Address, Peer, TypeConfig};
 use crate::state::State;
 use crate::store::{Command, Store, StoreConfig, StoreError};
 
-/// The most entries that a member may lack to become a voter.
-pub(super) const MAX_LAG: u64 = 1000;
 /// How long a membership change may take.
 const CHANGE_WITHIN: Duration = Duration::from_secs(30);
 /// How long [`Replica::propose_patiently`] waits for a commit beyond [`Timing::deadline`].

@@ -30,11 +30,10 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::Engine;
 use super::error::HandleError;
 use super::link::LinkError;
 use super::outgoing::{CallError, Network};
-use super::state_machine::Shared;
+use super::state_machine::{Engine, Shared};
 use crate::store::Store;
 
 /// How long one node may take to answer, and how long a request waits for the result of an inquiry.

@@ -17,14 +17,19 @@ use tokio::task::spawn_blocking;
 
 use super::log::io_error;
 use super::types::{
-    BadMembership, EntryPayload, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership,
-    TypeConfig, log_id, log_id_record, stored_membership, stored_membership_record,
+    BadMembership, EntryPayload, LogId, Outcome, SnapshotMeta, StoredMembership, TypeConfig,
+    log_id, log_id_record, stored_membership, stored_membership_record,
 };
 use crate::state::{Frozen, Restore, RestoreError, State};
 use crate::store::{Store, StoreError};
 
 /// Why the lock is never poisoned.
 const NO_PANIC: &str = "neither applying nor reading panics";
+
+/// openraft with this module's types.
+pub(super) type Engine = openraft::Raft<TypeConfig, ReplicatedState>;
+/// An [`Image`] with openraft's metadata.
+pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, Image>;
 
 /// An encoded state, and the decoded one if it is known already.
 #[derive(Debug)]

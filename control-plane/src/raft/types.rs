@@ -27,7 +27,6 @@ pub(super) type EntryPayload = openraft::alias::PayloadOf<TypeConfig>;
 pub(super) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(super) type Membership = openraft::Membership<Peer, Address>;
 pub(super) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
-pub(super) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, super::state_machine::Image>;
 
 /// A node id, as openraft sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
