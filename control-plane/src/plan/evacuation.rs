@@ -8,7 +8,7 @@ use godwit_proto::id::{GuestId, NodeId};
 
 use super::Draft;
 use super::drain::{moves, not_running, of_node};
-use super::survival::{Survival, survival_with};
+use super::node_loss::{Survival, survival_with};
 use crate::scheduler::{Purpose, Space, explain};
 use crate::state::State;
 

@@ -7,12 +7,12 @@
 
 mod drain;
 mod evacuation;
+mod failback;
 mod failover;
-mod homecoming;
+mod ha_reserve;
+mod node_loss;
 mod rebalance;
 mod restart;
-mod room;
-mod survival;
 #[cfg(test)]
 mod tests;
 
@@ -26,12 +26,12 @@ use crate::state::{State, truncate_error};
 
 pub use drain::{Round, drain, drain_round};
 pub use evacuation::{Evacuated, Evacuation, evacuate};
+pub use failback::{Return, call_home, return_home, returns};
 pub use failover::fail_over;
-pub use homecoming::{Return, call_home, return_home, returns};
+pub use ha_reserve::{check_room, check_room_to_drain, check_room_to_start};
+pub use node_loss::{Survival, survival};
 pub use rebalance::rebalance;
 pub use restart::restart;
-pub use room::{check_room, check_room_to_drain, check_room_to_start};
-pub use survival::{Survival, survival};
 
 /// The maximum number of steps in a plan.
 pub const MAX_STEPS: usize = 256;

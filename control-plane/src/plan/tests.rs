@@ -1,7 +1,7 @@
 //! Tests that the commands of plans are accepted and have the intended effect.
 
 mod by_plan;
-mod room;
+mod ha_reserve;
 
 use std::collections::BTreeSet;
 

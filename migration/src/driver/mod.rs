@@ -13,23 +13,23 @@
 
 #![allow(clippy::disallowed_methods)] // an edge: the drivers read the clock for the machines
 
-mod answers;
-mod arrivals;
+mod blocking;
 mod endpoints;
 mod fault_around;
 mod fault_stream;
 mod first_frame;
 mod hello;
-mod loop_count;
 mod measuring;
 mod pages;
 mod rounds;
 mod sender;
 mod source;
+mod source_inbox;
 mod target;
+mod target_inbox;
 mod untouched;
 mod verify;
-mod workplace;
+mod worker_scaling;
 
 pub use hello::settle;
 pub use source::{Controls, Reconnect, SourceGuest, Window, forecast, migrate};

@@ -17,9 +17,9 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::yield_now;
 
-use super::loop_count::Work;
+use super::blocking::run_beside;
 use super::rounds::{Job, Loops};
-use super::workplace::run_beside;
+use super::worker_scaling::Work;
 use crate::page::wire::MAX_BLOCK_PAGES;
 use crate::page::{PageEncoder, PageStats, Run, SentPages};
 use crate::ports::{GuestMemory, PAGE_BYTES};

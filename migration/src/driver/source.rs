@@ -10,12 +10,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant as TokioInstant, sleep_until, timeout};
 
-use super::answers::{Happening, from_target, listen};
 use super::endpoints::Endpoints;
 use super::fault_stream::FaultStream;
 use super::hello::settle;
 use super::measuring::MeasuredLog;
 use super::rounds::Rounds;
+use super::source_inbox::{Happening, from_target, listen};
 use super::untouched::leave_out_untouched;
 use super::{MAX_HEARD, UNHURRIED_ROUND, coded, digest_seed, first_frame, verify};
 use crate::PageSet;

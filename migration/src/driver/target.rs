@@ -10,10 +10,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::{Instant as TokioInstant, sleep_until, timeout};
 
-use super::arrivals::{Events, Happening, Told, await_again, hearing, listen};
 use super::fault_around::FaultAround;
 use super::first_frame::WATCH;
 use super::pages::{Destination, Reader};
+use super::target_inbox::{Events, Happening, Told, await_again, hearing, listen};
 use super::{UNHURRIED_ROUND, coded, digest_seed, verify};
 use crate::PageSet;
 use crate::fault::Faults;

@@ -14,7 +14,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
 
 use super::drain::{moves, of_node, owned_by};
-use super::survival::{Losses, Survival, by_size};
+use super::node_loss::{Losses, Survival, by_size};
 use crate::scheduler::{Amount, Demand, Inventory, Purpose, Scheduler, check};
 use crate::state::State;
 
