@@ -2,14 +2,15 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::time::Duration;
 
+use jiff::civil::{DateTime, datetime};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::id::Timestamp;
 
-/// The latest time that can be written: the end of the year 9999.
-const MAX_MILLIS: u64 = 253_402_300_799_999;
-const DAY_MILLIS: u64 = 86_400_000;
+/// Civil time, because the range of `jiff::Timestamp` ends a day before the year 9999 does.
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// A time of day, written as in `2026-11-20T14:30:00.250Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,15 +23,9 @@ pub struct ParseTimeError;
 
 impl fmt::Display for Time {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let millis = self.0.as_millis().min(MAX_MILLIS);
-        let (year, month, day) = date(millis / DAY_MILLIS);
-        let rest = millis % DAY_MILLIS;
-        let (hour, minute) = (rest / 3_600_000, rest / 60_000 % 60);
-        let (second, millis) = (rest / 1000 % 60, rest % 1000);
-        write!(
-            f,
-            "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millis:03}Z"
-        )
+        // Times after the year 9999 are written as its last millisecond.
+        let time = EPOCH.saturating_add(Duration::from_millis(self.0.as_millis()));
+        write!(f, "{time:.3}Z")
     }
 }
 
@@ -40,20 +35,10 @@ impl FromStr for Time {
     fn from_str(text: &str) -> Result<Self, ParseTimeError> {
         // The format is fixed, so a text is valid exactly if the parsed time is written in the same
         // way.
-        let number = |range| {
-            let digits: Option<&str> = text.get(range);
-            digits
-                .and_then(|d| d.parse::<u64>().ok())
-                .ok_or(ParseTimeError)
-        };
-        let (year, month, day) = (number(0..4)?, number(5..7)?, number(8..10)?);
-        let (hour, minute, second) = (number(11..13)?, number(14..16)?, number(17..19)?);
-        let millis = number(20..23)?;
-        if year < 1970 || !(1..=12).contains(&month) || day == 0 {
-            return Err(ParseTimeError);
-        }
-        let days = days(year, month, day);
-        let millis = days * DAY_MILLIS + ((hour * 60 + minute) * 60 + second) * 1000 + millis;
+        let civil = text.strip_suffix('Z').ok_or(ParseTimeError)?;
+        let civil: DateTime = civil.parse().map_err(|_| ParseTimeError)?;
+        let millis = civil.duration_since(EPOCH).as_millis();
+        let millis = u64::try_from(millis).map_err(|_| ParseTimeError)?;
         let time = Self(Timestamp::from_millis(millis));
         match time.to_string() == text {
             true => Ok(time),
@@ -81,32 +66,12 @@ impl<'de> Deserialize<'de> for Time {
     }
 }
 
-/// Days from 1970-01-01 to a date of the Gregorian calendar, which repeats every 400 years of
-/// 146,097 days. Years begin in March here, so that a leap day is the last of its year.
-const fn days(year: u64, month: u64, day: u64) -> u64 {
-    let year = if month <= 2 { year - 1 } else { year };
-    let (era, year) = (year / 400, year % 400);
-    let month = (month + 9) % 12;
-    let day_of_year = (153 * month + 2) / 5 + day - 1;
-    era * 146_097 + year * 365 + year / 4 - year / 100 + day_of_year - 719_468
-}
-
-/// The date that is `days` days after 1970-01-01.
-const fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
-    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let month = if month < 10 { month + 3 } else { month - 9 };
-    let year = year + era * 400;
-    (if month <= 2 { year + 1 } else { year }, month, day)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MAX_MILLIS: u64 = 253_402_300_799_999;
+    const DAY_MILLIS: u64 = 86_400_000;
 
     fn time(millis: u64) -> Time {
         Time(Timestamp::from_millis(millis))
@@ -148,6 +113,8 @@ mod tests {
             "2026-01-00T00:00:00.000Z",
             "2026-01-01T24:00:00.000Z",
             "2026-01-01T00:60:00.000Z",
+            "2016-12-31T23:59:60.000Z",
+            "2026-11-20 14:30:00.250Z",
             "1969-12-31T23:59:59.999Z",
             "2026-11-20T14:30:00.250Zz",
             "2026-11-20T14:30:00.250+",

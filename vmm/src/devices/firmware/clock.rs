@@ -6,6 +6,8 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, SystemTime};
 
+use jiff::civil::{DateTime, datetime};
+
 use crate::bus::BusDevice;
 
 const SECONDS: u8 = 0x00;
@@ -30,7 +32,7 @@ const HOURS_24: u8 = 1 << 1;
 /// Status D: the battery is good.
 const VALID: u8 = 1 << 7;
 
-const SECONDS_OF_DAY: u64 = 86_400;
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
 
 /// The clock.
 #[derive(Default)]
@@ -65,48 +67,21 @@ impl BusDevice for CmosClock {
 
 /// The value of register `index` at the time `now` since 1970.
 pub(super) fn register(index: u8, now: Duration) -> u8 {
-    let seconds = now.as_secs();
-    let days = seconds / SECONDS_OF_DAY;
-    let decimal = |value: u64| ((value / 10 % 10) << 4 | (value % 10)) as u8;
+    let time = EPOCH.saturating_add(now);
+    let decimal = |value: i16| (((value / 10 % 10) << 4) | (value % 10)) as u8;
     match index {
-        SECONDS => decimal(seconds % 60),
-        MINUTES => decimal(seconds / 60 % 60),
-        HOURS => decimal(seconds / 3600 % 24),
-        // The first day was a Thursday, and Sunday is 1.
-        WEEKDAY => decimal((days + 4) % 7 + 1),
-        DAY => decimal(date(days).2),
-        MONTH => decimal(date(days).1),
-        YEAR => decimal(date(days).0 % 100),
-        CENTURY => decimal(date(days).0 / 100),
+        SECONDS => decimal(time.second().into()),
+        MINUTES => decimal(time.minute().into()),
+        HOURS => decimal(time.hour().into()),
+        WEEKDAY => decimal(time.weekday().to_sunday_one_offset().into()),
+        DAY => decimal(time.day().into()),
+        MONTH => decimal(time.month().into()),
+        YEAR => decimal(time.year() % 100),
+        CENTURY => decimal(time.year() / 100),
         STATUS_A if now.subsec_micros() >= 1_000_000 - UPDATE_MICROSECONDS => CRYSTAL | UPDATES,
         STATUS_A => CRYSTAL,
         STATUS_B => HOURS_24,
         STATUS_D => VALID,
         _ => 0,
     }
-}
-
-/// Year, month and day of the month, `days` after the beginning of 1970.
-fn date(mut days: u64) -> (u64, u64, u64) {
-    let is_leap = |year: u64| {
-        year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400))
-    };
-    // The calendar repeats itself after 400 years.
-    const CYCLE: u64 = 146_097;
-    let mut year = 1970 + days / CYCLE * 400;
-    days %= CYCLE;
-    while days >= 365 + u64::from(is_leap(year)) {
-        days -= 365 + u64::from(is_leap(year));
-        year += 1;
-    }
-    let february = 28 + u64::from(is_leap(year));
-    let mut month = 1;
-    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30] {
-        if days < length {
-            break;
-        }
-        days -= length;
-        month += 1;
-    }
-    (year, month, days + 1)
 }
