@@ -32,6 +32,7 @@
 pub mod advice;
 pub mod agent;
 pub mod controller;
+pub mod feature_level;
 pub mod grace;
 pub mod history;
 pub mod invariants;

@@ -151,6 +151,8 @@ codes! {
     CertificateInvalid = 78,
     /// The operation would leave too little failover capacity (N+1).
     NoRoomForNodeLoss = 79,
+    /// A node runs a version that is too old for the operation or for the cluster.
+    FeatureLevel = 80,
 }
 
 impl ErrorCode {

@@ -21,6 +21,7 @@ impl State {
             Command::Resource(command) => self.apply_resource(context, command),
             Command::Cluster(command) => self.apply_cluster(context, command),
             Command::Image(command) => self.apply_image(context, command),
+            Command::RaiseLevel(raise) => self.raise_level(context, raise),
             Command::Admit { by, machine } => self.admit(context, by, machine),
             Command::Planned { command, plan } => self.apply_planned(context, command, plan),
             Command::Noted { report, note } => self.apply_noted(context, report, note),

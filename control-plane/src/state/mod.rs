@@ -22,6 +22,7 @@ mod check;
 mod cluster;
 mod command;
 mod drain_plan;
+mod feature_level;
 mod guest;
 mod guest_note;
 mod image;
@@ -43,9 +44,9 @@ use std::ops::RangeInclusive;
 
 use godwit_proto::cluster::{
     AdmittedMachine, Applied, Change, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
-    EventKind, FormerNode, Guest, Image, Lease, LeaseState, Migration, Network, Node, ObjectRef,
-    Operation, OperationState, PlacementRule, Pool, Reign, Response, RoomForNodeLoss, Settings,
-    Volume, limits,
+    EventKind, FeatureLevel, FormerNode, Guest, Image, Lease, LeaseState, Migration, Network, Node,
+    ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign, Response, RoomForNodeLoss,
+    Settings, Volume, limits,
 };
 use godwit_proto::id::{
     BaselineId, GuestId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RequestId, Revision,
@@ -74,6 +75,7 @@ pub struct State {
     revision: Revision,
     now: Timestamp,
     reign: Option<Reign>,
+    feature_level: FeatureLevel,
     settings: Settings,
     nodes: Table<Node>,
     guests: Table<Guest>,
@@ -132,6 +134,7 @@ impl State {
             revision: Revision::new(0),
             now: Timestamp::from_millis(0),
             reign: None,
+            feature_level: FeatureLevel::INITIAL,
             nodes: Table::new(),
             guests: Table::new(),
             pools: Table::new(),

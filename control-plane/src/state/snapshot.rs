@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Change, CpuBaseline, DoneRequest, DrainPlan, Event, FormerNode, Guest, Image,
-    Lease, Migration, Network, Node, Object, ObjectRef, Operation, Owner, PlacementRule, Pool,
-    RoomForNodeLoss, Settings, StateHeader, Volume, limits,
+    AdmittedMachine, Change, CommittedLevel, CpuBaseline, DoneRequest, DrainPlan, Event,
+    FeatureLevel, FormerNode, Guest, Image, Lease, Migration, Network, Node, Object, ObjectRef,
+    Operation, Owner, PlacementRule, Pool, RoomForNodeLoss, Settings, StateHeader, Volume, limits,
 };
 use godwit_proto::record::{Kind, RecordError, RecordReader, RecordWriter};
 
@@ -57,6 +57,7 @@ pub enum RestoreError {
 #[derive(Debug)]
 pub struct Frozen {
     header: StateHeader,
+    feature_level: FeatureLevel,
     settings: Settings,
     baselines: Vec<CpuBaseline>,
     pools: Vec<Arc<Pool>>,
@@ -92,6 +93,7 @@ impl State {
                 reign: self.reign,
                 objects: 0,
             },
+            feature_level: self.feature_level,
             settings: self.settings.clone(),
             baselines: self.baselines().cloned().collect(),
             pools: self.pools.shared(),
@@ -154,6 +156,10 @@ impl Frozen {
     pub fn snapshot(&self) -> Result<Vec<Vec<u8>>, RecordError> {
         let mut chunks = Chunks::new();
         chunks.writer.push(&self.header)?;
+        if self.feature_level >= FeatureLevel::COMMITTED {
+            let level = self.feature_level;
+            chunks.writer.push(&CommittedLevel { level })?;
+        }
         chunks.add(&Object::Settings(self.settings.clone()))?;
         add_each(&mut chunks, &self.baselines, Object::Baseline)?;
         add_all(&mut chunks, &self.pools, Object::Pool)?;
@@ -304,6 +310,10 @@ impl Restore {
             self.state.last_baseline = header.last_baseline;
             self.state.journal = Journal::new(header.oldest_change);
             self.header = Some(header);
+            if let Some(CommittedLevel { level }) = reader.optional()? {
+                level.check_supported()?;
+                self.state.feature_level = level.max(FeatureLevel::INITIAL);
+            }
         }
         for machine in reader.many()? {
             self.admit(machine)?;

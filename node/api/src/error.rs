@@ -72,6 +72,7 @@ pub(super) const fn status_of(code: ErrorCode) -> StatusCode {
         | ErrorCode::LimitReached
         | ErrorCode::NodeNotReady
         | ErrorCode::NotMember
+        | ErrorCode::FeatureLevel
         | ErrorCode::Cancelled
         | ErrorCode::Console => StatusCode::CONFLICT,
         ErrorCode::Unschedulable

@@ -149,6 +149,7 @@ fn of_guests(routes: Routes) -> Routes {
                 NodeNotReady,
                 Unschedulable,
                 MigrationLimit,
+                FeatureLevel,
                 ErrorCode::Usage,
             ]),
         )
@@ -300,7 +301,7 @@ fn of_images(routes: Routes) -> Routes {
                     "The body is a raw disk image of `size_bytes` bytes. The request does not \
                      time out as long as the client keeps sending data.",
                 )
-                .fails(&[Busy, Disk]),
+                .fails(&[Busy, Disk, FeatureLevel]),
         )
         .get(
             "/v1/images/{image}",
@@ -472,6 +473,7 @@ fn of_nodes(routes: Routes) -> Routes {
                 LimitReached,
                 Conflict,
                 NoRoomForNodeLoss,
+                FeatureLevel,
                 ErrorCode::Usage,
             ]),
         )
@@ -596,7 +598,7 @@ fn of_the_cluster(routes: Routes) -> Routes {
             "/v1/cluster/settings",
             cluster::configure,
             changes::<Settings>("changeSettings", "Changes the cluster settings.")
-                .fails(&[Conflict]),
+                .fails(&[Conflict, FeatureLevel]),
         )
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use godwit_control_plane::feature_level::check_new_node;
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{AdmittedMachine, Command, Entry, EntryHeader, NodeCommand, limits};
@@ -70,6 +71,8 @@ impl Admission {
         let coded = |error: IdentityError| error.coded();
         // Nothing is written for a machine without a token, and no token is used up while the log cannot be written.
         let node = self.tokens.look_up(secret).map_err(coded)?;
+        self.log
+            .with_state(|state| check_new_node(state, request.supported_level()))?;
         self.note(node, &request.name).await?;
         self.tokens.redeem(secret).map_err(coded)?;
         let certificate = authority.admit(node, &request.public_key).map_err(coded)?;

@@ -132,8 +132,8 @@ impl Answers {
     }
 
     async fn answer_propose(&self, from: NodeId, bytes: &[u8]) -> PeerResponse {
-        let entry = match Entry::decode(bytes) {
-            Ok(entry) => entry,
+        let (entry, proposer) = match Entry::decode_proposal(bytes) {
+            Ok(proposal) => proposal,
             Err(error) => {
                 let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
                 return PeerResponse::Error(error);
@@ -152,7 +152,7 @@ impl Answers {
         self.clocks.check(from, entry.header.now);
         let allowed = |state: &State| authority::check(from, &entry.command, state);
         match self.replica.with_state(allowed) {
-            Ok(()) => self.log.commit_here(entry).await,
+            Ok(()) => self.log.commit_for(proposer, entry).await,
             Err(error) => PeerResponse::Error(error),
         }
     }

@@ -29,6 +29,7 @@ pub(super) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
     match command {
         Command::Node(NodeCommand::Join { report, .. }) => itself(report.id, "join"),
         Command::Admit { by, .. } => itself(by.id, "admit a host"),
+        Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
         Command::Guest(GuestCommand::Report(report)) | Command::Noted { report, .. } => {
@@ -74,7 +75,7 @@ fn refuse(text: String) -> CodedError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use godwit_proto::cluster::{GuestReport, ObservedState};
+    use godwit_proto::cluster::{FeatureLevel, GuestReport, ObservedState, RaiseLevel};
     use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, Revision};
 
     fn node(number: u8) -> NodeId {
@@ -113,6 +114,10 @@ mod tests {
                 node: node(1),
             }),
             Command::Cluster(ClusterCommand::Lead { node: node(1) }),
+            Command::RaiseLevel(RaiseLevel {
+                level: FeatureLevel::SUPPORTED,
+                supporters: vec![node(1)],
+            }),
         ];
         for command in of_others {
             assert_eq!(refused(command), ErrorCode::RequestInvalid);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use godwit_control_plane::raft::{ProposeError, ReadError, Replica, SLOW_DISK};
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    Applied, Command, Entry, EntryHeader, Heartbeat, HeartbeatAnswer, LeaseAnswer, NodeCommand,
-    Response,
+    Applied, Command, Entry, EntryHeader, FeatureLevel, Heartbeat, HeartbeatAnswer, LeaseAnswer,
+    NodeCommand, Response,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, RequestId};
@@ -141,7 +141,7 @@ impl ClusterLog {
         let invalid = |error: &dyn std::error::Error| {
             CodedError::from_error(ErrorCode::RequestInvalid, error)
         };
-        let bytes = entry.encode().map_err(|error| invalid(&error))?;
+        let bytes = entry.encode_proposal().map_err(|error| invalid(&error))?;
         let deadline = Instant::now() + ANSWER_TIME;
         let request = PeerRequest::Propose(bytes);
         let here = || self.commit_here(entry.clone());
@@ -164,7 +164,20 @@ impl ClusterLog {
     }
 
     /// Commits `entry` if this node leads. Users and nodes go through [`ClusterLog::propose`].
-    pub(super) async fn commit_here(&self, mut entry: Entry) -> PeerResponse {
+    pub(super) async fn commit_here(&self, entry: Entry) -> PeerResponse {
+        self.commit_for(FeatureLevel::SUPPORTED, entry).await
+    }
+
+    /// As [`ClusterLog::commit_here`], for a node that supports up to the feature level `proposer`.
+    pub(super) async fn commit_for(
+        &self,
+        proposer: FeatureLevel,
+        mut entry: Entry,
+    ) -> PeerResponse {
+        let _joining = match self.leadership.levels.check(&entry.command, proposer).await {
+            Ok(guard) => guard,
+            Err(error) => return PeerResponse::Error(error),
+        };
         let _turn = match self.room_check.check(&self.replica, &entry).await {
             Ok(turn) => turn,
             Err(error) => return PeerResponse::Error(error),

@@ -166,6 +166,7 @@ impl GuestAnswers {
                 pools: self.pools.rooms(),
                 unexplained_files: self.pools.unexplained(),
                 version: Some(env!("CARGO_PKG_VERSION").into()),
+                feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
                 clock: Some(now_millis().into()),
                 ..host::usage()?
             },

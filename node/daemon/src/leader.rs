@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::controller::Controller;
+use godwit_control_plane::feature_level::Reports;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::raft::{Committed, ProposeError, Replica, Role};
 use godwit_control_plane::scheduler::Space;
@@ -20,6 +21,7 @@ use tokio::time::{sleep, timeout};
 use super::clock::{boot_time, now_millis};
 use super::config::NewCluster;
 use super::defaults;
+use super::feature_level::LevelGate;
 use super::sleep::Sleep;
 
 /// The actor of the controller's entries in the log.
@@ -40,6 +42,7 @@ const HAND_OVER_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Leadership {
     me: NodeId,
     replica: Replica,
+    pub(super) levels: Arc<LevelGate>,
     reign: Mutex<Option<Reign>>,
     /// A heartbeat brought something new for the controller.
     looked: Notify,
@@ -56,10 +59,16 @@ struct Reign {
 }
 
 impl Leadership {
-    pub(super) fn new(me: NodeId, replica: Replica, new: Option<NewCluster>) -> Arc<Self> {
+    pub(super) fn new(
+        me: NodeId,
+        replica: Replica,
+        levels: Arc<LevelGate>,
+        new: Option<NewCluster>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             me,
             replica,
+            levels,
             reign: Mutex::default(),
             looked: Notify::new(),
             new,
@@ -180,6 +189,13 @@ impl Leadership {
         let is_new =
             |state: &State| (state.nodes().next().is_none()).then(|| state.settings().clone());
         if let (Some(new), Some(settings)) = (&self.new, self.replica.with_state(is_new)) {
+            // Without members, nothing holds the level back.
+            if let Some(raise) = self
+                .replica
+                .with_state(|state| Reports::default().raise(state))
+            {
+                self.commit(Command::RaiseLevel(raise)).await?;
+            }
             let settings = Desired {
                 name: new.name.clone(),
                 overcommit: settings.overcommit,
@@ -260,7 +276,13 @@ impl Leadership {
         role.confirmed_at
     }
 
-    async fn propose(&self, commands: Vec<Command>) {
+    async fn propose(&self, mut commands: Vec<Command>) {
+        // The controller proposes a command again if it does not take effect.
+        commands.retain(|command| {
+            let checked = self.levels.check_reported(command);
+            let log = |error: &_| tracing::warn!(%error, "postponed a controller command");
+            checked.inspect_err(log).is_ok()
+        });
         if commands.is_empty() {
             return;
         }

@@ -21,6 +21,7 @@ pub mod config;
 mod defaults;
 mod directory;
 mod erasing;
+mod feature_level;
 mod following;
 mod guest_address;
 mod guest_answers;
@@ -250,6 +251,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     ));
     tasks.spawn(members::keep(me, replica.clone()));
     tasks.spawn(node.admission.clone().keep(replica.clone()));
+    tasks.spawn(node.levels.clone().run());
     tasks.spawn(node.following.clone().keep());
     tasks.spawn(node.leaving.clone().keep());
     tasks.spawn(node.key.clone().keep());

@@ -12,6 +12,7 @@ use super::agent::AgentLoop;
 use super::answer::Answers;
 use super::cluster_log::ClusterLog;
 use super::config::NodeConfig;
+use super::feature_level::LevelGate;
 use super::following::Following;
 use super::guest_answers::GuestAnswers;
 use super::guest_files::GuestFiles;
@@ -60,6 +61,7 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) replica: Replica,
+    pub(super) levels: Arc<LevelGate>,
     pub(super) leadership: Arc<Leadership>,
     pub(super) membership: Arc<Membership>,
     pub(super) following: Arc<Following>,
@@ -91,7 +93,13 @@ impl Node {
         let config = Arc::new(opened.config);
         let name = config.name.clone();
         let membership = Arc::new(opened.membership);
-        let leadership = Leadership::new(id, replica.clone(), config.makes_cluster.clone());
+        let levels = LevelGate::new(id, replica.clone(), peers.clone());
+        let leadership = Leadership::new(
+            id,
+            replica.clone(),
+            levels.clone(),
+            config.makes_cluster.clone(),
+        );
         let leader_client = Arc::new(LeaderClient::new(
             id,
             peers.clone(),
@@ -185,6 +193,7 @@ impl Node {
             id,
             name,
             replica,
+            levels,
             leadership,
             membership,
             following,

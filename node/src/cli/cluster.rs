@@ -265,7 +265,7 @@ impl Join {
         let request = JoinRequest {
             secret: token.secret,
             public_key: key.public().to_vec(),
-            program: env!("CARGO_PKG_VERSION").into(),
+            program: JoinRequest::this_version(),
             name: config.name.clone(),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()

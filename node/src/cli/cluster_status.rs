@@ -54,6 +54,7 @@ fn facts(status: &ClusterStatus) -> String {
             "node",
             format!("{} (version {})", status.node.name, status.version),
         )
+        .add("level", feature_level(status))
         .add("leader", leader)
         .add("quorum", majority)
         .add("voters", voters.join(", ") + changing)
@@ -110,6 +111,16 @@ pub(super) fn without_kvm(status: &ClusterStatus) -> Option<String> {
         others => format!(" and {others} more"),
     };
     (!nodes.is_empty()).then(|| format!("{shown}{others}: VMs run on the much slower emulator"))
+}
+
+fn feature_level(status: &ClusterStatus) -> String {
+    match (status.feature_level, status.supported_feature_level) {
+        (Some(level), Some(supported)) if level < supported => format!(
+            "feature level {level}; rises to {supported} when all nodes are upgraded and running (`godwit doctor` lists them)"
+        ),
+        (Some(level), _) => format!("feature level {level}"),
+        (None, _) => String::new(),
+    }
 }
 
 /// Machines that were admitted and have not joined: the first few, one per line.

@@ -201,7 +201,10 @@ mod tests {
 
     #[test]
     fn all_that_could_be_said_to_a_released_build_can_be_said_still() {
-        let released = include_str!("../../tests/released/0126b1b/options.txt");
+        let released = concat!(
+            include_str!("../../tests/released/0126b1b/options.txt"),
+            include_str!("../../tests/released/249b1025/options.txt")
+        );
         let mut program = Cli::command();
         program.build();
         for line in released.lines() {

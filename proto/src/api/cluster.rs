@@ -27,6 +27,12 @@ pub struct ClusterStatus {
     pub node: Named,
     /// The Godwit version of the responding node.
     pub version: String,
+    /// The cluster's committed feature level, which every member supports. Absent if the responding node is below level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u16>,
+    /// The highest feature level that the responding node supports. Absent below level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub supported_feature_level: Option<u16>,
     /// The names of the API features that this node supports and some versions lack. For example, `usage` is `/v1/usage`,
     /// and `progress` is the migration progress watch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -90,6 +90,23 @@ pub struct NodeUsage {
     /// The node's wall-clock time when it responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock: Option<Time>,
+    /// The highest feature level that the node supports. Absent below level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u16>,
+}
+
+impl NodeUsage {
+    /// The highest feature level that the node supports. Of the releases that report none, only the later one reports its
+    /// version.
+    #[must_use]
+    pub const fn supported_level(&self) -> crate::cluster::FeatureLevel {
+        use crate::cluster::FeatureLevel;
+        match (self.feature_level, &self.version) {
+            (Some(level), _) => FeatureLevel(level),
+            (None, Some(_)) => FeatureLevel::IMAGES,
+            (None, None) => FeatureLevel::INITIAL,
+        }
+    }
 }
 
 /// The capacity and free space of a pool on one node.

@@ -36,6 +36,8 @@ pub enum Command {
     Cluster(ClusterCommand),
     /// Commands about disk images.
     Image(ImageCommand),
+    /// Raises the cluster's feature level.
+    RaiseLevel(super::RaiseLevel),
     /// A member has admitted a machine. Written as a repeated report of that member, which changes nothing, with the
     /// machine in an optional record next to it: builds that do not know admitted machines apply the report alone and
     /// reach the same revision.
@@ -91,6 +93,7 @@ impl Command {
             Self::Resource(command) => command.encode(),
             Self::Cluster(command) => command.encode(),
             Self::Image(command) => command.encode(),
+            Self::RaiseLevel(command) => command.encode(),
             Self::Noted { report, .. } => GuestCommand::Report(report.clone()).encode(),
             Self::Admit { by, .. } => said_anew(by).encode(),
             Self::Planned { command, .. }

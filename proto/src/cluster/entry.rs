@@ -5,8 +5,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::command::said_anew;
 use super::{
-    AdmittedMachine, ClusterCommand, Command, DrainPlan, GuestCommand, GuestNote, NodeCommand,
-    ResourceCommand, RoomForNodeLoss, VolumeContent, limits,
+    AdmittedMachine, ClusterCommand, Command, DrainPlan, FeatureLevel, GuestCommand, GuestNote,
+    NodeCommand, ProposerLevel, RaiseLevel, ResourceCommand, RoomForNodeLoss, VolumeContent,
+    limits,
 };
 use crate::id::{RequestId, Timestamp};
 use crate::record;
@@ -63,9 +64,37 @@ impl Entry {
     /// # Errors
     /// [`EntryError::TooLong`].
     pub fn encode(&self) -> Result<Vec<u8>, EntryError> {
+        self.encode_with(None)
+    }
+
+    /// Encodes the entry as a proposal to the leader, with the feature level that this version supports.
+    ///
+    /// # Errors
+    /// [`EntryError::TooLong`].
+    pub fn encode_proposal(&self) -> Result<Vec<u8>, EntryError> {
+        self.encode_with(Some(FeatureLevel::SUPPORTED))
+    }
+
+    /// Decodes a proposal, and the highest feature level that its sender may support.
+    ///
+    /// # Errors
+    /// As [`Entry::decode`].
+    pub fn decode_proposal(bytes: &[u8]) -> Result<(Self, FeatureLevel), EntryError> {
+        let entry = Self::decode(bytes)?;
+        let proposer: Option<ProposerLevel> = RecordReader::new(bytes)?.optional()?;
+        Ok((
+            entry,
+            proposer.map_or(FeatureLevel::IMAGES, |proposer| proposer.level),
+        ))
+    }
+
+    fn encode_with(&self, proposer: Option<FeatureLevel>) -> Result<Vec<u8>, EntryError> {
         let mut writer = RecordWriter::new();
         writer.push(&self.header)?;
         push(&mut writer, &self.command)?;
+        if let Some(level) = proposer {
+            writer.push_optional(&ProposerLevel { level })?;
+        }
         let bytes = writer.finish()?;
         check_length(&bytes)?;
         Ok(bytes)
@@ -108,6 +137,7 @@ fn push(writer: &mut RecordWriter, command: &Command) -> Result<(), RecordError>
         Command::Resource(command) => writer.push(command),
         Command::Cluster(command) => writer.push(command),
         Command::Image(command) => writer.push(command),
+        Command::RaiseLevel(command) => writer.push(command),
         Command::Admit { by, machine } => {
             writer.push(&said_anew(by))?;
             writer.push_optional(machine)
@@ -140,6 +170,11 @@ fn command(record: &RawRecord<'_>) -> Result<Option<Command>, RecordError> {
         Kind::ResourceCommand => Command::Resource(record.decode()?),
         Kind::ClusterCommand => Command::Cluster(record.decode()?),
         Kind::ImageCommand => Command::Image(record.decode()?),
+        Kind::RaiseLevel => {
+            let raise: RaiseLevel = record.decode()?;
+            raise.level.check_supported()?;
+            Command::RaiseLevel(raise)
+        }
         kind if record.mandatory => return Err(RecordError::Unused { kind }),
         _ => return Ok(None),
     }))
@@ -379,6 +414,35 @@ mod tests {
         let raise = Command::Cluster(ClusterCommand::RaiseBaseline);
         let bytes = with_room(&raise).encode().unwrap();
         assert_eq!(Entry::decode(&bytes).unwrap().command, raise);
+    }
+
+    #[test]
+    fn a_proposal_carries_its_senders_level_in_a_record_that_older_leaders_skip() {
+        let entry = Entry {
+            header: header(),
+            command: Command::Cluster(ClusterCommand::RaiseBaseline),
+        };
+        let proposal = entry.encode_proposal().unwrap();
+        let decoded = Entry::decode_proposal(&proposal).unwrap();
+        assert_eq!(decoded, (entry.clone(), FeatureLevel::SUPPORTED));
+        let reader = RecordReader::new(&proposal).unwrap();
+        let mandatory = reader.remaining().iter().filter(|record| record.mandatory);
+        assert_eq!(mandatory.count(), 2);
+        let of_release = Entry::decode_proposal(&entry.encode().unwrap()).unwrap();
+        assert_eq!(of_release, (entry, FeatureLevel::IMAGES));
+    }
+
+    #[test]
+    fn a_version_does_not_read_past_a_level_that_it_does_not_support() {
+        let decode = |level| {
+            let supporters = Vec::new();
+            let command = Command::RaiseLevel(RaiseLevel { level, supporters });
+            let header = header();
+            Entry::decode(&Entry { header, command }.encode().unwrap())
+        };
+        decode(FeatureLevel::SUPPORTED).unwrap();
+        let error = decode(FeatureLevel(FeatureLevel::SUPPORTED.0 + 1)).unwrap_err();
+        assert!(matches!(&error, EntryError::Record(error) if error.is_from_newer_build()));
     }
 
     #[test]

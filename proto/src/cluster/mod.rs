@@ -19,6 +19,7 @@
 //! | `rule` | rules for the placement of guests, relative to nodes and to one another |
 //! | `lease` | a node's right to run guests; the record of a disk lease |
 //! | `settings` | settings of the whole cluster |
+//! | `feature_level` | which records the members can read |
 //! | `guest_note` | an event that a node raises about a VM |
 //! | `node_loss` | whether room for the loss of a node is kept |
 //! | `agent` | messages between a node and the leader; a node's ledger |
@@ -42,6 +43,7 @@ mod cpu;
 mod drain_plan;
 mod entry;
 mod event;
+mod feature_level;
 mod guest;
 mod guest_note;
 mod image;
@@ -74,6 +76,7 @@ pub use cpu::{CpuBaseline, CpuFeatures, CpuLevel, NodeCpu, NodeProcessor, XsaveC
 pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove};
 pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};
 pub use event::{Event, EventKind};
+pub use feature_level::{CommittedLevel, FeatureLevel, ProposerLevel, RaiseLevel};
 pub use guest::{
     CpuChoice, FailoverPolicy, Guest, GuestTemplate, NetworkAttachment, Observed, ObservedState,
     RunIntent, VolumeAttachment,

@@ -5,6 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 #[cfg(doc)]
 use super::PeerResponse;
 use crate::api::Seed;
+use crate::cluster::FeatureLevel;
 use crate::id::{GuestId, ImageId, MigrationId, NodeId, PoolId, VolumeId};
 use crate::process::ConsoleKind;
 
@@ -139,8 +140,28 @@ pub struct JoinRequest {
     pub secret: [u8; 16],
     /// The machine's public key: an uncompressed point of P-256, 65 bytes.
     pub public_key: Vec<u8>,
-    /// The version of the machine's program.
+    /// The host's version and feature level: see [`JoinRequest::this_version`].
     pub program: String,
     /// The name for the node.
     pub name: String,
+}
+
+impl JoinRequest {
+    /// The value of [`JoinRequest::program`]. The feature level is SemVer build metadata, which every version accepts.
+    #[must_use]
+    pub fn this_version() -> String {
+        format!(
+            "{}+level.{}",
+            env!("CARGO_PKG_VERSION"),
+            FeatureLevel::SUPPORTED
+        )
+    }
+
+    /// The highest feature level that the host may support.
+    #[must_use]
+    pub fn supported_level(&self) -> FeatureLevel {
+        let level = self.program.rsplit_once("+level.");
+        let level = level.and_then(|(_, level)| level.parse().ok());
+        level.map_or(FeatureLevel::IMAGES, FeatureLevel)
+    }
 }

@@ -69,6 +69,16 @@ pub enum RecordError {
         /// The newest version this build reads.
         supported: u16,
     },
+    /// The cluster has reached a feature level that this version does not support.
+    #[error(
+        "the cluster is at feature level {found}, but this version supports at most level {supported}"
+    )]
+    FeatureLevel {
+        /// The cluster's level.
+        found: u16,
+        /// The highest level that this version supports.
+        supported: u16,
+    },
     /// The record was written by a build that is too old.
     #[error("record {kind} has version {found}, too old for a reader of version {supported}")]
     OlderVersion {
@@ -160,7 +170,9 @@ impl RecordError {
     #[must_use]
     pub fn is_from_newer_build(&self) -> bool {
         match self {
-            Self::NewerVersion { .. } | Self::UnknownMandatory { .. } => true,
+            Self::NewerVersion { .. }
+            | Self::UnknownMandatory { .. }
+            | Self::FeatureLevel { .. } => true,
             Self::SequenceVersion { found, supported } => found > supported,
             _ => false,
         }

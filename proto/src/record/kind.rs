@@ -88,6 +88,8 @@ kinds! {
     ClusterCommand = 0x0105,
     /// [`crate::cluster::ImageCommand`].
     ImageCommand = 0x0106,
+    /// [`crate::cluster::RaiseLevel`].
+    RaiseLevel = 0x0107,
     /// [`crate::cluster::Response`].
     ClusterResponse = 0x010f,
     /// [`crate::cluster::Node`].
@@ -138,6 +140,10 @@ kinds! {
     VolumeContent = 0x0128,
     /// [`crate::cluster::GuestNote`].
     GuestNote = 0x012c,
+    /// [`crate::cluster::CommittedLevel`].
+    CommittedLevel = 0x012d,
+    /// [`crate::cluster::ProposerLevel`].
+    ProposerLevel = 0x012e,
     /// [`crate::cluster::Heartbeat`].
     Heartbeat = 0x0130,
     /// [`crate::cluster::HeartbeatAnswer`].

@@ -56,6 +56,8 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
                 name: status.name.clone(),
             },
             version: status.version.clone(),
+            feature_level: Some(state.feature_level().0),
+            supported_feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
             offers: OFFERS.iter().map(|name| (*name).into()).collect(),
             data_dir: Some(status.data_dir.clone()),
             leader: status.leader.map(|leader| named_node(state, leader)),

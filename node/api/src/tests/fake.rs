@@ -473,6 +473,7 @@ impl Cluster for Fake {
                 unexplained_files: Vec::new(),
                 version: Some("0.1.0".into()),
                 clock: None,
+                feature_level: Some(3),
             },
             guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
             space: None,

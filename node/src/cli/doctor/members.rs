@@ -98,8 +98,10 @@ fn reached(others: &[&Node], usage: &Usage) -> Finding {
 
 fn versions(nodes: &[Node], usage: &Usage) -> Option<Finding> {
     let known = nodes.iter().filter_map(|node| {
-        let version = usage.nodes.get(&node.id)?.version.as_deref();
-        Some((version.unwrap_or("an older version"), &*node.name))
+        let usage = usage.nodes.get(&node.id)?;
+        let version = usage.version.as_deref().unwrap_or("an older version");
+        let level = usage.supported_level();
+        Some((format!("{version} (feature level {level})"), &*node.name))
     });
     let mut by_version = std::collections::BTreeMap::<_, Vec<_>>::new();
     for (version, name) in known {

@@ -194,6 +194,8 @@ mod tests {
                 name: "a".into(),
             },
             version: "1.0.0".into(),
+            feature_level: Some(3),
+            supported_feature_level: Some(3),
             offers: Vec::new(),
             data_dir: None,
             leader: None,

@@ -221,7 +221,7 @@ fn propose(command: Command) -> PeerRequest {
         },
         command,
     };
-    PeerRequest::Propose(entry.encode().unwrap())
+    PeerRequest::Propose(entry.encode_proposal().unwrap())
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod disk_leases;
 mod drain_of_busy_guests;
 mod drains;
 mod failing;
+mod feature_level;
 mod firmware;
 mod full_disks;
 mod full_pools;

@@ -1,15 +1,16 @@
 //! Samples of the records of the control plane, one per variant.
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Applied, Blocker, Capacity, Change, Command, CpuBaseline, CpuChoice,
-    CpuFeatures, CpuLevel, Departure, DiskLease, DiskOwner, DiskRequest, DoneRequest, DrainPlan,
-    DrainWay, Entry, EntryHeader, Event, EventKind, FailoverPolicy, FormerNode, Guest,
-    GuestTemplate, Handoff, Image, Labels, Lease, LeaseProfile, LeaseState, Meta, Migration,
-    MigrationPhase, MigrationReason, Network, NetworkAttachment, Node, NodeCommand, NodeCpu,
-    NodeProcessor, NodeState, ObjectRef, Observed, ObservedState, Operation, OperationKind,
-    OperationState, Owner, Ownership, PlacementRule, PlannedMove, Pool, PoolKind, Reign, Response,
-    RoomForNodeLoss, RuleKind, RunIntent, Scheduling, Scope, Settings, StateHeader, Strategy,
-    Strength, Volume, VolumeAttachment, VolumeContent, Window, XsaveComponent,
+    AdmittedMachine, Applied, Blocker, Capacity, Change, Command, CommittedLevel, CpuBaseline,
+    CpuChoice, CpuFeatures, CpuLevel, Departure, DiskLease, DiskOwner, DiskRequest, DoneRequest,
+    DrainPlan, DrainWay, Entry, EntryHeader, Event, EventKind, FailoverPolicy, FeatureLevel,
+    FormerNode, Guest, GuestTemplate, Handoff, Image, Labels, Lease, LeaseProfile, LeaseState,
+    Meta, Migration, MigrationPhase, MigrationReason, Network, NetworkAttachment, Node,
+    NodeCommand, NodeCpu, NodeProcessor, NodeState, ObjectRef, Observed, ObservedState, Operation,
+    OperationKind, OperationState, Owner, Ownership, PlacementRule, PlannedMove, Pool, PoolKind,
+    ProposerLevel, RaiseLevel, Reign, Response, RoomForNodeLoss, RuleKind, RunIntent, Scheduling,
+    Scope, Settings, StateHeader, Strategy, Strength, Volume, VolumeAttachment, VolumeContent,
+    Window, XsaveComponent,
 };
 use godwit_proto::guest::{BootSpec, HugePages, Kernel};
 use godwit_proto::id::{
@@ -470,6 +471,25 @@ fn objects() -> Vec<Sample> {
             },
         ),
         record("room-for-node-loss", RoomForNodeLoss { kept: true }),
+        record(
+            "raise-level",
+            RaiseLevel {
+                level: FeatureLevel(3),
+                supporters: vec![NODE],
+            },
+        ),
+        record(
+            "committed-level",
+            CommittedLevel {
+                level: FeatureLevel(3),
+            },
+        ),
+        record(
+            "proposer-level",
+            ProposerLevel {
+                level: FeatureLevel(3),
+            },
+        ),
         record("volume-content", VolumeContent { is_blank: true }),
         record(
             "guest-note",

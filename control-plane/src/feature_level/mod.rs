@@ -1,0 +1,165 @@
+//! Decides when the cluster's feature level rises, and which commands and nodes it admits.
+//!
+//! The leader makes these checks before it writes to the log, because a member that cannot read an entry cannot read past
+//! it either, even if the state would reject the command.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use godwit_proto::cluster::{
+    ClusterCommand, Command, FeatureLevel, MigrationCommand, Node, NodeCommand, NodeProcessor,
+    RaiseLevel,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::NodeId;
+
+use crate::scheduler::has_local_volumes;
+use crate::state::State;
+
+/// The most nodes that an error names.
+const MAX_NAMED: usize = 8;
+
+/// What a command needs that not every version has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Requirement {
+    /// The lowest level that has it.
+    pub level: FeatureLevel,
+    /// Its name in messages.
+    pub feature: &'static str,
+}
+
+/// The requirement of a command, if it is above the committed level. A new kind of command or field gets an arm here.
+#[must_use]
+pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
+    let is_emulated = |node: &Node| node.cpu.processor != NodeProcessor::Kvm;
+    let (level, feature) = match command {
+        Command::Image(_) => (FeatureLevel::IMAGES, "managing disk images"),
+        Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
+            (FeatureLevel::IMAGES, "migrating a VM with local volumes")
+        }
+        Command::Node(NodeCommand::Drain { node, .. })
+            if state
+                .guests_on(*node)
+                .any(|vm| has_local_volumes(state, vm)) =>
+        {
+            (FeatureLevel::IMAGES, "draining VMs with local volumes")
+        }
+        Command::Node(NodeCommand::Join { report, .. })
+            if report.cpu.processor != NodeProcessor::Kvm
+                && !state.node(report.id).is_some_and(is_emulated) =>
+        {
+            (FeatureLevel::IMAGES, "a node without KVM")
+        }
+        Command::WithRoom { command, room }
+            if matches!(
+                **command,
+                Command::Cluster(ClusterCommand::Configure { .. })
+            ) && room.kept
+                && !state.keeps_room_for_node_loss() =>
+        {
+            (FeatureLevel::IMAGES, "reserving failover capacity (N+1)")
+        }
+        Command::Planned { command, .. }
+        | Command::WithRoom { command, .. }
+        | Command::WithContent { command, .. } => return requirement(state, command),
+        _ => return None,
+    };
+    (level > state.feature_level()).then_some(Requirement { level, feature })
+}
+
+/// Checks that a host that supports up to `supported` may become a member.
+///
+/// # Errors
+/// It could not read the cluster's log.
+pub fn check_new_node(state: &State, supported: FeatureLevel) -> Result<(), CodedError> {
+    let level = state.feature_level();
+    if supported >= level {
+        return Ok(());
+    }
+    let text = format!(
+        "the cluster is at feature level {level}, but this host's version of Godwit supports at most level {supported}"
+    );
+    Err(CodedError::new(ErrorCode::FeatureLevel, text)
+        .with_fix("install the version that the cluster's nodes run, then try again"))
+}
+
+/// The levels that members have reported to the leader. They are not in the log, which older members must be able to read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Reports(BTreeMap<NodeId, FeatureLevel>);
+
+impl Reports {
+    /// Records the highest level that a node supports.
+    pub fn insert(&mut self, node: NodeId, level: FeatureLevel) {
+        self.0.insert(node, level);
+    }
+
+    /// Takes newer reports, and forgets nodes that are no longer members.
+    pub fn update(&mut self, state: &State, newer: &Self) {
+        self.0.extend(&newer.0);
+        self.0.retain(|node, _| state.node(*node).is_some());
+    }
+
+    /// The members that are not known to support `level`.
+    pub fn below<'a>(
+        &'a self,
+        state: &'a State,
+        level: FeatureLevel,
+    ) -> impl Iterator<Item = &'a Node> {
+        let is_below = move |node: &&Node| self.0.get(&node.id).is_none_or(|has| *has < level);
+        state.nodes().filter(is_below)
+    }
+
+    /// The command that raises the level as far as every member supports, if that is possible.
+    #[must_use]
+    pub fn raise(&self, state: &State) -> Option<RaiseLevel> {
+        let mut level = FeatureLevel::SUPPORTED;
+        for node in state.nodes() {
+            level = level.min(*self.0.get(&node.id)?);
+        }
+        (level > state.feature_level() && level >= FeatureLevel::COMMITTED).then(|| RaiseLevel {
+            level,
+            supporters: state.nodes().map(|node| node.id).collect(),
+        })
+    }
+
+    /// Checks whether a command that needs more than the committed level may be written.
+    ///
+    /// A level below [`FeatureLevel::COMMITTED`] cannot be in the log, so the reports decide. A node that has never reported
+    /// counts as having such a level: otherwise one node that is down would take features from a cluster that has been using
+    /// them.
+    ///
+    /// # Errors
+    /// The error names the nodes to upgrade.
+    pub fn check(&self, state: &State, needed: Requirement) -> Result<(), CodedError> {
+        let Requirement { level, feature } = needed;
+        let must_be_committed = level >= FeatureLevel::COMMITTED;
+        let below = self.below(state, level);
+        let below = below.filter(|node| must_be_committed || self.0.contains_key(&node.id));
+        let names: Vec<&str> = below.map(|node| node.meta.name.as_str()).collect();
+        if names.is_empty() && !must_be_committed {
+            return Ok(());
+        }
+        let fix = match names.is_empty() {
+            true => "try again in a few seconds, when the leader has raised the level".into(),
+            false => format!(
+                "upgrade and start these nodes, or remove them: {}",
+                list(&names)
+            ),
+        };
+        let text = format!("{feature} requires feature level {level} on every node");
+        Err(CodedError::new(ErrorCode::FeatureLevel, text).with_fix(fix))
+    }
+}
+
+/// The first few names, and the number of the others.
+#[must_use]
+pub fn list(names: &[&str]) -> String {
+    match names.split_at_checked(MAX_NAMED) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    }
+}

@@ -1,0 +1,149 @@
+//! Tests how the level rises, and what it keeps out.
+
+use godwit_proto::cluster::{CommittedLevel, ImageCommand};
+use godwit_proto::id::{ImageId, OperationId};
+use godwit_proto::record::{Kind, RecordReader, RecordWriter};
+
+use super::*;
+use crate::state::tests::ownership::World;
+use crate::state::tests::restored;
+use crate::state::{Restore, RestoreError};
+
+fn reports(world: &World, levels: &[u16]) -> Reports {
+    let levels = levels.iter().map(|level| FeatureLevel(*level));
+    Reports(world.nodes.into_iter().zip(levels).collect())
+}
+
+fn name(world: &World, index: usize) -> &str {
+    let node = world.workload.state.node(world.nodes[index]);
+    &node.unwrap().meta.name
+}
+
+fn raised(mut world: World) -> World {
+    let raise = reports(&world, &[3, 3, 3]).raise(&world.workload.state);
+    let raise = Command::RaiseLevel(raise.unwrap());
+    world.workload.apply(raise).unwrap();
+    world
+}
+
+fn image_command() -> Command {
+    let id = ImageId::from_bytes([1; 16]);
+    Command::Image(ImageCommand::Delete { id })
+}
+
+#[test]
+fn the_level_rises_only_as_far_as_every_member_and_this_version_support() {
+    let world = World::new();
+    let raise = |levels| reports(&world, levels).raise(&world.workload.state);
+    assert_eq!(raise(&[3, 3]), None, "one node is down");
+    assert_eq!(raise(&[3, 3, 1]), None);
+    assert_eq!(
+        raise(&[3, 2, 3]),
+        None,
+        "level 2 could not read the command"
+    );
+    assert_eq!(raise(&[3, 4, 3]).unwrap().level, FeatureLevel(3));
+    assert_eq!(raise(&[99, 99, 99]).unwrap().level, FeatureLevel::SUPPORTED);
+}
+
+#[test]
+fn a_raise_that_leaves_out_a_member_or_repeats_an_earlier_leaders_is_rejected() {
+    let mut world = World::new();
+    let raise = |supporters: &[NodeId]| {
+        Command::RaiseLevel(RaiseLevel {
+            level: FeatureLevel::SUPPORTED,
+            supporters: supporters.into(),
+        })
+    };
+    let nodes = world.nodes;
+    let rejection = world.workload.apply(raise(&nodes[..2])).unwrap_err();
+    assert!(
+        rejection.to_string().contains(name(&world, 2)),
+        "{rejection}"
+    );
+    assert_eq!(world.workload.state.feature_level(), FeatureLevel::INITIAL);
+    world.workload.apply(raise(&nodes)).unwrap();
+    world.workload.apply(raise(&nodes)).unwrap_err();
+    assert_eq!(
+        world.workload.state.feature_level(),
+        FeatureLevel::SUPPORTED
+    );
+}
+
+#[test]
+fn a_command_that_a_member_cannot_read_is_rejected_with_that_members_name() {
+    let world = World::with_volume();
+    let state = &world.workload.state;
+    let drain = |index: usize| {
+        let (node, operation) = (world.nodes[index], OperationId::from_bytes([1; 16]));
+        Command::Node(NodeCommand::Drain { node, operation }).forced()
+    };
+    assert_eq!(
+        requirement(state, &drain(1)),
+        None,
+        "it has no local volumes"
+    );
+    for command in [image_command(), drain(0)] {
+        let needed = requirement(state, &command).unwrap();
+        let check = |levels| reports(&world, levels).check(state, needed);
+        let error = check(&[3, 1, 2]).unwrap_err();
+        assert_eq!(error.code(), ErrorCode::FeatureLevel);
+        let fix = error.fix.unwrap();
+        assert!(fix.ends_with(&format!(": {}", name(&world, 1))), "{fix}");
+        check(&[3, 2, 2]).unwrap();
+        check(&[3, 2]).unwrap();
+    }
+    let world = raised(world);
+    assert_eq!(requirement(&world.workload.state, &image_command()), None);
+}
+
+#[test]
+fn a_feature_of_a_level_that_can_be_committed_waits_for_the_commit() {
+    let world = World::new();
+    let needed = Requirement {
+        level: FeatureLevel::COMMITTED,
+        feature: "it",
+    };
+    let fix = |levels| {
+        let checked = reports(&world, levels).check(&world.workload.state, needed);
+        checked.unwrap_err().fix.unwrap()
+    };
+    assert!(fix(&[3, 3]).ends_with(name(&world, 2)), "one node is down");
+    assert!(fix(&[3, 3, 3]).contains("try again"));
+}
+
+#[test]
+fn a_host_below_the_level_cannot_join() {
+    let world = World::new();
+    check_new_node(&world.workload.state, FeatureLevel::IMAGES).unwrap();
+    let state = raised(world).workload.state;
+    let error = check_new_node(&state, FeatureLevel::IMAGES).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::FeatureLevel);
+    check_new_node(&state, FeatureLevel(4)).unwrap();
+}
+
+#[test]
+fn a_snapshot_has_a_level_only_once_it_is_committed_and_no_older_version_reads_it() {
+    let level_is_mandatory = |state: &State| {
+        let chunks = state.snapshot().unwrap();
+        let reader = RecordReader::new(&chunks[0]).unwrap();
+        let mut records = reader.remaining().iter();
+        let level = records.find(|record| record.kind == Kind::CommittedLevel);
+        level.map(|record| record.mandatory)
+    };
+    let world = World::new();
+    assert_eq!(level_is_mandatory(&world.workload.state), None);
+    let state = raised(world).workload.state;
+    assert_eq!(level_is_mandatory(&state), Some(true));
+    assert_eq!(restored(&state).feature_level(), FeatureLevel::SUPPORTED);
+
+    let chunks = state.snapshot().unwrap();
+    let header: godwit_proto::cluster::StateHeader =
+        RecordReader::new(&chunks[0]).unwrap().one().unwrap();
+    let mut newer = RecordWriter::new();
+    newer.push(&header).unwrap();
+    let level = FeatureLevel(FeatureLevel::SUPPORTED.0 + 1);
+    newer.push(&CommittedLevel { level }).unwrap();
+    let error = Restore::new().push(&newer.finish().unwrap()).unwrap_err();
+    assert!(matches!(&error, RestoreError::Record(error) if error.is_from_newer_build()));
+}

@@ -1,0 +1,36 @@
+//! The committed feature level. [`crate::feature_level`] decides when it rises, and what it allows.
+
+use std::collections::BTreeSet;
+
+use godwit_proto::cluster::{EventKind, FeatureLevel, ObjectRef, RaiseLevel};
+
+use super::{Context, Refusal, State};
+
+impl State {
+    /// The level that every member supports. It never falls.
+    #[must_use]
+    pub const fn feature_level(&self) -> FeatureLevel {
+        self.feature_level
+    }
+
+    pub(super) fn raise_level(
+        &mut self,
+        context: &Context<'_>,
+        raise: &RaiseLevel,
+    ) -> Result<ObjectRef, Refusal> {
+        let level = raise.level;
+        if level <= self.feature_level || level < FeatureLevel::COMMITTED {
+            let problem = format!("cannot change from {} to {level}", self.feature_level);
+            return Err(Refusal::invalid("feature level", problem));
+        }
+        let supporters: BTreeSet<_> = raise.supporters.iter().collect();
+        if let Some(node) = self.nodes().find(|node| !supporters.contains(&node.id)) {
+            let problem = format!("is not known to be supported by node {}", node.meta.name);
+            return Err(Refusal::invalid("feature level", problem));
+        }
+        self.feature_level = level;
+        let message = format!("raised the cluster's feature level to {level}");
+        self.happened(context, ObjectRef::Settings, EventKind::Updated, message);
+        Ok(ObjectRef::Settings)
+    }
+}
