@@ -13,8 +13,9 @@ use godwit_vmm::processor::ProcessorChoice;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::membership_record::MembershipRecord;
-use super::{host_shutdown, pools};
+use crate::membership::record::MembershipRecord;
+use crate::storage::pools;
+use crate::vms::host_shutdown;
 use godwit_system::{address, encoding};
 
 const CONFIG: &str = "config.json";
@@ -134,7 +135,7 @@ impl NodeConfig {
     pub fn save(&self, data: &DataDir) -> Result<(), CodedError> {
         let path = data.0.join(CONFIG);
         let text = serde_json::to_vec_pretty(self).expect("names are strings");
-        super::ledger::replace(&path, &text).map_err(|error| {
+        crate::vms::ledger::replace(&path, &text).map_err(|error| {
             let text = format!("cannot write {}: {error}", path.display());
             CodedError::new(ErrorCode::Other, text).with_fix("check the data directory")
         })

@@ -10,58 +10,16 @@
 //! Guests do not need the daemon: it can be stopped, killed and restarted while they run. The daemon writes
 //! identity, log and ledger to disk before it acts on them.
 
-mod admission;
-mod agent;
-mod answer;
-mod authority;
-mod broken_store;
-mod clock;
-mod cluster_log;
 pub mod config;
-mod defaults;
-mod directory;
-mod erasing;
-mod feature_level;
-mod following;
-mod guest_address;
-mod guest_answers;
-mod guest_files;
-mod guest_requests;
-mod guests;
+mod consensus;
 pub mod host;
-pub mod host_shutdown;
-mod images;
-mod joining;
-mod key_holder;
-pub mod late;
-mod leader;
-mod leader_client;
-mod lease_renewals;
-mod leaving;
-mod ledger;
-mod members;
 mod membership;
-pub mod membership_record;
-mod mesh;
 mod metrics;
-mod migrations;
-mod nat;
+mod network;
 mod node;
-pub mod not_running;
-mod notify;
-mod peer;
-mod peer_clocks;
-mod pool_space;
-mod pools;
-mod port;
-mod presence;
-mod report;
-mod room_check;
-mod sleep;
-mod space_guard;
-mod stalls;
-mod volumes;
-mod vouching;
+mod rpc;
+mod storage;
+pub mod vms;
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -75,19 +33,31 @@ use godwit_proto::id::NodeId;
 use godwit_proto::peer::PeerRequest;
 use tokio::task::JoinSet;
 
-use self::agent::AgentLoop;
 use self::config::{DataDir, NodeConfig};
-use self::guest_files::GuestFiles;
-use self::guests::Guests;
-use self::images::Store;
-use self::leader_client::RaftLink;
-use self::ledger::LedgerFile;
-use self::membership::Membership;
-use self::membership_record::MembershipRecord;
+use self::consensus::broken_store;
+use self::consensus::leader_client::RaftLink;
+use self::consensus::raft_group;
+use self::host::not_running;
+use self::host::systemd;
+use self::membership::record::MembershipRecord;
+use self::membership::status::Membership;
+use self::network::mesh;
+use self::network::migration_address;
+use self::network::nat;
+use self::network::nat_activation::Presence;
 use self::node::{Node, Opened};
-use self::port::Port;
-use self::presence::Presence;
-use self::space_guard::SpaceGuard;
+use self::rpc::api_backend::Port;
+use self::rpc::peer;
+use self::storage::allowed_paths::GuestFiles;
+use self::storage::images::Store;
+use self::storage::space_guard::SpaceGuard;
+use self::storage::volume_gc;
+use self::vms::agent::AgentLoop;
+use self::vms::host_shutdown;
+use self::vms::ledger::LedgerFile;
+use self::vms::processes;
+use self::vms::processes::Guests;
+use self::vms::stalls;
 use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_peers::identity::{Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
@@ -142,14 +112,14 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let roots = options.guest_files.as_ref().or(config.guest_files.as_ref());
     let files = Arc::new(GuestFiles::new(roots.map(Vec::as_slice), data)?);
     let presence = Arc::new(Presence::default());
-    guests::reachable::check(&data.guests())?;
+    processes::reachable::check(&data.guests())?;
     host_shutdown::end(data);
     let guests = Guests::open(
         options.program.clone(),
         me,
         data.guests(),
         data.forecasts(),
-        guest_address::find(&config).await,
+        migration_address::find(&config).await,
         files.clone(),
         presence.clone(),
     );
@@ -174,7 +144,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         images: Store::open(data.images())?,
         presence: presence.clone(),
     });
-    if let Err(error) = guests::net::may_make_taps() {
+    if let Err(error) = processes::net::may_make_taps() {
         tracing::warn!(%error, "the daemon cannot create tap devices, so VMs with a NIC will not be placed on this node");
     }
     let server = peers.serve(node.answers.clone());
@@ -226,18 +196,18 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
     tasks.spawn(node.volumes.clone().run());
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
-    tasks.spawn(node.reporter.clone().keep());
-    tasks.spawn(erasing::keep(me, node.log.clone(), node.volumes.clone()));
+    tasks.spawn(node.reporter.clone().run());
+    tasks.spawn(volume_gc::run(me, node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.images.clone().keep_clearing());
     tasks.spawn(node.images.clone().keep_copies());
     let cluster = credentials.cluster();
-    tasks.spawn(nat::keep(
+    tasks.spawn(nat::run(
         cluster,
         replica.clone(),
         node.mesh.clone(),
         presence.clone(),
     ));
-    tasks.spawn(mesh::keep(
+    tasks.spawn(mesh::run(
         me,
         cluster,
         replica.clone(),
@@ -249,12 +219,12 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         data.clone(),
         node.log.clone(),
     ));
-    tasks.spawn(members::keep(me, replica.clone()));
-    tasks.spawn(node.admission.clone().keep(replica.clone()));
+    tasks.spawn(raft_group::run(me, replica.clone()));
+    tasks.spawn(node.admission.clone().run(replica.clone()));
     tasks.spawn(node.levels.clone().run());
-    tasks.spawn(node.following.clone().keep());
-    tasks.spawn(node.leaving.clone().keep());
-    tasks.spawn(node.key.clone().keep());
+    tasks.spawn(node.following.clone().run());
+    tasks.spawn(node.leaving.clone().run());
+    tasks.spawn(node.key.clone().run());
     let wake = {
         let (replica, peers, agent) = (replica.clone(), peers.clone(), agent.clone());
         move |to| match to == me {
@@ -263,7 +233,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         }
     };
     tasks.spawn(node.leadership.clone().run(wake));
-    notify::notify("READY=1");
+    systemd::notify("READY=1");
     not_running::forget(&socket);
     tracing::info!(node = %me, %address, socket = %socket.display(), "ready");
     let store = data.replica();
@@ -278,7 +248,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
             Ok(())
         }
     };
-    notify::notify("STOPPING=1");
+    systemd::notify("STOPPING=1");
     stopping.send_replace(true);
     node.leadership.hand_over().await;
     // Requests in progress get a moment to finish.

@@ -15,10 +15,10 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use rustix::fs::statvfs;
 
-use super::agent::AgentLoop;
-use super::clock::boot_time;
-use super::guest_answers::GuestAnswers;
-use super::pools::Pools;
+use crate::host::clock::boot_time;
+use crate::rpc::vm_handlers::GuestAnswers;
+use crate::storage::pools::Pools;
+use crate::vms::agent::AgentLoop;
 
 /// Bytes of a page of a guest's memory.
 const PAGE: f64 = 4096.0;
@@ -52,7 +52,7 @@ fn bytes_per_second() -> Unit {
 }
 
 /// Collects what the guests of a node use and how far their migrations are, at each scrape.
-pub(super) struct OfGuests(pub(super) Arc<GuestAnswers>);
+pub(crate) struct OfGuests(pub(crate) Arc<GuestAnswers>);
 
 impl fmt::Debug for OfGuests {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -152,10 +152,10 @@ impl Collector for OfGuests {
 }
 
 /// Collects facts about this host: its lease, its disks and its clock.
-pub(super) struct OfHost {
-    pub(super) agent: Arc<AgentLoop>,
-    pub(super) pools: Arc<Pools>,
-    pub(super) replica: Replica,
+pub(crate) struct OfHost {
+    pub(crate) agent: Arc<AgentLoop>,
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) replica: Replica,
 }
 
 impl fmt::Debug for OfHost {

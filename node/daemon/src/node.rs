@@ -7,82 +7,82 @@ use godwit_control_plane::raft::Replica;
 use godwit_network::mesh::Mesh;
 use godwit_proto::id::NodeId;
 
-use super::admission::Admission;
-use super::agent::AgentLoop;
-use super::answer::Answers;
-use super::cluster_log::ClusterLog;
-use super::config::NodeConfig;
-use super::feature_level::LevelGate;
-use super::following::Following;
-use super::guest_answers::GuestAnswers;
-use super::guest_files::GuestFiles;
-use super::guest_requests::GuestRequests;
-use super::guests::Guests;
-use super::images::{Images, Store};
-use super::joining::Joining;
-use super::key_holder::KeyHolder;
-use super::leader::Leadership;
-use super::leader_client::LeaderClient;
-use super::leaving::Leaving;
-use super::membership::Membership;
-use super::mesh::Links;
-use super::peer_clocks::PeerClocks;
-use super::pools::Pools;
-use super::presence::Presence;
-use super::report::Reporter;
-use super::volumes::Volumes;
-use super::vouching::Vouching;
+use crate::config::NodeConfig;
+use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::feature_level::LevelGate;
+use crate::consensus::leader::Leadership;
+use crate::consensus::leader_client::LeaderClient;
+use crate::consensus::log_fetch::Following;
+use crate::membership::admission::Admission;
+use crate::membership::ca_key::KeyHolder;
+use crate::membership::joining::Joining;
+use crate::membership::leaving::Leaving;
+use crate::membership::report::Reporter;
+use crate::membership::status::Membership;
+use crate::network::mesh::Links;
+use crate::network::nat_activation::Presence;
+use crate::rpc::peer_clocks::PeerClocks;
+use crate::rpc::peer_rpc::Answers;
+use crate::rpc::peer_trust::Vouching;
+use crate::rpc::vm_handlers::GuestAnswers;
+use crate::rpc::vm_requests::GuestRequests;
+use crate::storage::allowed_paths::GuestFiles;
+use crate::storage::images::{Images, Store};
+use crate::storage::pools::Pools;
+use crate::storage::volumes::Volumes;
+use crate::vms::agent::AgentLoop;
+use crate::vms::processes::Guests;
 use godwit_peers::identity::{Authority, Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
 
 /// What the daemon has opened at its start: files, sockets, guest processes.
-pub(super) struct Opened<'a> {
-    pub(super) config: NodeConfig,
-    pub(super) credentials: &'a Credentials,
+pub(crate) struct Opened<'a> {
+    pub(crate) config: NodeConfig,
+    pub(crate) credentials: &'a Credentials,
     /// The directory of the credentials.
-    pub(super) identity: PathBuf,
+    pub(crate) identity: PathBuf,
     /// The cluster's authority, if its key is on this node.
-    pub(super) authority: Option<Authority>,
-    pub(super) tokens: IssuedTokens,
-    pub(super) membership: Membership,
-    pub(super) files: Arc<GuestFiles>,
-    pub(super) guests: Arc<Guests>,
-    pub(super) agent: Arc<AgentLoop>,
-    pub(super) peers: Peers,
-    pub(super) replica: Replica,
+    pub(crate) authority: Option<Authority>,
+    pub(crate) tokens: IssuedTokens,
+    pub(crate) membership: Membership,
+    pub(crate) files: Arc<GuestFiles>,
+    pub(crate) guests: Arc<Guests>,
+    pub(crate) agent: Arc<AgentLoop>,
+    pub(crate) peers: Peers,
+    pub(crate) replica: Replica,
     /// The directory of disk images.
-    pub(super) images: Store,
+    pub(crate) images: Store,
     /// Whether the NAT network is here.
-    pub(super) presence: Arc<Presence>,
+    pub(crate) presence: Arc<Presence>,
 }
 
 /// The parts of this node that the daemon runs, or that the API uses.
-pub(super) struct Node {
-    pub(super) id: NodeId,
-    pub(super) name: String,
-    pub(super) replica: Replica,
-    pub(super) levels: Arc<LevelGate>,
-    pub(super) leadership: Arc<Leadership>,
-    pub(super) membership: Arc<Membership>,
-    pub(super) following: Arc<Following>,
-    pub(super) log: Arc<ClusterLog>,
-    pub(super) pools: Arc<Pools>,
-    pub(super) reporter: Arc<Reporter>,
-    pub(super) joining: Arc<Joining>,
-    pub(super) key: Arc<KeyHolder>,
-    pub(super) admission: Arc<Admission>,
-    pub(super) leaving: Arc<Leaving>,
-    pub(super) guest_answers: Arc<GuestAnswers>,
-    pub(super) guest_requests: Arc<GuestRequests>,
-    pub(super) images: Arc<Images>,
-    pub(super) volumes: Arc<Volumes>,
-    pub(super) answers: Arc<Answers>,
+pub(crate) struct Node {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
+    pub(crate) replica: Replica,
+    pub(crate) levels: Arc<LevelGate>,
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) following: Arc<Following>,
+    pub(crate) log: Arc<ClusterLog>,
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) reporter: Arc<Reporter>,
+    pub(crate) joining: Arc<Joining>,
+    pub(crate) key: Arc<KeyHolder>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) leaving: Arc<Leaving>,
+    pub(crate) guest_answers: Arc<GuestAnswers>,
+    pub(crate) guest_requests: Arc<GuestRequests>,
+    pub(crate) images: Arc<Images>,
+    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) answers: Arc<Answers>,
     /// The way to guests on other nodes.
-    pub(super) mesh: Arc<Mesh>,
+    pub(crate) mesh: Arc<Mesh>,
 }
 
 impl Node {
-    pub(super) fn new(opened: Opened<'_>) -> Arc<Self> {
+    pub(crate) fn new(opened: Opened<'_>) -> Arc<Self> {
         let Opened {
             credentials,
             peers,

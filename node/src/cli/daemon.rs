@@ -14,8 +14,9 @@ use super::group::Group;
 use super::output::{Output, log_to};
 use super::processor::ProcessorArg;
 use crate::priority;
+use godwit_daemon::Options;
 use godwit_daemon::config::DataDir;
-use godwit_daemon::{Options, late, not_running};
+use godwit_daemon::host::{boot_wait, not_running};
 use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_system::address;
 
@@ -88,7 +89,7 @@ impl Daemon {
             });
             tokio::select! {
                 () = &mut stop => return Ok(()),
-                there = late::until_there(&self.data_dir, self.listen_api, socket) => there?,
+                there = boot_wait::until_there(&self.data_dir, self.listen_api, socket) => there?,
             }
             let options = Options {
                 data: DataDir::existing(&self.data_dir)?,

@@ -25,7 +25,7 @@ use super::output::{Output, log_to};
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::vm::{grace_of, parse_grace};
 use godwit_daemon::config::{DataDir, NodeConfig};
-use godwit_daemon::host_shutdown::{Outcome, Settings, Shutdown, Step, shut_down_vms};
+use godwit_daemon::vms::host_shutdown::{Outcome, Settings, Shutdown, Step, shut_down_vms};
 
 /// The grace period of a VM whose own is unknown because the daemon does not run. It is long, as it may replace a long one.
 const UNKNOWN_GRACE: Duration = Duration::from_secs(300);

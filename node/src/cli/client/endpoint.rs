@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use super::SendError;
 use godwit_api::Stream;
-use godwit_daemon::not_running;
+use godwit_daemon::host::not_running;
 use godwit_peers::identity::ClientIdentity;
 use godwit_system::address;
 use godwit_system::unix_path::ShortPath;

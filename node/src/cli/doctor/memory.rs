@@ -1,6 +1,6 @@
 //! Memory, huge pages, and memory that arrives while a guest runs.
 
-use godwit_daemon::host::{memory_of, reserved};
+use godwit_daemon::host::resources::{memory_of, reserved};
 use godwit_system::size::bytes;
 use godwit_vmm::memory::post_copy;
 

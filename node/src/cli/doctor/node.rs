@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use godwit_daemon::config::{DataDir, NodeConfig};
-use godwit_daemon::late::missing;
+use godwit_daemon::host::boot_wait::missing;
 use godwit_proto::api::{ClusterStatus, Standing};
 use godwit_proto::codes::{CodedError, ErrorCode};
 

@@ -11,7 +11,7 @@ use super::super::client::{Client, read, segment};
 use super::super::drain::held_up_by;
 use super::super::output::Output;
 use super::super::session::LOOK_EVERY;
-use godwit_daemon::host_shutdown::{CORDON_REASON, Policy, Settings, Step};
+use godwit_daemon::vms::host_shutdown::{CORDON_REASON, Policy, Settings, Step};
 
 /// How long all remaining VMs may be blocked before the drain is given up. It is enough for one retry of a failed migration.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);

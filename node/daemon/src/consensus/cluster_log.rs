@@ -1,0 +1,343 @@
+//! The cluster's log, as the other parts of a node use it: commits through the leader, reads of the latest state, and
+//! heartbeats.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use godwit_control_plane::raft::{ProposeError, ReadError, Replica, SLOW_DISK};
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{
+    Applied, Command, Entry, EntryHeader, FeatureLevel, Heartbeat, HeartbeatAnswer, LeaseAnswer,
+    NodeCommand, Response,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, RequestId};
+use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_proto::record::{Record, RecordReader, RecordWriter};
+use tokio::time::{Instant, timeout};
+
+use crate::consensus::ha_reserve::RoomCheck;
+use crate::consensus::leader::Leadership;
+use crate::consensus::leader_client::LeaderClient;
+use crate::consensus::log_fetch::Following;
+use crate::host::clock::now_millis;
+use crate::membership::status::Membership;
+use crate::rpc::peer::{peer, wrong_answer};
+use godwit_system::random;
+
+/// How long a write or a read may take to find a leader.
+const ANSWER_TIME: Duration = Duration::from_secs(3);
+/// How long to wait for the answer to a heartbeat.
+const HEARTBEAT_TIME: Duration = Duration::from_millis(900);
+
+/// Commits to the log and reads from it, on whichever node the leader is.
+pub(crate) struct ClusterLog {
+    me: NodeId,
+    /// The actor of this node's own commands.
+    actor: String,
+    replica: Replica,
+    leader_client: Arc<LeaderClient>,
+    leadership: Arc<Leadership>,
+    membership: Arc<Membership>,
+    following: Arc<Following>,
+    room_check: RoomCheck,
+    /// Until when a majority of the voters is believed to be there.
+    majority: Mutex<Option<Instant>>,
+}
+
+impl ClusterLog {
+    /// `name` is the name of this node.
+    pub(crate) fn new(
+        me: NodeId,
+        name: &str,
+        replica: Replica,
+        leader_client: Arc<LeaderClient>,
+        leadership: Arc<Leadership>,
+        membership: Arc<Membership>,
+        following: Arc<Following>,
+    ) -> Self {
+        Self {
+            me,
+            actor: format!("node {name}"),
+            replica,
+            leader_client,
+            leadership,
+            membership,
+            following,
+            room_check: RoomCheck::default(),
+            majority: Mutex::default(),
+        }
+    }
+
+    /// Calls `read` with the state of this node's replica, which may be outdated.
+    pub(crate) fn with_state<R>(&self, read: impl FnOnce(&State) -> R) -> R {
+        self.replica.with_state(read)
+    }
+
+    /// Whether the leader has a majority, as far as this node knows without asking.
+    pub(crate) fn sees_majority(&self) -> bool {
+        let until = *self.majority.lock().unwrap_or_else(PoisonError::into_inner);
+        until.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Records that a leader with a majority has renewed this node's lease, and will do so again after `renewal`.
+    fn has_majority(&self, renewal: Duration) {
+        let until = Instant::now() + 2 * renewal + HEARTBEAT_TIME;
+        *self.majority.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
+    }
+
+    /// Commits `command` through the leader, on whichever node that is.
+    pub(crate) async fn propose(
+        &self,
+        command: Command,
+        actor: String,
+        request: Option<RequestId>,
+    ) -> Result<Applied, CodedError> {
+        // With an id, a request that is repeated because an answer was lost is applied only once.
+        let request = match request {
+            Some(request) => request,
+            None => RequestId::from_bytes(random::id()?),
+        };
+        let entry = Entry {
+            header: EntryHeader {
+                now: now_millis(),
+                actor,
+                request: Some(request),
+            },
+            command,
+        };
+        let committed = self.commit(entry).await;
+        committed.map_err(|error| self.membership.explained(error))
+    }
+
+    /// Commits a command about this node or its guests through the leader.
+    pub(crate) async fn propose_as_node(&self, command: Command) -> Result<Applied, CodedError> {
+        self.propose_once(command, self.actor.clone()).await
+    }
+
+    /// The actor of this node's own commands.
+    pub(crate) fn actor(&self) -> &str {
+        &self.actor
+    }
+
+    /// As [`ClusterLog::propose_as_node`], with another actor.
+    pub(crate) async fn propose_once(
+        &self,
+        command: Command,
+        actor: String,
+    ) -> Result<Applied, CodedError> {
+        let entry = Entry {
+            header: EntryHeader {
+                now: now_millis(),
+                actor,
+                request: None,
+            },
+            command,
+        };
+        self.commit(entry).await
+    }
+
+    async fn commit(&self, entry: Entry) -> Result<Applied, CodedError> {
+        let invalid = |error: &dyn std::error::Error| {
+            CodedError::from_error(ErrorCode::RequestInvalid, error)
+        };
+        let bytes = entry.encode_proposal().map_err(|error| invalid(&error))?;
+        let deadline = Instant::now() + ANSWER_TIME;
+        let request = PeerRequest::Propose(bytes);
+        let here = || self.commit_here(entry.clone());
+        let once = entry.header.request.is_none();
+        let overtime = if once { Duration::ZERO } else { SLOW_DISK };
+        let answer = self
+            .leader_client
+            .ask(&request, once, deadline, overtime, here);
+        let answer = answer.await?;
+        match answer {
+            PeerResponse::Proposed(bytes) => {
+                let response = RecordReader::new(&bytes).and_then(|mut reader| reader.one());
+                let response: Response = response
+                    .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
+                response.into_result()
+            }
+            PeerResponse::Error(error) => Err(error),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Commits `entry` if this node leads. Users and nodes go through [`ClusterLog::propose`].
+    pub(crate) async fn commit_here(&self, entry: Entry) -> PeerResponse {
+        self.commit_for(FeatureLevel::SUPPORTED, entry).await
+    }
+
+    /// As [`ClusterLog::commit_here`], for a node that supports up to the feature level `proposer`.
+    pub(crate) async fn commit_for(
+        &self,
+        proposer: FeatureLevel,
+        mut entry: Entry,
+    ) -> PeerResponse {
+        let _joining = match self.leadership.levels.check(&entry.command, proposer).await {
+            Ok(guard) => guard,
+            Err(error) => return PeerResponse::Error(error),
+        };
+        let _turn = match self.room_check.check(&self.replica, &entry).await {
+            Ok(turn) => turn,
+            Err(error) => return PeerResponse::Error(error),
+        };
+        // All entries get their time from the leader's clock. A node's clock could be far off, and the state's
+        // time would jump.
+        entry.header.now = now_millis();
+        self.stand_in_for_removal(&entry).await;
+        // A client's request is not given up because of a slow disk. A node's report is soon repeated.
+        let committed = match entry.header.request {
+            Some(_) => self.replica.propose_patiently(entry).await,
+            None => self.replica.propose(entry).await,
+        };
+        match committed {
+            Ok(committed) => match sequence(&committed.response) {
+                Ok(bytes) => PeerResponse::Proposed(bytes),
+                Err(error) => PeerResponse::Error(error),
+            },
+            Err(ProposeError::NotLeader { leader }) => {
+                PeerResponse::NotLeader(leader.as_ref().map(peer))
+            }
+            Err(error @ ProposeError::Entry(_)) => {
+                PeerResponse::Error(CodedError::from_error(ErrorCode::RequestInvalid, &error))
+            }
+            Err(error @ (ProposeError::NoQuorum | ProposeError::Undecided)) => {
+                PeerResponse::Error(no_quorum(&error))
+            }
+            Err(error) => PeerResponse::Error(
+                CodedError::from_error(ErrorCode::NoQuorum, &error).with_fix(
+                    "check the daemon log on the leader; try again after a new leader is elected",
+                ),
+            ),
+        }
+    }
+
+    /// Checks that this node's replica works.
+    ///
+    /// # Errors
+    /// Its store has failed.
+    pub(crate) fn sound(&self) -> Result<(), CodedError> {
+        match self.replica.fault() {
+            Some(fault) => Err(fault),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until this node has applied all entries that were committed when this was called.
+    pub(crate) async fn linearize(&self) -> Result<(), CodedError> {
+        self.sound()?;
+        let deadline = Instant::now() + ANSWER_TIME;
+        let here = || self.read_revision();
+        let request = PeerRequest::ReadRevision;
+        let answer = self
+            .leader_client
+            .ask(&request, false, deadline, Duration::ZERO, here);
+        let answer = answer.await?;
+        let wanted = match answer {
+            PeerResponse::Revision(revision) => revision,
+            PeerResponse::Error(error) => return Err(self.membership.explained(error)),
+            _ => return Err(wrong_answer()),
+        };
+        let mut changes = self.replica.changes();
+        if *changes.borrow() < wanted {
+            self.following.fetch_now();
+        }
+        let caught_up = changes.wait_for(|revision| *revision >= wanted);
+        match timeout(deadline - Instant::now(), caught_up).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(CodedError::new(
+                ErrorCode::NoQuorum,
+                "the daemon on this node is shutting down",
+            )),
+            Err(_) => {
+                let text = format!("this node's replica has not reached revision {wanted} yet");
+                Err(CodedError::new(ErrorCode::NoQuorum, text).with_fix("try again"))
+            }
+        }
+    }
+
+    pub(crate) async fn read_revision(&self) -> PeerResponse {
+        match self.replica.linearize().await {
+            Ok(()) => PeerResponse::Revision(self.replica.with_state(State::revision)),
+            Err(ReadError::NotLeader { leader }) => {
+                PeerResponse::NotLeader(leader.as_ref().map(peer))
+            }
+            Err(error) => PeerResponse::Error(no_quorum(&error)),
+        }
+    }
+
+    /// Sends a heartbeat to the leader.
+    pub(crate) async fn heartbeat(
+        &self,
+        heartbeat: &Heartbeat,
+    ) -> Result<HeartbeatAnswer, CodedError> {
+        let deadline = Instant::now() + HEARTBEAT_TIME;
+        let request = PeerRequest::Heartbeat(sequence(heartbeat)?);
+        let here = || async { self.answer_heartbeat(heartbeat) };
+        let answer = self
+            .leader_client
+            .ask(&request, false, deadline, Duration::ZERO, here);
+        let answer = match answer.await? {
+            PeerResponse::Heartbeat(bytes) => RecordReader::new(&bytes)
+                .and_then(|mut reader| reader.one::<HeartbeatAnswer>())
+                .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?,
+            PeerResponse::Error(error) => return Err(error),
+            _ => return Err(wrong_answer()),
+        };
+        if matches!(answer.lease, LeaseAnswer::Renewed { .. }) {
+            self.has_majority(Duration::from_millis(answer.renew_ms.into()));
+        }
+        Ok(answer)
+    }
+
+    pub(crate) fn answer_heartbeat(&self, heartbeat: &Heartbeat) -> PeerResponse {
+        match self.leadership.heard(heartbeat) {
+            Some(answer) => match sequence(&answer) {
+                Ok(bytes) => PeerResponse::Heartbeat(bytes),
+                Err(error) => PeerResponse::Error(error),
+            },
+            None => {
+                let role = self.replica.role();
+                let leader = role.borrow().leader.as_ref().map(peer);
+                PeerResponse::NotLeader(leader.filter(|leader| leader.id != self.me))
+            }
+        }
+    }
+
+    /// Makes a machine that is removed before it has joined a member for a moment: all builds refuse former members.
+    /// Failures show when the machine is removed.
+    async fn stand_in_for_removal(&self, entry: &Entry) {
+        let Command::Node(NodeCommand::Remove { node, .. }) = entry.command else {
+            return;
+        };
+        if let Some(command) = self.replica.with_state(|state| state.stand_in(node)) {
+            let header = EntryHeader {
+                now: now_millis(),
+                request: None,
+                ..entry.header.clone()
+            };
+            let _ = self.replica.propose(Entry { header, command }).await;
+        }
+    }
+
+    /// Waits until this node's replica shows a state that `is_known` accepts, for at most `within`.
+    pub(crate) async fn learn(&self, within: Duration, is_known: impl Fn(&State) -> bool) {
+        let mut changes = self.replica.changes();
+        self.following.fetch_now();
+        let learned =
+            async { while !self.with_state(&is_known) && changes.changed().await.is_ok() {} };
+        let _ = timeout(within, learned).await;
+    }
+}
+
+fn sequence(record: &impl Record) -> Result<Vec<u8>, CodedError> {
+    let mut writer = RecordWriter::new();
+    let written = writer.push(record).and_then(|()| writer.finish());
+    written.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
+}
+
+fn no_quorum(error: &dyn std::error::Error) -> CodedError {
+    CodedError::from_error(ErrorCode::NoQuorum, error)
+        .with_fix("start the voters, or check their disks and the network between them")
+}

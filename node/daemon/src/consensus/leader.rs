@@ -1,0 +1,324 @@
+//! The tasks of the leader: it renews leases, and proposes what the controller decides.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::controller::Controller;
+use godwit_control_plane::feature_level::Reports;
+use godwit_control_plane::lease::ClockBound;
+use godwit_control_plane::raft::{Committed, ProposeError, Replica, Role};
+use godwit_control_plane::scheduler::Space;
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{
+    ClusterCommand, Command, Desired, Entry, EntryHeader, Heartbeat, HeartbeatAnswer, LeaseAnswer,
+    LeaseProfile, Response,
+};
+use godwit_proto::id::{NodeId, Revision};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::config::NewCluster;
+use crate::consensus::defaults;
+use crate::consensus::feature_level::LevelGate;
+use crate::host::clock::{boot_time, now_millis};
+use crate::host::suspend::Sleep;
+
+/// The actor of the controller's entries in the log.
+const ACTOR: &str = "controller";
+/// Checking all nodes takes this long only in clusters of thousands. The leader then pauses for
+/// [`BETWEEN_LOOKS`] times the duration of the check, to have time for other work.
+const LONG_LOOK: Duration = Duration::from_millis(1);
+const BETWEEN_LOOKS: u32 = 4;
+/// The pause before a node is woken again if it has not asked for its new desired state.
+const WAKE_AGAIN: Duration = Duration::from_millis(200);
+/// The pause after a failed attempt to begin to lead.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// How long another voter may take to take over from this node.
+const HAND_OVER_TIME: Duration = Duration::from_secs(1);
+
+/// The leader's part of a node. It is idle while another node leads.
+pub(crate) struct Leadership {
+    me: NodeId,
+    replica: Replica,
+    pub(crate) levels: Arc<LevelGate>,
+    reign: Mutex<Option<Reign>>,
+    /// A heartbeat brought something new for the controller.
+    looked: Notify,
+    /// The settings for a new cluster.
+    new: Option<NewCluster>,
+}
+
+struct Reign {
+    term: u64,
+    controller: Controller,
+    /// Nodes that were woken recently, with the revision of their desired state and the time.
+    woken: BTreeMap<NodeId, (Revision, Instant)>,
+    sleep: Sleep,
+}
+
+impl Leadership {
+    pub(crate) fn new(
+        me: NodeId,
+        replica: Replica,
+        levels: Arc<LevelGate>,
+        new: Option<NewCluster>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            me,
+            replica,
+            levels,
+            reign: Mutex::default(),
+            looked: Notify::new(),
+            new,
+        })
+    }
+
+    /// Answers a heartbeat. Returns `None` if this node does not lead.
+    pub(crate) fn heard(&self, heartbeat: &Heartbeat) -> Option<HeartbeatAnswer> {
+        let mut reign = self.reign();
+        let reign = reign.as_mut()?;
+        self.confirm(reign);
+        let now = boot_time();
+        let is_known = reign.controller.knows(heartbeat);
+        let heard = |state: &_| reign.controller.heard(now, heartbeat, state);
+        let answer = self.replica.with_state(heard);
+        // In a cluster of thousands, a check of everything after each heartbeat would take all of the
+        // leader's time.
+        if !is_known || !matches!(answer.lease, LeaseAnswer::Renewed { .. }) {
+            self.looked.notify_one();
+        }
+        Some(answer)
+    }
+
+    /// Gives the controller the measured space in local pools, if this node leads.
+    pub(crate) fn set_space(&self, space: Option<Space>) {
+        let is_measured = space.is_some();
+        if let Some(reign) = self.reign().as_mut() {
+            reign.controller.set_space(space);
+        }
+        if is_measured {
+            self.looked.notify_one();
+        }
+    }
+
+    /// Nodes that have not seen their newest desired state, and were not woken for it a moment ago.
+    fn outdated(&self) -> Vec<NodeId> {
+        let mut reign = self.reign();
+        let Some(reign) = reign.as_mut() else {
+            return Vec::new();
+        };
+        let now = Instant::now();
+        reign.woken.retain(|_, (_, at)| now - *at < WAKE_AGAIN);
+        let outdated = |state: &State| -> Vec<_> {
+            let outdated = reign.controller.outdated(state);
+            outdated.map(|id| (id, state.told_at(id))).collect()
+        };
+        let mut outdated = self.replica.with_state(outdated);
+        outdated.retain(|(id, news)| {
+            let is_told = reign.woken.get(id).is_some_and(|(told, _)| told == news);
+            if !is_told {
+                reign.woken.insert(*id, (*news, now));
+            }
+            !is_told
+        });
+        outdated.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// Leads whenever this node is elected, as long as the daemon runs. `wake` tells a node to ask for its
+    /// new desired state.
+    pub(crate) async fn run(self: Arc<Self>, wake: impl Fn(NodeId)) {
+        let (mut role, mut changes) = (self.replica.role(), self.replica.changes());
+        loop {
+            let glance = |role: &Role| (role.am_leader, role.term);
+            let (leads, term) = glance(&role.borrow_and_update());
+            changes.borrow_and_update();
+            if !leads {
+                *self.reign() = None;
+                if role.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            if self.reign().as_ref().is_none_or(|reign| reign.term != term) {
+                *self.reign() = None;
+                if let Err(error) = self.begin(term).await {
+                    tracing::info!(%error, term, "this node was elected leader but cannot take over yet; retrying");
+                    sleep(RETRY).await;
+                    continue;
+                }
+            }
+            let begin = Instant::now();
+            let (commands, wait) = self.tick();
+            let outdated = self.outdated();
+            let looking = begin.elapsed();
+            outdated.into_iter().for_each(&wake);
+            self.propose(commands).await;
+            if looking >= LONG_LOOK {
+                sleep(looking * BETWEEN_LOOKS).await;
+            }
+            tokio::select! {
+                () = sleep(wait) => {}
+                () = self.looked.notified() => {}
+                changed = role.changed() => if changed.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Hands over to another voter before the daemon ends, so that the cluster does not wait for an election.
+    pub(crate) async fn hand_over(&self) {
+        let role = self.replica.role().borrow().clone();
+        if !role.am_leader {
+            return;
+        }
+        let next = role.voters.iter().find(|voter| **voter != self.me);
+        if let Some(next) = next {
+            let moved = self.replica.transfer_leader(*next);
+            if let Ok(Err(error)) = timeout(HAND_OVER_TIME, moved).await {
+                tracing::info!(%error, "cannot transfer leadership before shutdown; the voters will elect a new leader");
+            }
+        }
+    }
+
+    /// Begins this leader's reign. From here on, commands of earlier leaders are refused.
+    async fn begin(&self, term: u64) -> Result<(), ProposeError> {
+        let lead = Command::Cluster(ClusterCommand::Lead { node: self.me });
+        self.commit(lead).await?;
+        let is_new =
+            |state: &State| (state.nodes().next().is_none()).then(|| state.settings().clone());
+        if let (Some(new), Some(settings)) = (&self.new, self.replica.with_state(is_new)) {
+            // Without members, nothing holds the level back.
+            if let Some(raise) = self
+                .replica
+                .with_state(|state| Reports::default().raise(state))
+            {
+                self.commit(Command::RaiseLevel(raise)).await?;
+            }
+            let settings = Desired {
+                name: new.name.clone(),
+                overcommit: settings.overcommit,
+                strategy: settings.strategy,
+                migrations_per_node: settings.migrations_per_node,
+                migrations_per_cluster: settings.migrations_per_cluster,
+                lease: match new.fast_leases {
+                    true => LeaseProfile::FAST,
+                    false => LeaseProfile::DEFAULT,
+                },
+            };
+            let configure = ClusterCommand::Configure {
+                settings,
+                expected: None,
+            };
+            self.commit(Command::Cluster(configure)).await?;
+            match self.replica.with_state(defaults::missing) {
+                Ok(commands) => {
+                    for command in commands {
+                        self.commit(command).await?;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot create the default pool and network for the new cluster");
+                }
+            }
+        }
+        let elected = |state: &_| Controller::elected(boot_time(), ClockBound::DEFAULT, state);
+        let mut controller = self.replica.with_state(elected);
+        controller.set_space(None);
+        tracing::info!(term, "this node is now the cluster leader");
+        *self.reign() = Some(Reign {
+            term,
+            controller,
+            woken: BTreeMap::new(),
+            sleep: Sleep::new(),
+        });
+        Ok(())
+    }
+
+    /// Returns the commands to propose, and the wait until the next check.
+    fn tick(&self) -> (Vec<Command>, Duration) {
+        let mut reign = self.reign();
+        let Some(reign) = reign.as_mut() else {
+            return (Vec::new(), RETRY);
+        };
+        self.confirm(reign);
+        let now = boot_time();
+        self.replica.with_state(|state| {
+            let commands = reign.controller.tick(now, state);
+            let wake = reign.controller.next_wake(now, state);
+            (commands, wake.saturating_sub(now))
+        })
+    }
+
+    /// Tells the controller when a quorum last answered. Answers from before the host was suspended prove
+    /// nothing about the present.
+    fn confirm(&self, reign: &mut Reign) {
+        let heard = self.quorum_heard(&self.replica.role().borrow(), reign.term);
+        let (now, instant) = (boot_time(), Instant::now());
+        // Check this last, to notice a suspension between the readings above.
+        reign.sleep.look();
+        if let Some(at) = heard.filter(|at| reign.sleep.has_counted_since(*at)) {
+            let ago = instant.saturating_duration_since(at);
+            reign.controller.confirmed(now.saturating_sub(ago));
+        }
+    }
+
+    /// When a majority of the voters last answered in this term, if this node leads it.
+    fn quorum_heard(&self, role: &Role, term: u64) -> Option<Instant> {
+        if !role.am_leader || role.term != term {
+            return None;
+        }
+        // A single voter is its own majority, and gets no answers.
+        if role.voters.len() == 1 && role.voters.contains(&self.me) && role.becoming.is_none() {
+            return Some(Instant::now());
+        }
+        role.confirmed_at
+    }
+
+    async fn propose(&self, mut commands: Vec<Command>) {
+        // The controller proposes a command again if it does not take effect.
+        commands.retain(|command| {
+            let checked = self.levels.check_reported(command);
+            let log = |error: &_| tracing::warn!(%error, "postponed a controller command");
+            checked.inspect_err(log).is_ok()
+        });
+        if commands.is_empty() {
+            return;
+        }
+        let shown: Vec<String> = commands.iter().map(|c| format!("{c:?}")).collect();
+        let entries = commands.into_iter().map(entry).collect();
+        let outcomes = self.replica.propose_all(entries).await;
+        for (command, outcome) in shown.into_iter().zip(outcomes) {
+            if let Err(error) = outcome.map(told) {
+                tracing::info!(%error, command, "controller command was not committed");
+            }
+        }
+    }
+
+    async fn commit(&self, command: Command) -> Result<(), ProposeError> {
+        self.replica.propose(entry(command)).await.map(told)
+    }
+
+    fn reign(&self) -> MutexGuard<'_, Option<Reign>> {
+        self.reign.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn entry(command: Command) -> Entry {
+    Entry {
+        header: EntryHeader {
+            now: now_millis(),
+            actor: ACTOR.into(),
+            request: None,
+        },
+        command,
+    }
+}
+
+/// Logs a command that the state refused.
+fn told(committed: Committed) {
+    if let Response::Refused(error) = committed.response {
+        tracing::debug!(%error, "the cluster's state refused a command of the controller");
+    }
+}

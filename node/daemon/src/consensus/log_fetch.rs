@@ -1,0 +1,77 @@
+//! Keeps the replica of a node outside the Raft group up to date: fetches committed entries from
+//! other nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::raft::{Replica, Role};
+use godwit_proto::id::NodeId;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::consensus::leader_client::LeaderClient;
+use crate::membership::status::Membership;
+
+/// How often the log is fetched: the greatest age of a state that is read here without asking the
+/// leader.
+const EVERY: Duration = Duration::from_secs(2);
+/// How long catching up may take, including a whole snapshot.
+const LONGEST: Duration = Duration::from_secs(120);
+
+/// Fetches the log while this node is not a member of the Raft group.
+pub(crate) struct Following {
+    me: NodeId,
+    replica: Replica,
+    leader_client: Arc<LeaderClient>,
+    membership: Arc<Membership>,
+    /// A reader waits for entries that this replica does not have yet.
+    wanted: Notify,
+}
+
+impl Following {
+    pub(crate) fn new(
+        me: NodeId,
+        replica: Replica,
+        leader_client: Arc<LeaderClient>,
+        membership: Arc<Membership>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            me,
+            replica,
+            leader_client,
+            membership,
+            wanted: Notify::new(),
+        })
+    }
+
+    /// Has missing entries fetched now, for a reader that waits for them.
+    pub(crate) fn fetch_now(&self) {
+        self.wanted.notify_one();
+    }
+
+    /// Fetches entries as long as the daemon runs.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let (mut turn, mut has_failed) = (0_usize, false);
+        loop {
+            let _ = timeout(EVERY, self.wanted.notified()).await;
+            let is_member = |role: &Role| role.members.iter().any(|member| member.id == self.me);
+            if is_member(&self.replica.role().borrow()) || self.membership.was_removed() {
+                continue;
+            }
+            turn = turn.wrapping_add(1);
+            let from = self.leader_client.replica_to_ask(!has_failed, turn);
+            let Some(from) = from else { continue };
+            let caught_up = timeout(LONGEST, self.replica.catch_up(&from)).await;
+            has_failed = !matches!(caught_up, Ok(Ok(())));
+            match caught_up {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "cannot fetch the cluster's log from another node; trying again");
+                }
+                Err(_) => {
+                    tracing::warn!(node = %from.id, "timed out fetching the cluster log from another node; retrying");
+                }
+            }
+        }
+    }
+}

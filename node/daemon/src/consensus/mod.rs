@@ -1,0 +1,11 @@
+//! The replicated log as this node uses it, and the leader's tasks.
+
+pub(crate) mod broken_store;
+pub(crate) mod cluster_log;
+pub(crate) mod defaults;
+pub(crate) mod feature_level;
+pub(crate) mod ha_reserve;
+pub(crate) mod leader;
+pub(crate) mod leader_client;
+pub(crate) mod log_fetch;
+pub(crate) mod raft_group;

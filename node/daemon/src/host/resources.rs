@@ -1,0 +1,91 @@
+//! The resources of this host: memory, processors, load.
+
+use std::fs;
+use std::thread;
+
+use godwit_proto::api::NodeUsage;
+use godwit_proto::cluster::{Capacity, NodeCpu};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_vmm::cpu::node_cpu;
+use godwit_vmm::guest::GuestError;
+use godwit_vmm::processor::{Hypervisor, ProcessorChoice, ProcessorError};
+
+/// The least memory that is reserved for the host's own programs, in bytes.
+const LEAST_RESERVED: u64 = 512 << 20;
+/// The reserved part of the host's memory: one in this many.
+const RESERVED_PART: u64 = 20;
+
+/// Returns the host's memory and processors. A twentieth of the memory, and at least 512 MiB, is
+/// reserved for the host.
+///
+/// # Errors
+/// The kernel does not report them.
+pub(crate) fn capacity() -> Result<Capacity, CodedError> {
+    let text = fs::read_to_string("/proc/meminfo")
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+    let memory_bytes = memory_of(&text, "MemTotal:")
+        .ok_or_else(|| CodedError::new(ErrorCode::Other, "MemTotal not found in /proc/meminfo"))?;
+    let cpus = thread::available_parallelism()
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+    Ok(Capacity {
+        memory_bytes,
+        reserved_bytes: reserved(memory_bytes),
+        cpus: u32::try_from(cpus.get()).unwrap_or(u32::MAX),
+    })
+}
+
+/// The part of so many bytes of memory that is the host's own.
+#[must_use]
+pub fn reserved(memory_bytes: u64) -> u64 {
+    (memory_bytes / RESERVED_PART).max(LEAST_RESERVED)
+}
+
+/// Returns the load of the host, or `None` if the kernel does not report it.
+pub(crate) fn usage() -> Option<NodeUsage> {
+    let load = fs::read_to_string("/proc/loadavg").ok()?;
+    let load: f64 = load.split(' ').next()?.parse().ok()?;
+    let memory = fs::read_to_string("/proc/meminfo").ok()?;
+    Some(NodeUsage {
+        load_permille: (load * 1000.0).round() as u32,
+        available_bytes: memory_of(&memory, "MemAvailable:")?,
+        ..NodeUsage::default()
+    })
+}
+
+/// The value of a line of `/proc/meminfo`, in bytes.
+#[must_use]
+pub fn memory_of(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find(|line| line.starts_with(name))?;
+    let kilobytes = line.split_whitespace().nth(1)?.parse::<u64>().ok()?;
+    Some(kilobytes * 1024)
+}
+
+/// Returns the CPU features that this host can offer to guests.
+///
+/// # Errors
+/// This host cannot run guests on such a processor, or the CPU's vendor is not supported.
+pub(crate) fn cpu(processor: ProcessorChoice) -> Result<NodeCpu, CodedError> {
+    let unusable = |error: ProcessorError| GuestError::from(error).coded();
+    let hypervisor = Hypervisor::open(processor).map_err(unusable)?;
+    let host = hypervisor.host_cpu().map_err(unusable)?;
+    node_cpu(&host, hypervisor.node_processor()).map_err(|error| {
+        CodedError::from_error(ErrorCode::CpuIncompatible, &error)
+            .with_fix("use a host with an Intel, AMD or Hygon CPU")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_what_the_kernel_says() {
+        let text = "MemTotal:       24689764 kB\nMemFree:        1 kB\n";
+        assert_eq!(memory_of(text, "MemTotal:"), Some(24_689_764 * 1024));
+        assert_eq!(memory_of(text, "MemAvailable:"), None);
+        let capacity = capacity().unwrap();
+        assert!(capacity.reserved_bytes < capacity.memory_bytes && capacity.cpus > 0);
+        let used = usage().unwrap();
+        assert!((1..capacity.memory_bytes).contains(&used.available_bytes));
+    }
+}

@@ -1,0 +1,201 @@
+//! Admits machines to the cluster. A machine needs a token, is recorded in the log before it gets a certificate, and is
+//! removed if it does not join in time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::feature_level::check_new_node;
+use godwit_control_plane::raft::Replica;
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{AdmittedMachine, Command, Entry, EntryHeader, NodeCommand, limits};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, Timestamp};
+use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerResponse};
+
+use crate::config::NodeConfig;
+use crate::consensus::cluster_log::ClusterLog;
+use crate::host::clock::now_millis;
+use crate::membership::ca_key::KeyHolder;
+use crate::membership::report::Reporter;
+use godwit_peers::identity::{Credentials, IdentityError, IssuedTokens};
+
+/// The most nodes that a joining machine is told of, besides the one that it asked.
+const MAX_PEERS: usize = 15;
+/// How often the leader checks for machines whose time to join is over.
+const LOOK: Duration = Duration::from_secs(10);
+/// The actor of their removal in the log.
+const ACTOR: &str = "controller";
+
+/// Lets machines in.
+pub(crate) struct Admission {
+    me: NodeId,
+    config: Arc<NodeConfig>,
+    /// The certificate of the cluster's authority.
+    certificate: Vec<u8>,
+    key: Arc<KeyHolder>,
+    tokens: IssuedTokens,
+    log: Arc<ClusterLog>,
+    reporter: Arc<Reporter>,
+}
+
+impl Admission {
+    pub(crate) fn new(
+        credentials: &Credentials,
+        config: Arc<NodeConfig>,
+        key: Arc<KeyHolder>,
+        tokens: IssuedTokens,
+        log: Arc<ClusterLog>,
+        reporter: Arc<Reporter>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            me: credentials.node,
+            config,
+            certificate: credentials.authority.clone(),
+            key,
+            tokens,
+            log,
+            reporter,
+        })
+    }
+
+    /// Gives a machine with a valid token a certificate. Its id is in the log before that, so that the machine can be
+    /// removed.
+    pub(crate) async fn admit(&self, request: &JoinRequest) -> Result<Joined, CodedError> {
+        let authority = self.key.authority();
+        let authority = authority.ok_or_else(|| IdentityError::NoAuthority.coded())?;
+        let taken = |state: &State| state.node_named(&request.name).is_some();
+        if self.log.with_state(taken) {
+            return Err(name_taken(&request.name));
+        }
+        let secret = &request.secret;
+        let coded = |error: IdentityError| error.coded();
+        // Nothing is written for a machine without a token, and no token is used up while the log cannot be written.
+        let node = self.tokens.look_up(secret).map_err(coded)?;
+        self.log
+            .with_state(|state| check_new_node(state, request.supported_level()))?;
+        self.note(node, &request.name).await?;
+        self.tokens.redeem(secret).map_err(coded)?;
+        let certificate = authority.admit(node, &request.public_key).map_err(coded)?;
+        let mut peers = vec![Peer {
+            id: self.me,
+            address: self.config.address(),
+        }];
+        self.log.with_state(|state| {
+            let others = state.nodes().filter(|node| node.id != self.me);
+            peers.extend(others.take(MAX_PEERS).map(|node| Peer {
+                id: node.id,
+                address: node.address.clone(),
+            }));
+        });
+        tracing::info!(%node, "admitted a host to the cluster");
+        Ok(Joined {
+            node,
+            authority: self.certificate.clone(),
+            certificate,
+            peers,
+        })
+    }
+
+    /// Commits to the log that a machine is admitted.
+    async fn note(&self, id: NodeId, name: &str) -> Result<(), CodedError> {
+        if self.log.with_state(|state| state.node(self.me).is_none()) {
+            // This is the first node of a new cluster, and has not joined yet.
+            self.reporter.join().await.map_err(unnoted)?;
+            self.log.linearize().await.map_err(unnoted)?;
+        }
+        let machine = AdmittedMachine {
+            id,
+            name: name.into(),
+            since: now_millis(),
+        };
+        let command = |state: &State| state.admission(self.me, machine);
+        let command = self.log.with_state(command).ok_or_else(|| {
+            CodedError::new(
+                ErrorCode::NodeNotReady,
+                "this node is not a member of its cluster yet",
+            )
+            .with_fix("try to join again in a moment; the token is still valid")
+        })?;
+        let actor = format!("node {}", self.config.name);
+        let noted = self.log.propose(command, actor, None).await;
+        noted.map_err(unnoted)?;
+        self.log.linearize().await.map_err(unnoted)?;
+        self.log.with_state(|state| {
+            if state.admitted_machine(id).is_some() {
+                Ok(())
+            } else if state.former_node(id).is_some() {
+                Err(IdentityError::Token("the host that used this token was removed from the cluster").coded())
+            } else if state.admitted().len() >= limits::MAX_ADMITTED {
+                Err(too_many())
+            } else {
+                // An older build admits machines without recording them.
+                tracing::warn!(
+                    node = %id,
+                    "admitted a host, but could not record it because the leader runs an older version; the host \
+                     cannot be removed until it joins"
+                );
+                Ok(())
+            }
+        })
+    }
+
+    /// Removes the machines whose time to join is over at `now`.
+    pub(crate) async fn remove_overdue(&self, now: Timestamp) {
+        for node in self.log.with_state(|state| state.overdue(now)) {
+            let removal = Entry {
+                header: EntryHeader {
+                    now,
+                    actor: ACTOR.into(),
+                    request: None,
+                },
+                command: Command::Node(NodeCommand::Remove { node, force: false }),
+            };
+            match self.log.commit_here(removal).await {
+                PeerResponse::Proposed(_) => {
+                    tracing::info!(%node, "removed an admitted host that did not join in time");
+                }
+                _ => return,
+            }
+        }
+    }
+
+    /// Removes machines that do not join in time, while this node leads.
+    pub(crate) async fn run(self: Arc<Self>, replica: Replica) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            if replica.role().borrow().am_leader {
+                self.remove_overdue(now_millis()).await;
+            }
+        }
+    }
+}
+
+/// The refusal of a machine whose admission cannot be committed.
+fn unnoted(error: CodedError) -> CodedError {
+    match error.code() {
+        ErrorCode::NoQuorum => error.with_fix(
+            "start the voters or check the network between them, then try to join again; the token is still valid",
+        ),
+        _ => error,
+    }
+}
+
+fn too_many() -> CodedError {
+    let text = format!(
+        "too many pending joins: {} admitted hosts have not joined yet",
+        limits::MAX_ADMITTED
+    );
+    CodedError::new(ErrorCode::LimitReached, text).with_fix(
+        "start their daemons, or remove hosts that will not join with `godwit node remove ID` (`godwit cluster \
+         status` lists them); the token is still valid",
+    )
+}
+
+/// The refusal of a name that a node already has. The token is not used up.
+fn name_taken(name: &str) -> CodedError {
+    let text = format!("a node named {name:?} already exists in the cluster");
+    CodedError::new(ErrorCode::AlreadyExists, text).with_fix(
+        "if that node is this host and its data was lost, remove it with `godwit node remove --force` on a cluster \
+         member, then join again; otherwise choose a different --name",
+    )
+}

@@ -1,0 +1,230 @@
+//! Reports to the cluster where this node is and what it has. The first report makes the node a member.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::state::State;
+use godwit_network::BRIDGE;
+use godwit_proto::cluster::{Command, Labels, NodeCommand, NodeCpu, NodeReport};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::firmware::Firmware;
+use godwit_proto::id::NodeId;
+use godwit_system::firmware;
+
+use crate::config::NodeConfig;
+use crate::consensus::cluster_log::ClusterLog;
+use crate::host::resources;
+use crate::membership::status::Membership;
+use crate::network::nat_activation::Presence;
+use crate::storage::pools::Pools;
+use crate::vms::processes::net;
+
+/// How often the node's address and resources are checked for changes.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// How often a reason that persists is logged again.
+const TELL_AGAIN: Duration = Duration::from_secs(600);
+
+/// Reports this node's address and resources.
+pub(crate) struct Reporter {
+    me: NodeId,
+    config: Arc<NodeConfig>,
+    /// The fingerprint of the node's certificate.
+    fingerprint: [u8; 32],
+    log: Arc<ClusterLog>,
+    membership: Arc<Membership>,
+    pools: Arc<Pools>,
+    presence: Arc<Presence>,
+    troubles: Troubles,
+}
+
+impl Reporter {
+    pub(crate) fn new(
+        me: NodeId,
+        config: Arc<NodeConfig>,
+        fingerprint: [u8; 32],
+        log: Arc<ClusterLog>,
+        membership: Arc<Membership>,
+        pools: Arc<Pools>,
+        presence: Arc<Presence>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            me,
+            config,
+            fingerprint,
+            log,
+            membership,
+            pools,
+            presence,
+            troubles: Troubles::default(),
+        })
+    }
+
+    /// Sends a new report whenever something in it has changed.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            let report = match self.report().await {
+                Ok(report) => report,
+                Err(error) => {
+                    self.troubles.tell(&error);
+                    continue;
+                }
+            };
+            let is_known = |state: &State| {
+                state.node(self.me).is_none_or(|node| {
+                    node.address == report.address
+                        && node.capacity == report.capacity
+                        && node.cpu == report.cpu
+                        && node.failure_domain == report.failure_domain
+                        && node.pools == report.pools
+                        && node.networks == report.networks
+                })
+            };
+            if !self.log.with_state(is_known)
+                && !self.membership.was_removed()
+                && let Err(error) = self.join().await
+            {
+                tracing::warn!(%error, "cannot update this node's inventory in the cluster; retrying");
+            }
+            self.label().await;
+        }
+    }
+
+    /// Asks the leader to make this node a member, or to update what the cluster knows of this node.
+    pub(crate) async fn join(self: &Arc<Self>) -> Result<(), CodedError> {
+        let join = NodeCommand::Join {
+            report: Box::new(self.report().await?),
+            lower_baseline: self.membership.lowers_baseline(),
+        };
+        self.log
+            .propose_as_node(Command::Node(join))
+            .await
+            .map(drop)
+    }
+
+    /// Labels this node as one with firmware, or as one without, if that has changed since it joined.
+    async fn label(&self) {
+        let change = self.log.with_state(|state| {
+            let node = state.node(self.me)?;
+            let labels = with_firmware(&node.meta.labels);
+            (labels != node.meta.labels).then_some(NodeCommand::SetLabels {
+                node: self.me,
+                labels,
+                expected: Some(node.meta.revision),
+            })
+        });
+        if let Some(change) = change
+            && let Err(error) = self.log.propose_as_node(Command::Node(change)).await
+        {
+            tracing::debug!(%error, "cannot label this node; trying again");
+        }
+    }
+
+    /// Returns the node's address and resources. Waits for its disks, and for network file systems.
+    async fn report(self: &Arc<Self>) -> Result<NodeReport, CodedError> {
+        let reporter = self.clone();
+        let report = tokio::task::spawn_blocking(move || reporter.look());
+        let report = report.await;
+        report.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+    }
+
+    fn look(&self) -> Result<NodeReport, CodedError> {
+        let (networks, cpu) = self.log.with_state(|state| {
+            let networks = state.networks();
+            let networks = networks.map(|network| (network.id, network.bridge.clone()));
+            let cpu = state.node(self.me).map(|node| node.cpu.clone());
+            (networks.collect::<Vec<_>>(), cpu)
+        });
+        // Guests can only use a bridge if this daemon may create taps.
+        let may = networks.is_empty() || net::may_make_taps().is_ok();
+        let reached = networks.into_iter();
+        let reached = reached.filter(|(_, bridge)| {
+            may && match bridge.as_str() {
+                // The bridge comes with the first guest that needs it.
+                BRIDGE => self.presence.is_possible(),
+                bridge => net::has_bridge(bridge),
+            }
+        });
+        Ok(NodeReport {
+            id: self.me,
+            name: self.config.name.clone(),
+            labels: with_firmware(&self.config.labels.clone().into_iter().collect()),
+            address: self.config.address(),
+            certificate: self.fingerprint,
+            capacity: resources::capacity()?,
+            cpu: self
+                .troubles
+                .or_known(resources::cpu(self.config.processor), cpu)?,
+            failure_domain: self.config.failure_domain.clone(),
+            pools: self.pools.look(),
+            networks: reached.map(|(id, _)| id).collect(),
+        })
+    }
+}
+
+/// The `labels` of a node, and whether UEFI firmware is installed here: guests that need it are placed by that.
+fn with_firmware(labels: &Labels) -> Labels {
+    let (key, value) = Firmware::NODE_LABEL;
+    let others = labels.iter().filter(|(label, _)| *label != key);
+    let own = firmware::installed().is_ok().then_some((key, value));
+    others.chain(own).collect()
+}
+
+/// The reason why the last report is incomplete or missing, and when that was logged.
+#[derive(Default)]
+struct Troubles(Mutex<Option<(CodedError, Instant)>>);
+
+impl Troubles {
+    /// Returns the CPU features that were found, or those that the cluster knows if the processor cannot be used now,
+    /// for example because `/dev/kvm` has lost its permissions. Changes of the other resources are reported meanwhile.
+    fn or_known(
+        &self,
+        found: Result<NodeCpu, CodedError>,
+        known: Option<NodeCpu>,
+    ) -> Result<NodeCpu, CodedError> {
+        match (found, known) {
+            (Err(error), Some(known)) => {
+                self.tell(&error);
+                Ok(known)
+            }
+            (found, _) => found,
+        }
+    }
+
+    /// Logs a reason, and repeats the same one only after [`TELL_AGAIN`]. Returns whether it was logged.
+    fn tell(&self, error: &CodedError) -> bool {
+        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_old = |(old, at): &(CodedError, Instant)| old == error && at.elapsed() < TELL_AGAIN;
+        if told.as_ref().is_some_and(is_old) {
+            return false;
+        }
+        tracing::warn!(%error, "cannot report this node's full inventory to the cluster; retrying");
+        *told = Some((error.clone(), Instant::now()));
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use godwit_control_plane::workload::{Size, Workload};
+
+    #[test]
+    fn a_node_whose_processor_cannot_be_used_reports_the_known_one_and_logs_the_reason_once() {
+        let size = Size {
+            nodes: 0,
+            guests: 0,
+            services: 0,
+        };
+        let cpu = Workload::new(size, 1).node(1).cpu;
+        let troubles = Troubles::default();
+        let error = || CodedError::new(ErrorCode::KvmUnavailable, "permission denied");
+        let unknown = troubles.or_known(Err(error()), None);
+        assert_eq!(unknown, Err(error()), "a new node does not join like that");
+        let known = troubles.or_known(Err(error()), Some(cpu.clone()));
+        assert_eq!(known, Ok(cpu));
+        assert!(!troubles.tell(&error()), "it was logged a moment ago");
+        let other = CodedError::new(ErrorCode::KvmUnavailable, "no such device");
+        assert!(troubles.tell(&other));
+    }
+}

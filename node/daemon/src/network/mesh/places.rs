@@ -1,0 +1,130 @@
+//! Where the guests of the NAT network are, by this node's copy of the cluster's state.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use godwit_control_plane::state::State;
+use godwit_network::mesh::{Placed, Places};
+use godwit_network::{Range, nodes};
+use godwit_proto::cluster::{Guest, MigrationPhase, Owner, Window};
+use godwit_proto::id::{GuestId, NodeId, Timestamp};
+
+use crate::network::nat::addresses;
+
+/// How long connections of a guest that has moved go by way of the node where they began.
+const HOME_TIME: Duration = Duration::from_secs(24 * 3600);
+/// How long frames of a guest may arrive from where it was: other nodes hear of a move later.
+const LATE: Duration = Duration::from_secs(10);
+/// The most nodes where a guest's connections may have begun.
+const MAX_HOMES: usize = 8;
+
+/// Finds out which nodes run on this host, as on a developer's machine. They share the bridge.
+#[derive(Debug, Default)]
+pub(crate) struct Neighbours(HashMap<String, bool>);
+
+impl Neighbours {
+    /// This node and those that share its bridge.
+    pub(crate) fn here(&mut self, me: NodeId, state: &State) -> BTreeSet<NodeId> {
+        self.0.retain(|address, _| {
+            let mut nodes = state.nodes();
+            nodes.any(|node| node.address == *address)
+        });
+        let nodes = state.nodes().filter(|node| {
+            let known = self.0.get(&node.address).copied();
+            node.id == me
+                || known.unwrap_or_else(|| {
+                    let is_own = is_own(&node.address);
+                    self.0.insert(node.address.clone(), is_own);
+                    is_own
+                })
+        });
+        nodes.map(|node| node.id).collect()
+    }
+}
+
+/// Whether an address is one of this host. The kernel sends from the same address what it sends to its own. That a
+/// socket can be bound to it would say nothing where `ip_nonlocal_bind` is set.
+fn is_own(address: &str) -> bool {
+    // Names are for other hosts.
+    let Ok(address) = address.parse::<SocketAddr>() else {
+        return false;
+    };
+    let any = match address {
+        SocketAddr::V4(_) => "0.0.0.0:0",
+        SocketAddr::V6(_) => "[::]:0",
+    };
+    let socket = UdpSocket::bind(any).and_then(|socket| {
+        socket.connect(address)?;
+        socket.local_addr()
+    });
+    socket.is_ok_and(|own| own.ip() == address.ip())
+}
+
+/// Where everybody is. `here` are this node and those that share its bridge.
+pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> Places {
+    let mut moves: HashMap<GuestId, Vec<(Timestamp, NodeId)>> = HashMap::new();
+    for migration in state.migrations() {
+        if let MigrationPhase::Completed { at } = migration.phase
+            && is_within(at, now, HOME_TIME)
+        {
+            let of_guest = moves.entry(migration.guest).or_default();
+            of_guest.push((at, migration.source));
+        }
+    }
+    for moves in moves.values_mut() {
+        moves.sort_by(|one, other| other.cmp(one));
+    }
+    let mut taken = BTreeSet::new();
+    let mut guests = Vec::new();
+    for guest in state.guests() {
+        let moves = moves.get(&guest.id).map(Vec::as_slice).unwrap_or_default();
+        for (mac, address) in addresses(state, guest) {
+            taken.insert(u16::from_be_bytes([mac[4], mac[5]]));
+            let (at, next) = whereabouts(guest);
+            // While it changes over, nobody knows yet that it has left.
+            let mut homes: Vec<_> = next.and(at.first().copied()).into_iter().collect();
+            for (_, home) in moves {
+                if !homes.contains(home) && homes.len() < MAX_HOMES {
+                    homes.push(*home);
+                }
+            }
+            let late = moves.first().filter(|(at, _)| is_within(*at, now, LATE));
+            guests.push(Placed {
+                mac,
+                address,
+                at,
+                next,
+                homes,
+                left: late.map(|(_, node)| *node),
+            });
+        }
+    }
+    let mut ages: Vec<_> = state.nodes().map(|n| (n.meta.created, n.id)).collect();
+    ages.sort_unstable();
+    let ages = ages.into_iter().map(|(_, node)| node);
+    let nodes: BTreeMap<_, _> = nodes(Range::DEFAULT, ages, &taken);
+    Places::new(Range::DEFAULT, here, nodes, guests)
+}
+
+/// The nodes where a guest may be running, and the one that it is about to move to.
+fn whereabouts(guest: &Guest) -> (Vec<NodeId>, Option<NodeId>) {
+    match guest.ownership.owner {
+        Owner::Nobody => (Vec::new(), None),
+        Owner::Node { node, .. } => (vec![node], None),
+        Owner::Moving(handoff) => {
+            let (source, target) = (handoff.source, handoff.target);
+            let at = match handoff.window {
+                Window::Open => vec![source, target],
+                Window::Closed => vec![source],
+            };
+            (at, Some(target))
+        }
+    }
+}
+
+fn is_within(at: Timestamp, now: Timestamp, time: Duration) -> bool {
+    // The clocks of nodes differ a little.
+    let age = now.as_millis().saturating_sub(at.as_millis());
+    u128::from(age) < time.as_millis()
+}

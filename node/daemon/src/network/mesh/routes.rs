@@ -1,0 +1,149 @@
+//! Follows the cluster's state: where guests are, and which of them came with connections from elsewhere.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use godwit_control_plane::raft::Replica;
+use godwit_control_plane::state::{State, Watch};
+use godwit_network::mesh::Mesh;
+use godwit_network::{Config, NatNetwork};
+use godwit_proto::cluster::ObjectRef;
+use godwit_proto::id::{ClusterId, NodeId, Revision, Timestamp};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::places::{Neighbours, places};
+use crate::network::nat_activation::Presence;
+
+/// The pause between two looks at a state that changes all the time.
+const PAUSE: Duration = Duration::from_millis(10);
+/// How often to look if nothing changes: some things are true for a while only.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Tells `mesh` and the host's firewall of every change as long as the daemon runs.
+pub(crate) async fn run(
+    me: NodeId,
+    cluster: ClusterId,
+    replica: Replica,
+    mesh: Arc<Mesh>,
+    presence: Arc<Presence>,
+) {
+    let config = Config::new(cluster.to_string());
+    let mut changes = replica.changes();
+    let mut neighbours = Neighbours::default();
+    // The guests that the firewall knows to have come from elsewhere, and those that it should know.
+    let mut known: Option<BTreeSet<Ipv4Addr>> = None;
+    let mut arrived = BTreeSet::new();
+    let mut seen = Seen::default();
+    loop {
+        let found = replica.with_state(|state| {
+            seen.look(state, Instant::now()).then(|| {
+                let here = neighbours.here(me, state);
+                places(state, here, now())
+            })
+        });
+        if let Some(places) = found {
+            arrived = places.arrived();
+            mesh.learn(places);
+        }
+        if !presence.is_here() {
+            known = None;
+        } else if known.as_ref() != Some(&arrived) {
+            let (config, wanted) = (config.clone(), arrived.clone());
+            let told = spawn_blocking(move || NatNetwork::set_arrived(&config, &wanted)).await;
+            match told {
+                Ok(Ok(())) => known = Some(arrived.clone()),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "cannot tell the firewall of moved guests; trying again");
+                }
+                Err(_) => {}
+            }
+        }
+        sleep(PAUSE).await;
+        if let Ok(Err(_)) = timeout(LOOK_EVERY, changes.changed()).await {
+            // The replica has ended, and the daemon will.
+            return;
+        }
+    }
+}
+
+/// What of the state was looked at, and when. To look at every guest of a large cluster takes milliseconds, and most changes
+/// are about something else.
+#[derive(Default)]
+struct Seen {
+    revision: Revision,
+    at: Option<Instant>,
+}
+
+impl Seen {
+    /// Whether guests may be somewhere else than at the last look.
+    fn look(&mut self, state: &State, now: Instant) -> bool {
+        // The state remembers a bounded number of changes.
+        let has_moved = match state.changes_since(self.revision, usize::MAX) {
+            Watch::Changes { changes, .. } => changes.iter().any(|c| is_about_places(c.object)),
+            Watch::Resync { .. } => true,
+        };
+        self.revision = state.revision();
+        let is_late = |at: Instant| now.duration_since(at) >= LOOK_EVERY;
+        let looks = has_moved || self.at.is_none_or(is_late);
+        if looks {
+            self.at = Some(now);
+        }
+        looks
+    }
+}
+
+fn is_about_places(object: ObjectRef) -> bool {
+    matches!(
+        object,
+        ObjectRef::Guest(_) | ObjectRef::Migration(_) | ObjectRef::Network(_) | ObjectRef::Node(_)
+    )
+}
+
+fn now() -> Timestamp {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    Timestamp::from_millis(now.unwrap_or_default().as_millis() as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_proto::cluster::{ClusterCommand, Command, Desired};
+
+    use super::*;
+
+    #[test]
+    fn guests_are_looked_for_when_one_changes_and_from_time_to_time() {
+        let size = Size {
+            nodes: 1,
+            guests: 0,
+            services: 1,
+        };
+        let mut cluster = Workload::full(size, 1);
+        let (mut seen, start) = (Seen::default(), Instant::now());
+        assert!(seen.look(&cluster.state, start));
+        assert!(!seen.look(&cluster.state, start));
+        let settings = cluster.state.settings();
+        let settings = Desired {
+            name: "renamed".into(),
+            overcommit: settings.overcommit,
+            strategy: settings.strategy,
+            migrations_per_node: settings.migrations_per_node,
+            migrations_per_cluster: settings.migrations_per_cluster,
+            lease: settings.lease,
+        };
+        let configure = ClusterCommand::Configure {
+            settings,
+            expected: None,
+        };
+        cluster.apply(Command::Cluster(configure)).unwrap();
+        assert!(!seen.look(&cluster.state, start), "that moves no guest");
+        let guest = cluster.guest();
+        cluster.make(guest);
+        assert!(seen.look(&cluster.state, start));
+        assert!(!seen.look(&cluster.state, start));
+        assert!(seen.look(&cluster.state, start + LOOK_EVERY));
+    }
+}

@@ -1,0 +1,332 @@
+//! The NAT network of the cluster, as far as this node has a part in it: each node makes the same bridge and answers its
+//! own guests, so a guest that moves keeps its address and its gateway.
+//!
+//! A node has the bridge only while it has a use for it. [`Presence`] is how a guest that comes waits for it.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::raft::Replica;
+use godwit_control_plane::state::State;
+use godwit_network::mesh::{Mesh, Port};
+use godwit_network::{
+    BRIDGE, Config, Lease, Leases, NatNetwork, NetworkError, Publish, Range, Servers, address,
+    published,
+};
+use godwit_proto::cluster::{Guest, Network, Owner};
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{ClusterId, NodeId};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+
+use crate::network::nat_activation::Presence;
+use crate::vms::processes::net;
+
+/// How often to look whether the node needs the network.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the network is checked. Uplinks and firewalls of the host change.
+const CHECK_EVERY: Duration = Duration::from_secs(30);
+/// The pause after a failure. Another daemon of this host may have made the same bridge at the same moment.
+const AGAIN: Duration = Duration::from_secs(2);
+/// How long the network stays when nobody needs it any more.
+const LINGER: Duration = Duration::from_secs(60);
+/// The port of the bridge that leads to other nodes.
+const PORT: &str = "godwit0-nodes";
+
+/// Keeps the network on this node as long as it has a use and the daemon runs. Guests keep using the network while no
+/// daemon runs.
+pub(crate) async fn run(
+    cluster: ClusterId,
+    replica: Replica,
+    mesh: Arc<Mesh>,
+    presence: Arc<Presence>,
+) {
+    let mut nat = Nat {
+        config: Config::new(cluster.to_string()),
+        leases: Arc::new(GuestLeases(replica.clone())),
+        mesh,
+        presence,
+        network: None,
+        servers: None,
+        port: None,
+        ports: None,
+        told: BTreeSet::new(),
+    };
+    let mut next_check = None;
+    // An earlier daemon may have left the network.
+    let mut may_exist = net::has_bridge(BRIDGE);
+    let mut last_use = Instant::now();
+    loop {
+        let _ = timeout(LOOK_EVERY, nat.presence.called()).await;
+        let now = Instant::now();
+        let exists = replica.with_state(|state| state.networks().any(is_nat));
+        let places = nat.mesh.places();
+        let is_awaited = nat.presence.is_awaited();
+        let is_used = exists && (is_awaited || places.has_use());
+        if is_used {
+            last_use = now;
+        }
+        if places.own_address() != nat.config.own_address {
+            nat.config.own_address = places.own_address();
+            next_check = None;
+        }
+        let is_due = next_check.is_none_or(|next| now >= next);
+        let stays = may_exist && now.duration_since(last_use) < LINGER;
+        if !exists {
+            if may_exist {
+                nat.close().await;
+            }
+            (may_exist, next_check) = (false, None);
+        } else if is_used || stays {
+            if is_due || is_used && !may_exist || is_awaited && nat.network.is_none() {
+                may_exist = true;
+                nat.check().await;
+                let pause = match nat.servers {
+                    Some(_) => CHECK_EVERY,
+                    None => AGAIN,
+                };
+                next_check = Some(Instant::now() + pause);
+            }
+        } else if may_exist {
+            may_exist = !nat.close_unused().await;
+            // A guest's process may need longer to end.
+            last_use = Instant::now();
+            next_check = None;
+        } else if is_due {
+            nat.look().await;
+            next_check = Some(Instant::now() + CHECK_EVERY);
+        }
+        // Until it is known where guests are, the ports stay as an earlier daemon left them.
+        if nat.network.is_some() && !places.here().is_empty() {
+            let ports = replica.with_state(|state| ports(state, places.here()));
+            nat.publish(ports).await;
+        }
+    }
+}
+
+/// The network on this node.
+struct Nat {
+    config: Config,
+    leases: Arc<GuestLeases>,
+    mesh: Arc<Mesh>,
+    presence: Arc<Presence>,
+    /// The network as it was found last, if it is up.
+    network: Option<Arc<NatNetwork>>,
+    servers: Option<Servers>,
+    /// The way to guests on other nodes.
+    port: Option<Port>,
+    /// The ports of this node that lead to guests, if that is known.
+    ports: Option<Vec<Publish>>,
+    /// Messages that are in the log already.
+    told: BTreeSet<String>,
+}
+
+impl Nat {
+    /// Brings up what is missing.
+    async fn check(&mut self) {
+        let config = self.config.clone();
+        let opened = spawn_blocking(move || NatNetwork::open(config)).await;
+        self.network = None;
+        let network = match opened {
+            Ok(Ok(network)) => Arc::new(network),
+            Ok(Err(error)) => {
+                self.servers = None;
+                return self.lack(error.coded());
+            }
+            Err(error) => return self.tell(format!("cannot check the NAT network: {error}")),
+        };
+        let is_served = |servers: &Servers| network.is_served_by(servers);
+        if !self.servers.as_ref().is_some_and(is_served) {
+            // The old ones have the ports until they are dropped.
+            self.servers = None;
+            self.servers = Some(network.serve(self.leases.clone()));
+        }
+        self.plug();
+        self.mesh.advertise(&network);
+        let failures = self.servers.iter().flat_map(Servers::failures);
+        let failures: Vec<String> = failures.map(ToString::to_string).collect();
+        for text in network.warnings().iter().cloned().chain(failures) {
+            self.tell(text);
+        }
+        self.network = Some(network);
+        self.presence.came();
+    }
+
+    /// Connects the bridge with those of other nodes.
+    fn plug(&mut self) {
+        if self.port.as_ref().is_some_and(Port::is_open) {
+            // The bridge may have been made again.
+            let _ = net::replug_tap(PORT, BRIDGE);
+            return;
+        }
+        self.port = None;
+        let plugged = net::make_port(PORT, BRIDGE).and_then(|tap| {
+            let plugged = self.mesh.plug(tap);
+            plugged.map_err(|error| net::port_failed(&error))
+        });
+        match plugged {
+            Ok(port) => self.port = Some(port),
+            // Another daemon of this host has it.
+            Err(_) if self.mesh.places().here().len() > 1 => {}
+            Err(error) => self.tell(format!(
+                "VMs on this node cannot reach VMs on other nodes: {error}"
+            )),
+        }
+    }
+
+    /// Finds out whether this node can have the network when a guest needs it.
+    async fn look(&mut self) {
+        let config = self.config.clone();
+        match spawn_blocking(move || NatNetwork::check(&config)).await {
+            Ok(Ok(())) => self.presence.can_come(),
+            Ok(Err(error)) => self.lack(error.coded()),
+            Err(error) => self.tell(format!("cannot check the NAT network: {error}")),
+        }
+    }
+
+    fn lack(&mut self, error: CodedError) {
+        self.tell(format!(
+            "the NAT network is unavailable on this node: {error}"
+        ));
+        self.presence.cannot_come(error);
+    }
+
+    /// Makes exactly these ports of this node lead to guests.
+    async fn publish(&mut self, ports: Vec<Publish>) {
+        let Some(network) = &self.network else {
+            return;
+        };
+        if self.ports.as_ref() == Some(&ports) {
+            return;
+        }
+        let (network, wanted) = (network.clone(), ports.clone());
+        match spawn_blocking(move || network.publish(&wanted)).await {
+            Ok(Ok(left_out)) => {
+                for port in left_out {
+                    let (protocol, number) = (port.protocol.name(), port.host_port);
+                    self.tell(format!(
+                        "{protocol} port {number} is already in use on this node and is not forwarded to VM {}",
+                        port.guest
+                    ));
+                }
+                self.ports = Some(ports);
+            }
+            Ok(Err(error)) => self.tell(format!("cannot forward ports: {}", error.coded())),
+            Err(error) => self.tell(format!("cannot forward ports: {error}")),
+        }
+    }
+
+    /// Removes the network because the cluster has none any more.
+    async fn close(&mut self) {
+        self.presence.goes();
+        self.leave();
+        self.told.clear();
+        let config = self.config.clone();
+        let closed = spawn_blocking(move || NatNetwork::close(&config)).await;
+        // Another cluster's is none of this node's.
+        if let Ok(Err(error)) = closed
+            && !matches!(error, NetworkError::Taken { .. })
+        {
+            tracing::warn!(%error, "cannot remove the NAT network from this node");
+        }
+    }
+
+    /// Removes the network because this node has no use for it. Returns whether it is gone.
+    async fn close_unused(&mut self) -> bool {
+        // A guest that comes at this moment waits until the network is back.
+        if !self.presence.goes() {
+            return false;
+        }
+        self.leave();
+        let config = self.config.clone();
+        match spawn_blocking(move || NatNetwork::close_unused(&config)).await {
+            Ok(Ok(is_gone)) => is_gone,
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "the NAT network stays on this node, which has no use for it");
+                true
+            }
+            Err(_) => true,
+        }
+    }
+
+    fn leave(&mut self) {
+        self.network = None;
+        self.servers = None;
+        self.port = None;
+        self.ports = None;
+    }
+
+    /// Logs each message once: the next check has the same to say.
+    fn tell(&mut self, text: String) {
+        if !self.told.contains(&text) {
+            tracing::warn!("{text}");
+            self.told.insert(text);
+        }
+    }
+}
+fn is_nat(network: &Network) -> bool {
+    network.bridge == BRIDGE
+}
+
+/// The addresses of the cluster's guests, from the state of this node.
+struct GuestLeases(Replica);
+
+/// The addresses of a guest's cards on the NAT network, with those of the cards.
+pub(crate) fn addresses(state: &State, guest: &Guest) -> Vec<([u8; 6], Ipv4Addr)> {
+    let cards = guest.template.networks.iter();
+    let cards = cards.filter(|card| state.network(card.network).is_some_and(is_nat));
+    cards
+        .filter_map(|card| Some((card.mac, address(Range::DEFAULT, card.mac)?)))
+        .collect()
+}
+
+/// The published ports of the guests that these nodes run.
+fn ports(state: &State, here: &BTreeSet<NodeId>) -> Vec<Publish> {
+    let is_here = |guest: &&Guest| match guest.ownership.owner {
+        Owner::Nobody => false,
+        Owner::Node { node, .. } => here.contains(&node),
+        Owner::Moving(handoff) => here.contains(&handoff.source),
+    };
+    let ports = state.guests().filter(is_here).flat_map(|guest| {
+        let address = addresses(state, guest).first().map(|(_, address)| *address);
+        let labels = guest.meta.labels.iter();
+        let ports = labels.filter_map(|(key, value)| published(key, value));
+        let ports = ports.filter_map(move |(protocol, host_port, guest_port)| {
+            Some(Publish {
+                protocol,
+                host_port,
+                guest: address?.into(),
+                guest_port,
+            })
+        });
+        ports.collect::<Vec<_>>()
+    });
+    ports.collect()
+}
+
+impl Leases for GuestLeases {
+    fn lease(&self, mac: [u8; 6]) -> Option<Lease> {
+        self.0.with_state(|state| {
+            state.guests().find_map(|guest| {
+                let has_card = guest.template.networks.iter().any(|card| card.mac == mac);
+                let cards = has_card.then(|| addresses(state, guest))?;
+                let (_, address) = cards.into_iter().find(|(card, _)| *card == mac)?;
+                Some(Lease {
+                    address,
+                    hostname: guest.meta.name.clone(),
+                })
+            })
+        })
+    }
+
+    fn resolve(&self, name: &str) -> Vec<IpAddr> {
+        self.0.with_state(|state| {
+            let guest = state.guest_named(name);
+            let cards = guest.map(|guest| addresses(state, guest));
+            let cards = cards.unwrap_or_default().into_iter();
+            cards.map(|(_, address)| address.into()).collect()
+        })
+    }
+}

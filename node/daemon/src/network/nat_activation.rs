@@ -1,0 +1,168 @@
+//! Whether the NAT network is on this node. It comes when a guest needs it, and the guest's tap waits for it.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use godwit_network::BRIDGE;
+use godwit_proto::cluster::MachineNet;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use tokio::sync::Notify;
+
+/// How long a guest waits for the network.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+/// Shared by the keeper of the network and those who need it.
+#[derive(Default)]
+pub(crate) struct Presence {
+    known: Mutex<Known>,
+    changed: Condvar,
+    called: Notify,
+}
+
+#[derive(Default)]
+struct Known {
+    is_here: bool,
+    can_come: bool,
+    /// How many taps are about to be made.
+    awaited: usize,
+    /// Why the network cannot come.
+    trouble: Option<CodedError>,
+}
+
+/// Keeps the network on this node until the taps are made.
+pub(crate) struct Stay(Option<Arc<Presence>>);
+
+impl Drop for Stay {
+    fn drop(&mut self) {
+        if let Some(presence) = &self.0 {
+            presence.known().awaited -= 1;
+        }
+    }
+}
+
+impl Presence {
+    /// Waits until the network is there, if one of `nets` is on it. This blocks the thread for up to [`PATIENCE`].
+    ///
+    /// # Errors
+    /// Why this node does not have the network.
+    pub(crate) fn wait_for(self: &Arc<Self>, nets: &[MachineNet]) -> Result<Stay, CodedError> {
+        self.wait(nets, PATIENCE)
+    }
+
+    fn wait(self: &Arc<Self>, nets: &[MachineNet], within: Duration) -> Result<Stay, CodedError> {
+        if !nets.iter().any(|net| net.bridge == BRIDGE) {
+            return Ok(Stay(None));
+        }
+        let mut known = self.known();
+        known.awaited += 1;
+        // Gives up its place when the wait is in vain.
+        let stay = Stay(Some(self.clone()));
+        self.called.notify_one();
+        let waited = self
+            .changed
+            .wait_timeout_while(known, within, |known| !known.is_here);
+        known = waited.unwrap_or_else(PoisonError::into_inner).0;
+        let (is_here, trouble) = (known.is_here, known.trouble.clone());
+        drop(known);
+        match is_here {
+            true => Ok(stay),
+            false => Err(trouble.unwrap_or_else(|| {
+                let text = "timed out waiting for the NAT network to come up on this node";
+                CodedError::new(ErrorCode::Tap, text)
+                    .with_fix("try again; see the node's log for details")
+            })),
+        }
+    }
+
+    /// Waits until somebody needs the network.
+    pub(crate) async fn called(&self) {
+        self.called.notified().await;
+    }
+
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.known().awaited > 0
+    }
+
+    /// Whether guests with a card on the network can be placed here.
+    pub(crate) fn is_possible(&self) -> bool {
+        let known = self.known();
+        known.is_here || known.can_come
+    }
+
+    pub(crate) fn is_here(&self) -> bool {
+        self.known().is_here
+    }
+
+    /// The network is up.
+    pub(crate) fn came(&self) {
+        let mut known = self.known();
+        (known.is_here, known.can_come, known.trouble) = (true, true, None);
+        self.changed.notify_all();
+    }
+
+    /// The network would come if somebody needed it.
+    pub(crate) fn can_come(&self) {
+        let mut known = self.known();
+        (known.can_come, known.trouble) = (true, None);
+    }
+
+    /// The network is not up, for this reason.
+    pub(crate) fn cannot_come(&self, trouble: CodedError) {
+        let mut known = self.known();
+        (known.is_here, known.can_come, known.trouble) = (false, false, Some(trouble));
+    }
+
+    /// The network is about to go. Returns whether it may: whoever comes from now on waits until it is back.
+    pub(crate) fn goes(&self) -> bool {
+        let mut known = self.known();
+        let may = known.awaited == 0;
+        known.is_here &= !may;
+        may
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOON: Duration = Duration::from_millis(20);
+
+    fn net(bridge: &str) -> [MachineNet; 1] {
+        [MachineNet {
+            id: "net0".into(),
+            bridge: bridge.into(),
+            mac: [0x52, 0, 0, 0, 0, 2],
+        }]
+    }
+
+    #[test]
+    fn a_guest_waits_for_the_network_and_keeps_it_until_its_tap_is_made() {
+        let presence = Arc::new(Presence::default());
+        assert!(presence.wait(&net("br0"), SOON).is_ok());
+        assert!(presence.wait(&net(BRIDGE), SOON).is_err());
+        assert!(!presence.is_awaited() && !presence.is_possible());
+        let reason = CodedError::new(ErrorCode::Tap, "no nft");
+        presence.cannot_come(reason.clone());
+        let refused = presence.wait(&net(BRIDGE), SOON).err();
+        assert_eq!(refused, Some(reason));
+
+        let waiting = std::thread::scope(|scope| {
+            let waiting = scope.spawn(|| presence.wait(&net(BRIDGE), PATIENCE));
+            while !presence.is_awaited() {
+                std::thread::yield_now();
+            }
+            presence.came();
+            waiting.join().unwrap()
+        });
+        let stay = waiting.unwrap();
+        assert!(!presence.goes() && presence.is_here());
+        drop(stay);
+        assert!(presence.goes() && !presence.is_here());
+        assert!(presence.is_possible());
+        assert!(presence.wait(&net(BRIDGE), SOON).is_err());
+    }
+}

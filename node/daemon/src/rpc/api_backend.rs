@@ -1,0 +1,193 @@
+//! Implements for a node what the API needs of the cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::raft::Role;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{GuestUsage, HostUsage};
+use godwit_proto::cluster::{Applied, Command};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
+use godwit_proto::process::ConsoleKind;
+use prometheus_client::registry::Registry;
+use tokio::sync::watch;
+
+use crate::metrics::{OfGuests, OfHost};
+use crate::node::Node;
+use godwit_api::{BoxFuture, Cluster, ClusterStatus, Stream};
+
+/// A voter that has not answered the leader for so long cannot be reached. It is asked several times a second.
+const SILENCE: Duration = Duration::from_secs(1);
+
+/// A node, as the API's [`Cluster`].
+pub(crate) struct Port(pub(crate) Arc<Node>);
+
+impl Port {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
+        Self(node)
+    }
+
+    /// Whether a voter answers, as far as this node knows without asking: the leader hears from all voters, the others
+    /// only from the leader.
+    fn reaches(&self, voter: NodeId, role: &Role, has_majority: bool) -> Option<bool> {
+        let is_leader = role.leader.as_ref().map(|leader| leader.id) == Some(voter);
+        match voter == self.0.id {
+            true => Some(true),
+            false if role.am_leader => {
+                let answered = role.answered.get(&voter);
+                Some(answered.is_some_and(|at| at.elapsed() < SILENCE))
+            }
+            false => (is_leader && has_majority).then_some(true),
+        }
+    }
+}
+
+impl Cluster for Port {
+    fn propose(
+        &self,
+        command: Command,
+        actor: String,
+        request: Option<RequestId>,
+    ) -> BoxFuture<'_, Result<Applied, CodedError>> {
+        Box::pin(async move {
+            // Without its store this node could not read the result of the command.
+            self.0.log.sound()?;
+            self.0.log.propose(command, actor, request).await
+        })
+    }
+
+    fn linearize(&self) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.log.linearize())
+    }
+
+    fn read(&self, reader: &mut dyn FnMut(&State)) {
+        self.0.replica.with_state(|state| reader(state));
+    }
+
+    fn changes(&self) -> watch::Receiver<Revision> {
+        self.0.replica.changes()
+    }
+
+    fn status(&self) -> ClusterStatus {
+        let role = self.0.replica.role().borrow().clone();
+        let has_majority = role.leader.is_some() && self.0.log.sees_majority();
+        let voters = role.voters.iter();
+        let voters = voters.map(|voter| (*voter, self.reaches(*voter, &role, has_majority)));
+        ClusterStatus {
+            node: self.0.id,
+            name: self.0.name.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            data_dir: self.0.pools.data_dir().display().to_string(),
+            leader: role.leader.as_ref().map(|leader| leader.id),
+            term: role.term,
+            voters: voters.collect(),
+            voters_changing: role.becoming.is_some(),
+            learners: role.learners.iter().copied().collect(),
+            revision: self.0.replica.with_state(State::revision),
+            quorum: has_majority,
+            standing: self.0.membership.shown(),
+            held_up: self.0.membership.held_up(),
+            fault: self.0.replica.fault().map(|fault| fault.to_string()),
+        }
+    }
+
+    fn leave(&self) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.leaving.leave())
+    }
+
+    fn progress(
+        &self,
+        migration: MigrationId,
+    ) -> BoxFuture<'_, Result<Option<String>, CodedError>> {
+        Box::pin(self.0.guest_requests.progress(migration))
+    }
+
+    fn readings(
+        &self,
+        migration: MigrationId,
+    ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
+        Box::pin(async move {
+            let stream = self.0.guest_requests.readings(migration).await?;
+            Ok(Box::new(stream) as Box<dyn Stream>)
+        })
+    }
+
+    fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.guest_requests.cancel(migration))
+    }
+
+    fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.guest_requests.end(guest))
+    }
+
+    fn forecast(
+        &self,
+        guest: GuestId,
+        target: NodeId,
+    ) -> BoxFuture<'_, Result<String, CodedError>> {
+        Box::pin(self.0.guest_requests.forecast(guest, target))
+    }
+
+    fn guest_usage(&self, guest: GuestId) -> BoxFuture<'_, Option<GuestUsage>> {
+        Box::pin(self.0.guest_requests.guest_usage(guest))
+    }
+
+    fn host_usage(&self, node: NodeId) -> BoxFuture<'_, Option<HostUsage>> {
+        Box::pin(self.0.guest_requests.host_usage(node))
+    }
+
+    fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {
+        let pools = self.0.pools.clone();
+        Box::pin(async move {
+            // The path may lead to a network file system, which can block.
+            let found = tokio::task::spawn_blocking(move || pools.allows(&path)).await;
+            found.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+        })
+    }
+
+    fn mark_pool(
+        &self,
+        directory: String,
+        pool: Option<PoolId>,
+    ) -> BoxFuture<'_, Result<(), CodedError>> {
+        let pools = self.0.pools.clone();
+        Box::pin(async move {
+            // A network file system can block.
+            let marked = tokio::task::spawn_blocking(move || pools.mark(&directory, pool));
+            let marked = marked.await;
+            marked.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+        })
+    }
+
+    fn console(
+        &self,
+        guest: GuestId,
+        which: ConsoleKind,
+    ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
+        Box::pin(async move {
+            let stream = self.0.guest_requests.console(guest, which).await?;
+            Ok(Box::new(stream) as Box<dyn Stream>)
+        })
+    }
+
+    fn connect(
+        &self,
+        guest: GuestId,
+        port: u16,
+    ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
+        Box::pin(async move {
+            let stream = self.0.guest_requests.connect(guest, port).await?;
+            Ok(Box::new(stream) as Box<dyn Stream>)
+        })
+    }
+
+    fn register_metrics(&self, registry: &mut Registry) {
+        registry.register_collector(Box::new(OfGuests(self.0.guest_answers.clone())));
+        registry.register_collector(Box::new(OfHost {
+            agent: self.0.answers.agent.clone(),
+            pools: self.0.pools.clone(),
+            replica: self.0.replica.clone(),
+        }));
+    }
+}

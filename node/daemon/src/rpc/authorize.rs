@@ -1,0 +1,133 @@
+//! Checks which commands a node may send to the leader. The transport has proved the node's id. A node
+//! reports only about itself, and only the leader proposes what only the leader knows.
+
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{
+    AbortCause, ClusterCommand, Command, GuestCommand, MigrationCommand, NodeCommand,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{MigrationId, NodeId};
+
+/// Checks whether `from` may propose `command`. Any node may forward the commands of users.
+///
+/// # Errors
+/// The node may not propose the command.
+pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<(), CodedError> {
+    let itself = |node: NodeId, what: &str| match node == from {
+        true => Ok(()),
+        false => Err(refuse(format!(
+            "node {from} cannot {what} on behalf of node {node}"
+        ))),
+    };
+    let source = |id: MigrationId| state.migration(id).map(|migration| migration.source);
+    let target = |id: MigrationId| state.migration(id).map(|migration| migration.target);
+    let end = |node: Option<NodeId>, what: &str| match node {
+        Some(node) => itself(node, what),
+        None => Err(CodedError::new(ErrorCode::NotFound, "migration not found")),
+    };
+    let leader = |what: &str| Err(refuse(format!("only the leader can {what}")));
+    match command {
+        Command::Node(NodeCommand::Join { report, .. }) => itself(report.id, "join"),
+        Command::Admit { by, .. } => itself(by.id, "admit a host"),
+        Command::RaiseLevel(_) => leader("raise the feature level"),
+        Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
+        Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
+        Command::Guest(GuestCommand::Report(report)) | Command::Noted { report, .. } => {
+            itself(report.node, "report")
+        }
+        Command::Guest(GuestCommand::FailOver { .. }) => leader("fail over a VM"),
+        Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
+            end(target(*migration), "report a migration as ready")
+        }
+        Command::Migration(
+            MigrationCommand::OpenWindow { migration }
+            | MigrationCommand::MemoryArrived { migration }
+            | MigrationCommand::NoteReceipt { migration, .. },
+        ) => end(source(*migration), "report on a migration"),
+        Command::Migration(MigrationCommand::Complete { migration, .. }) => {
+            end(target(*migration), "complete a migration")
+        }
+        Command::Migration(MigrationCommand::Abort {
+            migration, cause, ..
+        }) => match cause {
+            AbortCause::SourceKept | AbortCause::SourceGone => {
+                end(source(*migration), "abort a migration")
+            }
+            AbortCause::TargetNeverRan | AbortCause::TargetGone => {
+                end(target(*migration), "abort a migration")
+            }
+            AbortCause::NotOpened => Ok(()),
+        },
+        Command::Planned { command, .. }
+        | Command::WithRoom { command, .. }
+        | Command::WithContent { command, .. } => check(from, command, state),
+        Command::Cluster(ClusterCommand::Lead { .. } | ClusterCommand::ReportBlockers { .. }) => {
+            leader("issue leader commands")
+        }
+        _ => Ok(()),
+    }
+}
+
+fn refuse(text: String) -> CodedError {
+    CodedError::new(ErrorCode::RequestInvalid, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use godwit_proto::cluster::{FeatureLevel, GuestReport, ObservedState, RaiseLevel};
+    use godwit_proto::id::{Epoch, Generation, GuestId, Incarnation, Revision};
+
+    fn node(number: u8) -> NodeId {
+        NodeId::from_bytes([number; 16])
+    }
+
+    #[test]
+    fn a_node_speaks_for_itself_and_never_for_the_leader() {
+        let state = State::new("test");
+        let migration = MigrationId::from_bytes([7; 16]);
+        let refused = |command: Command| {
+            let error = check(node(1), &command, &state).unwrap_err();
+            error.code()
+        };
+        let guest = GuestId::from_bytes([3; 16]);
+        let report = |from: NodeId| {
+            Command::Guest(GuestCommand::Report(GuestReport {
+                guest,
+                node: from,
+                epoch: Epoch::new(1),
+                state: ObservedState::Running,
+                generation: Generation::new(1),
+            }))
+        };
+        check(node(1), &report(node(1)), &state).unwrap();
+        let of_others = [
+            report(node(2)),
+            Command::Node(NodeCommand::GrantLease { node: node(1) }),
+            Command::Node(NodeCommand::LapseLease {
+                node: node(2),
+                incarnation: Incarnation::new(1),
+                reign: Revision::new(1),
+            }),
+            Command::Guest(GuestCommand::FailOver {
+                guest,
+                node: node(1),
+            }),
+            Command::Cluster(ClusterCommand::Lead { node: node(1) }),
+            Command::RaiseLevel(RaiseLevel {
+                level: FeatureLevel::SUPPORTED,
+                supporters: vec![node(1)],
+            }),
+        ];
+        for command in of_others {
+            assert_eq!(refused(command), ErrorCode::RequestInvalid);
+        }
+        let unknown = Command::Migration(MigrationCommand::OpenWindow { migration });
+        assert_eq!(refused(unknown), ErrorCode::NotFound);
+        let cordon = NodeCommand::Cordon {
+            node: node(2),
+            reason: String::new(),
+        };
+        check(node(1), &Command::Node(cordon), &state).unwrap();
+    }
+}

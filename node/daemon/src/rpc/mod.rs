@@ -1,0 +1,10 @@
+//! Requests to and from other nodes, who may make them, and the backend of the HTTP API.
+
+pub(crate) mod api_backend;
+pub(crate) mod authorize;
+pub(crate) mod peer;
+pub(crate) mod peer_clocks;
+pub(crate) mod peer_rpc;
+pub(crate) mod peer_trust;
+pub(crate) mod vm_handlers;
+pub(crate) mod vm_requests;

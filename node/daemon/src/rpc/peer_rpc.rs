@@ -1,0 +1,186 @@
+//! Answers the requests of peers.
+//!
+//! The transport proves the id of the peer. A certificate shows that the peer was admitted once, not that it
+//! is a member now: non-members may only join or send heartbeats.
+
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use godwit_control_plane::raft::{HandleError, Replica, Role};
+use godwit_control_plane::state::State;
+use godwit_network::mesh::Mesh;
+use godwit_proto::cluster::{Command, Entry, Heartbeat, NodeCommand};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::NodeId;
+use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_proto::record::RecordReader;
+
+use crate::consensus::cluster_log::ClusterLog;
+use crate::membership::admission::Admission;
+use crate::membership::ca_key::KeyHolder;
+use crate::network::mesh::Links;
+use crate::rpc::authorize;
+use crate::rpc::peer::peer;
+use crate::rpc::peer_clocks::PeerClocks;
+use crate::rpc::peer_trust::{Vouching, no_member};
+use crate::rpc::vm_handlers::GuestAnswers;
+use crate::storage::images::Images;
+use crate::vms::agent::AgentLoop;
+use godwit_peers::peers::{BoxFuture, Handler, Reply};
+
+/// Passes each request to the part of the node that answers it, if the peer may ask.
+pub(crate) struct Answers {
+    pub(crate) me: NodeId,
+    pub(crate) replica: Replica,
+    pub(crate) log: Arc<ClusterLog>,
+    pub(crate) vouching: Vouching,
+    pub(crate) clocks: PeerClocks,
+    pub(crate) agent: Arc<AgentLoop>,
+    pub(crate) guests: Arc<GuestAnswers>,
+    pub(crate) key: Arc<KeyHolder>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) images: Arc<Images>,
+    pub(crate) mesh: Arc<Mesh>,
+    pub(crate) links: Arc<Links>,
+}
+
+impl Answers {
+    async fn answer(&self, from: NodeId, request: PeerRequest) -> Reply {
+        match request {
+            PeerRequest::Raft(bytes) => match self.replica.handle(from, &bytes).await {
+                Ok(bytes) => PeerResponse::Raft(bytes),
+                Err(HandleError::NotMember(_)) => PeerResponse::Error(no_member(from)),
+                Err(error @ HandleError::NotVoter(_)) => {
+                    let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
+                    PeerResponse::Error(error.with_fix(
+                        "if the node is a voter, this resolves as soon as the node that rejected the request reaches \
+                         a known voter",
+                    ))
+                }
+                Err(error) => {
+                    PeerResponse::Error(CodedError::from_error(ErrorCode::PeerProtocol, &error))
+                }
+            },
+            PeerRequest::Propose(bytes) => self.answer_propose(from, &bytes).await,
+            PeerRequest::ReadRevision => match self.log.read_revision().await {
+                // The state is the latest one now, so its list of members is up to date.
+                PeerResponse::Revision(_) if !self.vouching.counts(from) => {
+                    PeerResponse::Error(no_member(from))
+                }
+                answer => answer,
+            },
+            PeerRequest::Heartbeat(bytes) => {
+                let heartbeat = RecordReader::new(&bytes).and_then(|mut reader| reader.one());
+                match heartbeat {
+                    Ok::<Heartbeat, _>(heartbeat) if heartbeat.node == from => {
+                        self.log.answer_heartbeat(&heartbeat)
+                    }
+                    Ok(_) => PeerResponse::Error(CodedError::new(
+                        ErrorCode::RequestInvalid,
+                        "a node may send heartbeats only for itself",
+                    )),
+                    Err(error) => {
+                        PeerResponse::Error(CodedError::from_error(ErrorCode::PeerProtocol, &error))
+                    }
+                }
+            }
+            PeerRequest::Wake => match self.vouching.may_lead(from) {
+                true => {
+                    self.agent.wake();
+                    PeerResponse::Done
+                }
+                false => PeerResponse::Error(no_member(from)),
+            },
+            request @ (PeerRequest::Progress { .. }
+            | PeerRequest::WatchProgress { .. }
+            | PeerRequest::Cancel { .. }
+            | PeerRequest::EndGuest { .. }
+            | PeerRequest::Forecast { .. }
+            | PeerRequest::AwaitForecast { .. }
+            | PeerRequest::GuestUsage { .. }
+            | PeerRequest::NodeUsage
+            | PeerRequest::Console { .. }
+            | PeerRequest::Connect { .. }) => match self.vouching.vouch(from).await {
+                Ok(()) => return self.guests.answer(request).await,
+                Err(error) => PeerResponse::Error(error),
+            },
+            request @ (PeerRequest::ReadImage { .. }
+            | PeerRequest::MakeVolume(_)
+            | PeerRequest::SettleVolume { .. }) => match self.vouching.vouch(from).await {
+                Ok(()) => return self.images.answer(request).await,
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::TakeFrames => match self.vouching.vouch(from).await {
+                Ok(()) => return Reply::Stream(self.links.receive(self.mesh.clone(), from)),
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::KeepAuthorityKey(key) => match self.vouching.may_give_the_key(from).await {
+                Ok(()) => match self.key.take(&key) {
+                    Ok(()) => PeerResponse::Done,
+                    Err(error) => PeerResponse::Error(error.coded()),
+                },
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::Join(_) => PeerResponse::Error(CodedError::new(
+                ErrorCode::RequestInvalid,
+                "this host is already a cluster node",
+            )),
+        }
+        .into()
+    }
+
+    async fn answer_propose(&self, from: NodeId, bytes: &[u8]) -> PeerResponse {
+        let (entry, proposer) = match Entry::decode_proposal(bytes) {
+            Ok(proposal) => proposal,
+            Err(error) => {
+                let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
+                return PeerResponse::Error(error);
+            }
+        };
+        // Only the leader knows the latest state, which decides what is allowed.
+        let elsewhere = |role: &Role| (!role.am_leader).then(|| role.leader.as_ref().map(peer));
+        let elsewhere = elsewhere(&self.replica.role().borrow());
+        if let Some(leader) = elsewhere {
+            return PeerResponse::NotLeader(leader.filter(|leader| leader.id != self.me));
+        }
+        let joins = matches!(&entry.command, Command::Node(NodeCommand::Join { .. }));
+        if !joins && let Err(error) = self.vouching.vouch(from).await {
+            return PeerResponse::Error(error);
+        }
+        self.clocks.check(from, entry.header.now);
+        let allowed = |state: &State| authorize::check(from, &entry.command, state);
+        match self.replica.with_state(allowed) {
+            Ok(()) => self.log.commit_for(proposer, entry).await,
+            Err(error) => PeerResponse::Error(error),
+        }
+    }
+}
+
+impl Handler for Answers {
+    fn handle(
+        self: Arc<Self>,
+        from: Option<NodeId>,
+        request: PeerRequest,
+    ) -> BoxFuture<'static, Reply> {
+        Box::pin(async move {
+            match (from, request) {
+                (None, PeerRequest::Join(request)) => match self.admission.admit(&request).await {
+                    Ok(joined) => PeerResponse::Joined(joined).into(),
+                    Err(error) => PeerResponse::Error(error).into(),
+                },
+                (Some(from), request) => self.answer(from, request).await,
+                (None, _) => PeerResponse::Error(CodedError::new(
+                    ErrorCode::PeerProtocol,
+                    "only nodes of this cluster may send this request",
+                ))
+                .into(),
+            }
+        })
+    }
+
+    fn knows(&self, peer: NodeId) -> bool {
+        self.vouching.knows(peer)
+    }
+}

@@ -1,0 +1,630 @@
+//! Tests a node's answers, by request and by peer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use godwit_control_plane::raft::{Limits, Member, Replica, ReplicaConfig, Timing};
+use godwit_control_plane::state::TIME_TO_JOIN;
+use godwit_control_plane::workload::{Size, Workload};
+use godwit_proto::cluster::{AdmittedMachine, EntryHeader, NodeReport, Response, limits};
+use godwit_proto::id::{
+    GuestId, ImageId, Incarnation, MigrationId, PoolId, Revision, Timestamp, VolumeId,
+};
+use godwit_proto::peer::{JoinRequest, NewVolume, Peer, VolumeSource};
+use godwit_proto::process::ConsoleKind;
+use godwit_proto::raft::{
+    AppendRequest, FetchRequest, LogId, RaftCall, RaftReply, RaftRequest, SnapshotPiece,
+    StoredMembership, TransferRequest, Vote, VoteRequest,
+};
+use godwit_proto::record::{Record, RecordWriter};
+
+use super::*;
+use crate::config::{DataDir, NodeConfig};
+use crate::consensus::leader_client::RaftLink;
+use crate::host::clock::now_millis;
+use crate::membership::status::Membership;
+use crate::node::{Node, Opened};
+use crate::storage::allowed_paths::GuestFiles;
+use crate::storage::images::Store;
+use crate::vms::agent::AgentLoop;
+use crate::vms::ledger::LedgerFile;
+use crate::vms::processes::Guests;
+use godwit_guest::guest_process::spawn::GuestProgram;
+use godwit_peers::identity::{Authority, ClientIdentity, Credentials, IssuedTokens, KeyPair};
+use godwit_peers::peers::{PeerServer, Peers, ask_as_stranger};
+
+const LONG: Duration = Duration::from_secs(20);
+
+fn id(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 16])
+}
+
+fn same(authority: &Authority) -> Authority {
+    Authority::from_sent(authority.certificate(), &authority.key().to_der()).unwrap()
+}
+
+/// A node in the test's process. The agent's tasks do not run.
+struct TestNode {
+    dir: tempfile::TempDir,
+    node: Arc<Node>,
+    here: Peer,
+    _server: PeerServer,
+}
+
+impl TestNode {
+    async fn start(number: u8, authority: &Authority, first: Vec<Peer>) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let credentials = Credentials::first(id(number), authority).unwrap();
+        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let peers = Peers::bind(any, &credentials).unwrap();
+        let config = ReplicaConfig {
+            node: id(number),
+            cluster: credentials.cluster(),
+            directory: dir.path().join("replica"),
+            first: first.iter().map(crate::rpc::peer::member).collect(),
+            timing: Timing::default(),
+            limits: Limits::default(),
+        };
+        let replica = Replica::open(config, Arc::new(RaftLink(peers.clone())));
+        let replica = replica.await.unwrap();
+        let listen = peers.address().unwrap();
+        let config = NodeConfig {
+            name: format!("node-{number}"),
+            listen,
+            advertise: None,
+            listen_api: None,
+            listen_metrics: None,
+            failure_domain: String::new(),
+            labels: BTreeMap::new(),
+            makes_cluster: None,
+            guest_files: None,
+            host_shutdown: Default::default(),
+            processor: Default::default(),
+        };
+        let data = DataDir::open(dir.path()).unwrap();
+        let files = Arc::new(GuestFiles::new(None, &data).unwrap());
+        let program = GuestProgram {
+            path: "godwit".into(),
+            processor: Default::default(),
+            jail: false,
+        };
+        let guests = Guests::open(
+            program,
+            id(number),
+            data.guests(),
+            data.forecasts(),
+            listen.ip(),
+            files.clone(),
+            Arc::default(),
+        );
+        let guests = guests.unwrap();
+        let agent = AgentLoop::new(id(number), LedgerFile::new(data.ledger()), guests.clone());
+        let key = (number == 1).then(|| same(authority));
+        let node = Node::new(Opened {
+            config,
+            credentials: &credentials,
+            identity: dir.path().to_owned(),
+            authority: key,
+            tokens: IssuedTokens::open(&dir.path().join("tokens")).unwrap(),
+            membership: Membership::load(dir.path().join("standing"), false).unwrap(),
+            files,
+            guests,
+            agent: agent.unwrap(),
+            peers: peers.clone(),
+            replica,
+            images: Store::open(data.images()).unwrap(),
+            presence: Arc::default(),
+        });
+        let server = peers.serve(node.answers.clone());
+        Self {
+            here: Peer {
+                id: id(number),
+                address: listen.to_string(),
+            },
+            dir,
+            node,
+            _server: server,
+        }
+    }
+
+    fn member(&self) -> Member {
+        crate::rpc::peer::member(&self.here)
+    }
+
+    fn has_the_key(&self) -> bool {
+        self.dir.path().join("authority.key").exists()
+    }
+}
+
+/// Repeats `ask` until it returns an answer.
+async fn eventually<T>(mut ask: impl AsyncFnMut() -> Option<T>) -> T {
+    let asking = async {
+        loop {
+            if let Some(answer) = ask().await {
+                return answer;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(LONG, asking)
+        .await
+        .expect("it never came to be")
+}
+
+fn entry(command: NodeCommand) -> Entry {
+    Entry {
+        header: EntryHeader {
+            now: now_millis(),
+            actor: "test".into(),
+            request: None,
+        },
+        command: Command::Node(command),
+    }
+}
+
+fn join(number: u8, address: &str) -> Entry {
+    let size = Size {
+        nodes: 0,
+        guests: 0,
+        services: 0,
+    };
+    let report = NodeReport {
+        id: id(number),
+        address: address.into(),
+        pools: Vec::new(),
+        networks: Vec::new(),
+        ..Workload::new(size, 1).node(number.into())
+    };
+    entry(NodeCommand::Join {
+        report: Box::new(report),
+        lower_baseline: true,
+    })
+}
+
+/// The sender of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Who {
+    Voter = 2,
+    /// A member of the Raft group without a vote.
+    Learner = 3,
+    /// A node of the cluster outside the Raft group.
+    Member = 4,
+    Removed = 5,
+    /// A machine that used a token and has not joined.
+    Admitted = 6,
+    /// A client with a certificate for the API.
+    Client = 7,
+    /// A peer without a certificate.
+    Stranger = 8,
+}
+
+const ALL: [Who; 7] = [
+    Who::Voter,
+    Who::Learner,
+    Who::Member,
+    Who::Removed,
+    Who::Admitted,
+    Who::Client,
+    Who::Stranger,
+];
+
+/// The outcomes of a request, one character each.
+const HEARD: char = '+';
+/// Only machines that are not nodes yet may send this request.
+const OUT_OF_PLACE: char = 'x';
+const NO_VOTER: char = 'v';
+const NO_MEMBER: char = 'm';
+const NO_NODE: char = 'n';
+/// The node refuses the connection.
+const NO_CONNECTION: char = '-';
+
+/// The requests, and the outcome for each sender, in the order of [`ALL`].
+const TABLE: [(&str, &str); 27] = [
+    ("join", "xxxxx-+"),
+    ("raft append", "+vvmm-n"),
+    ("raft vote", "+vvmm-n"),
+    ("raft pre-vote", "+vvmm-n"),
+    ("raft snapshot", "+vvmm-n"),
+    ("raft transfer", "+vvmm-n"),
+    ("raft fetch", "+++mm-n"),
+    ("propose", "+++mm-n"),
+    ("read-revision", "+++mm-n"),
+    // Any node that sends a heartbeat learns whether it is a member.
+    ("heartbeat", "+++++-n"),
+    // Only nodes that could lead may wake others.
+    ("wake", "++mmm-n"),
+    ("progress", "+++mm-n"),
+    ("watch-progress", "+++mm-n"),
+    ("cancel", "+++mm-n"),
+    ("forecast", "+++mm-n"),
+    ("await-forecast", "+++mm-n"),
+    ("guest-usage", "+++mm-n"),
+    ("node-usage", "+++mm-n"),
+    ("console", "+++mm-n"),
+    ("connect", "+++mm-n"),
+    ("end-guest", "+++mm-n"),
+    ("read-image", "+++mm-n"),
+    ("make-volume", "+++mm-n"),
+    ("settle-volume", "+++mm-n"),
+    ("take-frames", "+++mm-n"),
+    // A node that leaves passes the key on after it was removed.
+    ("keep-authority-key", "++++m-n"),
+    // Must be last: it makes the admitted machine a member.
+    ("propose join", "+++m+-n"),
+];
+
+/// The request of a row in [`TABLE`].
+fn request(
+    name: &str,
+    who: Who,
+    cluster: godwit_proto::id::ClusterId,
+    address: &str,
+) -> PeerRequest {
+    let from = id(who as u8);
+    // The node trusts a voter, so the requests must not change who leads.
+    let term = if who == Who::Voter { 0 } else { 1 << 40 };
+    let vote = |committed| Vote {
+        term,
+        node: from,
+        committed,
+    };
+    let last = Some(LogId {
+        term,
+        leader: from,
+        index: term,
+    });
+    let stands = VoteRequest {
+        vote: vote(false),
+        last,
+        transfer: true,
+    };
+    let raft = |call| {
+        let request = RaftRequest {
+            cluster,
+            from,
+            to: id(1),
+            call,
+        };
+        PeerRequest::Raft(request.encode().unwrap())
+    };
+    let guest = GuestId::from_bytes([1; 16]);
+    let migration = MigrationId::from_bytes([1; 16]);
+    let image = ImageId::from_bytes([1; 16]);
+    let volume = VolumeId::from_bytes([1; 16]);
+    match name {
+        "join" => PeerRequest::Join(JoinRequest {
+            secret: [0; 16],
+            public_key: KeyPair::generate().unwrap().public().to_vec(),
+            program: "0.1.0".into(),
+            name: "new".into(),
+        }),
+        "raft append" => raft(RaftCall::Append(AppendRequest {
+            vote: vote(true),
+            previous: None,
+            entries: Vec::new(),
+            committed: None,
+        })),
+        "raft vote" => raft(RaftCall::Vote(stands)),
+        "raft pre-vote" => raft(RaftCall::PreVote(stands)),
+        "raft snapshot" => raft(RaftCall::Snapshot(SnapshotPiece {
+            vote: vote(true),
+            last,
+            membership: StoredMembership::default(),
+            number: 0,
+            ends_chunk: false,
+            ends: false,
+            bytes: vec![1],
+        })),
+        "raft transfer" => raft(RaftCall::Transfer(TransferRequest {
+            vote: vote(true),
+            to: id(1),
+            last: None,
+        })),
+        "raft fetch" => raft(RaftCall::Fetch(FetchRequest {
+            after: None,
+            piece: 0,
+        })),
+        "propose" => PeerRequest::Propose(
+            entry(NodeCommand::Cordon {
+                node: id(Who::Member as u8),
+                reason: String::new(),
+            })
+            .encode()
+            .unwrap(),
+        ),
+        "propose join" => PeerRequest::Propose(join(who as u8, address).encode().unwrap()),
+        "read-revision" => PeerRequest::ReadRevision,
+        "heartbeat" => {
+            let mut writer = RecordWriter::new();
+            let heartbeat = Heartbeat {
+                node: from,
+                sequence: 1,
+                incarnation: Incarnation::new(0),
+                seen: Revision::new(0),
+            };
+            writer.push(&heartbeat).unwrap();
+            PeerRequest::Heartbeat(writer.finish().unwrap())
+        }
+        "wake" => PeerRequest::Wake,
+        "progress" => PeerRequest::Progress { migration },
+        "watch-progress" => PeerRequest::WatchProgress { migration },
+        "cancel" => PeerRequest::Cancel { migration },
+        "forecast" => PeerRequest::Forecast {
+            guest,
+            target: id(99),
+        },
+        "await-forecast" => PeerRequest::AwaitForecast { guest },
+        "guest-usage" => PeerRequest::GuestUsage { guest },
+        "node-usage" => PeerRequest::NodeUsage,
+        "connect" => PeerRequest::Connect { guest, port: 22 },
+        "console" => PeerRequest::Console {
+            guest,
+            which: ConsoleKind::Serial,
+        },
+        "end-guest" => PeerRequest::EndGuest { guest },
+        "read-image" => PeerRequest::ReadImage { image },
+        "make-volume" => PeerRequest::MakeVolume(Box::new(NewVolume {
+            id: volume,
+            pool: PoolId::from_bytes([1; 16]),
+            size_bytes: 512,
+            source: VolumeSource::Image(image),
+        })),
+        "settle-volume" => PeerRequest::SettleVolume {
+            volume,
+            created: false,
+        },
+        "take-frames" => PeerRequest::TakeFrames,
+        "keep-authority-key" => PeerRequest::KeepAuthorityKey(b"no key".to_vec()),
+        name => panic!("{name} is no request"),
+    }
+}
+
+/// The rows of [`TABLE`] for a request. There is no wildcard, so that each new request needs rows.
+fn names(request: &PeerRequest) -> &'static [&'static str] {
+    match request {
+        PeerRequest::Join(_) => &["join"],
+        PeerRequest::Raft(_) => &[
+            "raft append",
+            "raft vote",
+            "raft pre-vote",
+            "raft snapshot",
+            "raft transfer",
+            "raft fetch",
+        ],
+        PeerRequest::Propose(_) => &["propose", "propose join"],
+        PeerRequest::ReadRevision => &["read-revision"],
+        PeerRequest::Heartbeat(_) => &["heartbeat"],
+        PeerRequest::Wake => &["wake"],
+        PeerRequest::Progress { .. } => &["progress"],
+        PeerRequest::WatchProgress { .. } => &["watch-progress"],
+        PeerRequest::Cancel { .. } => &["cancel"],
+        PeerRequest::Forecast { .. } => &["forecast"],
+        PeerRequest::AwaitForecast { .. } => &["await-forecast"],
+        PeerRequest::GuestUsage { .. } => &["guest-usage"],
+        PeerRequest::NodeUsage => &["node-usage"],
+        PeerRequest::Console { .. } => &["console"],
+        PeerRequest::Connect { .. } => &["connect"],
+        PeerRequest::EndGuest { .. } => &["end-guest"],
+        PeerRequest::ReadImage { .. } => &["read-image"],
+        PeerRequest::MakeVolume(_) => &["make-volume"],
+        PeerRequest::SettleVolume { .. } => &["settle-volume"],
+        PeerRequest::TakeFrames => &["take-frames"],
+        PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],
+    }
+}
+
+fn outcome(who: Who, answer: &Result<PeerResponse, String>) -> char {
+    match answer {
+        Err(_) => NO_CONNECTION,
+        Ok(PeerResponse::Error(error)) => {
+            let text = error.to_string();
+            match error.code() {
+                ErrorCode::NotMember => NO_MEMBER,
+                _ if text.contains("is not a voter") => NO_VOTER,
+                _ if text.contains("only nodes of this cluster") => NO_NODE,
+                _ if text.contains("is already a cluster node") => OUT_OF_PLACE,
+                _ => HEARD,
+            }
+        }
+        // A member without a vote learns the highest vote, and changes nothing. The voter is a candidate in an old
+        // term here.
+        Ok(PeerResponse::Raft(bytes)) => match RaftReply::decode(bytes).unwrap() {
+            RaftReply::Vote(reply) if who != Who::Voter && !reply.granted => NO_VOTER,
+            _ => HEARD,
+        },
+        // A command that the state refuses is committed, with the reason.
+        Ok(PeerResponse::Proposed(bytes)) => {
+            let response = RecordReader::new(bytes).and_then(|mut reader| reader.one());
+            match response.unwrap() {
+                Response::Refused(error) if error.code() == ErrorCode::NotMember => NO_MEMBER,
+                _ => HEARD,
+            }
+        }
+        Ok(_) => HEARD,
+    }
+}
+
+/// A cluster led by node 1, with one node of each kind.
+async fn cluster(authority: &Authority) -> (TestNode, TestNode) {
+    let one = TestNode::start(1, authority, Vec::new()).await;
+    let replica = &one.node.replica;
+    replica.initialize(one.member()).await.unwrap();
+    tokio::spawn(one.node.leadership.clone().run(|_| {}));
+    eventually(async || replica.linearize().await.ok()).await;
+    let two = TestNode::start(2, authority, vec![one.here.clone()]).await;
+    let nowhere = "127.0.0.1:1";
+    for (number, address) in [
+        (1, one.here.address.as_str()),
+        (2, &two.here.address),
+        (3, nowhere),
+        (4, nowhere),
+        (5, nowhere),
+    ] {
+        let joined = replica.propose(join(number, address)).await.unwrap();
+        joined.response.into_result().unwrap();
+    }
+    let remove = entry(NodeCommand::Remove {
+        node: id(Who::Removed as u8),
+        force: true,
+    });
+    let removed = replica.propose(remove).await.unwrap();
+    removed.response.into_result().unwrap();
+    let learner = Member {
+        id: id(Who::Learner as u8),
+        address: nowhere.into(),
+    };
+    replica
+        .add_learners(vec![two.member(), learner])
+        .await
+        .unwrap();
+    let voters: BTreeSet<NodeId> = [id(1), id(2)].into();
+    eventually(async || replica.set_voters(voters.clone()).await.ok()).await;
+    (one, two)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_peer_is_answered_what_it_may_ask_and_nothing_else() {
+    let authority = Authority::generate().unwrap();
+    let (one, two) = cluster(&authority).await;
+    let hash = ring::digest::digest(&ring::digest::SHA256, authority.certificate());
+    let hash: [u8; 32] = hash.as_ref().try_into().unwrap();
+    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let client = ClientIdentity::issue(&authority, "eve", LONG).unwrap();
+    let mut callers = BTreeMap::new();
+    let mut cluster_id = None;
+    for who in ALL {
+        let credentials = match who {
+            Who::Client => client.pose_as(id(who as u8)),
+            _ => Credentials::first(id(who as u8), &authority).unwrap(),
+        };
+        cluster_id = Some(credentials.cluster());
+        callers.insert(who as u8, Peers::bind(any, &credentials).unwrap());
+    }
+    let mut asked = BTreeSet::new();
+    let mut wrong = Vec::new();
+    for (name, expected) in TABLE {
+        for (who, expected) in ALL.into_iter().zip(expected.chars()) {
+            let request = request(name, who, cluster_id.unwrap(), "127.0.0.1:1");
+            asked.extend(names(&request));
+            let answer = match who {
+                Who::Stranger => ask_as_stranger(hash, &one.here.address, &request).await,
+                _ => {
+                    let asked = callers[&(who as u8)].call(&one.here, &request, LONG);
+                    asked.await.map_err(|error| error.to_string())
+                }
+            };
+            let found = outcome(who, &answer);
+            if found != expected {
+                wrong.push(format!(
+                    "{name} by {who:?}: {found}, not {expected}: {answer:?}"
+                ));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert_eq!(asked, TABLE.iter().map(|(name, _)| *name).collect());
+    // None of the requests has changed the leader or the voters.
+    let role = one.node.replica.role().borrow().clone();
+    assert!(
+        role.am_leader && role.voters == [id(1), id(2)].into(),
+        "{role:?}"
+    );
+    drop(two);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_authoritys_key_goes_to_voters_that_are_members_and_to_nobody_else() {
+    let authority = Authority::generate().unwrap();
+    let (one, two) = cluster(&authority).await;
+    let given = || -> Vec<NodeId> {
+        one.node
+            .key
+            .other_voters()
+            .iter()
+            .map(|peer| peer.id)
+            .collect()
+    };
+    assert_eq!(given(), [id(2)]);
+    tokio::spawn(one.node.key.clone().run());
+    eventually(async || two.has_the_key().then_some(())).await;
+    // A removed node votes until its vote is taken.
+    let remove = entry(NodeCommand::Remove {
+        node: id(2),
+        force: true,
+    });
+    let removed = one.node.replica.propose(remove).await.unwrap();
+    removed.response.into_result().unwrap();
+    assert!(one.node.replica.role().borrow().voters.contains(&id(2)));
+    assert_eq!(given(), []);
+}
+
+/// The request to join of a machine with a token of `one`.
+fn with_token(one: &TestNode) -> JoinRequest {
+    let tokens = IssuedTokens::open(&one.dir.path().join("tokens")).unwrap();
+    let token = tokens.issue(b"authority", LONG, Vec::new());
+    JoinRequest {
+        secret: token.unwrap().secret,
+        public_key: KeyPair::generate().unwrap().public().to_vec(),
+        program: "0.1.0".into(),
+        name: "new".into(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_does_not_join_in_time_is_removed() {
+    let authority = Authority::generate().unwrap();
+    let (one, two) = cluster(&authority).await;
+    let joined = one.node.admission.admit(&with_token(&one)).await.unwrap();
+    let waits = |state: &State| state.admitted_machine(joined.node).is_some();
+    assert!(one.node.replica.with_state(waits));
+    let now = now_millis().as_millis();
+    let day = u64::try_from(TIME_TO_JOIN.as_millis()).unwrap();
+    let early = Timestamp::from_millis(now + day / 2);
+    one.node.admission.remove_overdue(early).await;
+    assert!(one.node.replica.with_state(waits));
+    let late = Timestamp::from_millis(now + day);
+    one.node.admission.remove_overdue(late).await;
+    assert!(!one.node.replica.with_state(waits));
+    let refused = one
+        .node
+        .answers
+        .vouching
+        .vouch(joined.node)
+        .await
+        .unwrap_err();
+    assert_eq!(refused.code(), ErrorCode::NotMember);
+    drop(two);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_machine_is_admitted_beyond_those_that_may_be_waited_for() {
+    let authority = Authority::generate().unwrap();
+    let (one, two) = cluster(&authority).await;
+    let replica = &one.node.replica;
+    let admissions = (0..limits::MAX_ADMITTED as u128).map(|number| {
+        let machine = AdmittedMachine {
+            id: NodeId::from_bytes((number + 1000).to_be_bytes()),
+            name: "new".into(),
+            since: now_millis(),
+        };
+        let command = replica.with_state(|state| state.admission(id(1), machine));
+        let Entry { header, .. } = join(1, "");
+        let command = command.unwrap();
+        Entry { header, command }
+    });
+    for done in replica.propose_all(admissions.collect()).await {
+        done.unwrap().response.into_result().unwrap();
+    }
+    let request = with_token(&one);
+    let refused = one.node.admission.admit(&request).await.unwrap_err();
+    assert_eq!(refused.code(), ErrorCode::LimitReached, "{refused}");
+    // With one machine less, the same token is accepted.
+    let waits = |state: &State| state.admitted().next().map(|machine| machine.id);
+    let node = replica.with_state(waits).unwrap();
+    let removal = entry(NodeCommand::Remove { node, force: false });
+    let removed = one.node.log.commit_here(removal).await;
+    assert!(matches!(removed, PeerResponse::Proposed(_)), "{removed:?}");
+    one.node.admission.admit(&request).await.unwrap();
+    drop(two);
+}

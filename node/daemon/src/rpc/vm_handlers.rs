@@ -1,0 +1,286 @@
+//! Answers requests about this node's guests and load. Peers and this node itself get the same answers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::agent::Launch;
+use godwit_control_plane::controller;
+use godwit_control_plane::ownership::Origin;
+use godwit_control_plane::raft::Replica;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, StallReason};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
+use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_proto::process::{ConsoleKind, MigrateRequest};
+use serde::Serialize;
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
+
+use crate::host::clock::now_millis;
+use crate::host::resources;
+use crate::network::nat;
+use crate::rpc::peer::{ask, peer_of, wrong_answer};
+use crate::storage::pool_space::SpaceMeter;
+use crate::storage::pools::Pools;
+use crate::vms::migrations;
+use crate::vms::processes::usage::Usage;
+use crate::vms::processes::{Departure, Guests};
+use godwit_peers::peers::{Duplex, Peers, Reply};
+
+/// How long the target may take to start a process that waits for a forecast.
+const PREPARE_TIME: Duration = Duration::from_secs(10);
+/// How long a guest may take to accept a connection.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
+
+/// Knows the guests of this node.
+pub(crate) struct GuestAnswers {
+    guests: Arc<Guests>,
+    pools: Arc<Pools>,
+    space: SpaceMeter,
+    replica: Replica,
+    peers: Peers,
+}
+
+impl GuestAnswers {
+    pub(crate) fn new(
+        guests: Arc<Guests>,
+        pools: Arc<Pools>,
+        replica: Replica,
+        peers: Peers,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            guests,
+            space: SpaceMeter::new(replica.clone(), pools.clone()),
+            pools,
+            replica,
+            peers,
+        })
+    }
+
+    /// Answers a request about guests or load. Whether the sender may ask is checked before.
+    pub(crate) async fn answer(&self, request: PeerRequest) -> Reply {
+        let response = match request {
+            PeerRequest::Progress { migration } => {
+                Ok(PeerResponse::Text(self.guests.progress(migration)))
+            }
+            PeerRequest::WatchProgress { migration } => {
+                return match self
+                    .replica
+                    .with_state(|state| state.migration(migration).is_some())
+                {
+                    true => Reply::Stream(Box::new(self.guests.readings(migration))),
+                    false => PeerResponse::Error(no_migration()).into(),
+                };
+            }
+            PeerRequest::Cancel { migration } => {
+                self.cancel(migration);
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::EndGuest { guest } => {
+                self.guests.end(guest);
+                Ok(PeerResponse::Done)
+            }
+            PeerRequest::Forecast { guest, target } => {
+                let forecast = self.forecast(guest, target).await;
+                forecast.map(|forecast| PeerResponse::Text(Some(forecast)))
+            }
+            PeerRequest::AwaitForecast { guest } => {
+                let waits = self.await_forecast(guest).await;
+                waits.map(|(address, token)| PeerResponse::Awaiting { address, token })
+            }
+            PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest))),
+            PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
+            PeerRequest::Console { guest, which } => match self.console(guest, which).await {
+                Ok(stream) => return Reply::Stream(stream),
+                Err(error) => Err(error),
+            },
+            PeerRequest::Connect { guest, port } => match self.connect(guest, port).await {
+                Ok(stream) => return Reply::Stream(stream),
+                Err(error) => Err(error),
+            },
+            _ => Err(CodedError::new(
+                ErrorCode::RequestInvalid,
+                "this is not a request about a node's VMs",
+            )),
+        };
+        response.unwrap_or_else(PeerResponse::Error).into()
+    }
+
+    /// Returns what the guests of this node use, by guest name.
+    pub(crate) fn usage_by_name(&self) -> BTreeMap<String, Usage> {
+        let usage = self.guests.usage().into_iter();
+        self.replica.with_state(|state| {
+            let named = usage.filter_map(|(id, usage)| {
+                let guest = state.guest(id)?;
+                Some((guest.meta.name.clone(), usage))
+            });
+            named.collect()
+        })
+    }
+
+    /// Returns the VMs of this node by name, each with the reason of its stall if it has one.
+    pub(crate) fn stalls_by_name(&self) -> BTreeMap<String, Option<StallReason>> {
+        let statuses = self.guests.statuses().into_iter();
+        self.replica.with_state(|state| {
+            let named = statuses.filter_map(|status| {
+                let name = state.guest(status.guest)?.meta.name.clone();
+                Some((name, status.stalled.map(|stalled| stalled.reason())))
+            });
+            named.collect()
+        })
+    }
+
+    /// Returns how far the migrations away from this node are, by guest name.
+    pub(crate) fn departures_by_name(&self) -> BTreeMap<String, Departure> {
+        let leaving = self.guests.departures().into_iter();
+        self.replica.with_state(|state| {
+            let named = leaving.filter_map(|(id, progress)| {
+                let guest = state.guest(id)?;
+                Some((guest.meta.name.clone(), progress))
+            });
+            named.collect()
+        })
+    }
+
+    fn cancel(&self, migration: MigrationId) {
+        let guest = |state: &State| state.migration(migration).map(|found| found.guest);
+        if let Some(guest) = self.replica.with_state(guest) {
+            self.guests.cancel_send(guest, migration);
+        }
+    }
+
+    fn guest_usage(&self, guest: GuestId) -> Option<GuestUsage> {
+        let used = self.guests.usage();
+        let (_, usage) = used.into_iter().find(|(id, _)| *id == guest)?;
+        Some(usage.into())
+    }
+
+    async fn host_usage(&self) -> Option<HostUsage> {
+        let space = self.space.measure().await;
+        let used = self.guests.usage().into_iter();
+        Some(HostUsage {
+            node: NodeUsage {
+                jail_lacks: self.guests.jail_lacks(),
+                pools: self.pools.rooms(),
+                unexplained_files: self.pools.unexplained(),
+                version: Some(env!("CARGO_PKG_VERSION").into()),
+                feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
+                clock: Some(now_millis().into()),
+                ..host::usage()?
+            },
+            guests: used
+                .map(|(guest, usage)| (guest.to_string(), usage.into()))
+                .collect(),
+            space,
+        })
+    }
+
+    /// Forecasts the migration of a guest of this node to `target`.
+    async fn forecast(&self, guest: GuestId, target: NodeId) -> Result<String, CodedError> {
+        let target = self.replica.with_state(|state| peer_of(state, target))?;
+        let request = PeerRequest::AwaitForecast { guest };
+        let waiting = ask(&self.peers, &target, &request, PREPARE_TIME).await?;
+        let PeerResponse::Awaiting { address, token } = waiting else {
+            return Err(wrong_answer());
+        };
+        let request = MigrateRequest {
+            to: address,
+            token,
+            ..MigrateRequest::default()
+        };
+        self.with_guests(move |guests| guests.forecast(guest, request))
+            .await
+    }
+
+    /// Starts a process on this node that waits for the forecast of a guest's migration to here.
+    /// Returns its address and a token.
+    async fn await_forecast(&self, guest: GuestId) -> Result<(String, String), CodedError> {
+        let prepared = self.replica.with_state(|state| {
+            let found = state.guest(guest)?;
+            let launch = Launch {
+                guest,
+                name: found.meta.name.clone(),
+                epoch: Epoch::new(0),
+                leased: false,
+                origin: Origin::Moved,
+                lease_pool: None,
+                lease: state.settings().lease,
+                machine: controller::machine(state, found),
+            };
+            Some((launch, migrations::of_guest(state, guest)))
+        });
+        let (launch, moves) = prepared.ok_or_else(no_guest)?;
+        self.with_guests(move |guests| guests.await_forecast(launch, moves))
+            .await
+    }
+
+    async fn console(
+        &self,
+        guest: GuestId,
+        which: ConsoleKind,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        let failed =
+            |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Console, error);
+        let console = self
+            .with_guests(move |guests| guests.console(guest, which))
+            .await?;
+        let nonblocking = console.stream.set_nonblocking(true);
+        nonblocking.map_err(|error| failed(&error))?;
+        let stream = UnixStream::from_std(console.stream).map_err(|error| failed(&error))?;
+        let (receive, send) = stream.into_split();
+        let receive =
+            tokio::io::AsyncReadExt::chain(std::io::Cursor::new(console.received), receive);
+        Ok(Box::new(tokio::io::join(receive, send)))
+    }
+
+    /// Connects to a TCP port of a guest on the NAT network, which this node reaches as the guest's gateway.
+    async fn connect(&self, guest: GuestId, port: u16) -> Result<Box<dyn Duplex>, CodedError> {
+        let found = self.replica.with_state(|state| {
+            let guest = state.guest(guest).ok_or_else(no_guest)?;
+            let address = nat::addresses(state, guest)
+                .first()
+                .map(|(_, address)| *address);
+            address.ok_or_else(|| {
+                let text = format!("VM {} has no NIC on a NAT network", guest.meta.name);
+                CodedError::new(ErrorCode::WrongState, text)
+                    .with_fix("connect to the VM directly at its address on its own network")
+            })
+        });
+        let address = found?;
+        let connected = timeout(CONNECT_TIME, TcpStream::connect((address, port))).await;
+        let connected = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
+        let stream = connected.map_err(|error| {
+            let text = format!("cannot connect to port {port} of the VM: {error}");
+            CodedError::new(ErrorCode::NodeNotReady, text).with_fix(
+                "wait for the service to start in the guest; check the VM's console for progress",
+            )
+        })?;
+        Ok(Box::new(stream))
+    }
+
+    /// Calls `act` in a thread that may block.
+    async fn with_guests<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&Guests) -> Result<T, CodedError> + Send + 'static,
+    ) -> Result<T, CodedError> {
+        let guests = self.guests.clone();
+        let done = tokio::task::spawn_blocking(move || act(&guests)).await;
+        done.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+    }
+}
+
+/// The refusal of a request about an unknown guest.
+pub(crate) fn no_guest() -> CodedError {
+    CodedError::new(ErrorCode::NotFound, "VM not found")
+}
+
+/// The refusal of a request about an unknown migration.
+pub(crate) fn no_migration() -> CodedError {
+    CodedError::new(ErrorCode::NotFound, "migration not found")
+}
+
+fn text<T: Serialize>(usage: Option<T>) -> PeerResponse {
+    PeerResponse::Text(usage.and_then(|usage| serde_json::to_string(&usage).ok()))
+}

@@ -1,0 +1,246 @@
+//! Requests of the API about guests and nodes. Each goes to the node that can answer it, which may be this one.
+//!
+//! Usage changes all the time and is not worth a commit, so the node that measures it is asked.
+//!
+//! A forecast takes two requests:
+//!
+//! ```text
+//! API --> any node -- Forecast --> source -- AwaitForecast --> target
+//!                                    |  <---- address, token -----'
+//!                                    '== the guest's process == samples ==> a process of the target
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::raft::Replica;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{GuestUsage, HostUsage};
+use godwit_proto::cluster::{LeaseState, Owner};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, MigrationId, NodeId};
+use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_proto::process::ConsoleKind;
+use serde::de::DeserializeOwned;
+
+use crate::rpc::peer::{ask, peer_of, wrong_answer};
+use crate::rpc::vm_handlers::{GuestAnswers, no_guest, no_migration};
+use godwit_peers::peers::{Duplex, Peers, Reply};
+
+/// How long a node may take to answer from memory.
+const PEER_TIME: Duration = Duration::from_secs(5);
+/// How long a whole forecast may take.
+const FORECAST_TIME: Duration = Duration::from_secs(40);
+/// How long to wait for the usage that a node reports. Without its answer the rest is shown.
+const USAGE_TIME: Duration = Duration::from_millis(500);
+
+/// Asks nodes about their guests.
+pub(crate) struct GuestRequests {
+    me: NodeId,
+    replica: Replica,
+    peers: Peers,
+    /// Answers for this node.
+    own: Arc<GuestAnswers>,
+}
+
+impl GuestRequests {
+    pub(crate) fn new(me: NodeId, replica: Replica, peers: Peers, own: Arc<GuestAnswers>) -> Self {
+        Self {
+            me,
+            replica,
+            peers,
+            own,
+        }
+    }
+
+    /// Returns the progress of a migration, as its source reports it.
+    pub(crate) async fn progress(
+        &self,
+        migration: MigrationId,
+    ) -> Result<Option<String>, CodedError> {
+        let source = self.source_of(migration)?;
+        let request = PeerRequest::Progress { migration };
+        match self.call(&source, request, PEER_TIME).await? {
+            PeerResponse::Text(text) => Ok(text),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Returns all readings of a migration until it ends, as its source tells them: a line of JSON for each.
+    pub(crate) async fn readings(
+        &self,
+        migration: MigrationId,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        let source = self.source_of(migration)?;
+        self.stream(&source, PeerRequest::WatchProgress { migration })
+            .await
+    }
+
+    /// Tells the source of a migration to cancel it.
+    pub(crate) async fn cancel(&self, migration: MigrationId) -> Result<(), CodedError> {
+        let source = self.source_of(migration)?;
+        self.tell(&source, PeerRequest::Cancel { migration }).await
+    }
+
+    /// Tells the node of a guest to end the guest at once.
+    pub(crate) async fn end(&self, guest: GuestId) -> Result<(), CodedError> {
+        match self.host_of(guest) {
+            Some(host) => self.tell(&host, PeerRequest::EndGuest { guest }).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Forecasts the migration of a guest to `target`, and returns JSON. The guest is not moved.
+    pub(crate) async fn forecast(
+        &self,
+        guest: GuestId,
+        target: NodeId,
+    ) -> Result<String, CodedError> {
+        let source = self.replica.with_state(|state| owner(state, guest))?;
+        if source == target {
+            let text = "the VM is already running on that node";
+            return Err(
+                CodedError::new(ErrorCode::WrongState, text).with_fix("choose a different node")
+            );
+        }
+        let source = self.replica.with_state(|state| peer_of(state, source))?;
+        let request = PeerRequest::Forecast { guest, target };
+        match self.call(&source, request, FORECAST_TIME).await? {
+            PeerResponse::Text(Some(forecast)) => Ok(forecast),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Connects to a console of a guest, on whichever node it runs.
+    pub(crate) async fn console(
+        &self,
+        guest: GuestId,
+        which: ConsoleKind,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        self.stream_of(guest, PeerRequest::Console { guest, which })
+            .await
+    }
+
+    /// Connects to a TCP port of a guest, on whichever node it runs.
+    pub(crate) async fn connect(
+        &self,
+        guest: GuestId,
+        port: u16,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        self.stream_of(guest, PeerRequest::Connect { guest, port })
+            .await
+    }
+
+    /// Sends a request that is answered by a stream to the node of a guest.
+    async fn stream_of(
+        &self,
+        guest: GuestId,
+        request: PeerRequest,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        let host = self.host_of(guest).ok_or_else(|| {
+            CodedError::new(ErrorCode::WrongState, "the VM is not running").with_fix("start the VM")
+        })?;
+        self.stream(&host, request).await
+    }
+
+    /// Sends a request that is answered by a stream.
+    async fn stream(
+        &self,
+        node: &Peer,
+        request: PeerRequest,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        if node.id != self.me {
+            return self.peers.stream(node, &request, PEER_TIME).await;
+        }
+        match self.own.answer(request).await {
+            Reply::Stream(stream) => Ok(stream),
+            Reply::Response(PeerResponse::Error(error)) => Err(error),
+            Reply::Response(_) => Err(wrong_answer()),
+        }
+    }
+
+    /// Returns what a guest uses, on whichever node it runs.
+    pub(crate) async fn guest_usage(&self, guest: GuestId) -> Option<GuestUsage> {
+        let host = self.host_of(guest)?;
+        self.usage(&host, PeerRequest::GuestUsage { guest }).await
+    }
+
+    /// Returns the load of a node, and what its guests use.
+    pub(crate) async fn host_usage(&self, node: NodeId) -> Option<HostUsage> {
+        let node = self.replica.with_state(|state| peer_of(state, node)).ok()?;
+        self.usage(&node, PeerRequest::NodeUsage).await
+    }
+
+    async fn usage<T: DeserializeOwned>(&self, node: &Peer, request: PeerRequest) -> Option<T> {
+        let holds_lease = |state: &State| {
+            let lease = state.lease(node.id);
+            lease.is_some_and(|lease| lease.state == LeaseState::Held)
+        };
+        // Another node without a lease is probably lost: do not wait for it.
+        if node.id != self.me && !self.replica.with_state(holds_lease) {
+            return None;
+        }
+        match self.call(node, request, USAGE_TIME).await {
+            Ok(PeerResponse::Text(Some(text))) => serde_json::from_str(&text).ok(),
+            _ => None,
+        }
+    }
+
+    async fn tell(&self, node: &Peer, request: PeerRequest) -> Result<(), CodedError> {
+        match self.call(node, request, PEER_TIME).await? {
+            PeerResponse::Done => Ok(()),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Has `node` answer a request. This node answers its own requests without a connection and a time limit.
+    async fn call(
+        &self,
+        node: &Peer,
+        request: PeerRequest,
+        within: Duration,
+    ) -> Result<PeerResponse, CodedError> {
+        if node.id != self.me {
+            return ask(&self.peers, node, &request, within).await;
+        }
+        match self.own.answer(request).await {
+            Reply::Response(PeerResponse::Error(error)) => Err(error),
+            Reply::Response(response) => Ok(response),
+            Reply::Stream(_) => Err(wrong_answer()),
+        }
+    }
+
+    /// Returns the source of a migration.
+    fn source_of(&self, migration: MigrationId) -> Result<Peer, CodedError> {
+        let found = self.replica.with_state(|state| {
+            let source = state.migration(migration)?.source;
+            peer_of(state, source).ok()
+        });
+        found.ok_or_else(no_migration)
+    }
+
+    /// Returns the node that has a guest, or its source while it migrates.
+    fn host_of(&self, guest: GuestId) -> Option<Peer> {
+        self.replica.with_state(|state| {
+            let host = match state.guest(guest)?.ownership.owner {
+                Owner::Nobody => return None,
+                Owner::Node { node, .. } => node,
+                Owner::Moving(handoff) => handoff.source,
+            };
+            peer_of(state, host).ok()
+        })
+    }
+}
+
+/// Returns the node that runs a guest, if the guest is not migrating.
+fn owner(state: &State, guest: GuestId) -> Result<NodeId, CodedError> {
+    let wrong = |text: &str, fix: &str| CodedError::new(ErrorCode::WrongState, text).with_fix(fix);
+    match state.guest(guest).ok_or_else(no_guest)?.ownership.owner {
+        Owner::Node { node, .. } => Ok(node),
+        Owner::Nobody => Err(wrong("the VM is not running", "start the VM")),
+        Owner::Moving(_) => Err(wrong(
+            "the VM is being migrated",
+            "wait for the migration to finish",
+        )),
+    }
+}

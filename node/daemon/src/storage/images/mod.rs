@@ -1,0 +1,125 @@
+//! Disk images on this node, and the files of volumes that are made from them.
+//!
+//! ```text
+//! POST /v1/images ──> store (digest, size) ──> ImageCommand::Create; this node is the image's home
+//!                       ^
+//! another node ──ReadImage──> transfer         a second node keeps a copy, and each node that needs one gets it
+//!                       |
+//! POST /v1/volumes ──MakeVolume──> volumes: clone or seed ──> ResourceCommand::CreateVolume
+//! ```
+//!
+//! The state knows which images there are, and each node which of them it has. Ids are never used again, so the file of a
+//! deleted image can be removed at any time. The file of an image or a volume that is not in the state *yet* has to stay
+//! until its creation is decided, or can no longer happen.
+
+mod fetch;
+mod keep;
+mod port;
+mod store;
+mod transfer;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::raft::Replica;
+use godwit_peers::peers::{Peers, Reply};
+use godwit_proto::cluster::{Image, Pool};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{ImageId, NodeId, VolumeId};
+use godwit_proto::peer::{PeerRequest, PeerResponse};
+
+use crate::consensus::cluster_log::ClusterLog;
+use crate::rpc::peer::wrong_answer;
+use crate::storage::pools::Pools;
+
+pub(crate) use self::store::Store;
+
+/// How long after its file is complete an image or a volume may still be created. A command is given up in seconds.
+const UNDECIDED: Duration = Duration::from_secs(600);
+/// The same for what an earlier daemon left, from the start of this one.
+const INHERITED: Duration = Duration::from_secs(60);
+
+/// The images of this node, and what is under way with them.
+pub(crate) struct Images {
+    me: NodeId,
+    replica: Replica,
+    log: Arc<ClusterLog>,
+    peers: Peers,
+    pools: Arc<Pools>,
+    store: Store,
+    /// Locked while an image is fetched, so that it is fetched once.
+    fetches: Mutex<BTreeMap<ImageId, Arc<tokio::sync::Mutex<()>>>>,
+    /// Images that may still be created, and until when.
+    imported: Mutex<BTreeMap<ImageId, Instant>>,
+    /// Volumes that may still be created, their pools, and until when.
+    made: Mutex<BTreeMap<VolumeId, (Pool, Instant)>>,
+}
+
+impl Images {
+    /// The images in `store`.
+    pub(crate) fn new(
+        me: NodeId,
+        store: Store,
+        replica: Replica,
+        log: Arc<ClusterLog>,
+        peers: Peers,
+        pools: Arc<Pools>,
+    ) -> Arc<Self> {
+        let found = store.list().unwrap_or_default().into_iter();
+        let until = Instant::now() + INHERITED;
+        Arc::new(Self {
+            me,
+            replica,
+            log,
+            peers,
+            pools,
+            imported: Mutex::new(found.map(|id| (id, until)).collect()),
+            fetches: Mutex::default(),
+            made: Mutex::default(),
+            store,
+        })
+    }
+
+    /// The lock of an image's fetch.
+    fn fetch_of(&self, image: ImageId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut fetches = locked(&self.fetches);
+        fetches.retain(|_, fetch| Arc::strong_count(fetch) > 1);
+        fetches.entry(image).or_default().clone()
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Images {
+    /// An image in the state of this node.
+    fn image(&self, id: ImageId) -> Result<Image, CodedError> {
+        let found = self.replica.with_state(|state| state.image(id).cloned());
+        found.ok_or_else(|| CodedError::new(ErrorCode::NotFound, format!("image {id} not found")))
+    }
+}
+
+impl Images {
+    /// Answers a member of the cluster.
+    pub(crate) async fn answer(self: &Arc<Self>, request: PeerRequest) -> Reply {
+        let answer = match request {
+            PeerRequest::ReadImage { image } => match self.send_image(image) {
+                Ok(stream) => return Reply::Stream(stream),
+                Err(error) => Err(error),
+            },
+            PeerRequest::MakeVolume(volume) => {
+                let made = self.make_volume_here(*volume).await;
+                made.map(|size| PeerResponse::Text(Some(size.to_string())))
+            }
+            PeerRequest::SettleVolume { volume, created } => {
+                let settled = self.settle_volume_here(volume, created).await;
+                settled.map(|()| PeerResponse::Done)
+            }
+            _ => Err(wrong_answer()),
+        };
+        answer.unwrap_or_else(PeerResponse::Error).into()
+    }
+}

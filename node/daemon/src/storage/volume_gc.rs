@@ -1,0 +1,93 @@
+//! Removes the images of deleted volumes that this node reaches.
+//!
+//! An id is never given to another volume, so a node whose state is outdated removes nothing that is in use.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{Command, LeaseState, Node as Member, ResourceCommand, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, Revision, VolumeId};
+
+use crate::consensus::cluster_log::ClusterLog;
+use crate::storage::directory::Directory;
+use crate::storage::volumes::Volumes;
+
+/// How often to check for images to remove.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The pause after a failed removal.
+const AGAIN: Duration = Duration::from_secs(5);
+
+/// Removes images as long as the daemon runs.
+pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, files: Arc<Volumes>) {
+    let mut looked = Revision::new(0);
+    loop {
+        tokio::time::sleep(LOOK_EVERY).await;
+        let found = log.with_state(|state| {
+            let revision = state.revision();
+            (revision > looked).then(|| (revision, to_erase(state, me)))
+        });
+        let Some((revision, volumes)) = found else {
+            continue;
+        };
+        looked = revision;
+        for (volume, has_file) in volumes {
+            if let Err(error) = erase(&log, &files, volume, has_file).await {
+                tracing::warn!(%error, %volume, "cannot remove the disk image of a deleted volume; retrying");
+                looked = Revision::new(0);
+            }
+        }
+        if looked != revision {
+            tokio::time::sleep(AGAIN).await;
+        }
+    }
+}
+
+async fn erase(
+    log: &ClusterLog,
+    files: &Arc<Volumes>,
+    volume: VolumeId,
+    has_file: bool,
+) -> Result<(), CodedError> {
+    if has_file {
+        let files = files.clone();
+        let removed = tokio::task::spawn_blocking(move || files.erase(volume)).await;
+        removed.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;
+    }
+    let forget = ResourceCommand::DeleteVolume { id: volume };
+    match log.propose_as_node(Command::Resource(forget)).await {
+        Err(error) if error.code() != ErrorCode::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// The volumes that `me` must delete, and whether it has their files: those on this node, those in a shared pool if `me`
+/// is the first node with a lease that reaches the pool, and those of removed nodes if `me` is the leader.
+fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, bool)> {
+    let reaches = |node: &&Member, volume: &Volume| {
+        let lease = state.lease(node.id);
+        node.pools.contains(&volume.pool)
+            && lease.is_some_and(|lease| lease.state == LeaseState::Held)
+    };
+    let volumes = state.volumes().filter(|volume| volume.erasing);
+    let own = volumes.filter_map(|volume| {
+        let (eraser, has_file) = match volume.node {
+            Some(node) if state.node(node).is_none() => (state.leader()?, false),
+            Some(node) => (node, true),
+            None => (state.nodes().find(|node| reaches(node, volume))?.id, true),
+        };
+        (eraser == me).then_some((volume.id, has_file))
+    });
+    own.collect()
+}
+
+pub(crate) fn remove(pool: &Directory, volume: VolumeId) -> io::Result<()> {
+    match pool.remove(&volume.to_string()) {
+        // No guest ever used the volume, or the image was removed before.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+        Ok(()) => pool.sync(),
+    }
+}

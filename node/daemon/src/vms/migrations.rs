@@ -1,0 +1,63 @@
+//! What this node's agent reads from the cluster's state about migrations, and commits about them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_control_plane::scheduler::has_local_volumes;
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{Command, MigrationCommand, MigrationReason};
+use godwit_proto::id::{GuestId, MigrationId};
+use godwit_proto::process::MigrateRequest;
+
+use crate::consensus::cluster_log::ClusterLog;
+
+/// The number of attempts to have a receipt committed, and the pause between them.
+const RECEIPT_TRIES: u32 = 20;
+const RECEIPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The migrations of a guest.
+pub(crate) fn of_guest(state: &State, guest: GuestId) -> Vec<MigrationId> {
+    let of_guest = state.migrations().filter(|found| found.guest == guest);
+    of_guest.map(|found| found.id).collect()
+}
+
+/// The request for the source's process to carry out a migration. `None` if the state does not have the migration.
+pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRequest> {
+    let found = state.migration(migration)?;
+    let mut terms = found.terms.clone();
+    if state
+        .guest(found.guest)
+        .is_some_and(|guest| has_local_volumes(state, guest))
+    {
+        // A migration that copies disks never uses retained memory (MIG-23), so the return would not either.
+        terms.retain_ms = None;
+    }
+    Some(MigrateRequest {
+        asked_by: found.asked_by.clone(),
+        why: match found.reason {
+            MigrationReason::Asked => String::new(),
+            MigrationReason::Drain(_) => "node drain".into(),
+            MigrationReason::Rebalance => "load rebalancing".into(),
+        },
+        terms,
+        ..MigrateRequest::default()
+    })
+}
+
+/// Commits the receipt of a migration away from this node. That works only once the end of the migration is
+/// committed.
+pub(crate) async fn commit_receipt(log: Arc<ClusterLog>, migration: MigrationId, receipt: String) {
+    let mut last = None;
+    for _ in 0..RECEIPT_TRIES {
+        let note = MigrationCommand::NoteReceipt {
+            migration,
+            receipt: receipt.clone(),
+        };
+        match log.propose_as_node(Command::Migration(note)).await {
+            Ok(_) => return,
+            Err(error) => last = Some(error),
+        }
+        tokio::time::sleep(RECEIPT_PAUSE).await;
+    }
+    tracing::info!(error = ?last, %migration, "cannot commit a migration report to the cluster log; the report is lost");
+}

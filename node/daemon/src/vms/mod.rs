@@ -1,0 +1,9 @@
+//! The VMs on this node: the agent that reconciles them with the desired state, and their processes.
+
+pub(crate) mod agent;
+pub mod host_shutdown;
+pub(crate) mod lease_renewals;
+pub(crate) mod ledger;
+pub(crate) mod migrations;
+pub(crate) mod processes;
+pub(crate) mod stalls;

@@ -1,0 +1,641 @@
+//! The guest processes of this node. Each has a directory, named after guest and epoch, and a supervisor thread in
+//! the daemon. The processes outlive the daemon, and the next daemon finds them again.
+
+mod control_group;
+mod end;
+mod force_off;
+mod forecast;
+mod jail_check;
+mod making;
+pub(crate) mod net;
+pub(crate) mod power_off;
+pub(crate) mod reachable;
+mod readings;
+mod revived;
+mod serial_log;
+mod spec;
+pub(crate) mod stall;
+mod supervisor;
+pub(crate) mod usage;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::thread;
+use std::time::Duration;
+
+use godwit_control_plane::agent::{Doing, Found, Launch};
+use godwit_control_plane::grace::Forced;
+use godwit_proto::cluster::DesiredState;
+use godwit_proto::cluster::DiskOwner;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
+use godwit_proto::process::{ConsoleKind, MigrateRequest};
+use rustix::process::{Signal, pidfd_send_signal};
+use tokio::io::DuplexStream;
+use tokio::sync::Notify;
+
+use self::control_group::ControlGroups;
+use self::forecast::Waiting;
+use self::readings::Readings;
+use self::supervisor::{Beginning, Coming, GuestSupervisor, Order, Shared};
+use self::usage::Usage;
+use crate::network::nat_activation::Presence;
+use crate::storage::allowed_paths::GuestFiles;
+use crate::storage::volumes::Preparation;
+use crate::vms::host_shutdown;
+use godwit_guest::guest_process::client::{Client, ConsoleStream};
+use godwit_guest::guest_process::spawn::GuestProgram;
+
+/// How often the length of the guests' serial logs is checked.
+const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
+
+/// The guest processes of this node.
+pub(crate) struct Guests {
+    program: GuestProgram,
+    node: NodeId,
+    dir: PathBuf,
+    /// The address at which arriving guests are received.
+    address: IpAddr,
+    files: Arc<GuestFiles>,
+    presence: Arc<Presence>,
+    processes: Mutex<BTreeMap<MadeFor, Process>>,
+    waiting: Waiting,
+    readings: Arc<Readings>,
+    changed: Arc<Notify>,
+    /// Creates a control group for each process, as a part of its jail. `None` if that is not possible.
+    groups: Option<Arc<ControlGroups>>,
+    /// The missing parts of the processes' jail, once that was tested.
+    jail_lacks: OnceLock<Vec<String>>,
+}
+
+/// How far a migration away from this node is: a part of `godwit_migration::report::Progress`.
+#[derive(Clone, Copy, Debug, PartialEq, serde::Deserialize)]
+pub(crate) struct Departure {
+    /// Pages that the guest writes per second.
+    pub(crate) dirty_rate: f64,
+    /// Bytes per second that the link takes; 0 before the first measurement.
+    pub(crate) link_rate: f64,
+    /// Pages that are left to send in this round.
+    pub(crate) remaining_pages: u64,
+}
+
+struct Process {
+    dir: PathBuf,
+    shared: Arc<Shared>,
+    orders: mpsc::Sender<Order>,
+}
+
+impl Guests {
+    /// Finds the existing processes. New ones run `program`, and `files` are the files that guests may use.
+    ///
+    /// # Errors
+    /// The directory cannot be read. Without a complete list of processes the agent must not decide anything.
+    pub(crate) fn open(
+        program: GuestProgram,
+        node: NodeId,
+        dir: PathBuf,
+        forecasts: PathBuf,
+        address: IpAddr,
+        files: Arc<GuestFiles>,
+        presence: Arc<Presence>,
+    ) -> io::Result<Arc<Self>> {
+        fs::create_dir_all(&dir)?;
+        let (groups, no_groups) = match program.jail.then(ControlGroups::open) {
+            None => (None, None),
+            Some(Ok(groups)) => (Some(Arc::new(groups)), None),
+            Some(Err(error)) => (None, Some(error)),
+        };
+        let guests = Arc::new(Self {
+            program,
+            node,
+            dir: dir.clone(),
+            address,
+            files,
+            presence,
+            processes: Mutex::default(),
+            waiting: Waiting::new(forecasts),
+            readings: Arc::default(),
+            changed: Arc::default(),
+            groups,
+            jail_lacks: OnceLock::new(),
+        });
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            let Some(made_for) = MadeFor::parse(&path) else {
+                tracing::warn!(path = %path.display(), "ignoring a path that is not a VM process directory");
+                continue;
+            };
+            let revived = revived::read(&path).map_err(|error| {
+                let text = format!(
+                    "cannot read the epoch of the VM process in {}: {error}",
+                    path.display()
+                );
+                io::Error::new(error.kind(), text)
+            })?;
+            let MadeFor(guest, epoch) = made_for;
+            let mut found = found(guest, revived.unwrap_or(epoch), true, Doing::Starting);
+            found.is_unread = true;
+            guests.begin(made_for, found, Beginning::Adopt)?;
+        }
+        guests.try_jail(no_groups)?;
+        let known = Arc::downgrade(&guests);
+        let keeper = thread::Builder::new().name("serial logs".into());
+        keeper.spawn(move || keep_logs_short(&known))?;
+        Ok(guests)
+    }
+
+    /// Tests in a thread which parts of the guests' jail are missing on this host.
+    fn try_jail(self: &Arc<Self>, no_groups: Option<io::Error>) -> io::Result<()> {
+        let guests = self.clone();
+        let trial = move || {
+            let mut lacks = match guests.program.jail {
+                false => vec!["the jail is disabled with --no-jail".to_owned()],
+                true => jail_check::run(&guests.program.path, &guests.dir)
+                    .unwrap_or_else(|error| vec![format!("the jail could not be tested: {error}")]),
+            };
+            let no_groups = no_groups.map(|error| {
+                format!("the VM process can exhaust the host's memory and threads: {error}")
+            });
+            lacks.extend(no_groups);
+            for part in &lacks {
+                tracing::warn!("the jail for VM processes is incomplete: {part}");
+            }
+            // The jail is tested only once.
+            let _ = guests.jail_lacks.set(lacks);
+        };
+        let spawned = thread::Builder::new().name("try jail".into()).spawn(trial);
+        spawned.map(drop)
+    }
+
+    /// Describes the missing parts of the guest processes' jail. `None` until the test is complete.
+    pub(crate) fn jail_lacks(&self) -> Option<Vec<String>> {
+        self.jail_lacks.get().cloned()
+    }
+
+    /// Notified when the state of a process may have changed.
+    pub(crate) fn changed(&self) -> Arc<Notify> {
+        self.changed.clone()
+    }
+
+    /// The state of all processes.
+    pub(crate) fn found(&self) -> Vec<Found> {
+        let mut processes = self.processes();
+        // A destroyed process stays in the list until its directory is removed.
+        processes.retain(|_, process| !process.shared.is_gone());
+        let found = processes.values();
+        found
+            .map(|process| process.shared.known().found.clone())
+            .collect()
+    }
+
+    /// The resources that each running or paused guest uses.
+    pub(crate) fn usage(&self) -> Vec<(GuestId, Usage)> {
+        let processes = self.processes();
+        let used = processes.iter().filter_map(|(MadeFor(guest, _), process)| {
+            let known = process.shared.known();
+            let runs = matches!(known.found.doing, Doing::Running | Doing::Paused);
+            known.usage.filter(|_| runs).map(|usage| (*guest, usage))
+        });
+        used.collect()
+    }
+
+    /// Creates a process and boots the guest in it.
+    pub(crate) fn start(&self, launch: Box<Launch>, volumes: Preparation) -> io::Result<()> {
+        let found = found(launch.guest, launch.epoch, launch.leased, Doing::Starting);
+        let made_for = MadeFor(launch.guest, launch.epoch);
+        self.begin(made_for, found, Beginning::Boot(launch, volumes))
+    }
+
+    /// Creates a process that waits for the guest. `moves` are the guest's earlier migrations.
+    pub(crate) fn receive(
+        &self,
+        launch: Box<Launch>,
+        migration: MigrationId,
+        source: DiskOwner,
+        moves: Vec<MigrationId>,
+        volumes: Preparation,
+    ) -> io::Result<()> {
+        let token = None;
+        let doing = Doing::Receiving { migration, token };
+        let found = found(launch.guest, launch.epoch, launch.leased, doing);
+        let made_for = MadeFor(launch.guest, launch.epoch);
+        let coming = Coming {
+            migration,
+            source,
+            moves,
+        };
+        let beginning = Beginning::Receive(launch, coming, self.address, volumes);
+        self.begin(made_for, found, beginning)
+    }
+
+    fn begin(&self, made_for: MadeFor, found: Found, beginning: Beginning) -> io::Result<()> {
+        let dir = self.dir.join(made_for.name());
+        let epoch = made_for.1;
+        let shared = Shared::new(found, self.changed.clone());
+        let (sender, orders) = mpsc::channel();
+        let supervisor = GuestSupervisor {
+            program: self.program.clone(),
+            node: self.node,
+            files: self.files.clone(),
+            presence: self.presence.clone(),
+            groups: self.groups.clone(),
+            readings: self.readings.clone(),
+            dir: dir.clone(),
+            shared: shared.clone(),
+            orders,
+        };
+        let process = Process {
+            dir,
+            shared,
+            orders: sender,
+        };
+        let mut processes = self.processes();
+        thread::Builder::new()
+            .name(format!("supervisor {epoch}"))
+            .spawn(move || supervisor.run(beginning))?;
+        processes.insert(made_for, process);
+        Ok(())
+    }
+
+    /// Extends the time that the guest may run to `until`, of `CLOCK_BOOTTIME`: until then the node's lease
+    /// holds.
+    pub(crate) fn prove(&self, guest: GuestId, epoch: Epoch, until: Duration) {
+        // A process that is being revived gets the epoch only after its earlier orders, so its supervisor decides.
+        self.each(guest, |_, process| {
+            let _ = process.orders.send(Order::Prove(epoch, until));
+        });
+    }
+
+    /// Whether the process that waits for this guest, if there is one, has a proof that is valid at `now`, of
+    /// `CLOCK_BOOTTIME`.
+    pub(crate) fn may_take_over(&self, guest: GuestId, epoch: Epoch, now: Duration) -> bool {
+        let mut may = true;
+        self.each(guest, |found, process| {
+            let known = process.shared.known();
+            let awaits = matches!(known.found.doing, Doing::Receiving { .. });
+            let holds = |(of, until)| of == epoch && until > now;
+            may &= found != epoch || !awaits || known.proved.is_some_and(holds);
+        });
+        may
+    }
+
+    /// Puts the guests' taps back on bridges that were created again.
+    pub(crate) fn replug(&self, desired: &DesiredState) {
+        let processes: Vec<_> = self.processes().keys().copied().collect();
+        for MadeFor(guest, epoch) in processes {
+            let wanted = desired.guests.iter().find(|wanted| wanted.id == guest);
+            if let Some(wanted) = wanted {
+                net::replug(guest, epoch, &wanted.machine.nets);
+            }
+        }
+    }
+
+    pub(crate) fn set_leased(&self, guest: GuestId, epoch: Epoch, leased: bool) {
+        self.order(guest, epoch, Order::SetLeased(leased));
+    }
+
+    pub(crate) fn revive(&self, guest: GuestId, from: Epoch, epoch: Epoch) {
+        self.order(guest, from, Order::Revive(epoch));
+    }
+
+    pub(crate) fn stop(&self, guest: GuestId, epoch: Epoch, grace: Duration) {
+        self.order(guest, epoch, Order::Stop(grace));
+    }
+
+    /// Why this daemon forced the guest off, if it did.
+    pub(crate) fn forced(&self, guest: GuestId, epoch: Epoch) -> Option<Forced> {
+        let mut forced = None;
+        self.each(guest, |found, process| {
+            if found == epoch {
+                forced = process.shared.known().forced;
+            }
+        });
+        forced
+    }
+
+    /// Whether the guests are being shut down with the host.
+    pub(crate) fn host_is_shutting_down(&self) -> bool {
+        host_shutdown::is_stopping(self.files.data())
+    }
+
+    /// Ends a guest without asking it to power off.
+    pub(crate) fn end(&self, guest: GuestId) {
+        self.each(guest, |_, process| {
+            // If the supervisor thread has ended, its process has ended as well.
+            if process.orders.send(Order::End).is_ok() {
+                force_off::kill_if_hung(process.shared.clone());
+            }
+        });
+    }
+
+    /// Kills the process, whatever its state, and removes its directory.
+    pub(crate) fn destroy(&self, guest: GuestId, epoch: Epoch) {
+        self.each(guest, |found, process| {
+            if found == epoch {
+                let mut known = process.shared.known();
+                known.is_destroyed = true;
+                // The supervisor may be waiting for a process that does not answer.
+                if let Some(pidfd) = &known.process {
+                    let _ = pidfd_send_signal(pidfd, Signal::KILL);
+                }
+                let _ = process.orders.send(Order::Destroy);
+            }
+        });
+    }
+
+    pub(crate) fn send(
+        &self,
+        guest: GuestId,
+        epoch: Epoch,
+        migration: MigrationId,
+        token: String,
+        request: MigrateRequest,
+    ) {
+        let request = Box::new(request);
+        let mut order = Some(Order::Send {
+            migration,
+            token,
+            request,
+        });
+        self.each(guest, |found, process| {
+            // The agent may repeat the action before the process has reported the migration.
+            if found == epoch
+                && process.shared.begin_sending(migration)
+                && let Some(order) = order.take()
+            {
+                let _ = process.orders.send(order);
+            }
+        });
+    }
+
+    pub(crate) fn allow_switch(&self, guest: GuestId, migration: MigrationId) {
+        self.of_migration(guest, migration, || Order::AllowSwitch);
+    }
+
+    pub(crate) fn cancel_send(&self, guest: GuestId, migration: MigrationId) {
+        self.of_migration(guest, migration, || Order::CancelSend);
+    }
+
+    /// The progress of a migration away from this node, as JSON. `None` if it is not in progress.
+    pub(crate) fn progress(&self, migration: MigrationId) -> Option<String> {
+        let processes = self.processes();
+        processes.values().find_map(|process| {
+            let known = process.shared.known();
+            let sending = known.found.sending.as_ref()?;
+            (sending.migration == migration).then(|| known.progress.clone())?
+        })
+    }
+
+    /// The progress of all migrations away from this node, by guest.
+    pub(crate) fn departures(&self) -> Vec<(GuestId, Departure)> {
+        let processes = self.processes();
+        let leaving = processes.iter().filter_map(|(MadeFor(guest, _), process)| {
+            let known = process.shared.known();
+            known.found.sending.as_ref()?;
+            let progress = serde_json::from_str(known.progress.as_ref()?).ok()?;
+            Some((*guest, progress))
+        });
+        leaving.collect()
+    }
+
+    /// All readings of a migration away from this node, a line of JSON for each, until it ends.
+    pub(crate) fn readings(&self, migration: MigrationId) -> DuplexStream {
+        self.readings.send(migration)
+    }
+
+    /// The receipts of finished migrations away from this node. Each is returned once.
+    pub(crate) fn take_receipts(&self) -> Vec<(MigrationId, String)> {
+        let processes = self.processes();
+        let known = processes.values().map(|process| process.shared.known());
+        known.filter_map(|mut known| known.receipt.take()).collect()
+    }
+
+    /// Connects to a console of a guest on this node.
+    ///
+    /// # Errors
+    /// The guest does not run here, or its process refuses the connection.
+    pub(crate) fn console(
+        &self,
+        guest: GuestId,
+        which: ConsoleKind,
+    ) -> Result<ConsoleStream, CodedError> {
+        let dir = self.process_of(guest)?;
+        let client = Client::connect(&dir.join("guest.sock"));
+        let attached = client.and_then(|client| client.attach_console(which));
+        attached.map_err(|error| error.coded())
+    }
+
+    /// The directory of the newest process of a guest.
+    fn process_of(&self, guest: GuestId) -> Result<PathBuf, CodedError> {
+        let dir = {
+            let processes = self.processes();
+            let mut of_guest = processes
+                .range(MadeFor(guest, Epoch::new(0))..=MadeFor(guest, Epoch::new(u64::MAX)));
+            of_guest.next_back().map(|(_, process)| process.dir.clone())
+        };
+        dir.ok_or_else(|| {
+            CodedError::new(ErrorCode::WrongState, "the VM has no process on this node")
+        })
+    }
+
+    fn order(&self, guest: GuestId, epoch: Epoch, order: Order) {
+        let mut order = Some(order);
+        self.each(guest, |_, process| {
+            if process.shared.known().found.epoch == epoch
+                && let Some(order) = order.take()
+            {
+                // If the supervisor has ended, its process is gone.
+                let _ = process.orders.send(order);
+            }
+        });
+    }
+
+    fn of_migration(&self, guest: GuestId, migration: MigrationId, order: impl Fn() -> Order) {
+        self.each(guest, |_, process| {
+            let sends = {
+                let known = process.shared.known();
+                let sending = known.found.sending.as_ref();
+                sending.is_some_and(|sending| sending.migration == migration)
+            };
+            if sends {
+                let _ = process.orders.send(order());
+            }
+        });
+    }
+
+    /// Calls `act` for each process of a guest, with the current epoch of the process.
+    fn each(&self, guest: GuestId, mut act: impl FnMut(Epoch, &Process)) {
+        let processes = self.processes();
+        for process in processes.values() {
+            let (of, epoch) = {
+                let known = process.shared.known();
+                (known.found.guest, known.found.epoch)
+            };
+            if of == guest {
+                act(epoch, process);
+            }
+        }
+    }
+
+    fn processes(&self) -> MutexGuard<'_, BTreeMap<MadeFor, Process>> {
+        self.processes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Limits the length of the serial logs until `guests` is dropped. This has its own thread, so that a disk that
+/// hangs does not delay the proofs of leases.
+fn keep_logs_short(guests: &Weak<Guests>) {
+    while let Some(known) = guests.upgrade() {
+        let dirs: Vec<_> = known
+            .processes()
+            .keys()
+            .map(|made_for| known.dir.join(made_for.name()))
+            .collect();
+        drop(known);
+        for dir in dirs {
+            // The log may not exist yet.
+            let _ = serial_log::bound(&dir);
+        }
+        thread::sleep(LOOK_AT_LOGS);
+    }
+}
+
+/// The guest of a process, and the epoch that the process was created for. Its current epoch may be a later one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct MadeFor(GuestId, Epoch);
+
+impl MadeFor {
+    /// The name of the process's directory: the guest's id without dashes, and the epoch.
+    fn name(self) -> String {
+        let id = data_encoding::HEXLOWER.encode(self.0.as_bytes());
+        format!("{id}.{}", self.1)
+    }
+
+    fn parse(path: &Path) -> Option<Self> {
+        let (id, epoch) = path.file_name()?.to_str()?.split_once('.')?;
+        let bytes = data_encoding::HEXLOWER.decode(id.as_bytes()).ok()?;
+        let guest = GuestId::from_bytes(bytes.try_into().ok()?);
+        Some(Self(guest, Epoch::new(epoch.parse().ok()?)))
+    }
+}
+
+fn found(guest: GuestId, epoch: Epoch, leased: bool, doing: Doing) -> Found {
+    Found {
+        guest,
+        epoch,
+        leased,
+        doing,
+        is_unread: false,
+        sending: None,
+        receipt: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_vmm::processor::ProcessorChoice;
+
+    use super::*;
+    use crate::config::DataDir;
+
+    fn open(dir: &Path) -> io::Result<Arc<Guests>> {
+        let address = IpAddr::from([127, 0, 0, 1]);
+        let node = NodeId::from_bytes([9; 16]);
+        let forecasts = dir.with_extension("forecasts");
+        let program = GuestProgram {
+            path: "godwit".into(),
+            processor: ProcessorChoice::Auto,
+            jail: true,
+        };
+        let data = DataDir::open(dir).unwrap();
+        let files = GuestFiles::new(None, &data).unwrap();
+        Guests::open(
+            program,
+            node,
+            dir.into(),
+            forecasts,
+            address,
+            Arc::new(files),
+            Arc::default(),
+        )
+    }
+
+    #[test]
+    fn a_directory_names_its_guest_and_epoch() {
+        let guest = GuestId::from_bytes([0xab; 16]);
+        let made_for = MadeFor(guest, Epoch::new(17));
+        let path = Path::new("/x").join(made_for.name());
+        assert_eq!(MadeFor::parse(&path), Some(made_for));
+        for wrong in ["", "x", "ab.1", ".1", "lost+found"] {
+            assert_eq!(MadeFor::parse(&Path::new("/x").join(wrong)), None);
+        }
+    }
+
+    #[test]
+    fn a_target_is_ready_when_its_process_has_taken_a_proof_that_holds() {
+        let dir = tempfile::tempdir().unwrap();
+        let guests = open(dir.path()).unwrap();
+        let (guest, epoch, now) = (
+            GuestId::from_bytes([3; 16]),
+            Epoch::new(4),
+            Duration::from_secs(100),
+        );
+        let may = || guests.may_take_over(guest, epoch, now);
+        assert!(may(), "there is no process to wait for");
+        let doing = Doing::Receiving {
+            migration: MigrationId::from_bytes([5; 16]),
+            token: None,
+        };
+        let shared = Shared::new(found(guest, epoch, true, doing), Arc::default());
+        let process = Process {
+            dir: dir.path().into(),
+            shared: shared.clone(),
+            orders: mpsc::channel().0,
+        };
+        guests.processes().insert(MadeFor(guest, epoch), process);
+        assert!(!may(), "it was told nothing yet");
+        let later = now + Duration::from_secs(1);
+        for (proved, ready) in [
+            ((epoch, later), true),
+            ((epoch, now), false),
+            ((Epoch::new(3), later), false),
+        ] {
+            shared.known().proved = Some(proved);
+            assert_eq!(may(), ready, "{proved:?}");
+        }
+        shared.known().found.doing = Doing::Running;
+        assert!(may(), "it has the guest already");
+    }
+
+    #[test]
+    fn a_guest_that_was_revived_is_found_under_its_later_epoch_from_the_first_moment() {
+        let dir = tempfile::tempdir().unwrap();
+        let made_for = MadeFor(GuestId::from_bytes([3; 16]), Epoch::new(4));
+        let process = dir.path().join(made_for.name());
+        fs::create_dir_all(&process).unwrap();
+        revived::write(&process, Epoch::new(6)).unwrap();
+        let guests = open(dir.path()).unwrap();
+        let mut adopted = guests.found().remove(0);
+        assert_eq!(adopted.epoch, Epoch::new(6));
+        // The previous daemon may have died before the process received that epoch.
+        adopted.is_unread = true;
+        assert!(!supervisor::takes_proof(&adopted, Epoch::new(6)));
+        (adopted.is_unread, adopted.epoch) = (false, Epoch::new(4));
+        assert!(!supervisor::takes_proof(&adopted, Epoch::new(6)));
+        assert!(supervisor::takes_proof(&adopted, Epoch::new(4)));
+        drop(guests);
+        fs::write(process.join("epoch"), "six").unwrap();
+        let refused = open(dir.path());
+        let error = refused
+            .err()
+            .expect("an epoch that cannot be read is no epoch");
+        assert!(error.to_string().contains(&made_for.name()), "{error}");
+    }
+}

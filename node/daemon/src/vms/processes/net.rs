@@ -1,0 +1,186 @@
+//! The network cards of this node's guests. Each has a tap on the bridge of its network.
+//!
+//! The daemon creates the taps, because it has the privilege, and passes their queues to the guest's process before the
+//! guest starts. It keeps no list of taps and never removes one: a tap disappears with its process, even if that is
+//! killed while no daemon runs. A bridge that is created again gets its taps back. Each epoch of a guest has its own
+//! taps, so that the source and the target of a migration can be on one host.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+
+use data_encoding::BASE32_NOPAD;
+use godwit_proto::cluster::MachineNet;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::NetSpec;
+use godwit_proto::id::{Epoch, GuestId};
+use godwit_proto::process::NetOverride;
+use godwit_vmm::devices::virtio::net::{ETHERNET_MTU, NetConfig, make_tap, mtu_of};
+use godwit_vmm::guest::TapQueues;
+use ring::digest::{SHA256, digest};
+
+use godwit_guest::guest_process::client::Client;
+
+pub(crate) use godwit_vmm::devices::virtio::net::{has_bridge, may_make_taps, replug_tap};
+
+/// The prefix of all taps' names.
+const PREFIX: &str = "gw";
+/// Bytes of a hash that are 13 letters in base 32: with the prefix, the longest name of an interface.
+const HASH_BYTES: usize = 8;
+
+/// The specification of a guest's cards in this epoch, for its process.
+pub(super) fn specs(guest: GuestId, epoch: Epoch, nets: &[MachineNet]) -> Vec<NetSpec> {
+    let cards = (0..).zip(nets).map(|(card, net)| NetSpec {
+        id: net.id.clone(),
+        tap: tap_name(guest, epoch, card),
+        mac: Some(net.mac),
+        queue_pairs: 1,
+        offload: true,
+    });
+    cards.collect()
+}
+
+/// The MTUs of the bridges of `nets` in bytes, by the ids of the cards.
+pub(super) fn mtus(nets: &[MachineNet]) -> BTreeMap<String, u16> {
+    let mtus = nets.iter().map(|net| {
+        // A missing bridge is reported when the tap is created.
+        let mtu = mtu_of(&net.bridge).unwrap_or(ETHERNET_MTU);
+        (net.id.clone(), mtu)
+    });
+    mtus.collect()
+}
+
+/// The changes to the cards of a guest that arrives from another host.
+pub(super) fn overrides(specs: &[NetSpec]) -> Vec<NetOverride> {
+    let changes = specs.iter().map(|spec| NetOverride {
+        id: spec.id.clone(),
+        tap: spec.tap.clone(),
+    });
+    changes.collect()
+}
+
+/// Creates the taps of `specs`, each on the bridge of its card in `nets`, and passes them to the guest's process before
+/// the guest starts.
+///
+/// # Errors
+/// A bridge is missing, this daemon lacks the privilege, a name is taken, or the process refuses the taps. Taps that
+/// were created disappear with the process.
+pub(super) fn plug(
+    client: &mut Client,
+    specs: &[NetSpec],
+    nets: &[MachineNet],
+) -> Result<(), CodedError> {
+    // Hand over an empty list as well: then the process opens no tap, whatever the offer of a migration says.
+    let taps = make_taps(specs, nets)?;
+    client.hand_taps(&taps).map_err(|error| error.coded())
+}
+
+/// Puts the taps of a guest's process, which were created for `epoch`, back on bridges that were created again.
+pub(super) fn replug(guest: GuestId, epoch: Epoch, nets: &[MachineNet]) {
+    for (spec, net) in specs(guest, epoch, nets).iter().zip(nets) {
+        match replug_tap(&spec.tap, &net.bridge) {
+            Ok(true) => {
+                tracing::info!(
+                    tap = spec.tap,
+                    bridge = net.bridge,
+                    "reattached a VM's tap device to its recreated bridge"
+                );
+            }
+            Ok(false) => {}
+            Err(error) => {
+                tracing::debug!(%error, tap = spec.tap, "cannot put a guest's tap back on its bridge");
+            }
+        }
+    }
+}
+
+/// Creates the port of `bridge` that leads to other nodes.
+///
+/// # Errors
+/// There is no such bridge, or this daemon lacks the privilege.
+pub(crate) fn make_port(tap: &str, bridge: &str) -> Result<File, CodedError> {
+    let made = godwit_vmm::devices::virtio::net::make_port(tap, bridge);
+    made.map_err(|error| port_failed(&error))
+}
+
+pub(crate) fn port_failed(error: &dyn std::error::Error) -> CodedError {
+    CodedError::from_error(ErrorCode::Tap, error)
+}
+
+/// Creates the taps, and returns their queues by card.
+fn make_taps(specs: &[NetSpec], nets: &[MachineNet]) -> Result<TapQueues, CodedError> {
+    let taps = specs.iter().zip(nets).map(|(spec, net)| {
+        let config = NetConfig {
+            id: spec.id.clone(),
+            tap: spec.tap.clone(),
+            mac: spec.mac,
+            queue_pairs: spec.queue_pairs,
+            offload: spec.offload,
+            mtu: None,
+        };
+        let queues = make_tap(&config, &net.bridge).map_err(|error| {
+            let error = CodedError::from_error(ErrorCode::Tap, &error);
+            CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
+        })?;
+        Ok((spec.id.clone(), queues))
+    });
+    taps.collect()
+}
+
+/// The name of a tap, unique for each card of each epoch.
+fn tap_name(guest: GuestId, epoch: Epoch, card: u32) -> String {
+    let mut bytes = guest.as_bytes().to_vec();
+    bytes.extend(epoch.get().to_le_bytes());
+    bytes.extend(card.to_le_bytes());
+    let hash = digest(&SHA256, &bytes);
+    let hash = BASE32_NOPAD.encode(&hash.as_ref()[..HASH_BYTES]);
+    format!("{PREFIX}{}", hash.to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn card(id: &str) -> MachineNet {
+        MachineNet {
+            id: id.into(),
+            bridge: "br-not-there".into(),
+            mac: [0x52, 0, 0, 0, 0, 1],
+        }
+    }
+
+    #[test]
+    fn every_card_of_every_epoch_has_a_tap_of_its_own_with_a_name_that_fits() {
+        let mut names = BTreeSet::new();
+        for guest in [1, 2] {
+            for epoch in 1..=50 {
+                let cards = [card("a"), card("b")];
+                let (guest, epoch) = (GuestId::from_bytes([guest; 16]), Epoch::new(epoch));
+                let specs = specs(guest, epoch, &cards);
+                assert_eq!(specs, super::specs(guest, epoch, &cards));
+                names.extend(specs.into_iter().map(|spec| spec.tap));
+            }
+        }
+        assert_eq!(names.len(), 200);
+        for name in names {
+            assert_eq!(name.len(), 15);
+            assert!(
+                name.bytes()
+                    .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
+            );
+        }
+    }
+
+    #[test]
+    fn a_bridge_that_is_missing_is_told_with_its_card_and_what_to_do() {
+        let cards = [card("lan")];
+        let specs = specs(GuestId::from_bytes([1; 16]), Epoch::new(1), &cards);
+        let error = make_taps(&specs, &cards).unwrap_err();
+        assert_eq!(error.code(), ErrorCode::Tap);
+        let text = error.to_string();
+        for part in ["NIC lan", "br-not-there", "ip link add"] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}
