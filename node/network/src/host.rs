@@ -8,7 +8,7 @@ use serde::Deserialize;
 use crate::addresses::overlap;
 use crate::command::IP;
 use crate::error::NetworkError;
-use crate::home;
+use crate::return_route;
 
 /// The MTU of a network on a host without a way out: Ethernet's.
 const ETHERNET_MTU: u32 = 1500;
@@ -109,7 +109,7 @@ impl Host {
             let arguments = [family.flag(), "-json", "route", "show", "table", "all"];
             let routes: Vec<_> = IP.ask("read the host's routes", &arguments)?;
             // Those to other nodes lead nowhere else.
-            let home = home::address(family).to_string();
+            let home = return_route::address(family).to_string();
             let is_other = |route: &Route| route.gateway.as_ref() != Some(&home);
             let routes = routes
                 .into_iter()

@@ -8,19 +8,19 @@
 
 mod addresses;
 mod advertise;
-mod alone;
+mod bridge_lock;
 mod command;
 mod dhcp;
 mod dns;
 mod error;
-mod home;
 mod host;
 mod label;
 pub mod mesh;
 mod nat;
+mod return_route;
 mod ruleset;
 mod serve;
-mod settings;
+mod sysctl;
 mod table;
 
 use std::net::{IpAddr, Ipv4Addr};

@@ -7,13 +7,13 @@ use socket2::{Domain, Socket, Type};
 
 use crate::addresses::{Range, first6, link_local};
 use crate::advertise::Router;
-use crate::alone::Alone;
+use crate::bridge_lock::Alone;
 use crate::command::{IP, NFT};
 use crate::error::NetworkError;
-use crate::home;
 use crate::host::{Family, Host};
+use crate::return_route;
 use crate::ruleset::Ruleset;
-use crate::settings::Settings;
+use crate::sysctl::Settings;
 use crate::table::{self, mark, owner_in};
 use crate::{Config, Protocol, Publish};
 
@@ -82,7 +82,8 @@ impl NatNetwork {
             return Err(error);
         }
         if network.facts.has_ipv6
-            && let Err(error) = home::route(Family::V6, &network.config.bridge, network.range())
+            && let Err(error) =
+                return_route::route(Family::V6, &network.config.bridge, network.range())
         {
             // Everything else works.
             let text = format!("outbound IPv6 connections will drop when a VM migrates: {error}");
@@ -224,7 +225,7 @@ impl NatNetwork {
         }
         let up = ["link", "set", bridge, "up"];
         IP.run("bring up the network's bridge", &up, "")?;
-        home::route(Family::V4, bridge, self.config.range)
+        return_route::route(Family::V4, bridge, self.config.range)
     }
 
     fn bring_up_bridge(&self, host: &Host) -> Result<(), NetworkError> {
@@ -298,7 +299,7 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
     }
     for family in Family::BOTH {
         if Settings::of(family, "all").exists() {
-            home::forget(family, bridge, config.range)?;
+            return_route::forget(family, bridge, config.range)?;
         }
     }
     let host = Host::read()?;

@@ -12,8 +12,8 @@
 //! A frame makes one hop: what comes from another node goes to this node's bridge or nowhere.
 
 mod flow;
+mod forwarding;
 mod frame;
-mod places;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -31,11 +31,11 @@ use crate::NatNetwork;
 use crate::advertise::Router;
 use crate::nat::host_mac;
 use flow::Flow;
+pub(crate) use forwarding::HOME;
+use forwarding::Outgoing;
+pub use forwarding::{Placed, Places};
 pub(crate) use frame::icmpv6;
 use frame::{Frame, Mac, lesson};
-pub(crate) use places::HOME;
-use places::Outgoing;
-pub use places::{Placed, Places};
 
 /// The longest frame with its header: an IP packet has up to 64 KiB.
 pub const MAX_FRAME_BYTES: usize = frame::HEADER + 14 + 0xffff;
