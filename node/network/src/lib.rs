@@ -16,6 +16,8 @@ mod error;
 mod host;
 mod label;
 pub mod mesh;
+#[cfg(test)]
+mod mutation;
 mod nat;
 mod return_route;
 mod ruleset;

@@ -157,6 +157,47 @@ mod tests {
     }
 
     #[test]
+    fn mutated_requests_get_only_the_vm_s_own_address() {
+        let network = Network {
+            range: Range::DEFAULT,
+            mtu: 1450,
+        };
+        let options: [(u8, &[u8]); 3] = [
+            (option::REQUESTED_ADDRESS, &OWN.octets()),
+            (option::SERVER, &Range::DEFAULT.gateway().octets()),
+            (option::CLIENT_ID, &[0; 255]),
+        ];
+        let samples = [
+            request(kind::DISCOVER, NONE, &[]),
+            request(kind::REQUEST, NONE, &options),
+            request(kind::REQUEST, OWN, &[]),
+            request(kind::INFORM, OWN, &options[1..]),
+        ];
+        crate::mutation::run(&samples, 10_000, |bytes| {
+            let Some(parsed) = Request::parse(bytes) else {
+                return false;
+            };
+            let lease = (parsed.mac == crate::mac(5)).then(|| Lease {
+                address: OWN,
+                hostname: "web".into(),
+            });
+            let Some(answer) = network.answer(&parsed, lease) else {
+                return false;
+            };
+            let mut reply = answer.to_bytes(&parsed);
+            assert!((300..=576).contains(&reply.len()));
+            // `xid`, `yiaddr` and `chaddr`.
+            assert_eq!(reply[4..8], bytes[4..8]);
+            assert!(reply[16..20] == OWN.octets() || reply[16..20] == NONE.octets());
+            assert_eq!(reply[28..34], crate::mac(5));
+            // With the opcode of a request, the parser checks the reply's options.
+            reply[0] = bytes[0];
+            assert_eq!(Request::parse(&reply).unwrap().kind, answer.kind);
+            true
+        });
+    }
+
+    #[test]
     fn an_answer_has_all_that_a_guest_needs() {
         let answer = answer(kind::DISCOVER, NONE, &[]).unwrap();
         let option = |number| {

@@ -221,7 +221,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_message_that_is_cut_or_damaged_is_no_panic() {
+    fn a_truncated_message_causes_no_panic() {
         let options: [(u8, &[u8]); 2] = [
             (option::SERVER, &[10, 86, 0, 1]),
             (option::CLIENT_ID, &[1; 7]),
@@ -232,25 +232,5 @@ pub(super) mod tests {
             let _ = Request::parse(&good[..length]);
         }
         assert_eq!(Request::parse(&good[..OPTIONS]), None);
-        let mut seed = 7_u32;
-        let mut random = || {
-            seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            seed >> 16
-        };
-        for _ in 0..20_000 {
-            let mut bytes = good.clone();
-            for _ in 0..random() % 4 + 1 {
-                let place = OPTIONS - 4 + random() as usize % (bytes.len() - OPTIONS + 4);
-                bytes[place] = random() as u8;
-            }
-            if let Some(request) = Request::parse(&bytes) {
-                let answer = Answer {
-                    kind: kind::OFFER,
-                    address: Ipv4Addr::UNSPECIFIED,
-                    options: Vec::new(),
-                };
-                assert!(answer.to_bytes(&request).len() < 1500);
-            }
-        }
     }
 }

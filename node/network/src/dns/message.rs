@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_that_is_cut_or_damaged_is_no_panic() {
+    fn truncated_and_oversized_queries_are_rejected() {
         let good = query("web.godwit.internal", TYPE_A);
         let whole = good.len() - 11;
         for length in 0..good.len() {
@@ -220,23 +220,40 @@ mod tests {
         }
         let long = vec!["a".repeat(63); 4].join(".");
         assert!(Question::parse(&query(&long, TYPE_A)).is_none());
-        let mut seed = 11_u32;
-        let mut random = || {
-            seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            seed >> 16
-        };
-        for _ in 0..20_000 {
-            let mut bytes = good.clone();
-            for _ in 0..random() % 4 + 1 {
-                let place = random() as usize % bytes.len();
-                bytes[place] = random() as u8;
+    }
+
+    #[test]
+    fn mutated_queries_get_well_formed_replies_that_fit_a_datagram() {
+        let longest = [63, 63, 63, 61].map(|length| "a".repeat(length)).join(".");
+        let samples = [
+            query("Web.godwit.internal", TYPE_A),
+            query("web", TYPE_ANY),
+            query("example.org", TYPE_AAAA),
+            query(&longest, TYPE_AAAA),
+        ];
+        let mut addresses = [IpAddr::from([0xfd_u8; 16]); 20];
+        addresses[0] = IpAddr::from([10_u8, 86, 0, 5]);
+        crate::mutation::run(&samples, 10_000, |bytes| {
+            let Some(question) = Question::parse(bytes) else {
+                return false;
+            };
+            if let Some(guest) = question.guest() {
+                let is_plain = |byte: u8| byte.is_ascii_graphic() && !byte.is_ascii_uppercase();
+                assert!(guest.name.bytes().all(is_plain), "{guest:?}");
             }
-            if let Some(question) = Question::parse(&bytes) {
-                let _ = question.guest();
-                let answer = question.answer(Code::NoSuchName, &[[10, 86, 0, 5].into()]);
-                assert!(question.is_answered_by(&answer));
-                assert!(!question.is_answered_by(&answer[..random() as usize % HEADER]));
+            let reply = question.answer(Code::Good, &addresses);
+            // RFC 1035, section 4.2.1.
+            assert!(reply.len() <= 512);
+            assert!(question.is_answered_by(&reply) && !question.is_answered_by(bytes));
+            assert!(!question.is_answered_by(&reply[..bytes.len() % HEADER]));
+            assert!(Question::parse(&reply).is_none(), "a reply is not a query");
+            let mut records = &reply[question.bytes.len()..];
+            for _ in 0..reply[7] {
+                assert!(records.starts_with(&NAME_OF_QUESTION));
+                records = &records[12 + usize::from(records[11])..];
             }
-        }
+            assert!(records.is_empty());
+            true
+        });
     }
 }

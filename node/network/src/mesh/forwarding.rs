@@ -358,7 +358,7 @@ impl Places {
 }
 
 /// Whether a hardware address stands for a group of IPv6 addresses (RFC 2464, section 7).
-fn is_multicast6(mac: Mac) -> bool {
+pub(super) fn is_multicast6(mac: Mac) -> bool {
     mac.starts_with(&[0x33, 0x33])
 }
 
@@ -367,16 +367,16 @@ fn is_or_was_at(guest: &Placed, node: NodeId) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::net::Ipv6Addr;
 
     use super::super::frame::tests::{about, ask, tcp};
     use super::*;
     use crate::addresses::{self, address, first6, mac};
 
-    const OUTSIDE: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 7), 443);
+    pub(crate) const OUTSIDE: (Ipv4Addr, u16) = (Ipv4Addr::new(192, 0, 2, 7), 443);
 
-    fn id(number: u8) -> NodeId {
+    pub(crate) fn id(number: u8) -> NodeId {
         NodeId::from_bytes([number; 16])
     }
 
@@ -392,23 +392,23 @@ mod tests {
     }
 
     /// What node `here` knows. Guest 5 was at node 1 and is at node 2, guest 6 is at node 1 and guest 7 at node 3.
-    fn places(here: u8) -> Places {
+    pub(crate) fn places(here: u8) -> Places {
         let nodes = addresses::nodes(Range::DEFAULT, [1, 2, 3].map(id), &BTreeSet::new());
         let guests = vec![guest(5, 2, &[1]), guest(6, 1, &[]), guest(7, 3, &[])];
         Places::new(Range::DEFAULT, [id(here)].into(), nodes, guests)
     }
 
-    fn host(number: u8) -> (Mac, Ipv4Addr) {
+    pub(crate) fn host(number: u8) -> (Mac, Ipv4Addr) {
         let address = places(number).own_address().unwrap();
         (host_mac(address), address)
     }
 
-    fn card(number: u16) -> (Mac, Ipv4Addr) {
+    pub(crate) fn card(number: u16) -> (Mac, Ipv4Addr) {
         (mac(number), address(Range::DEFAULT, mac(number)).unwrap())
     }
 
     /// The IPv6 address in the place of an IPv4 address.
-    fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
+    pub(crate) fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
         match address {
             _ if address == Range::DEFAULT.gateway() => Range::DEFAULT.gateway6(),
             Ipv4Addr::BROADCAST => Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1),
@@ -418,7 +418,11 @@ mod tests {
     }
 
     /// A TCP packet by IPv4, and one by IPv6.
-    fn both(cards: (Mac, Mac), from: (Ipv4Addr, u16), to: (Ipv4Addr, u16)) -> [Vec<u8>; 2] {
+    pub(crate) fn both(
+        cards: (Mac, Mac),
+        from: (Ipv4Addr, u16),
+        to: (Ipv4Addr, u16),
+    ) -> [Vec<u8>; 2] {
         let newer = tcp(
             cards,
             (ipv6(from.0).into(), from.1),

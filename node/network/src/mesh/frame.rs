@@ -323,7 +323,7 @@ pub(crate) mod tests {
     }
 
     /// Puts a header of 16 bytes before the content of an IPv6 packet.
-    fn behind(frame: &[u8], header: u8) -> Vec<u8> {
+    pub(crate) fn behind(frame: &[u8], header: u8) -> Vec<u8> {
         let mut longer = frame.to_vec();
         let next = std::mem::replace(&mut longer[HEADER + ETHERNET + 6], header);
         let content = HEADER + ETHERNET + 40;

@@ -14,6 +14,8 @@
 mod flow;
 mod forwarding;
 mod frame;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -32,7 +34,7 @@ use crate::advertise::Router;
 use crate::nat::host_mac;
 use flow::Flow;
 pub(crate) use forwarding::HOME;
-use forwarding::Outgoing;
+use forwarding::{Outgoing, is_multicast6};
 pub use forwarding::{Placed, Places};
 pub(crate) use frame::icmpv6;
 use frame::{Frame, Mac, lesson};
@@ -226,8 +228,10 @@ impl Mesh {
                 _ => homes,
             },
         };
-        // The bridge sends what it does not know to all guests.
+        // The bridge sends what it does not know to all guests. It cannot learn multicast addresses, and a VM could grow
+        // `taught` by 2^32 of them.
         if let Some(Frame { destination, .. }) = Frame::parse(frame)
+            && !is_multicast6(destination)
             && !places.has_here(destination)
         {
             self.teach(&places, destination);

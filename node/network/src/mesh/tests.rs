@@ -1,0 +1,137 @@
+//! Hostile frames from VMs and from other nodes. In these tests VM 6 is the only VM on node 1, and VM 5 runs on node 2.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use godwit_proto::id::NodeId;
+
+use super::forwarding::Outgoing;
+use super::forwarding::tests::{OUTSIDE, both, card, host, id, ipv6, places};
+use super::frame::tests::{about, ask, behind};
+use super::frame::{Content, Frame, HEADER, Mac};
+use super::{Carrier, Mesh, icmpv6, lock};
+use crate::addresses::{Range, prefix6};
+use crate::mutation;
+use crate::nat::host_mac;
+
+const GROUP: Mac = [0x33, 0x33, 0xff, 0, 0, 5];
+const LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 5);
+
+/// Frames that VM 6 may send to VM 5.
+fn frames_between_vms() -> Vec<Vec<u8>> {
+    let ((five, at5), (six, at6)) = (card(5), card(6));
+    let addresses = (ipv6(at6), ipv6(at5));
+    let mut frames = Vec::from(both((five, six), (at6, 1000), (at5, 80)));
+    frames.push(about((GROUP, six), addresses, true, LINK_LOCAL));
+    let advertisement = about((five, six), addresses, false, ipv6(at6));
+    frames.push(behind(&advertisement, 60));
+    frames
+}
+
+/// Whether every address that the frame's sender uses or claims belongs to `vm`, or is shared by all VMs.
+fn uses_only_addresses_of(frame: &Frame, vm: Ipv4Addr) -> bool {
+    let is_allowed = |address: IpAddr| match address {
+        IpAddr::V4(address) => address == vm,
+        IpAddr::V6(address) => {
+            address.segments()[..4] == prefix6(vm).segments()[..4]
+                || Range::DEFAULT.is_shared(address)
+        }
+    };
+    match frame.content {
+        Content::Packet(packet) => {
+            is_allowed(packet.source) && packet.claimed.is_none_or(is_allowed)
+        }
+        Content::Question { sender, .. } => is_allowed(sender),
+        Content::RouterQuestion => false,
+    }
+}
+
+#[test]
+fn mutated_frames_leave_a_node_only_with_their_vm_s_addresses() {
+    let here = places(1);
+    let ((_, at5), (six, at6)) = (card(5), card(6));
+    let gateway = host_mac(Range::DEFAULT.gateway());
+    let (from, to) = (ipv6(at6), ipv6(at5));
+    let mut samples = frames_between_vms();
+    samples.push(ask(six, at6.into(), at5.into()));
+    samples.push(about((GROUP, six), (from, to), true, to));
+    // A router solicitation.
+    samples.push(icmpv6((GROUP, six), from, to, &[133, 0, 0, 0, 0, 0, 0, 0]));
+    mutation::run(&samples, 10_000, |bytes| {
+        let mut forwarded = bytes.to_vec();
+        let outgoing = here.outgoing(&mut forwarded);
+        let Some(frame) = Frame::parse(bytes) else {
+            assert_eq!(outgoing, Outgoing::Nothing);
+            return false;
+        };
+        match outgoing {
+            Outgoing::Nothing => return false,
+            Outgoing::Advertise(mac) => assert_eq!(mac, six),
+            Outgoing::Answer(reply) => {
+                assert_eq!(reply[HEADER..HEADER + 6], frame.source);
+                // An ARP reply, or a neighbor advertisement.
+                let is_ndp = reply.len() == HEADER + 86 && Frame::parse(&reply).is_some();
+                assert!(reply.len() == HEADER + 42 || is_ndp, "{reply:02x?}");
+            }
+            Outgoing::Send(nodes) | Outgoing::SendHome(_, nodes) => {
+                assert!(!nodes.contains(&id(1)));
+                let is_from_vm = frame.source == six && uses_only_addresses_of(&frame, at6);
+                assert!(is_from_vm || frame.source == gateway, "{frame:?}");
+                assert_eq!(Frame::parse(&forwarded).unwrap().content, frame.content);
+            }
+        }
+        true
+    });
+}
+
+#[test]
+fn mutated_frames_from_a_node_never_impersonate_other_nodes_vms() {
+    let there = places(2);
+    let ((five, at5), (six, at6), (_, at7)) = (card(5), card(6), card(7));
+    let (one, _) = host(1);
+    let mut samples = frames_between_vms();
+    samples.extend(both((five, one), OUTSIDE, (at5, 1000)));
+    mutation::run(&samples, 10_000, |bytes| {
+        let Some(incoming) = there.incoming(id(1), &mut bytes.to_vec()) else {
+            return false;
+        };
+        let frame = Frame::parse(bytes).unwrap();
+        assert!(incoming.guest.is_none_or(|mac| mac == six));
+        match frame.content {
+            Content::Packet(packet) if frame.source == one => {
+                let owner = Range::DEFAULT.owner(packet.source);
+                assert!(owner != Some(at5) && owner != Some(at7), "{frame:?}");
+                assert_eq!(packet.claimed, None);
+            }
+            _ => {
+                assert_eq!(frame.source, six);
+                assert!(uses_only_addresses_of(&frame, at6), "{frame:?}");
+            }
+        }
+        let from_node_3 = there.incoming(id(3), &mut bytes.to_vec());
+        assert_eq!(from_node_3, None);
+        true
+    });
+}
+
+#[test]
+fn solicitations_to_multicast_groups_allocate_no_state() {
+    struct Discard;
+    impl Carrier for Discard {
+        fn carry(&self, _: NodeId, _: Arc<[u8]>) {}
+    }
+    let mesh = Mesh::new(Arc::new(Discard));
+    mesh.learn(places(1));
+    let ((five, _), (six, at6)) = (card(5), card(6));
+    for destination in [GROUP, [0x33, 0x33, 1, 2, 3, 4], five] {
+        let mut frame = about(
+            (destination, six),
+            (ipv6(at6), LINK_LOCAL),
+            true,
+            LINK_LOCAL,
+        );
+        mesh.send(&mut frame);
+    }
+    let taught: Vec<Mac> = lock(&mesh.taught).keys().copied().collect();
+    assert_eq!(taught, [five]);
+}
