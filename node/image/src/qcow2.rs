@@ -211,6 +211,13 @@ impl Header {
             .map(|(index, entry)| (index as u64, be64(entry, 0) & OFFSET))
             .filter(|(_, offset)| *offset != 0)
             .collect();
+        // Unaligned tables can overlap, and would take far longer to walk than the file takes to read.
+        if tables
+            .iter()
+            .any(|(_, offset)| !offset.is_multiple_of(self.cluster()))
+        {
+            return Err(damaged("an L2 table is not aligned to a cluster"));
+        }
         let mut seen = HashSet::new();
         if !tables.iter().all(|(_, offset)| seen.insert(*offset)) {
             // Walking it could take for ever.

@@ -5,6 +5,9 @@
 
 mod formats;
 mod made;
+mod mutated;
+#[path = "../../../network/src/mutation.rs"]
+mod mutation;
 mod refused;
 
 use std::fs::{self, File};

@@ -6,6 +6,9 @@ mod grub;
 mod hostile;
 mod image;
 mod kernels;
+mod mutated;
+#[path = "../../../../node/network/src/mutation.rs"]
+mod mutation;
 mod specification;
 mod storage;
 mod syslinux;
