@@ -522,7 +522,9 @@ fn say(text: &str) {
 fn skipped(reason: &str) {
     let required = std::env::var("GODWIT_NESTED").is_ok_and(|value| value == "required");
     assert!(!required, "nested tests are required here: {reason}");
-    say(&format!("SKIPPED nested: {reason}"));
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    say(&format!("SKIPPED nested {test}: {reason}"));
 }
 
 /// The number in the environment variable `name`; 1 unless it is set.

@@ -322,7 +322,7 @@ impl DataDir {
         self.0.join("ledger")
     }
 
-    /// The file of the node's [membership](MembershipRecord).
+    /// The file of the node's membership record.
     #[must_use]
     pub fn membership(&self) -> PathBuf {
         self.0.join("standing")

@@ -18,7 +18,9 @@ pub const NOTICE: &str = "godwit: VMs run in the emulator";
 
 /// Says that a test is skipped, past the test runner's capture of output.
 pub fn say_skipped(why: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {why}");
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or_default();
+    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");
 }
 
 /// Held by a test whose guests take all of a small machine. Beside it, another cluster may lose its leader.

@@ -18,7 +18,9 @@ use godwit_vmm::opened::OpenedFiles;
 macro_rules! skipped {
     ($($why:tt)*) => {{
         use std::io::Write;
-        let _ = writeln!(std::io::stderr(), "SKIPPED: {}", format_args!($($why)*));
+        let thread = std::thread::current();
+        let test = thread.name().unwrap_or_default();
+        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {}", format_args!($($why)*));
     }};
 }
 #[allow(unused_imports)]
