@@ -73,6 +73,14 @@ impl Controller {
         }
     }
 
+    /// Sets why drains must leave VMs with local volumes where they are, and migrate only the others.
+    pub fn set_volume_blocker(&mut self, blocker: Option<CodedError>) {
+        if self.volume_blocker != blocker {
+            self.volume_blocker = blocker;
+            self.acted_on = None;
+        }
+    }
+
     pub(super) fn drain(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
         self.tell_at = None;
         let running = |operation: &&Operation| operation.state == OperationState::Running;
@@ -118,11 +126,16 @@ impl Controller {
             }
         }
         let planned = state.plan_of(drain.id);
-        if self.space.is_none() {
-            let copying = state
-                .guests_on(node)
-                .filter(|guest| has_local_volumes(state, guest));
-            later.extend(copying.map(|guest| guest.id));
+        if self.space.is_none() || self.volume_blocker.is_some() {
+            let guests = state.guests_on(node);
+            for guest in guests.filter(|guest| has_local_volumes(state, guest)) {
+                if later.insert(guest.id)
+                    && let Some(error) = &self.volume_blocker
+                {
+                    let (guest, error) = (guest.id, truncate_error(error.clone()));
+                    failed.push(Blocker { guest, error });
+                }
+            }
         }
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);

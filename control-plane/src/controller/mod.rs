@@ -77,6 +77,8 @@ pub struct Controller {
     tell_at: Option<Duration>,
     /// The space in local pools; `None` while it is being measured.
     space: Option<Space>,
+    /// Why no VM with local volumes may migrate, if none may.
+    volume_blocker: Option<godwit_proto::codes::CodedError>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -107,6 +109,7 @@ impl Controller {
             blockers_told: BTreeMap::new(),
             tell_at: None,
             space: Some(Space::default()),
+            volume_blocker: None,
         }
     }
 

@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
     ClusterCommand, Command, FeatureLevel, MigrationCommand, Node, NodeCommand, NodeProcessor,
@@ -15,7 +15,6 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
-use crate::scheduler::has_local_volumes;
 use crate::state::State;
 
 /// The most nodes that an error names.
@@ -30,6 +29,12 @@ pub struct Requirement {
     pub feature: &'static str,
 }
 
+/// What the migration of a VM with local volumes needs.
+pub const LOCAL_VOLUMES: Requirement = Requirement {
+    level: FeatureLevel::IMAGES,
+    feature: "migrating a VM with local volumes",
+};
+
 /// The requirement of a command, if it is above the committed level. A new kind of command or field gets an arm here.
 #[must_use]
 pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
@@ -37,14 +42,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     let (level, feature) = match command {
         Command::Image(_) => (FeatureLevel::IMAGES, "managing disk images"),
         Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
-            (FeatureLevel::IMAGES, "migrating a VM with local volumes")
-        }
-        Command::Node(NodeCommand::Drain { node, .. })
-            if state
-                .guests_on(*node)
-                .any(|vm| has_local_volumes(state, vm)) =>
-        {
-            (FeatureLevel::IMAGES, "draining VMs with local volumes")
+            (LOCAL_VOLUMES.level, LOCAL_VOLUMES.feature)
         }
         Command::Node(NodeCommand::Join { report, .. })
             if report.cpu.processor != NodeProcessor::Kvm
@@ -112,11 +110,14 @@ impl Reports {
     }
 
     /// The command that raises the level as far as every member supports, if that is possible.
+    ///
+    /// A removed node stays among the `voters` for a moment. If it could not read the command, it could not acknowledge any
+    /// later entry either, including the one that ends its vote.
     #[must_use]
-    pub fn raise(&self, state: &State) -> Option<RaiseLevel> {
+    pub fn raise(&self, state: &State, voters: &BTreeSet<NodeId>) -> Option<RaiseLevel> {
         let mut level = FeatureLevel::SUPPORTED;
-        for node in state.nodes() {
-            level = level.min(*self.0.get(&node.id)?);
+        for node in state.nodes().map(|node| &node.id).chain(voters) {
+            level = level.min(*self.0.get(node)?);
         }
         (level > state.feature_level() && level >= FeatureLevel::COMMITTED).then(|| RaiseLevel {
             level,

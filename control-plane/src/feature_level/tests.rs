@@ -1,7 +1,7 @@
 //! Tests how the level rises, and what it keeps out.
 
 use godwit_proto::cluster::{CommittedLevel, ImageCommand};
-use godwit_proto::id::{ImageId, OperationId};
+use godwit_proto::id::ImageId;
 use godwit_proto::record::{Kind, RecordReader, RecordWriter};
 
 use super::*;
@@ -20,7 +20,7 @@ fn name(world: &World, index: usize) -> &str {
 }
 
 fn raised(mut world: World) -> World {
-    let raise = reports(&world, &[3, 3, 3]).raise(&world.workload.state);
+    let raise = reports(&world, &[3, 3, 3]).raise(&world.workload.state, &BTreeSet::new());
     let raise = Command::RaiseLevel(raise.unwrap());
     world.workload.apply(raise).unwrap();
     world
@@ -34,7 +34,7 @@ fn image_command() -> Command {
 #[test]
 fn the_level_rises_only_as_far_as_every_member_and_this_version_support() {
     let world = World::new();
-    let raise = |levels| reports(&world, levels).raise(&world.workload.state);
+    let raise = |levels| reports(&world, levels).raise(&world.workload.state, &BTreeSet::new());
     assert_eq!(raise(&[3, 3]), None, "one node is down");
     assert_eq!(raise(&[3, 3, 1]), None);
     assert_eq!(
@@ -72,27 +72,16 @@ fn a_raise_that_leaves_out_a_member_or_repeats_an_earlier_leaders_is_rejected() 
 
 #[test]
 fn a_command_that_a_member_cannot_read_is_rejected_with_that_members_name() {
-    let world = World::with_volume();
+    let world = World::new();
     let state = &world.workload.state;
-    let drain = |index: usize| {
-        let (node, operation) = (world.nodes[index], OperationId::from_bytes([1; 16]));
-        Command::Node(NodeCommand::Drain { node, operation }).forced()
-    };
-    assert_eq!(
-        requirement(state, &drain(1)),
-        None,
-        "it has no local volumes"
-    );
-    for command in [image_command(), drain(0)] {
-        let needed = requirement(state, &command).unwrap();
-        let check = |levels| reports(&world, levels).check(state, needed);
-        let error = check(&[3, 1, 2]).unwrap_err();
-        assert_eq!(error.code(), ErrorCode::FeatureLevel);
-        let fix = error.fix.unwrap();
-        assert!(fix.ends_with(&format!(": {}", name(&world, 1))), "{fix}");
-        check(&[3, 2, 2]).unwrap();
-        check(&[3, 2]).unwrap();
-    }
+    let needed = requirement(state, &image_command()).unwrap();
+    let check = |levels| reports(&world, levels).check(state, needed);
+    let error = check(&[3, 1, 2]).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::FeatureLevel);
+    let fix = error.fix.unwrap();
+    assert!(fix.ends_with(&format!(": {}", name(&world, 1))), "{fix}");
+    check(&[3, 2, 2]).unwrap();
+    check(&[3, 2]).unwrap();
     let world = raised(world);
     assert_eq!(requirement(&world.workload.state, &image_command()), None);
 }
@@ -146,4 +135,15 @@ fn a_snapshot_has_a_level_only_once_it_is_committed_and_no_older_version_reads_i
     newer.push(&CommittedLevel { level }).unwrap();
     let error = Restore::new().push(&newer.finish().unwrap()).unwrap_err();
     assert!(matches!(&error, RestoreError::Record(error) if error.is_from_newer_build()));
+}
+
+#[test]
+fn the_level_does_not_rise_while_a_removed_node_still_votes() {
+    let world = World::new();
+    let raise = |voter| {
+        let voters = BTreeSet::from([world.nodes[0], voter]);
+        reports(&world, &[3, 3, 3]).raise(&world.workload.state, &voters)
+    };
+    assert_eq!(raise(NodeId::from_bytes([0xee; 16])), None);
+    assert!(raise(world.nodes[1]).is_some());
 }

@@ -38,6 +38,11 @@ impl OpenError {
         match self {
             Self::Store(error) => error.to_coded_error(),
             Self::Timing(_) => CodedError::from_error(ErrorCode::ConfigInvalid, self),
+            Self::State(RestoreError::Record(error)) if error.is_from_newer_build() => {
+                CodedError::from_error(ErrorCode::Store, self).with_fix(
+                    "install the version that the cluster's other nodes run; the data directory is intact",
+                )
+            }
             Self::State(_) | Self::Content(_) => CodedError::from_error(ErrorCode::Store, self)
                 .with_fix(
                     "remove this node from the cluster, move the directory aside, and join again under a new ID",

@@ -124,6 +124,35 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
 }
 
 #[test]
+fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_may() {
+    let cluster = crate::state::tests::ownership::World::with_volume();
+    let (guest, node) = (cluster.guest, cluster.nodes[0]);
+    let mut world = World::of(cluster.workload);
+    let error = CodedError::new(ErrorCode::FeatureLevel, "a node is too old");
+    world.controller.set_volume_blocker(Some(error.clone()));
+    let operation = OPERATION;
+    world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+    world.pass(8, &[]);
+    let state = &world.workload.state;
+    let migrating: Vec<_> = state.migrations().map(|one| one.guest).collect();
+    assert!(matches!(migrating[..], [other] if other != guest));
+    let blockers = &state.operation(OPERATION).unwrap().blockers;
+    assert_eq!(
+        blockers[..],
+        [godwit_proto::cluster::Blocker { guest, error }]
+    );
+    world.controller.set_volume_blocker(None);
+    world.pass(2, &[]);
+    assert!(
+        world
+            .workload
+            .state
+            .migrations()
+            .any(|one| one.guest == guest)
+    );
+}
+
+#[test]
 fn a_drain_does_not_shut_a_guest_down_because_its_move_failed() {
     let mut drained = Drained::begin();
     for _ in 0..90 {

@@ -40,7 +40,10 @@ impl World {
             guests,
             services: 0,
         };
-        let mut workload = Workload::full(size, 1);
+        Self::of(Workload::full(size, 1))
+    }
+
+    fn of(mut workload: Workload) -> Self {
         let node = workload.state.nodes().next().unwrap().id;
         let lead = Command::Cluster(ClusterCommand::Lead { node });
         workload.apply(lead).unwrap();

@@ -4,12 +4,14 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::feature_level::{Reports, check_new_node, list, requirement};
+use godwit_control_plane::feature_level::{
+    LOCAL_VOLUMES, Reports, Requirement, check_new_node, list, requirement,
+};
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::NodeUsage;
-use godwit_proto::cluster::{Command, Entry, EntryHeader, FeatureLevel, NodeCommand};
+use godwit_proto::cluster::{Command, Entry, EntryHeader, FeatureLevel, NodeCommand, NodeState};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
@@ -20,8 +22,10 @@ use tokio::time::timeout;
 use crate::host::clock::now_millis;
 use crate::rpc::peer::{ask, peer_of};
 
-/// How often the leader asks the members that hold the level back.
+/// How often the leader asks the members while the level could rise.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Added for each member, which limits a large cluster to 100 requests per second.
+const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
 /// How long a member has to respond. A command may wait for this, within its own three seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most members that are asked concurrently.
@@ -35,7 +39,7 @@ pub(crate) struct LevelGate {
     me: NodeId,
     replica: Replica,
     peers: Peers,
-    /// `None` until this node has asked the members once.
+    /// `None` until this node has asked the members, as their leader.
     reports: Mutex<Option<Reports>>,
     /// Joins share it and a raise takes it alone, so that each is checked against the outcome of the other.
     raising: RwLock<()>,
@@ -61,9 +65,13 @@ impl LevelGate {
         command: &Command,
         proposer: FeatureLevel,
     ) -> Result<JoinGuard<'_>, CodedError> {
-        if self.check_reported(command).is_err() {
-            // The nodes in the way may have been upgraded a moment ago.
-            let _ = timeout(2 * RESPONSE_TIMEOUT, self.poll()).await;
+        if self
+            .replica
+            .with_state(|state| requirement(state, command))
+            .is_some()
+        {
+            // A node may have been upgraded or downgraded a moment ago.
+            let _ = timeout(2 * RESPONSE_TIMEOUT, self.survey()).await;
             self.check_reported(command)?;
         }
         let Command::Node(NodeCommand::Join { report, .. }) = command else {
@@ -90,10 +98,21 @@ impl LevelGate {
     /// # Errors
     /// A member could not read the command, or the members have not been asked yet.
     pub(crate) fn check_reported(&self, command: &Command) -> Result<(), CodedError> {
+        let needed = self.replica.with_state(|state| requirement(state, command));
+        needed.map_or(Ok(()), |needed| self.check_requirement(needed))
+    }
+
+    /// Why no VM with local volumes may migrate, if a member is known to be too old for that.
+    pub(crate) fn volume_blocker(&self) -> Option<CodedError> {
+        let error = self.check_requirement(LOCAL_VOLUMES).err();
+        error.filter(|error| error.code() == ErrorCode::FeatureLevel)
+    }
+
+    fn check_requirement(&self, needed: Requirement) -> Result<(), CodedError> {
         self.replica.with_state(|state| {
-            let Some(needed) = requirement(state, command) else {
+            if needed.level <= state.feature_level() {
                 return Ok(());
-            };
+            }
             let reports = self.reports();
             let reports = reports.as_ref().ok_or_else(|| {
                 let text = "the leader has not determined the feature levels of the nodes yet";
@@ -108,35 +127,48 @@ impl LevelGate {
         let mut logged = String::new();
         while self.replica.with_state(State::feature_level) < FeatureLevel::SUPPORTED {
             if self.replica.role().borrow().am_leader {
-                let reports = self.poll().await;
-                let (may_rise, waiting_for) = self.replica.with_state(|state| {
+                let reports = self.survey().await;
+                let waiting_for = self.replica.with_state(|state| {
                     let below = reports.below(state, FeatureLevel::SUPPORTED);
-                    let names: Vec<_> = below.map(|node| node.meta.name.as_str()).collect();
-                    (reports.raise(state).is_some(), list(&names))
+                    list(
+                        &below
+                            .map(|node| node.meta.name.as_str())
+                            .collect::<Vec<_>>(),
+                    )
                 });
-                if may_rise {
-                    if let Err(error) = self.raise().await {
-                        tracing::info!(%error, "cannot raise the feature level; retrying");
-                    }
-                } else if waiting_for != logged {
+                if !waiting_for.is_empty() && waiting_for != logged {
                     tracing::info!(
                         nodes = waiting_for,
                         "the feature level will rise when these nodes are upgraded and running"
                     );
                     logged = waiting_for;
                 }
+                if let Err(error) = self.raise(&reports).await {
+                    tracing::info!(%error, "cannot raise the feature level; retrying");
+                }
+            } else {
+                // They would be outdated by the time that this node leads again.
+                *self.reports() = None;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let members = self.replica.with_state(|state| state.nodes().len());
+            tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_NODE * members as u32).await;
         }
         std::future::pending().await
     }
 
-    async fn raise(&self) -> Result<(), CodedError> {
-        // Ask everyone again: a node may have been downgraded since it reported.
-        let reports = self.survey(&Reports::default()).await;
+    /// Raises the level as far as `reports` allow, which must be fresh.
+    async fn raise(&self, reports: &Reports) -> Result<(), CodedError> {
+        let possible = || {
+            let voters = self.replica.role().borrow().voters.clone();
+            self.replica
+                .with_state(|state| reports.raise(state, &voters))
+        };
+        if possible().is_none() {
+            return Ok(());
+        }
         let _alone = self.raising.write().await;
         self.settle().await?;
-        let Some(raise) = self.replica.with_state(|state| reports.raise(state)) else {
+        let Some(raise) = possible() else {
             return Ok(());
         };
         let level = raise.level;
@@ -156,18 +188,13 @@ impl LevelGate {
         Ok(())
     }
 
-    /// Asks the members that are not known to support this version's level. Returns all reports.
-    async fn poll(&self) -> Reports {
-        let known = self.reports().clone().unwrap_or_default();
-        self.survey(&known).await;
-        self.reports().clone().unwrap_or_default()
-    }
-
-    /// Asks the members that `known` does not have at this version's level. Stores the responses, and returns only them.
-    async fn survey(&self, known: &Reports) -> Reports {
+    /// Asks the members for their levels. Stores the responses, and returns only them.
+    async fn survey(&self) -> Reports {
         let members: Vec<Peer> = self.replica.with_state(|state| {
-            let below = known.below(state, FeatureLevel::SUPPORTED);
-            let others = below.filter(|node| node.id != self.me);
+            // A lost node would only delay the command that waits for this.
+            let others = state
+                .nodes()
+                .filter(|node| node.id != self.me && node.state != NodeState::Lost);
             others.flat_map(|node| peer_of(state, node.id)).collect()
         });
         let mut fresh = Reports::default();

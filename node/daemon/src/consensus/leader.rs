@@ -1,6 +1,6 @@
 //! The tasks of the leader: it renews leases, and proposes what the controller decides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -192,7 +192,7 @@ impl Leadership {
             // Without members, nothing holds the level back.
             if let Some(raise) = self
                 .replica
-                .with_state(|state| Reports::default().raise(state))
+                .with_state(|state| Reports::default().raise(state, &BTreeSet::new()))
             {
                 self.commit(Command::RaiseLevel(raise)).await?;
             }
@@ -243,6 +243,9 @@ impl Leadership {
             return (Vec::new(), RETRY);
         };
         self.confirm(reign);
+        reign
+            .controller
+            .set_volume_blocker(self.levels.volume_blocker());
         let now = boot_time();
         self.replica.with_state(|state| {
             let commands = reign.controller.tick(now, state);
