@@ -96,10 +96,10 @@ impl Door {
         match timeout(limit, self.admit(incoming, bulk_loop, admitted)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::info!(%address, %error, "rejected a connection from a source")
+                tracing::info!(%address, %error, "rejected a connection from a source");
             }
             Err(_) => {
-                tracing::info!(%address, "rejected a connection from a source: no request received")
+                tracing::info!(%address, "rejected a connection from a source: no request received");
             }
         }
     }
