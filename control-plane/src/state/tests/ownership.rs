@@ -42,7 +42,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let size = Size {
             nodes: 0,
             guests: 0,

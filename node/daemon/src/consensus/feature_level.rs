@@ -153,7 +153,7 @@ impl LevelGate {
             let members = self.replica.with_state(|state| state.nodes().len());
             tokio::time::sleep(POLL_INTERVAL + POLL_INTERVAL_PER_NODE * members as u32).await;
         }
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 
     /// Raises the level as far as `reports` allow, which must be fresh.

@@ -18,7 +18,7 @@ use crate::vms::ledger::replace;
 
 /// The membership of this machine in its cluster. The file is named `standing`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MembershipRecord {
+pub(crate) enum MembershipRecord {
     /// The machine has a certificate, and was never told that it is a member.
     #[default]
     Invited,
@@ -42,7 +42,7 @@ impl MembershipRecord {
     ///
     /// # Errors
     /// The file cannot be read, or has any other content.
-    pub fn load(path: &Path) -> Result<Self, CodedError> {
+    pub(crate) fn load(path: &Path) -> Result<Self, CodedError> {
         let refuse = |what: String| {
             let text = format!(
                 "cannot use the cluster membership file {}: {what}",
@@ -71,7 +71,7 @@ impl MembershipRecord {
     ///
     /// # Errors
     /// The file cannot be written. The old one stays in force.
-    pub fn store(self, path: &Path) -> Result<(), CodedError> {
+    pub(crate) fn store(self, path: &Path) -> Result<(), CodedError> {
         let named = Self::ALL.iter().find(|(record, _)| *record == self);
         let (_, name) = named.expect("every record has a name");
         replace(path, format!("{name}\n").as_bytes()).map_err(|error| {

@@ -168,7 +168,7 @@ impl GuestAnswers {
                 version: Some(env!("CARGO_PKG_VERSION").into()),
                 feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
                 clock: Some(now_millis().into()),
-                ..host::usage()?
+                ..resources::usage()?
             },
             guests: used
                 .map(|(guest, usage)| (guest.to_string(), usage.into()))

@@ -138,7 +138,7 @@ mod tests {
                 drop(writeln!(
                     std::io::stderr(),
                     "SKIPPED: cgroups are unavailable: {error}"
-                ))
+                ));
             })
             .ok()
     }
