@@ -80,7 +80,7 @@ pub struct Frozen {
 }
 
 impl State {
-    /// Freezes the current state. The largest tables are not copied (`docs/benchmarks.md` has the
+    /// Freezes the current state. The largest tables are not copied (`bench control --only state` measures the
     /// cost).
     #[must_use]
     pub fn freeze(&self) -> Frozen {
