@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::Read;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -113,10 +113,7 @@ fn is_root() -> bool {
 #[test]
 fn a_guest_process_that_was_broken_into_reaches_nothing_in_any_phase_of_its_life() {
     if !is_root() {
-        return drop(writeln!(
-            std::io::stderr(),
-            "SKIPPED: only root can set up every layer of the jail"
-        ));
+        return godwit_testkit::skipped!("only root can set up every layer of the jail");
     }
     // Without the jail all of it can be done, or nothing would be proven.
     for (options, came_of_it) in [(&[][..], "refused"), (&["--no-jail"], "done")] {
@@ -156,10 +153,7 @@ fn a_guest_process_that_was_broken_into_reaches_nothing_in_any_phase_of_its_life
 #[test]
 fn a_guest_process_that_starts_a_program_dies_of_it_and_the_operator_is_told() {
     if !is_root() {
-        return drop(writeln!(
-            std::io::stderr(),
-            "SKIPPED: only root can set up every layer of the jail"
-        ));
+        return godwit_testkit::skipped!("only root can set up every layer of the jail");
     }
     let cluster = Cluster::of(1, &[]);
     cluster.try_all(&[("program", "/bin/true".into())]);

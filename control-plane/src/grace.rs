@@ -46,7 +46,7 @@ pub fn of_stop(state: &State, id: GuestId) -> Duration {
     let Some(guest) = state.guest(id) else {
         return DEFAULT;
     };
-    let own = of_label(guest.meta.labels.value(LABEL));
+    let own = of_label(guest.labels().value(LABEL));
     if guest.intent != RunIntent::Stopped {
         // This replica has not applied the request yet, which may allow more time.
         return own.max(DEFAULT);

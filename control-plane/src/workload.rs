@@ -184,6 +184,7 @@ impl Workload {
                 pool: PoolId::from_bytes([new.name.len() as u8 % POOLS; 16]),
                 node: None,
                 size_bytes: 1 << 30,
+                content: None,
             }));
         }
         self.done(Command::Guest(GuestCommand::Create(Box::new(new))));
@@ -200,6 +201,7 @@ impl Workload {
             guest: id,
             node,
             expected: None,
+            use_reserve: false,
         }));
         self.report(id, ObservedState::Running).ok()?;
         Some(node)
@@ -220,6 +222,7 @@ impl Workload {
             epoch,
             state,
             generation,
+            note: None,
         })))
     }
 
@@ -356,8 +359,11 @@ impl Workload {
                 }],
                 rng: true,
                 node_selector: selector,
+                firmware: None,
+                slots: Default::default(),
             },
             failover: FailoverPolicy::Restart { priority },
+            options: Default::default(),
         }
     }
 

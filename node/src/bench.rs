@@ -82,6 +82,7 @@ impl Workload {
             nets: Vec::new(),
             rng: true,
             console: None,
+            slots: Default::default(),
         }
     }
 }

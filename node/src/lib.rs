@@ -3,6 +3,7 @@
 //! | crate or module | holds |
 //! |---|---|
 //! | `godwit-system` | ids, text, addresses, sockets, signals, logs |
+//! | `godwit-storage` | the files of pools, volumes and disk images |
 //! | `godwit-peers` | identity of nodes and clients, connections between nodes |
 //! | `godwit-guest` | the process of a guest, moving a guest |
 //! | `godwit-api` | the HTTP API of a node, over a trait that the daemon implements |

@@ -5,7 +5,8 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::api;
+use crate::device::Slots;
+use crate::field::{self, Required};
 use crate::record::{Kind, Record, RecordError, support};
 
 /// The specification of a guest, unvalidated. Saved with a snapshot, so that a restore builds the
@@ -24,14 +25,17 @@ pub struct GuestSpec {
     pub boot: BootSpec,
     /// The backend of the 16550 serial port.
     pub serial: SerialSpec,
-    /// Block devices, in the order of their PCI slots.
+    /// Block devices.
     pub disks: Vec<DiskSpec>,
-    /// Network devices, in the order of their PCI slots.
+    /// Network devices.
     pub nets: Vec<NetSpec>,
     /// Whether the guest has a virtio entropy device.
     pub rng: bool,
     /// The backend of the virtio console; `None`: the guest has no console.
     pub console: Option<SerialSpec>,
+    /// The PCI slots of the devices. Read them with [`GuestSpec::devices`].
+    #[rkyv(with = Required<{ field::name("spec.devices") }, 3>)]
+    pub slots: Slots,
 }
 /// All versions have the same bytes. They differ in the kernels that a build of that version knows, so a value is written in
 /// the oldest version that has its kernel.
@@ -45,7 +49,7 @@ impl Record for GuestSpec {
             Kernel::Firmware(_) => 2,
             Kernel::CloudHv(_) => 3,
         };
-        Ok((version, support::to_payload(Self::KIND, self)?))
+        support::to_payload(Self::KIND, version, self)
     }
 
     fn from_payload(version: u16, payload: &[u8]) -> Result<Self, RecordError> {
@@ -57,24 +61,12 @@ impl Record for GuestSpec {
 }
 
 impl GuestSpec {
-    /// The disks that the guest sees, in the order of their slots.
-    pub fn visible_disks(&self) -> impl Iterator<Item = &DiskSpec> {
-        let kept = self.variables().map(|disk| &disk.id);
-        self.disks.iter().filter(move |disk| Some(&disk.id) != kept)
-    }
-
     /// The disk that keeps the guest's UEFI variables.
     #[must_use]
     pub fn variables(&self) -> Option<&DiskSpec> {
         self.boot.kernel.firmware()?;
         let mut disks = self.disks.iter();
         disks.find(|disk| disk.id == DiskSpec::UEFI_VARIABLES)
-    }
-
-    /// Whether the guest sees this one of its disks as a CD in a drive. Without firmware it sees a disk that it cannot write.
-    #[must_use]
-    pub fn is_cdrom(&self, disk: &DiskSpec) -> bool {
-        self.boot.kernel.firmware().is_some() && disk.read_only && api::Disk::is_cdrom(&disk.id)
     }
 
     /// Names another file for the disk `id`, and for the kernel if that is installed on this disk. Returns whether the

@@ -10,7 +10,9 @@
 //! | [`version`] | ranges of protocol versions and the highest common one |
 //! | [`frame`] | the fixed header before each message on a stream, and its incremental decoder |
 //! | [`mod@record`] | versioned, checksummed records and sequences of them |
+//! | [`field`] | fields that were added to a released record or message |
 //! | [`guest`] | the specification of a guest: [`guest::GuestSpec`] |
+//! | [`device`] | a VM's PCI devices and their slots |
 //! | [`firmware`] | the choice of UEFI firmware for a guest |
 //! | [`state`] | the saved state of a guest, one record per part |
 //! | [`process`] | the messages between a guest process and its client |
@@ -28,6 +30,8 @@ mod payload;
 pub mod api;
 pub mod cluster;
 pub mod codes;
+pub mod device;
+pub mod field;
 pub mod firmware;
 pub mod frame;
 pub mod guest;
@@ -41,3 +45,4 @@ pub mod state;
 pub mod version;
 
 pub use page_set::PageSet;
+pub use payload::PayloadError;

@@ -1,7 +1,6 @@
 //! Messages of all protocols. Each message is the whole payload of one frame.
 
-use rkyv::rancor;
-
+use crate::PayloadError;
 use crate::frame::{FrameError, FrameKind};
 use crate::version::VersionRange;
 
@@ -34,7 +33,7 @@ pub enum MessageError {
         kind: FrameKind,
         /// The reason.
         #[source]
-        source: rancor::Error,
+        source: PayloadError,
     },
 }
 
@@ -66,11 +65,10 @@ macro_rules! message {
                 version: u16,
             ) -> Result<Vec<u8>, $crate::message::MessageError> {
                 $crate::message::check_version(version, $limits.versions)?;
-                $crate::payload::to_bytes(self).map_err(|source| {
-                    $crate::message::MessageError::Payload {
-                        kind: $kind,
-                        source,
-                    }
+                let encoded = $crate::payload::encode(self).map(|(bytes, _)| bytes);
+                encoded.map_err(|source| $crate::message::MessageError::Payload {
+                    kind: $kind,
+                    source,
                 })
             }
 
@@ -92,7 +90,7 @@ macro_rules! message {
                     });
                 }
                 $crate::message::check_version(frame.version, $limits.versions)?;
-                $crate::payload::from_bytes(&frame.payload).map_err(|source| {
+                $crate::payload::decode(&frame.payload).map_err(|source| {
                     $crate::message::MessageError::Payload {
                         kind: $kind,
                         source,

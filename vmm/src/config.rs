@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 use std::path::PathBuf;
 
+use godwit_proto::device::{DeviceError, DeviceKind, DeviceList};
 use godwit_proto::guest::{self as spec, GuestSpec, Kernel};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -19,10 +20,6 @@ use crate::memory::{HugePages, MemoryError};
 pub(crate) const MAX_VCPUS: u32 = 64;
 /// Longest name of a guest, bytes.
 pub(crate) const MAX_NAME_BYTES: usize = 63;
-/// PCI slots for devices; slot 0 is the host bridge.
-pub(crate) const MAX_DEVICES: usize = 31;
-/// The same for a Q35, which has a bridge and a pointer in two of them.
-const Q35_MAX_DEVICES: usize = MAX_DEVICES - 2;
 /// The least memory of a guest with firmware, bytes.
 const FIRMWARE_LEAST_BYTES: u64 = 128 << 20;
 /// The command line of a kernel from a file unless the user gives another: console on the serial
@@ -69,15 +66,6 @@ pub enum ConfigError {
         /// The requested value.
         bytes: u64,
     },
-    /// More devices than free PCI slots beside firmware.
-    #[error(
-        "{count} devices do not fit in the {} PCI slots available with firmware boot",
-        Q35_MAX_DEVICES
-    )]
-    TooManyDevicesForFirmware {
-        /// The requested value.
-        count: usize,
-    },
     /// Two devices have the same id.
     #[error("duplicate device ID {id:?}; device IDs must be unique")]
     DuplicateId {
@@ -96,12 +84,9 @@ pub enum ConfigError {
         /// The requested value.
         id: String,
     },
-    /// More devices than PCI slots.
-    #[error("{count} devices do not fit in the {MAX_DEVICES} PCI slots")]
-    TooManyDevices {
-        /// The requested value.
-        count: usize,
-    },
+    /// The devices do not fit their PCI slots.
+    #[error(transparent)]
+    Devices(#[from] DeviceError),
     /// No queue pair or too many.
     #[error("invalid queue pair count {pairs} for {id:?}; use 1 to {MAX_QUEUE_PAIRS}")]
     QueuePairs {
@@ -153,14 +138,14 @@ pub(crate) struct GuestConfig {
     pub platform: Platform,
     /// The kernel command line; what is added to the disk's own if the kernel is on a disk.
     pub cmdline: Cmdline,
-    /// Disks, by slot.
+    /// The PCI devices. Each disk and NIC has a backend with its ID in `disks` or `nets`.
+    pub devices: DeviceList,
+    /// The disks that the guest sees.
     pub disks: Vec<BlockConfig>,
     /// The disk that keeps the variables of UEFI firmware; the guest does not see it.
     pub variables: Option<BlockConfig>,
-    /// Network cards, by slot after the disks.
+    /// The NICs.
     pub nets: Vec<NetConfig>,
-    /// Whether there is an entropy device.
-    pub rng: bool,
 }
 
 impl TryFrom<&GuestSpec> for GuestConfig {
@@ -199,7 +184,15 @@ impl TryFrom<&GuestSpec> for GuestConfig {
         };
         let cmdline = Cmdline::new(spec.boot.cmdline.as_deref().unwrap_or(default_cmdline))
             .map_err(ConfigError::Cmdline)?;
-        check_devices(spec)?;
+        let devices = spec.devices()?;
+        check_backends(spec)?;
+        let disks = spec.disks.iter().filter_map(|visible| {
+            Some(BlockConfig {
+                is_cdrom: devices.disk_or_nic(&visible.id)?.kind == DeviceKind::Cdrom,
+                ..disk(visible)
+            })
+        });
+        let disks = disks.collect();
         Ok(Self {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory.size_bytes,
@@ -208,16 +201,10 @@ impl TryFrom<&GuestSpec> for GuestConfig {
             kernel,
             platform: Platform::of(&spec.boot.kernel),
             cmdline,
-            disks: spec
-                .visible_disks()
-                .map(|visible| BlockConfig {
-                    is_cdrom: spec.is_cdrom(visible),
-                    ..disk(visible)
-                })
-                .collect(),
+            devices,
+            disks,
             variables: spec.variables().map(disk),
             nets: spec.nets.iter().map(|n| net(&spec.name, n)).collect(),
-            rng: spec.rng,
         })
     }
 }
@@ -240,33 +227,16 @@ fn check_memory(bytes: u64, huge_pages: HugePages) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Firmware needs room for itself, and on a Q35 a PCI function of its own.
+/// Firmware needs memory for itself.
 fn check_firmware(spec: &GuestSpec) -> Result<(), ConfigError> {
     let bytes = spec.memory.size_bytes;
     if bytes < FIRMWARE_LEAST_BYTES || !bytes.is_multiple_of(1 << 20) {
         return Err(ConfigError::FirmwareMemory { bytes });
     }
-    let count = device_count(spec);
-    match Platform::of(&spec.boot.kernel) {
-        Platform::Q35 if count > Q35_MAX_DEVICES => {
-            Err(ConfigError::TooManyDevicesForFirmware { count })
-        }
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
-fn device_count(spec: &GuestSpec) -> usize {
-    spec.visible_disks().count()
-        + spec.nets.len()
-        + usize::from(spec.rng)
-        + usize::from(spec.console.is_some())
-}
-
-fn check_devices(spec: &GuestSpec) -> Result<(), ConfigError> {
-    let count = device_count(spec);
-    if count > MAX_DEVICES {
-        return Err(ConfigError::TooManyDevices { count });
-    }
+fn check_backends(spec: &GuestSpec) -> Result<(), ConfigError> {
     let mut ids = HashSet::new();
     let mut resources = HashSet::new();
     let devices = spec
@@ -378,6 +348,7 @@ mod tests {
             }],
             rng: true,
             console: None,
+            slots: Default::default(),
         }
     }
 

@@ -22,7 +22,5 @@ pub mod memory;
 pub mod opened;
 pub mod payload;
 pub mod processor;
-#[cfg(test)]
-mod skip;
 pub mod software;
 pub mod vcpu;

@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use godwit_proto::PageSet;
 use godwit_proto::guest::{DiskSpec, GuestSpec, HugePages};
+use godwit_testkit::skipped;
 use godwit_vmm::guest::DirtyTracking;
 use godwit_vmm::kvm::Hypervisor;
 use godwit_vmm::memory::GuestRam;
-use support::{Running, skipped, spec};
+use support::{Running, spec};
 
 const PAGE: u64 = 4096;
 

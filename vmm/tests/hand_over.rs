@@ -86,7 +86,7 @@ fn a_guest_runs_while_its_memory_follows_and_is_not_reset_before_it_is_there() {
     target.guest.give_up_memory([(0, pages)]).unwrap();
     let memory = match target.guest.await_memory([(0, pages)], tell) {
         Ok(memory) => memory,
-        Err(error) => return support::skipped!("{error}"),
+        Err(error) => return godwit_testkit::skipped!("{error}"),
     };
     let server = std::thread::spawn({
         let memory = memory.clone();

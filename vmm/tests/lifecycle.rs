@@ -4,6 +4,7 @@ mod support;
 
 use std::time::{Duration, Instant};
 
+use godwit_testkit::{Load, claim};
 use godwit_vmm::guest::GuestEvent;
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 use support::{Running, field, spec};
@@ -33,6 +34,7 @@ fn a_paused_guest_is_silent_and_goes_on_where_it_was() {
 
 #[test]
 fn a_guest_behind_its_fence_does_nothing_until_it_is_set_anew() {
+    claim(Load::VM);
     let mut guest = Running::start(&spec("heartbeat=20"));
     let before = guest.line("heartbeat ");
     guest.guest.fence().set(Some(Duration::ZERO));
@@ -84,6 +86,7 @@ fn a_guest_that_resets_starts_over() {
 
 #[test]
 fn the_largest_guest_has_all_its_vcpus() {
+    claim(Load::TWO_CORES);
     let mut config = spec("");
     config.vcpus = Hypervisor::open(ProcessorChoice::Auto).unwrap().max_vcpus();
     let mut guest = Running::start(&config);

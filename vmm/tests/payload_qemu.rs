@@ -23,10 +23,7 @@ fn qemu_is_there() -> bool {
         .status()
         .is_ok();
     if !found {
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: {QEMU} is not installed, the payload was not tried under it"
-        );
+        godwit_testkit::skipped!("{QEMU} is not installed, the payload was not tried under it");
     }
     found
 }

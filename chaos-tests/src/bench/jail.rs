@@ -135,6 +135,7 @@ fn spec(dir: &Path) -> GuestSpec {
         nets: Vec::new(),
         rng: true,
         console: None,
+        slots: Default::default(),
     }
 }
 

@@ -76,6 +76,9 @@ pub enum BenchError {
     /// A throwaway cluster could not be set up.
     #[error(transparent)]
     Lab(#[from] godwit_proto::codes::CodedError),
+    /// An API request failed.
+    #[error(transparent)]
+    Api(#[from] godwit_client::Error),
     /// A helper program failed.
     #[error(transparent)]
     External(#[from] ExternalError),

@@ -11,12 +11,18 @@ use crate::{Violations, assert_none, tree};
 /// Each crate by its folder, and the crates that it may use; without a list, all crates above it here.
 const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("proto", Some(&[])),
+    ("chaos-tests/testkit", Some(&[])),
     ("vmm/boot-files", Some(&[])),
     ("vmm", Some(&["proto", "boot-files"])),
     ("migration", Some(&["proto"])),
     ("control-plane", Some(&["proto"])),
     ("node/system", Some(&["proto"])),
-    ("node/image", Some(&["proto", "system"])),
+    ("node/client", Some(&["proto", "system"])),
+    ("node/image", Some(&["proto", "boot-files", "system"])),
+    (
+        "node/storage",
+        Some(&["proto", "control-plane", "system", "image"]),
+    ),
     ("node/network", Some(&["proto", "system"])),
     ("node/peers", Some(&["proto", "migration", "system"])),
     (
@@ -35,11 +41,14 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
         ]),
     ),
     ("node/daemon", None),
-    ("node/dashboard", Some(&["proto", "system", "api"])),
-    ("node/lab", Some(&["proto", "system"])),
+    (
+        "node/dashboard",
+        Some(&["proto", "system", "client", "api"]),
+    ),
+    ("node/lab", Some(&["proto", "system", "client"])),
     (
         "node/chaos",
-        Some(&["proto", "control-plane", "system", "guest", "lab"]),
+        Some(&["proto", "control-plane", "system", "client", "guest", "lab"]),
     ),
     ("node", None),
     ("chaos-tests", None),
@@ -68,7 +77,7 @@ fn name_in(folder: &'static str) -> &'static str {
 /// Whether the crate at `index` of [`ARROWS`] may use the crate `name`.
 fn may_use(index: usize, name: &str) -> bool {
     match ARROWS[index].1 {
-        Some(allowed) => allowed.contains(&name),
+        Some(allowed) => name == "testkit" || allowed.contains(&name),
         None => ARROWS[..index]
             .iter()
             .any(|(folder, _)| name_in(folder) == name),

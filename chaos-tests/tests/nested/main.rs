@@ -522,9 +522,7 @@ fn say(text: &str) {
 fn skipped(reason: &str) {
     let required = std::env::var("GODWIT_NESTED").is_ok_and(|value| value == "required");
     assert!(!required, "nested tests are required here: {reason}");
-    let thread = std::thread::current();
-    let test = thread.name().unwrap_or_default();
-    say(&format!("SKIPPED nested {test}: {reason}"));
+    godwit_testkit::say_skipped(reason);
 }
 
 /// The number in the environment variable `name`; 1 unless it is set.

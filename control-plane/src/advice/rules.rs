@@ -17,10 +17,10 @@ const MAX_COMPARED: usize = 64;
 /// Warnings about a rule.
 #[must_use]
 pub fn of_rule(state: &State, rule: &PlacementRule) -> Vec<String> {
-    let is_under = |guest: &&Guest| guest.meta.labels.matches(&rule.guests);
+    let is_under = |guest: &&Guest| guest.labels().matches(&rule.guests);
     let guests: Vec<&Guest> = state.guests().filter(is_under).collect();
     let others = state.rules().filter(|other| {
-        let is_under_both = |guest: &&Guest| guest.meta.labels.matches(&other.guests);
+        let is_under_both = |guest: &&Guest| guest.labels().matches(&other.guests);
         other.id != rule.id
             && contradict(&rule.kind, &other.kind)
             && (rule.guests.matches(&other.guests)
@@ -39,7 +39,7 @@ pub fn of_rule(state: &State, rule: &PlacementRule) -> Vec<String> {
 
 /// A sentence for each two rules over `guest` that contradict each other.
 pub(super) fn contradictions_over(state: &State, guest: &Guest) -> Vec<String> {
-    let is_over = |rule: &&PlacementRule| guest.meta.labels.matches(&rule.guests);
+    let is_over = |rule: &&PlacementRule| guest.labels().matches(&rule.guests);
     let rules: Vec<&PlacementRule> = state.rules().filter(is_over).take(MAX_COMPARED).collect();
     let pairs = rules.iter().enumerate().flat_map(|(index, rule)| {
         let later = rules[index + 1..].iter();
@@ -223,7 +223,7 @@ mod tests {
             };
             self.workload.apply(Command::Resource(create)).unwrap();
             let state = &self.workload.state;
-            of_rule(state, state.rule(id).unwrap()).join("\n")
+            of_rule(state, state.object(id).unwrap()).join("\n")
         }
 
         /// Makes a guest, and starts it on a node; answers the warnings about its rules.
@@ -243,6 +243,7 @@ mod tests {
                     guest,
                     node,
                     expected: None,
+                    use_reserve: false,
                 };
                 self.workload.apply(Command::Guest(start)).unwrap();
             }

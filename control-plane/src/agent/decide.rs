@@ -323,6 +323,7 @@ impl Look<'_> {
             epoch: desired.epoch,
             state,
             generation: real(desired, process),
+            note: None,
         };
         self.propose(Command::Guest(GuestCommand::Report(report)));
     }

@@ -185,6 +185,7 @@ impl World {
             guest,
             node: nodes[0],
             expected: None,
+            use_reserve: false,
         };
         cluster.apply(Command::Guest(start)).unwrap();
         cluster.report(guest, ObservedState::Running).unwrap();

@@ -54,6 +54,8 @@ fn guest(epoch: u64, role: Role) -> DesiredGuest {
             disks: Vec::new(),
             nets: Vec::new(),
             rng: false,
+            firmware: None,
+            slots: Default::default(),
         },
     }
 }

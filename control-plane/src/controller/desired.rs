@@ -121,8 +121,10 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
             (None, CpuChoice::Cluster | CpuChoice::Host) => MachineCpu::Host,
         },
         boot: template.boot.clone(),
+        firmware: template.firmware.clone(),
         disks: disks.collect(),
         nets: nets.collect(),
         rng: template.rng,
+        slots: template.slots.clone(),
     }
 }

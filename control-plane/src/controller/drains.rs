@@ -163,11 +163,9 @@ impl Controller {
             let report = ClusterCommand::ReportBlockers {
                 operation: drain.id,
                 blockers,
+                plan: Some(Box::new(plan)),
             };
-            let change = Command::Planned {
-                command: Box::new(Command::Cluster(report)),
-                plan: Box::new(plan),
-            };
+            let change = Command::Cluster(report);
             let subject = Subject::Operation(drain.id);
             self.propose(subject, change, now, state, commands);
             return;
@@ -186,7 +184,7 @@ impl Controller {
         let unmeasured = Space::default();
         let space = self.space.as_ref().unwrap_or(&unmeasured);
         let round = plan::return_home(state, space, plan, |guest| {
-            if self.space.is_none()
+            if (self.space.is_none() || self.volume_blocker.is_some())
                 && state
                     .guest(guest)
                     .is_some_and(|guest| has_local_volumes(state, guest))
@@ -243,6 +241,7 @@ impl Controller {
         let report = Command::Cluster(ClusterCommand::ReportBlockers {
             operation: drain.id,
             blockers,
+            plan: None,
         });
         let subject = Subject::Operation(drain.id);
         self.propose(subject, report, now, state, commands);

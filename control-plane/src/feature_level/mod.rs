@@ -6,11 +6,12 @@
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, FeatureLevel, MigrationCommand, Node, NodeCommand, NodeProcessor,
-    RaiseLevel,
+    ClusterCommand, Command, FeatureLevel, Image, MigrationCommand, Node, NodeCommand,
+    NodeProcessor, Object, RaiseLevel,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -19,30 +20,34 @@ use crate::state::State;
 
 /// The most nodes that an error names.
 const MAX_NAMED: usize = 8;
+const MIGRATING_VOLUMES: &str = "migrating a VM with local volumes";
 
 /// What a command needs that not every version has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement {
     /// The lowest level that has it.
     pub level: FeatureLevel,
     /// Its name in messages.
-    pub feature: &'static str,
+    pub feature: Cow<'static, str>,
 }
 
 /// What the migration of a VM with local volumes needs.
 pub const LOCAL_VOLUMES: Requirement = Requirement {
     level: FeatureLevel::IMAGES,
-    feature: "migrating a VM with local volumes",
+    feature: Cow::Borrowed(MIGRATING_VOLUMES),
 };
 
-/// The requirement of a command, if it is above the committed level. A new kind of command or field gets an arm here.
+/// The requirement of a command, if it is above the committed level. A new command gets an arm here. A new field declares
+/// its own level, and a new kind of resource sets [`Object::REQUIRES`].
 #[must_use]
 pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
+    const NOTHING: (FeatureLevel, &str) = (FeatureLevel::INITIAL, "");
     let is_emulated = |node: &Node| node.cpu.processor != NodeProcessor::Kvm;
     let (level, feature) = match command {
-        Command::Image(_) => (FeatureLevel::IMAGES, "managing disk images"),
+        Command::Resource(command) => command.requires().unwrap_or(NOTHING),
+        Command::Image(_) => Image::REQUIRES.unwrap_or(NOTHING),
         Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
-            (LOCAL_VOLUMES.level, LOCAL_VOLUMES.feature)
+            (LOCAL_VOLUMES.level, MIGRATING_VOLUMES)
         }
         Command::Node(NodeCommand::Join { report, .. })
             if report.cpu.processor != NodeProcessor::Kvm
@@ -50,21 +55,28 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         {
             (FeatureLevel::IMAGES, "a node without KVM")
         }
-        Command::WithRoom { command, room }
-            if matches!(
-                **command,
-                Command::Cluster(ClusterCommand::Configure { .. })
-            ) && room.kept
+        Command::Cluster(ClusterCommand::Configure { settings, .. })
+            if settings.reserve_failover_capacity == Some(true)
                 && !state.keeps_room_for_node_loss() =>
         {
             (FeatureLevel::IMAGES, "reserving failover capacity (N+1)")
         }
-        Command::Planned { command, .. }
-        | Command::WithRoom { command, .. }
-        | Command::WithContent { command, .. } => return requirement(state, command),
-        _ => return None,
+        Command::Cluster(ClusterCommand::Revoke { .. }) => {
+            (FeatureLevel::COMMITTED, "revoking an admission")
+        }
+        _ => NOTHING,
     };
-    (level > state.feature_level()).then_some(Requirement { level, feature })
+    let needed = match command.newest_field() {
+        Some(field) if field.level > level => Requirement {
+            level: field.level,
+            feature: format!("setting the field `{}`", field.name).into(),
+        },
+        _ => Requirement {
+            level,
+            feature: feature.into(),
+        },
+    };
+    (needed.level > state.feature_level()).then_some(needed)
 }
 
 /// Checks that a host that supports up to `supported` may become a member.

@@ -1,8 +1,8 @@
 //! Tests how the level rises, and what it keeps out.
 
-use godwit_proto::cluster::{CommittedLevel, ImageCommand};
+use godwit_proto::cluster::{CommittedLevel, GuestCommand, GuestOptions, ImageCommand};
 use godwit_proto::id::ImageId;
-use godwit_proto::record::{Kind, RecordReader, RecordWriter};
+use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, RecordReader, RecordWriter};
 
 use super::*;
 use crate::state::tests::ownership::World;
@@ -75,7 +75,7 @@ fn a_command_that_a_member_cannot_read_is_rejected_with_that_members_name() {
     let world = World::new();
     let state = &world.workload.state;
     let needed = requirement(state, &image_command()).unwrap();
-    let check = |levels| reports(&world, levels).check(state, needed);
+    let check = |levels| reports(&world, levels).check(state, needed.clone());
     let error = check(&[3, 1, 2]).unwrap_err();
     assert_eq!(error.code(), ErrorCode::FeatureLevel);
     let fix = error.fix.unwrap();
@@ -91,10 +91,10 @@ fn a_feature_of_a_level_that_can_be_committed_waits_for_the_commit() {
     let world = World::new();
     let needed = Requirement {
         level: FeatureLevel::COMMITTED,
-        feature: "it",
+        feature: "it".into(),
     };
     let fix = |levels| {
-        let checked = reports(&world, levels).check(&world.workload.state, needed);
+        let checked = reports(&world, levels).check(&world.workload.state, needed.clone());
         checked.unwrap_err().fix.unwrap()
     };
     assert!(fix(&[3, 3]).ends_with(name(&world, 2)), "one node is down");
@@ -146,4 +146,67 @@ fn the_level_does_not_rise_while_a_removed_node_still_votes() {
     };
     assert_eq!(raise(NodeId::from_bytes([0xee; 16])), None);
     assert!(raise(world.nodes[1]).is_some());
+}
+
+#[test]
+fn a_command_that_sets_a_required_field_needs_that_fields_level() {
+    let mut world = World::new();
+    let mut new = world.workload.guest();
+    new.options.image = Some("debian-13".into());
+    let create = |new| Command::Guest(GuestCommand::Create(Box::new(new)));
+    // Released versions have a spelling for this one.
+    assert_eq!(
+        requirement(&world.workload.state, &create(new.clone())),
+        None
+    );
+    new.template.slots = new.template.device_set().request(&[("lan", 9)]).unwrap();
+    let needed = requirement(&world.workload.state, &create(new.clone())).unwrap();
+    let error = reports(&world, &[3, 2, 3])
+        .check(&world.workload.state, needed)
+        .unwrap_err();
+    assert!(
+        error
+            .message
+            .contains("`vm.devices` requires feature level 3"),
+        "{error}"
+    );
+    assert!(error.fix.unwrap().ends_with(name(&world, 1)));
+    assert_eq!(
+        requirement(&raised(world).workload.state, &create(new)),
+        None
+    );
+}
+
+#[test]
+fn a_snapshot_has_added_fields_only_from_level_3_and_loses_nothing_below_it() {
+    let mut world = World::new();
+    let mut new = world.workload.guest();
+    let labels = [
+        ("image", "debian-13"),
+        ("publish-tcp-8080", "80"),
+        ("tier", "web"),
+    ];
+    (new.labels, new.options) = GuestOptions::split(labels.into_iter().collect());
+    new.template.firmware = Some("auto".into());
+    let guest = new.id;
+    world.workload.make(new);
+    let mut settings = world.workload.state.settings().unchanged();
+    settings.reserve_failover_capacity = Some(true);
+    let configure = ClusterCommand::Configure {
+        settings,
+        expected: None,
+    };
+    world.workload.apply(Command::Cluster(configure)).unwrap();
+    let has_fields = |state: &State| {
+        let copy = restored(state);
+        assert_eq!(copy.guest(guest), state.guest(guest));
+        assert_eq!(copy.settings(), state.settings());
+        state.snapshot().unwrap().iter().any(|chunk| {
+            let reader = RecordReader::new(chunk).unwrap();
+            let mut records = reader.remaining().iter();
+            records.any(|record| record.version & HAS_REQUIRED_FIELDS != 0)
+        })
+    };
+    assert!(!has_fields(&world.workload.state));
+    assert!(has_fields(&raised(world).workload.state));
 }

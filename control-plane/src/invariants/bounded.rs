@@ -10,7 +10,6 @@ pub(super) fn check(state: &State) -> Vec<String> {
     let ended = |state: &OperationState| state.is_finished();
     let operations = state.operations().filter(|o| ended(&o.state)).count();
     [
-        ("nodes", state.nodes().len(), limits::MAX_NODES),
         (
             "removed nodes",
             state.former_nodes().len(),
@@ -21,12 +20,6 @@ pub(super) fn check(state: &State) -> Vec<String> {
             state.admitted().len(),
             limits::MAX_ADMITTED,
         ),
-        ("VMs", state.guests().len(), limits::MAX_GUESTS),
-        ("volumes", state.volumes().len(), limits::MAX_VOLUMES),
-        ("images", state.images().len(), limits::MAX_IMAGES),
-        ("pools", state.pools().len(), limits::MAX_POOLS),
-        ("networks", state.networks().len(), limits::MAX_NETWORKS),
-        ("rules", state.rules().len(), limits::MAX_RULES),
         ("baselines", state.baselines().len(), limits::MAX_BASELINES),
         (
             "finished migrations",
@@ -43,6 +36,7 @@ pub(super) fn check(state: &State) -> Vec<String> {
         ("requests", requests, limits::MAX_REQUESTS),
     ]
     .into_iter()
+    .chain(state.table_sizes())
     .filter(|(_, found, max)| found > max)
     .map(|(what, found, max)| format!("{found} {what} exceed the limit of {max}"))
     .collect()

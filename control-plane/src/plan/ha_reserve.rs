@@ -32,10 +32,17 @@ pub fn check_room(state: &State, command: &Command) -> Result<(), CodedError> {
         return Ok(());
     }
     match command {
-        Command::WithRoom { room, .. } if !room.kept => Ok(()),
-        Command::WithRoom { command, .. } | Command::Planned { command, .. } => {
-            check_room(state, command)
-        }
+        Command::Node(
+            NodeCommand::Cordon {
+                use_reserve: true, ..
+            }
+            | NodeCommand::Drain {
+                use_reserve: true, ..
+            },
+        )
+        | Command::Guest(GuestCommand::Start {
+            use_reserve: true, ..
+        }) => Ok(()),
         Command::Node(command) => check_node_command(state, command),
         Command::Guest(command) => check_guest_command(state, command),
         _ => Ok(()),
@@ -68,7 +75,12 @@ pub fn check_room_to_drain(state: &State, node: NodeId) -> Result<(), CodedError
     let operation = OperationId::from_bytes([0; 16]);
     check_room(
         state,
-        &Command::Node(NodeCommand::Drain { node, operation }),
+        &Command::Node(NodeCommand::Drain {
+            node,
+            operation,
+            plan: None,
+            use_reserve: false,
+        }),
     )
 }
 

@@ -31,6 +31,7 @@ impl Step {
             guest: self.guest,
             node: self.node,
             expected: Some(self.expected),
+            use_reserve: false,
         }
     }
 }

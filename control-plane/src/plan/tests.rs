@@ -84,7 +84,7 @@ proptest! {
         let mut workload = Workload::full(SMALL, seed);
         let node = busiest(&workload.state);
         let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = NodeCommand::Drain { node, operation };
+        let drain_node = NodeCommand::Drain { node, operation, plan: None, use_reserve: false };
         workload.apply(Command::Node(drain_node)).unwrap();
         let mut round = 0_u32;
         let blocked = loop {
@@ -193,7 +193,12 @@ fn a_plan_that_is_out_of_date_is_refused_step_by_step_and_does_no_harm() {
     let mut workload = Workload::full(SMALL, 5);
     let node = busiest(&workload.state);
     let operation = OperationId::from_bytes([1; 16]);
-    let drain_node = NodeCommand::Drain { node, operation };
+    let drain_node = NodeCommand::Drain {
+        node,
+        operation,
+        plan: None,
+        use_reserve: false,
+    };
     workload.apply(Command::Node(drain_node)).unwrap();
     let plan = drain(&workload.state, node);
     assert!(!plan.steps.is_empty());
@@ -216,7 +221,12 @@ fn a_drain_keeps_within_the_limits_on_migrations() {
         let mut workload = Workload::full(SMALL, 4);
         let node = busiest(&workload.state);
         let operation = OperationId::from_bytes([1; 16]);
-        let drain_node = NodeCommand::Drain { node, operation };
+        let drain_node = NodeCommand::Drain {
+            node,
+            operation,
+            plan: None,
+            use_reserve: false,
+        };
         workload.apply(Command::Node(drain_node)).unwrap();
         workload
     };

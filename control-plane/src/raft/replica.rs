@@ -239,7 +239,7 @@ impl Replica {
         entry: Entry,
         overtime: Duration,
     ) -> Result<Committed, ProposeError> {
-        let command = Command::new(entry)?;
+        let command = Command::new(&entry, self.with_state(State::feature_level))?;
         let deadline = Instant::now() + self.inner.timing.deadline;
         let mut patience = self.patience(deadline);
         loop {

@@ -119,7 +119,7 @@ impl<'a> Demand<'a> {
                 Purpose::Start | Purpose::MoveWithoutVolumes => Vec::new(),
             },
             networks,
-            rules: inventory.rules.of_guest(&guest.meta.labels),
+            rules: inventory.rules.of_guest(&guest.labels()),
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             failed: failed.iter().filter_map(slot).collect(),
         }

@@ -461,7 +461,7 @@ fn neighbour_name(
     node: &Node,
 ) -> String {
     let is_other =
-        |guest: &&Guest| guest.id != demand.guest && guest.meta.labels.matches(&rule.rule.guests);
+        |guest: &&Guest| guest.id != demand.guest && guest.labels().matches(&rule.rule.guests);
     let here = state.guests_on(node.id).find(is_other);
     let domain = &node.failure_domain;
     let found = here.or_else(|| {

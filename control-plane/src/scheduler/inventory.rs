@@ -189,7 +189,7 @@ impl Inventory {
     /// Adds a rule. `guests` must be all guests.
     pub fn add_rule<'a>(&mut self, rule: &PlacementRule, guests: impl Iterator<Item = &'a Guest>) {
         let mut indexed = IndexedRule::new(rule.clone());
-        for guest in guests.filter(|guest| guest.meta.labels.matches(&rule.guests)) {
+        for guest in guests.filter(|guest| guest.labels().matches(&rule.guests)) {
             for slot in self.slots_of(guest) {
                 let domain = self.domain_of[slot.index()];
                 indexed.add(slot, domain, &self.domains[domain.0 as usize]);
@@ -205,7 +205,7 @@ impl Inventory {
 
     /// Allocates capacity for a guest on its node, and on the target if it is migrating.
     pub fn add_guest(&mut self, guest: &Guest) {
-        let rules = self.rules.of_guest(&guest.meta.labels);
+        let rules = self.rules.of_guest(&guest.labels());
         let amount = Amount::of_guest(&guest.template);
         let slots: Vec<Slot> = self.slots_of(guest).collect();
         for slot in &slots {
@@ -228,7 +228,7 @@ impl Inventory {
 
     /// Undoes [`add_guest`](Self::add_guest) of the same guest.
     pub fn remove_guest(&mut self, guest: &Guest) {
-        let rules = self.rules.of_guest(&guest.meta.labels);
+        let rules = self.rules.of_guest(&guest.labels());
         let amount = Amount::of_guest(&guest.template);
         let slots: Vec<Slot> = self.slots_of(guest).collect();
         for slot in &slots {
@@ -525,7 +525,7 @@ impl Inventory {
         let before = self.domain_of[slot.index()];
         let mut moved = Vec::new();
         for guest in present {
-            moved.extend(self.rules.of_guest(&guest.meta.labels));
+            moved.extend(self.rules.of_guest(&guest.labels()));
         }
         if was_in_another {
             for id in &moved {

@@ -133,7 +133,7 @@ impl World {
             Message::Answer(answer) => self.answered(host, &answer),
             Message::Push(desired) => self.learn(host, &desired),
             Message::Propose(command, request) => {
-                if self.leader(host).is_some() {
+                if self.leader(host).is_some() && self.passes_level_gate(host, &command) {
                     self.propose(host, command, request);
                 }
             }
@@ -153,6 +153,7 @@ impl World {
                     daemon.ping_at = clock + PING;
                     self.ping(host);
                 }
+                self.raise_level(host);
                 self.lead(host);
             }
             Role::Follower | Role::Candidate { .. } => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, Command, Desired, FailoverPolicy, Guest, GuestCommand, Labels, MigrationCommand,
+    AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestOptions, MigrationCommand,
     MigrationReason, NodeCommand, Owner, RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -107,7 +107,7 @@ impl World {
         let nodes: Vec<NodeId> = nodes.map(|node| node.id).collect();
         let leader = (0..self.setup.voters).find(|voter| self.leader(*voter).is_some());
         for node in nodes {
-            let uncordon = Command::Node(NodeCommand::Uncordon { node });
+            let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: None });
             let leader = leader.unwrap_or(0);
             self.send(leader, leader, Message::Propose(uncordon, None));
         }
@@ -317,12 +317,14 @@ impl World {
                     0 => FailoverPolicy::Never,
                     _ => FailoverPolicy::Restart { priority: 1 },
                 };
-                let labels = Labels::none();
+                let options = [("image", "debian"), ("publish-tcp-8080", "80")];
+                let (labels, options) = GuestOptions::split(options.into_iter().collect());
                 Some(Command::Guest(GuestCommand::SetPolicy {
                     guest: id,
                     labels,
                     failover,
                     expected,
+                    options,
                 }))
             }
             2 => {
@@ -333,28 +335,37 @@ impl World {
                     .nodes()
                     .filter(|node| matches!(node.scheduling, Scheduling::Draining { .. }));
                 // Only one drain at a time, because guests need other nodes to go to.
-                (draining.count() == 0)
-                    .then_some(Command::Node(NodeCommand::Drain { node, operation }))
+                (draining.count() == 0).then_some(Command::Node(NodeCommand::Drain {
+                    node,
+                    operation,
+                    plan: None,
+                    use_reserve: false,
+                }))
             }
             3 => {
                 let busy = self
                     .truth
                     .nodes()
                     .find(|node| node.scheduling != Scheduling::Enabled);
-                busy.map(|node| Command::Node(NodeCommand::Uncordon { node: node.id }))
+                busy.map(|node| {
+                    Command::Node(NodeCommand::Uncordon {
+                        node: node.id,
+                        plan: None,
+                    })
+                })
+            }
+            // This command needs feature level 3.
+            4 if self.setup.upgrades() => {
+                let node = NodeId::from_bytes(self.id());
+                Some(Command::Cluster(
+                    godwit_proto::cluster::ClusterCommand::Revoke { node },
+                ))
             }
             4 => {
                 let settings = self.truth.settings();
                 Some(Command::Cluster(
                     godwit_proto::cluster::ClusterCommand::Configure {
-                        settings: Desired {
-                            name: settings.meta.name.clone(),
-                            overcommit: settings.overcommit,
-                            strategy: settings.strategy,
-                            migrations_per_node: settings.migrations_per_node,
-                            migrations_per_cluster: settings.migrations_per_cluster,
-                            lease: settings.lease,
-                        },
+                        settings: settings.unchanged(),
                         expected,
                     },
                 ))
@@ -377,6 +388,7 @@ impl World {
                     guest: stopped.id,
                     node,
                     expected,
+                    use_reserve: false,
                 }))
             }
             _ => {

@@ -41,6 +41,8 @@ pub(super) struct Leader {
     rounds: BTreeMap<Duration, BTreeSet<usize>>,
     /// The entry that begins the leader's reign.
     lead: u64,
+    /// When it next tries to raise the feature level.
+    pub(super) raise_at: Duration,
     pub(super) controller: Option<Controller>,
     /// The revision that was last sent to each node, and when.
     pub(super) pushed: BTreeMap<NodeId, (Revision, Duration)>,
@@ -131,6 +133,10 @@ impl World {
             .into_iter()
             .filter(|(id, _)| !self.log.positions.contains_key(id))
             .partition(|(_, open)| open.term >= term || !open.holders.is_disjoint(&votes));
+        let mut undecided = taken.values().chain(lost.values());
+        if undecided.any(|open| matches!(open.entry.command, Command::RaiseLevel(_))) {
+            self.count("leader changes while the level rises");
+        }
         if !lost.is_empty() {
             self.count("entries lost with a leader");
         }
@@ -152,6 +158,7 @@ impl World {
             pending,
             rounds: BTreeMap::new(),
             lead: 0,
+            raise_at: Duration::ZERO,
             controller: None,
             pushed: BTreeMap::new(),
         };
@@ -199,7 +206,7 @@ impl World {
             request,
         };
         let open = Open {
-            entry: Entry { header, command },
+            entry: self.through_codec(host, &Entry { header, command }),
             term,
             holders: BTreeSet::new(),
         };

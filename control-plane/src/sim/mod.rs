@@ -12,6 +12,7 @@
 //! | `process`, `handover` | guest processes: they run as long as their runner permits, and migrate |
 //! | `pool`, `volumes` | local volumes: their files, unsynced writes, full pools and power cuts |
 //! | `faults` | faults, and the requests of users in the meantime |
+//! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
 //! | `tests` | many seeds; each rule broken on purpose, and detected |
 //!
@@ -32,6 +33,7 @@ mod log;
 mod pool;
 mod process;
 mod tests;
+mod upgrade;
 mod volumes;
 mod world;
 
@@ -79,6 +81,8 @@ enum Broken {
     NoTargetSync,
     /// A restarted daemon does not wait for the processes that it adopts to respond.
     NoAdoptionWait,
+    /// The leader writes commands above the cluster's feature level.
+    NoLevelGate,
 }
 
 /// The parameters of a run.

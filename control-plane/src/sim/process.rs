@@ -208,6 +208,14 @@ impl World {
     fn make(&mut self, host: usize, launch: &Launch, receiving: Option<Receiving>) -> Key {
         let key = (launch.guest, launch.epoch);
         self.births += 1;
+        let slots = &launch.machine.slots;
+        if !slots.is_implied() {
+            self.count("launches with explicit slots");
+        }
+        let guest = self.truth.guest(launch.guest);
+        if guest.is_some_and(|guest| guest.template.slots != *slots) {
+            self.fail(format!("VM {} starts with other PCI slots", launch.name));
+        }
         let origin = match (self.setup.broken, launch.origin) {
             (Broken::NoDisk, Origin::FailedOver { .. }) => Origin::Fresh,
             (_, origin) => origin,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, GuestCommand, Labels, NodeCommand,
-    Owner, PoolKind, ResourceCommand, VolumeContent,
+    ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel, GuestCommand,
+    Labels, NodeCommand, Owner, PoolKind, RaiseLevel, ResourceCommand, VolumeContent,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
@@ -33,11 +33,8 @@ impl World {
         let configure = ClusterCommand::Configure {
             settings: Desired {
                 name: "simulated".into(),
-                overcommit: settings.overcommit,
-                strategy: settings.strategy,
-                migrations_per_node: settings.migrations_per_node,
-                migrations_per_cluster: settings.migrations_per_cluster,
                 lease: LEASE,
+                ..settings.unchanged()
             },
             expected: None,
         };
@@ -69,6 +66,13 @@ impl World {
             let grant = NodeCommand::GrantLease { node };
             workload.apply(Command::Node(grant)).unwrap();
         }
+        let raise = RaiseLevel {
+            level: FeatureLevel::COMMITTED,
+            supporters: ids.clone(),
+        };
+        if !setup.upgrades() {
+            workload.apply(Command::RaiseLevel(raise)).unwrap();
+        }
         for number in 0..setup.nodes as u8 + 3 {
             let mut new = workload.guest();
             new.id = GuestId::from_bytes([0xa0 + number; 16]);
@@ -78,6 +82,9 @@ impl World {
                 new.template.volumes.clear();
             }
             new.template.networks.clear();
+            if number % 3 == 2 && !setup.upgrades() {
+                new.template.slots = new.template.device_set().request(&[("root", 7)]).unwrap();
+            }
             new.template.node_selector = Labels::none();
             new.template.memory_bytes = 1 << 30;
             new.template.vcpus = 1;
@@ -94,12 +101,9 @@ impl World {
                     pool: POOL,
                     node: Some(ids[usize::from(number) % ids.len()]),
                     size_bytes: 1 << 30,
+                    content: Some(VolumeContent { is_blank: true }),
                 };
-                let create = Command::WithContent {
-                    command: Box::new(Command::Resource(create)),
-                    content: VolumeContent { is_blank: true },
-                };
-                workload.apply(create).unwrap();
+                workload.apply(Command::Resource(create)).unwrap();
                 let create = GuestCommand::Create(Box::new(new));
                 workload.apply(Command::Guest(create)).unwrap();
             } else {
@@ -114,6 +118,7 @@ impl World {
                 guest,
                 node,
                 expected,
+                use_reserve: false,
             };
             workload.apply(Command::Guest(start)).unwrap();
         }
@@ -195,6 +200,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
     if count >= SEEDS {
         for what in [
             "acknowledged",
+            "commands above the level",
             "daemons killed",
             "dead targets that had not received the VM",
             "dead targets that had received the VM",
@@ -208,6 +214,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "writes postponed for lack of space",
             "guests that lost pages",
             "handovers",
+            "launches with explicit slots",
             "handovers of unknown fate",
             "moves that failed before the handover",
             "older desired states",
@@ -220,6 +227,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             let times = seen.get(what).copied().unwrap_or(0);
             assert!(times >= 5, "{what}: {times} times");
         }
+        assert!(seen.contains_key("leader changes while the level rises"));
     }
 }
 
@@ -262,11 +270,13 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::NoHandoverMark,
         Broken::NoTargetSync,
         Broken::NoAdoptionWait,
+        Broken::NoLevelGate,
     ] {
         let what = found(broken);
         let expected: &[&str] = match broken {
             Broken::NoLedger => &["begun once"],
             Broken::NoAdoptionWait => &["pages kept"],
+            Broken::NoLevelGate => &["readable log"],
             // A stale copy may also continue while the current one still runs.
             Broken::StaleCopy => &["memory fits the disks", "one runner"],
             Broken::NoHandoverMark | Broken::NoTargetSync => &["no lost write"],

@@ -263,6 +263,7 @@ impl World {
         if self.wrong.is_none() && self.setup.broken == Broken::Nothing {
             self.check_acknowledged();
             self.check_healed();
+            self.check_upgraded();
         }
         match self.wrong.take() {
             None => Ok(self.seen),

@@ -4,18 +4,17 @@
 //! admission is revoked like a membership, by removing the node: on request, or by the leader when
 //! the machine does not join in time.
 //!
-//! Members that run an older version do not keep these records. Nothing else in the state may
-//! therefore depend on them: every command must have the same result on all members. This also
-//! applies to a revocation: the machine briefly becomes a member, as a [stand-in](State::stand_in),
+//! A member that ran release `0126b1b` may lack these records, so the result of no command may depend on them. Below feature
+//! level 3, there is no command for a revocation: the machine briefly becomes a member, as a [stand-in](State::stand_in),
 //! and is then removed like any other.
 
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Capacity, Command, Labels, Node, NodeCommand, NodeCpu, NodeProcessor,
-    NodeReport, ObjectRef, limits,
+    AdmittedMachine, Capacity, ClusterCommand, Command, EventKind, FeatureLevel, Labels, Node,
+    NodeCommand, NodeCpu, NodeProcessor, NodeReport, ObjectRef, limits,
 };
-use godwit_proto::id::{NodeId, Timestamp};
+use godwit_proto::id::{NodeId, Revision, Timestamp};
 
 use super::{Context, Refusal, State, check};
 
@@ -40,7 +39,16 @@ impl State {
     #[must_use]
     pub fn admission(&self, by: NodeId, machine: AdmittedMachine) -> Option<Command> {
         let by = Box::new(report(self.node(by)?.clone()));
-        Some(Command::Admit { by, machine })
+        Some(Command::Cluster(ClusterCommand::Admit { by, machine }))
+    }
+
+    /// The command that removes a member, or revokes the admission of a machine.
+    #[must_use]
+    pub fn removal(&self, node: NodeId, force: bool) -> Command {
+        match self.admitted.contains_key(&node) && self.feature_level >= FeatureLevel::COMMITTED {
+            true => Command::Cluster(ClusterCommand::Revoke { node }),
+            false => Command::Node(NodeCommand::Remove { node, force }),
+        }
     }
 
     /// The command that turns an admitted machine into a member, so that it can be removed. This
@@ -114,6 +122,31 @@ impl State {
             };
             self.admitted.insert(machine.id, machine);
         }
+        Ok(object)
+    }
+
+    pub(super) fn revoke(
+        &mut self,
+        context: &Context<'_>,
+        id: NodeId,
+    ) -> Result<ObjectRef, Refusal> {
+        let object = ObjectRef::Node(id);
+        if let Some(node) = self.node(id) {
+            // It has joined since the command was decided, and must be removed as a member.
+            return Err(Refusal::Conflict {
+                object,
+                expected: Revision::new(0),
+                found: node.meta.revision,
+            });
+        }
+        if self.former_node(id).is_some() {
+            return Err(Refusal::NotFound { object });
+        }
+        self.admitted.remove(&id);
+        self.remember_removed(context, id, stand_in_name(id));
+        self.deleted(context, object);
+        let message = format!("revoked the admission of host {id}");
+        self.happened(context, object, EventKind::Deleted, message);
         Ok(object)
     }
 }

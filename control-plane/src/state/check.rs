@@ -1,6 +1,8 @@
 //! Checks of the values in commands.
 
-use godwit_proto::cluster::{Capacity, CpuFeatures, GuestTemplate, Labels, Settings, limits};
+use godwit_proto::cluster::{
+    Capacity, CpuFeatures, FeatureLevel, GuestTemplate, Labels, Released, Settings, limits,
+};
 use godwit_proto::guest::{HugePages, Kernel};
 use godwit_proto::id::PAGE_BYTES;
 
@@ -143,11 +145,13 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         return Err(Refusal::invalid("memory", problem));
     }
     labels("node selector", &template.node_selector)?;
-    let boot = &template.boot;
+    // The limit for a firmware path is that of its spelling in released versions, which must agree.
+    let released = template.at_level(FeatureLevel::INITIAL);
+    let boot = &released.boot;
     match &boot.kernel {
         Kernel::BuiltIn => {}
         Kernel::File(path) => filled("kernel", path)?,
-        // Builds that know no firmware could not read it; see `Firmware::in_cluster`.
+        // Only a VM's node knows which of them its `firmware` is.
         Kernel::Firmware(_) | Kernel::CloudHv(_) => {
             let problem = "must refer to firmware in the form that cluster VMs use";
             return Err(Refusal::invalid("kernel", problem));
@@ -188,6 +192,15 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
                 format!("{device} is used more than once"),
             ));
         }
+    }
+    // Logs of the releases may contain VMs with more devices than slots, which fail only when they start.
+    if !template.slots.is_implied()
+        && let Err(error) = template.devices()
+    {
+        return Err(Refusal::invalid(
+            "PCI slots",
+            format!("are invalid: {error}"),
+        ));
     }
     for net in &template.networks {
         // Multicast addresses are not for devices (IEEE 802, section 8.2).

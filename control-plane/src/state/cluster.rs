@@ -1,8 +1,8 @@
 //! Commands that concern the whole cluster.
 
 use godwit_proto::cluster::{
-    Blocker, ClusterCommand, Desired, EventKind, ObjectRef, Operation, OperationKind,
-    OperationState, Reign, Scheduling, Settings, limits,
+    Blocker, ClusterCommand, Desired, DrainWay, EventKind, ObjectRef, Operation, OperationKind,
+    OperationState, Reign, Scheduling, limits,
 };
 use godwit_proto::id::{NodeId, OperationId, Revision};
 
@@ -10,6 +10,13 @@ use super::migration::check_error;
 use super::{Context, Refusal, State, check};
 
 impl State {
+    /// Whether failover capacity (N+1) is reserved. The leader [checks](crate::plan::check_room) commands before they are
+    /// in the log, so that members of all versions apply the same ones.
+    #[must_use]
+    pub const fn keeps_room_for_node_loss(&self) -> bool {
+        self.settings.reserve_failover_capacity
+    }
+
     pub(super) fn apply_cluster(
         &mut self,
         context: &Context<'_>,
@@ -32,7 +39,18 @@ impl State {
             ClusterCommand::ReportBlockers {
                 operation,
                 blockers,
-            } => self.report_blockers(context, *operation, blockers),
+                plan,
+            } => self.with_plan(
+                plan.as_deref(),
+                |state, plan| {
+                    let current = state.plan_of(*operation);
+                    current.is_some_and(|current| current.node == plan.node)
+                        && (plan.operation, plan.way) == (*operation, DrainWay::Out)
+                },
+                |state| state.report_blockers(context, *operation, blockers),
+            ),
+            ClusterCommand::Admit { by, machine } => self.admit(context, by, machine),
+            ClusterCommand::Revoke { node } => self.revoke(context, *node),
             ClusterCommand::Lead { node } => Ok(self.lead(context, *node)),
         }
     }
@@ -66,19 +84,9 @@ impl State {
                 found,
             });
         }
-        let mut meta = self.settings.meta.clone();
-        meta.name.clone_from(&desired.name);
-        meta.revision = context.revision;
-        meta.generation = meta.generation.next();
-        let settings = Settings {
-            meta,
-            overcommit: desired.overcommit,
-            strategy: desired.strategy,
-            migrations_per_node: desired.migrations_per_node,
-            migrations_per_cluster: desired.migrations_per_cluster,
-            lease: desired.lease,
-            baseline: self.settings.baseline,
-        };
+        let mut settings = self.settings.with(desired);
+        settings.meta.revision = context.revision;
+        settings.meta.generation = settings.meta.generation.next();
         check::settings(&settings)?;
         self.index.inventory.configure(&settings, self.nodes.iter());
         self.settings = settings;
@@ -118,7 +126,7 @@ impl State {
 
     fn want_operation(&self, id: OperationId) -> Result<&Operation, Refusal> {
         let object = ObjectRef::Operation(id);
-        match self.operations.get(&id) {
+        match self.operations.find(id) {
             None => Err(Refusal::NotFound { object }),
             Some(operation) if operation.state.is_finished() => Err(Refusal::OperationEnded),
             Some(operation) => Ok(operation),

@@ -3,12 +3,10 @@
 //! A node has at most one plan, that of its latest drain. Builds that know no plans have none, and the rest of the state
 //! does not depend on them.
 
-use godwit_proto::cluster::{
-    ClusterCommand, Command, DrainPlan, DrainWay, NodeCommand, ObjectRef, OperationKind, limits,
-};
+use godwit_proto::cluster::{DrainPlan, DrainWay, ObjectRef, OperationKind, limits};
 use godwit_proto::id::{NodeId, OperationId};
 
-use super::{Context, Refusal, State, check};
+use super::{Refusal, State, check};
 
 impl State {
     /// The plan of a node's latest drain.
@@ -30,56 +28,30 @@ impl State {
         self.drain_plans.iter().map(|(node, plan)| (*node, plan))
     }
 
-    /// Applies a command of a drain together with its plan.
-    pub(super) fn apply_planned(
+    /// Applies a command with `apply`, and stores its plan. A plan that does not `fit` the command is ignored, as it is by
+    /// versions that know no plans.
+    pub(super) fn with_plan(
         &mut self,
-        context: &Context<'_>,
-        command: &Command,
-        plan: &DrainPlan,
+        plan: Option<&DrainPlan>,
+        fits: impl FnOnce(&Self, &DrainPlan) -> bool,
+        apply: impl FnOnce(&mut Self) -> Result<ObjectRef, Refusal>,
     ) -> Result<ObjectRef, Refusal> {
-        check_plan(plan)?;
-        let belongs = match command {
-            Command::Node(NodeCommand::Drain { node, operation }) => {
-                (*node, *operation, DrainWay::Out) == (plan.node, plan.operation, plan.way)
-            }
-            Command::Node(NodeCommand::Uncordon { node }) => {
-                (*node, DrainWay::Home) == (plan.node, plan.way)
-            }
-            Command::Cluster(ClusterCommand::ReportBlockers { operation, .. }) => {
-                *operation == plan.operation
-                    && self
-                        .plan_of(*operation)
-                        .is_some_and(|now| now.node == plan.node)
-                    && plan.way == DrainWay::Out
-            }
-            _ => false,
-        };
-        let object = match command {
-            Command::Node(command) => self.apply_node(context, command)?,
-            Command::Cluster(command) => self.apply_cluster(context, command)?,
-            _ => return Err(Refusal::invalid("drain plan", "is only valid for a drain")),
-        };
-        // A plan that fits nothing counts as absent, as it does for builds that know no plans.
-        if belongs {
+        plan.map_or(Ok(()), check_plan)?;
+        let plan = plan.filter(|plan| fits(self, plan));
+        let object = apply(self)?;
+        if let Some(plan) = plan {
             self.drain_plans.insert(plan.node, plan.clone());
         }
         Ok(object)
     }
 
-    /// Drops the plan that a command about a node puts an end to.
-    pub(super) fn end_plan(&mut self, command: &NodeCommand) {
-        match command {
-            NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } => {
-                self.drain_plans.remove(node);
-            }
-            // Guests that are on their way home stay where they are. Those of an earlier drain can still be called.
-            NodeCommand::Cordon { node, .. } | NodeCommand::Uncordon { node } => {
-                let plan = self.drain_plans.get(node);
-                if plan.is_some_and(|plan| plan.way == DrainWay::Home) {
-                    self.drain_plans.remove(node);
-                }
-            }
-            _ => {}
+    /// Leaves the VMs that are returning to a node where they are. Those of an earlier drain can still be called back.
+    pub(super) fn end_return(&mut self, node: NodeId) {
+        if self
+            .drain_plan(node)
+            .is_some_and(|plan| plan.way == DrainWay::Home)
+        {
+            self.drain_plans.remove(&node);
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Commands about guests.
 
 use godwit_proto::cluster::{
-    CpuChoice, EventKind, FailoverPolicy, Guest, GuestCommand, GuestReport, GuestTemplate, Labels,
-    Meta, NewGuest, ObjectRef, Observed, ObservedState, Owner, Ownership, RunIntent, Window,
-    limits,
+    CpuChoice, EventKind, FailoverPolicy, Guest, GuestCommand, GuestOptions, GuestReport,
+    GuestTemplate, Labels, Meta, NewGuest, ObjectRef, Observed, ObservedState, Owner, Ownership,
+    RunIntent, Window, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
@@ -18,7 +18,7 @@ use crate::scheduler::Purpose;
 /// A name, a label or a part of the guest that every cluster would refuse.
 pub fn check_new_guest(new: &NewGuest) -> Result<(), CodedError> {
     check::name("VM name", &new.name)
-        .and_then(|()| check::labels("labels", &new.labels))
+        .and_then(|()| check::labels("labels", &new.options.with_labels(&new.labels)))
         .and_then(|()| check::template(&new.template))
         .map_err(|refusal| refusal.to_coded_error())
 }
@@ -47,6 +47,7 @@ impl State {
                 at: self.now,
                 failed_on: Vec::new(),
             },
+            options: new.options.clone(),
         }
     }
 
@@ -72,14 +73,25 @@ impl State {
                 labels,
                 failover,
                 expected,
-            } => self.set_policy(context, *guest, labels, *failover, *expected),
+                options,
+            } => self.set_policy(context, *guest, labels, options, *failover, *expected),
             GuestCommand::Start {
                 guest,
                 node,
                 expected,
+                ..
             } => self.start(context, *guest, *node, *expected),
             GuestCommand::Stop { guest, expected } => self.stop(context, *guest, *expected),
-            GuestCommand::Report(report) => self.report(context, report),
+            GuestCommand::Report(report) => {
+                let object = self.report(context, report)?;
+                if let Some(note) = &report.note {
+                    // A bad note is corrected, not rejected: members that skip it must reach the same revision.
+                    let end = note.message.floor_char_boundary(limits::MAX_TEXT_BYTES);
+                    let message = note.message[..end].replace(char::is_control, " ");
+                    self.happened(context, object, EventKind::Updated, message);
+                }
+                Ok(object)
+            }
             GuestCommand::FailOver { guest, node } => self.fail_over(context, *guest, *node),
             GuestCommand::Delete { guest, expected } => {
                 self.delete_guest(context, *guest, *expected)
@@ -93,7 +105,7 @@ impl State {
         new: &NewGuest,
     ) -> Result<ObjectRef, Refusal> {
         check::name("VM name", &new.name)?;
-        check::labels("labels", &new.labels)?;
+        check::labels("labels", &new.options.with_labels(&new.labels))?;
         self.guests.check_new(new.id, &new.name)?;
         self.check_template(new.id, &new.template, new.failover)?;
         let mut guest = self.preview(new);
@@ -227,11 +239,12 @@ impl State {
         context: &Context<'_>,
         id: GuestId,
         labels: &Labels,
+        options: &GuestOptions,
         failover: FailoverPolicy,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
         let mut guest = self.guests.want_at(id, expected)?.clone();
-        check::labels("labels", labels)?;
+        check::labels("labels", &options.with_labels(labels))?;
         self.check_template(id, &guest.template, failover)?;
         let needed = guest.failover != FailoverPolicy::Never;
         let needs = failover != FailoverPolicy::Never;
@@ -248,6 +261,7 @@ impl State {
             guest.leased_from = guest.meta.generation;
         }
         guest.meta.labels = labels.clone();
+        guest.options = options.clone();
         guest.failover = failover;
         let message = format!(
             "updated the labels or failover policy of VM {}",

@@ -1,6 +1,5 @@
 //! Commands about disk images.
 
-use godwit_proto::api::Startup;
 use godwit_proto::cluster::{Image, ImageCommand, ObjectRef, limits};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::ImageId;
@@ -84,23 +83,20 @@ impl State {
                 }
                 self.images.check_new(*id, name)?;
                 self.nodes.want(*home)?;
-                self.images.put(Image {
+                let image = Image {
                     id: *id,
                     meta: new_meta(context, name),
                     size_bytes: *size_bytes,
                     digest: *digest,
                     home: *home,
-                });
-                Ok(self.made(context, ObjectRef::Image(*id), "image", name))
+                    startup: None,
+                };
+                self.create_object(context, image)
             }
-            ImageCommand::Delete { id } => {
-                let name = self.images.want(*id)?.meta.name.clone();
-                self.images.remove(*id);
-                Ok(self.gone(context, ObjectRef::Image(*id), "image", &name))
-            }
+            ImageCommand::Delete { id } => self.delete_object::<Image>(context, *id),
             ImageCommand::SetStartup { id, startup } => {
                 let mut image = self.images.want(*id)?.clone();
-                image.meta.labels = [(Startup::LABEL, startup.name())].into_iter().collect();
+                image.startup = Some(*startup);
                 image.meta.revision = context.revision;
                 image.meta.generation = image.meta.generation.next();
                 self.images.put(image);

@@ -75,7 +75,7 @@ impl State {
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
         let object = ObjectRef::Migration(id);
-        if self.migrations.contains_key(&id) {
+        if self.migrations.find(id).is_some() {
             return Err(Refusal::Exists { object });
         }
         let mut guest = self.guests.want_at(guest, expected)?.clone();
@@ -189,11 +189,7 @@ impl State {
 
     /// A migration that has not ended, and the handoff of its guest.
     fn want_moving(&self, id: MigrationId) -> Result<(&Migration, Handoff), Refusal> {
-        let object = ObjectRef::Migration(id);
-        let migration = self
-            .migrations
-            .get(&id)
-            .ok_or(Refusal::NotFound { object })?;
+        let migration = self.migrations.want(id)?;
         if migration.phase.is_finished() {
             return Err(Refusal::MigrationPhase {
                 phase: migration.phase.clone(),
@@ -201,7 +197,9 @@ impl State {
         }
         match self.guests.want(migration.guest)?.ownership.owner {
             Owner::Moving(handoff) if handoff.migration == id => Ok((migration, handoff)),
-            _ => Err(Refusal::NotFound { object }),
+            _ => Err(Refusal::NotFound {
+                object: ObjectRef::Migration(id),
+            }),
         }
     }
 
@@ -326,7 +324,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         check::longest("receipt", receipt, limits::MAX_RECEIPT_BYTES)?;
         let object = ObjectRef::Migration(id);
-        let found = self.migrations.get(&id);
+        let found = self.migrations.find(id);
         let mut migration = found.ok_or(Refusal::NotFound { object })?.clone();
         if !migration.phase.is_finished() || migration.receipt.is_some() {
             return Err(Refusal::MigrationPhase {
@@ -348,7 +346,7 @@ impl State {
         id: MigrationId,
     ) -> Result<ObjectRef, Refusal> {
         let object = ObjectRef::Migration(id);
-        let found = self.migrations.get(&id);
+        let found = self.migrations.find(id);
         let mut migration = found.ok_or(Refusal::NotFound { object })?.clone();
         if !migration.memory_follows {
             return Err(Refusal::MigrationPhase {

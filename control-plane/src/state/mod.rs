@@ -24,12 +24,11 @@ mod command;
 mod drain_plan;
 mod feature_level;
 mod guest;
-mod guest_note;
 mod image;
 mod journal;
 mod migration;
 mod node;
-mod node_loss;
+mod objects;
 mod ownership;
 mod refusal;
 mod resource;
@@ -45,17 +44,17 @@ use std::ops::RangeInclusive;
 use godwit_proto::cluster::{
     AdmittedMachine, Applied, Change, Command, CpuBaseline, DoneRequest, DrainPlan, Entry, Event,
     EventKind, FeatureLevel, FormerNode, Guest, Image, Lease, LeaseState, Migration, Network, Node,
-    ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign, Response, RoomForNodeLoss,
-    Settings, Volume, limits,
+    ObjectRef, Operation, OperationState, PlacementRule, Pool, Reign, Response, Settings, Volume,
+    limits,
 };
 use godwit_proto::id::{
     BaselineId, GuestId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RequestId, Revision,
-    RuleId, Timestamp, VolumeId,
+    Timestamp, VolumeId,
 };
 
 use crate::scheduler::Inventory;
 use journal::Journal;
-use table::Table;
+use table::{AnyTable, Table};
 
 pub use admission::TIME_TO_JOIN;
 pub use guest::check_new_guest;
@@ -83,14 +82,14 @@ pub struct State {
     volumes: Table<Volume>,
     images: Table<Image>,
     networks: Table<Network>,
-    rules: Table<PlacementRule>,
+    migrations: Table<Migration>,
+    operations: Table<Operation>,
+    /// The tables of all other kinds. A kind has a field only if many commands use its table.
+    other_tables: Vec<Box<dyn AnyTable>>,
     leases: BTreeMap<NodeId, Lease>,
     former_nodes: BTreeMap<NodeId, FormerNode>,
     admitted: BTreeMap<NodeId, AdmittedMachine>,
-    migrations: BTreeMap<MigrationId, Migration>,
-    operations: BTreeMap<OperationId, Operation>,
     drain_plans: BTreeMap<NodeId, DrainPlan>,
-    room_for_node_loss: RoomForNodeLoss,
     baselines: BTreeMap<BaselineId, CpuBaseline>,
     last_baseline: BaselineId,
     journal: Journal,
@@ -141,14 +140,13 @@ impl State {
             volumes: Table::new(),
             images: Table::new(),
             networks: Table::new(),
-            rules: Table::new(),
+            migrations: Table::new(),
+            operations: Table::new(),
+            other_tables: resource::other_tables(),
             leases: BTreeMap::new(),
             former_nodes: BTreeMap::new(),
             admitted: BTreeMap::new(),
-            migrations: BTreeMap::new(),
-            operations: BTreeMap::new(),
             drain_plans: BTreeMap::new(),
-            room_for_node_loss: RoomForNodeLoss::default(),
             baselines: BTreeMap::new(),
             last_baseline: BaselineId::new(0),
             journal: Journal::new(Revision::new(0)),
@@ -329,12 +327,6 @@ impl State {
         self.volumes.find(id)
     }
 
-    /// The volume with this name.
-    #[must_use]
-    pub fn volume_named(&self, name: &str) -> Option<&Volume> {
-        self.volumes.by_name(name)
-    }
-
     /// The volumes, by id.
     pub fn volumes(&self) -> impl ExactSizeIterator<Item = &Volume> {
         self.volumes.iter()
@@ -346,32 +338,14 @@ impl State {
         self.networks.find(id)
     }
 
-    /// The network with this name.
-    #[must_use]
-    pub fn network_named(&self, name: &str) -> Option<&Network> {
-        self.networks.by_name(name)
-    }
-
     /// The networks, by id.
     pub fn networks(&self) -> impl ExactSizeIterator<Item = &Network> {
         self.networks.iter()
     }
 
-    /// A placement rule.
-    #[must_use]
-    pub fn rule(&self, id: RuleId) -> Option<&PlacementRule> {
-        self.rules.find(id)
-    }
-
-    /// The placement rule with this name.
-    #[must_use]
-    pub fn rule_named(&self, name: &str) -> Option<&PlacementRule> {
-        self.rules.by_name(name)
-    }
-
     /// The placement rules, by id.
     pub fn rules(&self) -> impl ExactSizeIterator<Item = &PlacementRule> {
-        self.rules.iter()
+        self.objects::<PlacementRule>()
     }
 
     /// The lease of a node.
@@ -388,23 +362,23 @@ impl State {
     /// A migration.
     #[must_use]
     pub fn migration(&self, id: MigrationId) -> Option<&Migration> {
-        self.migrations.get(&id)
+        self.migrations.find(id)
     }
 
     /// The migrations, by id: those in progress, and the most recent finished ones.
     pub fn migrations(&self) -> impl ExactSizeIterator<Item = &Migration> {
-        self.migrations.values()
+        self.migrations.iter()
     }
 
     /// An operation.
     #[must_use]
     pub fn operation(&self, id: OperationId) -> Option<&Operation> {
-        self.operations.get(&id)
+        self.operations.find(id)
     }
 
     /// The operations, by id: those in progress, and the most recent finished ones.
     pub fn operations(&self) -> impl ExactSizeIterator<Item = &Operation> {
-        self.operations.values()
+        self.operations.iter()
     }
 
     /// A set of CPU features that guests were promised.
@@ -463,14 +437,18 @@ impl State {
         let first = MigrationId::from_bytes([0; 16]);
         let last = MigrationId::from_bytes([0xff; 16]);
         let serving = self.index.serving.range((node, first)..=(node, last));
-        serving.filter_map(|(_, id)| self.migrations.get(id))
+        serving.filter_map(|(_, id)| self.migrations.find(*id))
     }
 
     /// The migration whose source may still hold memory of a guest.
     #[must_use]
     pub fn follows(&self, guest: GuestId) -> Option<&Migration> {
         let mut serving = self.index.serving.iter();
-        serving.find_map(|(_, id)| self.migrations.get(id).filter(|found| found.guest == guest))
+        serving.find_map(|(_, id)| {
+            self.migrations
+                .find(*id)
+                .filter(|found| found.guest == guest)
+        })
     }
 
     /// Whether a node holds its lease.
@@ -478,24 +456,6 @@ impl State {
     pub fn holds_lease(&self, node: NodeId) -> bool {
         let lease = self.leases.get(&node);
         lease.is_some_and(|lease| lease.state == LeaseState::Held)
-    }
-
-    /// The name of an object for messages, or its id if it has none.
-    fn called(&self, object: ObjectRef) -> String {
-        let named = match object {
-            ObjectRef::Node(id) => self.nodes.find(id).map(|it| ("node", &it.meta)),
-            ObjectRef::Guest(id) => self.guests.find(id).map(|it| ("VM", &it.meta)),
-            ObjectRef::Pool(id) => self.pools.find(id).map(|it| ("pool", &it.meta)),
-            ObjectRef::Volume(id) => self.volumes.find(id).map(|it| ("volume", &it.meta)),
-            ObjectRef::Image(id) => self.images.find(id).map(|it| ("image", &it.meta)),
-            ObjectRef::Network(id) => self.networks.find(id).map(|it| ("network", &it.meta)),
-            ObjectRef::Operation(id) => self.operations.get(&id).map(|it| ("operation", &it.meta)),
-            _ => None,
-        };
-        match named {
-            Some((kind, meta)) => format!("{kind} {}", meta.name),
-            None => object.to_string(),
-        }
     }
 
     fn in_use(&self, object: ObjectRef, user: String) -> Refusal {
@@ -579,7 +539,7 @@ impl State {
 
     fn put_migration(&mut self, context: &Context<'_>, mut migration: Migration) {
         let id = migration.id;
-        if let Some(before) = self.migrations.get(&id) {
+        if let Some(before) = self.migrations.find(id) {
             self.index.remove_migration(before);
         }
         migration.meta.revision = context.revision;
@@ -588,11 +548,11 @@ impl State {
         }
         self.index.add_migration(&migration);
         self.changed(context, ObjectRef::Migration(id));
-        self.migrations.insert(id, migration);
+        self.migrations.put(migration);
         let finished = &self.index.finished_migrations;
         if finished.len() > limits::MAX_FINISHED_MIGRATIONS
             && let Some((_, oldest)) = finished.first().copied()
-            && let Some(oldest) = self.migrations.remove(&oldest)
+            && let Some(oldest) = self.migrations.remove(oldest)
         {
             self.index.remove_migration(&oldest);
             self.deleted(context, ObjectRef::Migration(oldest.id));
@@ -609,12 +569,12 @@ impl State {
             if finished.len() > limits::MAX_FINISHED_OPERATIONS
                 && let Some((_, oldest)) = finished.pop_first()
             {
-                self.operations.remove(&oldest);
+                self.operations.remove(oldest);
                 self.deleted(context, ObjectRef::Operation(oldest));
             }
         }
         self.changed(context, ObjectRef::Operation(id));
-        self.operations.insert(id, operation);
+        self.operations.put(operation);
     }
 
     /// The number of operations that have not ended.
@@ -625,7 +585,7 @@ impl State {
                 OperationState::Running | OperationState::Paused
             )
         };
-        self.operations.values().filter(running).count()
+        self.operations.iter().filter(running).count()
     }
 }
 

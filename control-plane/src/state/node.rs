@@ -1,9 +1,9 @@
 //! Commands that concern nodes.
 
 use godwit_proto::cluster::{
-    CpuBaseline, CpuFeatures, EventKind, FormerNode, Labels, Lease, LeaseState, Meta, Migration,
-    Node, NodeCommand, NodeProcessor, NodeReport, NodeState, ObjectRef, ObservedState, Operation,
-    OperationKind, OperationState, Owner, Scheduling, Window, limits,
+    CpuBaseline, CpuFeatures, DrainWay, EventKind, FormerNode, Labels, Lease, LeaseState, Meta,
+    Migration, Node, NodeCommand, NodeProcessor, NodeReport, NodeState, ObjectRef, ObservedState,
+    Operation, OperationKind, OperationState, Owner, Scheduling, Window, limits,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{BaselineId, Incarnation, NodeId, OperationId, Revision};
@@ -51,9 +51,24 @@ impl State {
                 node.meta.generation = node.meta.generation.next();
                 Ok(self.update_node(context, node, "has new labels"))
             }
-            NodeCommand::Cordon { node, reason } => self.cordon(context, *node, reason),
-            NodeCommand::Uncordon { node } => self.uncordon(context, *node),
-            NodeCommand::Drain { node, operation } => self.drain(context, *node, *operation),
+            NodeCommand::Cordon { node, reason, .. } => self.cordon(context, *node, reason),
+            NodeCommand::Uncordon { node, plan } => self.with_plan(
+                plan.as_deref(),
+                |_, plan| (plan.node, plan.way) == (*node, DrainWay::Home),
+                |state| state.uncordon(context, *node),
+            ),
+            NodeCommand::Drain {
+                node,
+                operation,
+                plan,
+                ..
+            } => self.with_plan(
+                plan.as_deref(),
+                |_, plan| {
+                    (plan.node, plan.operation, plan.way) == (*node, *operation, DrainWay::Out)
+                },
+                |state| state.drain(context, *node, *operation),
+            ),
             NodeCommand::Remove { node, force } => self.remove_node(context, *node, *force),
         }
     }
@@ -353,6 +368,7 @@ impl State {
             reason: reason.into(),
         };
         node.meta.generation = node.meta.generation.next();
+        self.end_return(id);
         Ok(self.update_node(context, node, "was cordoned"))
     }
 
@@ -370,6 +386,7 @@ impl State {
         }
         node.scheduling = Scheduling::Enabled;
         node.meta.generation = node.meta.generation.next();
+        self.end_return(id);
         Ok(self.update_node(context, node, "was uncordoned"))
     }
 
@@ -387,7 +404,7 @@ impl State {
             ));
         }
         let object = ObjectRef::Operation(operation);
-        if self.operations.contains_key(&operation) {
+        if self.operations.find(operation).is_some() {
             return Err(Refusal::Exists { object });
         }
         if self.running_operations() >= limits::MAX_RUNNING_OPERATIONS {
@@ -412,6 +429,7 @@ impl State {
             state: OperationState::Running,
             blockers: Vec::new(),
         };
+        self.drain_plans.remove(&id);
         self.put_operation(context, drain);
         self.happened(context, object, EventKind::Operation, message);
         self.end_drains(context, &[id]);
@@ -503,20 +521,21 @@ impl State {
                 },
             );
         }
+        self.drain_plans.remove(&id);
         self.leases.remove(&id);
         self.deleted(context, ObjectRef::Lease(id));
         self.nodes.remove(id);
         self.index.inventory.remove_node(id);
         self.index.told.remove(&id);
         self.deleted(context, object);
-        self.remember_removed(context, &node);
+        self.remember_removed(context, id, node.meta.name.clone());
         let message = format!("removed node {}", node.meta.name);
         self.happened(context, object, EventKind::Deleted, message);
         Ok(object)
     }
 
     /// Records that a node was removed. It still has its certificate, but is not a member any more.
-    fn remember_removed(&mut self, context: &Context<'_>, node: &Node) {
+    pub(super) fn remember_removed(&mut self, context: &Context<'_>, id: NodeId, name: String) {
         if self.former_nodes.len() >= limits::MAX_FORMER_NODES {
             let longest_gone = self
                 .former_nodes
@@ -527,10 +546,10 @@ impl State {
             }
         }
         let former = FormerNode {
-            id: node.id,
-            name: node.meta.name.clone(),
+            id,
+            name,
             removed: context.revision,
         };
-        self.former_nodes.insert(node.id, former);
+        self.former_nodes.insert(id, former);
     }
 }

@@ -205,7 +205,7 @@ impl State {
         id: MigrationId,
         error: CodedError,
     ) {
-        let Some(mut migration) = self.migrations.get(&id).cloned() else {
+        let Some(mut migration) = self.migrations.find(id).cloned() else {
             return;
         };
         let message = format!("migration {} was aborted: {error}", migration.meta.name);

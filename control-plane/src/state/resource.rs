@@ -7,7 +7,13 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
 
+use super::table::{AnyTable, Table};
 use super::{Context, Refusal, State, check};
+
+/// An empty table for each kind that has no field in [`State`]. A new kind goes last, which is its place in a snapshot.
+pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
+    vec![Box::new(Table::<PlacementRule>::new())]
+}
 
 /// Checks whether a name is valid for a volume, before much work is done for it.
 ///
@@ -37,6 +43,7 @@ impl State {
                 pool,
                 node,
                 size_bytes,
+                content,
             } => {
                 let meta = new_meta(context, name);
                 let volume = Volume {
@@ -47,6 +54,7 @@ impl State {
                     size_bytes: *size_bytes,
                     attached: None,
                     erasing: false,
+                    content: *content,
                 };
                 self.create_volume(context, volume)
             }
@@ -71,7 +79,7 @@ impl State {
                     kind: kind.clone(),
                     strength: *strength,
                 };
-                self.create_rule(context, rule)
+                self.create_rule(context, &rule)
             }
             ResourceCommand::DeleteRule { id } => self.delete_rule(context, *id),
         }
@@ -87,18 +95,17 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         check::name("pool name", name)?;
         check::filled("path", path)?;
-        self.pools.check_new(id, name)?;
-        self.pools.put(Pool {
+        let pool = Pool {
             id,
             meta: new_meta(context, name),
             kind,
             path: path.into(),
-        });
-        Ok(self.made(context, ObjectRef::Pool(id), "pool", name))
+        };
+        self.create_object(context, pool)
     }
 
     fn delete_pool(&mut self, context: &Context<'_>, id: PoolId) -> Result<ObjectRef, Refusal> {
-        let name = self.pools.want(id)?.meta.name.clone();
+        self.pools.want(id)?;
         let object = ObjectRef::Pool(id);
         if let Some(volume) = self.volumes.iter().find(|volume| volume.pool == id) {
             return Err(self.in_use(object, format!("volume {}", volume.meta.name)));
@@ -108,8 +115,7 @@ impl State {
             node.pools.retain(|pool| *pool != id);
             node.pools.len() != before
         });
-        self.pools.remove(id);
-        Ok(self.gone(context, object, "pool", &name))
+        self.delete_object::<Pool>(context, id)
     }
 
     /// Checks whether a volume could be created now, before its content is made.
@@ -155,10 +161,7 @@ impl State {
         volume: Volume,
     ) -> Result<ObjectRef, Refusal> {
         self.check_new_volume(&volume)?;
-        let name = volume.meta.name.clone();
-        let object = ObjectRef::Volume(volume.id);
-        self.volumes.put(volume);
-        Ok(self.made(context, object, "volume", &name))
+        self.create_object(context, volume)
     }
 
     fn erase_volume(&mut self, context: &Context<'_>, id: VolumeId) -> Result<ObjectRef, Refusal> {
@@ -177,9 +180,8 @@ impl State {
     }
 
     fn delete_volume(&mut self, context: &Context<'_>, id: VolumeId) -> Result<ObjectRef, Refusal> {
-        let name = self.want_free(id)?.meta.name;
-        self.volumes.remove(id);
-        Ok(self.gone(context, ObjectRef::Volume(id), "volume", &name))
+        self.want_free(id)?;
+        self.delete_object::<Volume>(context, id)
     }
 
     /// A volume that is attached to no guest.
@@ -221,13 +223,12 @@ impl State {
         // IFNAMSIZ (linux/if.h) is 16, including the terminating zero.
         check::filled("bridge", bridge)?;
         check::longest("bridge", bridge, 15)?;
-        self.networks.check_new(id, name)?;
-        self.networks.put(Network {
+        let network = Network {
             id,
             meta: new_meta(context, name),
             bridge: bridge.into(),
-        });
-        Ok(self.made(context, ObjectRef::Network(id), "network", name))
+        };
+        self.create_object(context, network)
     }
 
     fn delete_network(
@@ -235,7 +236,7 @@ impl State {
         context: &Context<'_>,
         id: NetworkId,
     ) -> Result<ObjectRef, Refusal> {
-        let name = self.networks.want(id)?.meta.name.clone();
+        self.networks.want(id)?;
         let object = ObjectRef::Network(id);
         let user = self.guests.iter().find(|guest| {
             let mut networks = guest.template.networks.iter();
@@ -249,8 +250,7 @@ impl State {
             node.networks.retain(|network| *network != id);
             node.networks.len() != before
         });
-        self.networks.remove(id);
-        Ok(self.gone(context, object, "network", &name))
+        self.delete_object::<Network>(context, id)
     }
 
     /// Applies `strip` to all nodes, and stores those for which it returns true.
@@ -268,10 +268,9 @@ impl State {
     fn create_rule(
         &mut self,
         context: &Context<'_>,
-        rule: PlacementRule,
+        rule: &PlacementRule,
     ) -> Result<ObjectRef, Refusal> {
-        let name = rule.meta.name.clone();
-        check::name("rule name", &name)?;
+        check::name("rule name", &rule.meta.name)?;
         check_selector("guests", &rule.guests)?;
         if let RuleKind::NodeAffinity { nodes } = &rule.kind {
             check_selector("nodes", nodes)?;
@@ -281,45 +280,16 @@ impl State {
         {
             return Err(Refusal::invalid("weight", "must be 1 to 100"));
         }
-        self.rules.check_new(rule.id, &name)?;
-        let object = ObjectRef::Rule(rule.id);
+        let object = self.create_object(context, rule.clone())?;
         let inventory = &mut self.index.inventory;
-        inventory.add_rule(&rule, self.guests.iter());
-        self.rules.put(rule);
-        Ok(self.made(context, object, "placement rule", &name))
+        inventory.add_rule(rule, self.guests.iter());
+        Ok(object)
     }
 
     fn delete_rule(&mut self, context: &Context<'_>, id: RuleId) -> Result<ObjectRef, Refusal> {
-        let name = self.rules.want(id)?.meta.name.clone();
+        let object = self.delete_object::<PlacementRule>(context, id)?;
         self.index.inventory.remove_rule(id);
-        self.rules.remove(id);
-        Ok(self.gone(context, ObjectRef::Rule(id), "placement rule", &name))
-    }
-
-    pub(super) fn made(
-        &mut self,
-        context: &Context<'_>,
-        object: ObjectRef,
-        what: &str,
-        name: &str,
-    ) -> ObjectRef {
-        self.changed(context, object);
-        let message = format!("created {what} {name}");
-        self.happened(context, object, EventKind::Created, message);
-        object
-    }
-
-    pub(super) fn gone(
-        &mut self,
-        context: &Context<'_>,
-        object: ObjectRef,
-        what: &str,
-        name: &str,
-    ) -> ObjectRef {
-        self.deleted(context, object);
-        let message = format!("deleted {what} {name}");
-        self.happened(context, object, EventKind::Deleted, message);
-        object
+        Ok(object)
     }
 }
 

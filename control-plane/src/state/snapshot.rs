@@ -5,17 +5,18 @@
 //! every member. Derived data (the inventory, indexes) is not included; it is rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use godwit_proto::cluster::{
     AdmittedMachine, Change, CommittedLevel, CpuBaseline, DoneRequest, DrainPlan, Event,
-    FeatureLevel, FormerNode, Guest, Image, Lease, Migration, Network, Node, Object, ObjectRef,
-    Operation, Owner, PlacementRule, Pool, RoomForNodeLoss, Settings, StateHeader, Volume, limits,
+    FeatureLevel, FormerNode, Lease, Object, ObjectRef, Owner, Released, RoomForNodeLoss, Settings,
+    StateHeader, limits,
 };
-use godwit_proto::record::{Kind, RecordError, RecordReader, RecordWriter};
+use godwit_proto::record::{Kind, RawRecord, Record, RecordError, RecordReader, RecordWriter};
 
 use super::journal::Journal;
-use super::table::{Named, Table};
+use super::table::{AnyTable, Table};
 use super::{Index, State};
 use crate::scheduler::Inventory;
 
@@ -53,34 +54,25 @@ pub enum RestoreError {
 }
 
 /// A copy of the state at one revision, which can be encoded while the state continues to change.
-/// Large tables are shared with the state.
+/// The objects of the tables are shared with the state.
 #[derive(Debug)]
 pub struct Frozen {
     header: StateHeader,
     feature_level: FeatureLevel,
     settings: Settings,
     baselines: Vec<CpuBaseline>,
-    pools: Vec<Arc<Pool>>,
-    networks: Vec<Arc<Network>>,
-    nodes: Vec<Arc<Node>>,
+    tables: Vec<Box<dyn FrozenTable>>,
     leases: Vec<Lease>,
-    volumes: Vec<Arc<Volume>>,
-    images: Vec<Arc<Image>>,
-    rules: Vec<Arc<PlacementRule>>,
-    guests: Vec<Arc<Guest>>,
-    migrations: Vec<Migration>,
-    operations: Vec<Operation>,
     events: Vec<Event>,
     former_nodes: Vec<FormerNode>,
     admitted: Vec<AdmittedMachine>,
     drain_plans: Vec<DrainPlan>,
-    room_for_node_loss: RoomForNodeLoss,
     changes: Vec<Change>,
     requests: Vec<DoneRequest>,
 }
 
 impl State {
-    /// Freezes the current state. The largest tables are not copied (`bench control --only state` measures the
+    /// Freezes the current state. The objects of the tables are not copied (`bench control --only state` measures the
     /// cost).
     #[must_use]
     pub fn freeze(&self) -> Frozen {
@@ -96,21 +88,12 @@ impl State {
             feature_level: self.feature_level,
             settings: self.settings.clone(),
             baselines: self.baselines().cloned().collect(),
-            pools: self.pools.shared(),
-            networks: self.networks.shared(),
-            nodes: self.nodes.shared(),
+            tables: self.tables().map(AnyTable::freeze).collect(),
             leases: self.leases().cloned().collect(),
-            volumes: self.volumes.shared(),
-            images: self.images.shared(),
-            rules: self.rules.shared(),
-            guests: self.guests.shared(),
-            migrations: self.migrations().cloned().collect(),
-            operations: self.operations().cloned().collect(),
             events: self.events().cloned().collect(),
             former_nodes: self.former_nodes().cloned().collect(),
             admitted: self.admitted().cloned().collect(),
             drain_plans: self.drain_plans.values().cloned().collect(),
-            room_for_node_loss: self.room_for_node_loss,
             changes: self.journal.all_changes().cloned().collect(),
             requests: self.journal.requests().cloned().collect(),
         };
@@ -128,24 +111,41 @@ impl State {
     }
 }
 
-/// Adds shared objects of one kind.
-fn add_all<T: Clone>(
-    chunks: &mut Chunks,
-    objects: &[Arc<T>],
-    object: fn(T) -> Object,
-) -> Result<(), RecordError> {
-    let mut objects = objects.iter();
-    objects.try_for_each(|one| chunks.add(&object(T::clone(one))))
+/// The objects of a table at one revision.
+pub(super) trait FrozenTable: Debug + Send + Sync {
+    fn kind(&self) -> Kind;
+
+    fn count(&self) -> usize;
+
+    fn write(&self, level: FeatureLevel, chunks: &mut Chunks) -> Result<(), RecordError>;
 }
 
-/// Adds objects of one kind that are not shared.
-fn add_each<T: Clone>(
-    chunks: &mut Chunks,
-    objects: &[T],
-    object: fn(T) -> Object,
-) -> Result<(), RecordError> {
-    let mut objects = objects.iter();
-    objects.try_for_each(|one| chunks.add(&object(one.clone())))
+impl<T: Object> FrozenTable for Vec<Arc<T>> {
+    fn kind(&self) -> Kind {
+        T::KIND
+    }
+
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn write(&self, level: FeatureLevel, chunks: &mut Chunks) -> Result<(), RecordError> {
+        self.iter()
+            .try_for_each(|object| chunks.add::<T>(&object.stored(level)))
+    }
+}
+
+/// Reads an object of a snapshot into its table. Returns false if its ID or name is taken, or the table is full.
+pub(super) fn restore_object<T: Object>(
+    table: &mut Table<T>,
+    record: &RawRecord<'_>,
+) -> Result<bool, RecordError> {
+    let object: T = record.decode()?;
+    let is_new = table.check_new(object.id(), &object.meta().name).is_ok();
+    if is_new {
+        table.put(object);
+    }
+    Ok(is_new)
 }
 
 impl Frozen {
@@ -160,31 +160,19 @@ impl Frozen {
             let level = self.feature_level;
             chunks.writer.push(&CommittedLevel { level })?;
         }
-        chunks.add(&Object::Settings(self.settings.clone()))?;
-        add_each(&mut chunks, &self.baselines, Object::Baseline)?;
-        add_all(&mut chunks, &self.pools, Object::Pool)?;
-        add_all(&mut chunks, &self.networks, Object::Network)?;
-        add_all(&mut chunks, &self.nodes, Object::Node)?;
-        add_each(&mut chunks, &self.leases, Object::Lease)?;
-        add_all(&mut chunks, &self.volumes, Object::Volume)?;
-        add_all(&mut chunks, &self.images, Object::Image)?;
-        add_all(&mut chunks, &self.rules, Object::Rule)?;
-        add_all(&mut chunks, &self.guests, Object::Guest)?;
-        add_each(&mut chunks, &self.migrations, Object::Migration)?;
-        add_each(&mut chunks, &self.operations, Object::Operation)?;
-        add_each(&mut chunks, &self.events, Object::Event)?;
-        for former in &self.former_nodes {
-            chunks.writer.push(former)?;
-            chunks.counted()?;
+        chunks.add(&*self.settings.at_level(self.feature_level))?;
+        chunks.add_all(&self.baselines)?;
+        for table in &self.tables {
+            table.write(self.feature_level, &mut chunks)?;
+            // Every version writes the same state as the same bytes, with the leases at this position.
+            if table.kind() == Kind::Node {
+                chunks.add_all(&self.leases)?;
+            }
         }
-        for change in &self.changes {
-            chunks.writer.push(change)?;
-            chunks.counted()?;
-        }
-        for request in &self.requests {
-            chunks.writer.push(request)?;
-            chunks.counted()?;
-        }
+        chunks.add_all(&self.events)?;
+        chunks.add_all(&self.former_nodes)?;
+        chunks.add_all(&self.changes)?;
+        chunks.add_all(&self.requests)?;
         for machine in &self.admitted {
             chunks.writer.push_optional(machine)?;
             chunks.counted()?;
@@ -193,8 +181,10 @@ impl Frozen {
             chunks.writer.push_optional(plan)?;
             chunks.counted()?;
         }
-        if self.room_for_node_loss.kept {
-            chunks.writer.push_optional(&self.room_for_node_loss)?;
+        if self.settings.reserve_failover_capacity && self.feature_level < FeatureLevel::COMMITTED {
+            chunks
+                .writer
+                .push_optional(&RoomForNodeLoss { kept: true })?;
             chunks.counted()?;
         }
         chunks.finish()
@@ -202,28 +192,20 @@ impl Frozen {
 
     /// The number of records after the header, without those that older versions do not have.
     fn count(&self) -> u64 {
-        let tables = [
-            self.nodes.len(),
-            self.guests.len(),
-            self.pools.len(),
-            self.volumes.len(),
-            self.images.len(),
-            self.networks.len(),
-            self.rules.len(),
+        let tables = self.tables.iter().map(|table| table.count());
+        let others = [
             self.leases.len(),
-            self.migrations.len(),
-            self.operations.len(),
             self.baselines.len(),
             self.former_nodes.len(),
             self.events.len(),
             self.changes.len(),
             self.requests.len(),
         ];
-        1 + tables.iter().sum::<usize>() as u64
+        1 + tables.chain(others).sum::<usize>() as u64
     }
 }
 
-struct Chunks {
+pub(super) struct Chunks {
     done: Vec<Vec<u8>>,
     writer: RecordWriter,
     records: usize,
@@ -238,9 +220,13 @@ impl Chunks {
         }
     }
 
-    fn add(&mut self, object: &Object) -> Result<(), RecordError> {
-        object.push_to(&mut self.writer)?;
+    fn add<R: Record>(&mut self, record: &R) -> Result<(), RecordError> {
+        self.writer.push(record)?;
         self.counted()
+    }
+
+    fn add_all<R: Record>(&mut self, records: &[R]) -> Result<(), RecordError> {
+        records.iter().try_for_each(|record| self.add(record))
     }
 
     fn counted(&mut self) -> Result<(), RecordError> {
@@ -266,6 +252,8 @@ pub struct Restore {
     found: u64,
     state: State,
     has_settings: bool,
+    /// The setting, from a snapshot below feature level 3.
+    reserves_failover_capacity: bool,
 }
 
 impl Default for Restore {
@@ -283,6 +271,7 @@ impl Restore {
             found: 0,
             state: State::new(""),
             has_settings: false,
+            reserves_failover_capacity: false,
         }
     }
 
@@ -298,7 +287,7 @@ impl Restore {
                 return Err(RestoreError::NoHeader);
             }
             let header: StateHeader = reader.one()?;
-            if header.objects > max_objects() {
+            if header.objects > max_objects(&self.state) {
                 return Err(RestoreError::Objects {
                     wanted: header.objects,
                     found: 0,
@@ -321,8 +310,8 @@ impl Restore {
         for plan in reader.many()? {
             self.follow(plan)?;
         }
-        if let Some(room) = reader.optional()? {
-            self.state.room_for_node_loss = room;
+        if let Some(RoomForNodeLoss { kept }) = reader.optional()? {
+            self.reserves_failover_capacity = kept;
         }
         for record in reader.remaining() {
             self.found += 1;
@@ -354,10 +343,7 @@ impl Restore {
                     let request: DoneRequest = record.decode()?;
                     self.state.journal.done(request);
                 }
-                kind => match Object::from_record(record)? {
-                    Some(object) => self.take(object)?,
-                    None => return Err(RecordError::Unused { kind }.into()),
-                },
+                _ => self.take(record)?,
             }
         }
         Ok(())
@@ -376,6 +362,7 @@ impl Restore {
             });
         }
         let mut state = self.state;
+        state.settings.reserve_failover_capacity |= self.reserves_failover_capacity;
         check_numbers(&state)?;
         check_references(&state)?;
         state.index = Index::build(&state);
@@ -404,27 +391,28 @@ impl Restore {
         })
     }
 
-    fn take(&mut self, object: Object) -> Result<(), RestoreError> {
+    fn take(&mut self, record: &RawRecord<'_>) -> Result<(), RestoreError> {
         let state = &mut self.state;
-        let is_new = match object {
-            Object::Settings(settings) => {
-                state.settings = settings;
+        let is_new = match record.kind {
+            Kind::Settings => {
+                state.settings = record.decode()?;
                 !std::mem::replace(&mut self.has_settings, true)
             }
-            Object::Node(node) => put(&mut state.nodes, node),
-            Object::Guest(guest) => put(&mut state.guests, guest),
-            Object::Pool(pool) => put(&mut state.pools, pool),
-            Object::Volume(volume) => put(&mut state.volumes, volume),
-            Object::Image(image) => put(&mut state.images, image),
-            Object::Network(network) => put(&mut state.networks, network),
-            Object::Rule(rule) => put(&mut state.rules, rule),
-            Object::Lease(lease) => insert(&mut state.leases, lease.node, lease),
-            Object::Migration(migration) => insert(&mut state.migrations, migration.id, migration),
-            Object::Operation(operation) => insert(&mut state.operations, operation.id, operation),
-            Object::Baseline(baseline) => insert(&mut state.baselines, baseline.id, baseline),
-            Object::Event(event) => {
-                state.journal.happened(event);
+            Kind::Lease => {
+                let lease: Lease = record.decode()?;
+                insert(&mut state.leases, lease.node, lease)
+            }
+            Kind::CpuBaseline => {
+                let baseline: CpuBaseline = record.decode()?;
+                insert(&mut state.baselines, baseline.id, baseline)
+            }
+            Kind::Event => {
+                state.journal.happened(record.decode()?);
                 true
+            }
+            kind => {
+                let table = state.tables_mut().find(|it| it.definition().record == kind);
+                table.ok_or(RecordError::Unused { kind })?.restore(record)?
             }
         };
         match is_new {
@@ -437,27 +425,16 @@ impl Restore {
     }
 }
 
-fn put<T: Named>(table: &mut Table<T>, object: T) -> bool {
-    let is_new = table.check_new(object.id(), &object.meta().name).is_ok();
-    if is_new {
-        table.put(object);
-    }
-    is_new
-}
-
 fn insert<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) -> bool {
     map.insert(key, value).is_none()
 }
 
 /// An upper bound for the number of objects in any state.
-fn max_objects() -> u64 {
-    let tables = limits::MAX_NODES * 2
-        + limits::MAX_FORMER_NODES
-        + limits::MAX_GUESTS * 2
-        + limits::MAX_VOLUMES;
+fn max_objects(state: &State) -> u64 {
+    let tables: usize = state.tables().map(|table| table.definition().max).sum();
+    let leases = limits::MAX_NODES;
     let journal = limits::MAX_EVENTS + limits::MAX_CHANGES + limits::MAX_REQUESTS;
-    let rest = limits::MAX_IMAGES + limits::MAX_POOLS + limits::MAX_NETWORKS + limits::MAX_RULES;
-    (tables + journal + rest + 10_000) as u64
+    (tables + leases + limits::MAX_FORMER_NODES + journal + 10_000) as u64
 }
 
 /// Checks that counters can still be incremented.
@@ -466,15 +443,8 @@ fn check_numbers(state: &State) -> Result<(), RestoreError> {
         object: object.into(),
         problem: "has a counter that is out of range",
     };
-    let metas = state
-        .nodes()
-        .map(|node| &node.meta)
-        .chain(state.guests().map(|guest| &guest.meta))
-        .chain(state.volumes().map(|volume| &volume.meta))
-        .chain(state.images().map(|image| &image.meta))
-        .chain(state.operations().map(|operation| &operation.meta))
-        .chain([&state.settings.meta]);
-    for meta in metas {
+    let metas = state.tables().flat_map(AnyTable::metas);
+    for meta in metas.chain([&state.settings.meta]) {
         if meta.generation.get() > MAX_NUMBER {
             return Err(too_high(&meta.name));
         }

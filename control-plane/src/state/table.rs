@@ -1,91 +1,32 @@
 //! Tables of objects of one kind, by id and by name.
 
+use std::any::Any;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::Arc;
 
-use godwit_proto::cluster::{
-    Guest, Image, Meta, Network, Node, ObjectRef, PlacementRule, Pool, Volume, limits,
-};
-use godwit_proto::id::{GuestId, ImageId, NetworkId, NodeId, PoolId, Revision, RuleId, VolumeId};
+use godwit_proto::api::Resource;
+use godwit_proto::cluster::{Meta, Object, ObjectRef};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::Revision;
+use godwit_proto::record::{Kind, RawRecord, RecordError};
 
 use super::refusal::Refusal;
+use super::snapshot::{FrozenTable, restore_object};
 
-/// An object whose name is unique among its kind.
-pub(super) trait Named {
-    type Id: Copy + Ord;
-    /// The plural name of the kind.
-    const WHAT: &'static str;
-    /// The maximum number of objects of this kind.
-    const MAX: usize;
-
-    fn id(&self) -> Self::Id;
-    fn meta(&self) -> &Meta;
-    fn reference(id: Self::Id) -> ObjectRef;
-}
-
-macro_rules! named {
-    ($type:ty, $id:ty, $reference:path, $what:literal, $max:expr) => {
-        impl Named for $type {
-            type Id = $id;
-            const WHAT: &'static str = $what;
-            const MAX: usize = $max;
-
-            fn id(&self) -> $id {
-                self.id
-            }
-
-            fn meta(&self) -> &Meta {
-                &self.meta
-            }
-
-            fn reference(id: $id) -> ObjectRef {
-                $reference(id)
-            }
-        }
-    };
-}
-
-named!(Node, NodeId, ObjectRef::Node, "nodes", limits::MAX_NODES);
-named!(Guest, GuestId, ObjectRef::Guest, "VMs", limits::MAX_GUESTS);
-named!(Pool, PoolId, ObjectRef::Pool, "pools", limits::MAX_POOLS);
-named!(
-    Volume,
-    VolumeId,
-    ObjectRef::Volume,
-    "volumes",
-    limits::MAX_VOLUMES
-);
-named!(
-    Image,
-    ImageId,
-    ObjectRef::Image,
-    "images",
-    limits::MAX_IMAGES
-);
-named!(
-    Network,
-    NetworkId,
-    ObjectRef::Network,
-    "networks",
-    limits::MAX_NETWORKS
-);
-named!(
-    PlacementRule,
-    RuleId,
-    ObjectRef::Rule,
-    "placement rules",
-    limits::MAX_RULES
-);
+/// The most characters of a name that an error repeats.
+const MAX_QUOTED: usize = 80;
 
 /// The objects of one kind. An object keeps its name. Copies of the table share the objects that
 /// have not changed since.
 #[derive(Clone, Debug)]
-pub(super) struct Table<T: Named> {
+pub(super) struct Table<T: Object> {
     objects: BTreeMap<T::Id, Arc<T>>,
+    /// Empty unless [`Object::UNIQUE_NAMES`].
     names: BTreeMap<String, T::Id>,
 }
 
-impl<T: Named> Table<T> {
+impl<T: Object> Table<T> {
     pub(super) const fn new() -> Self {
         Self {
             objects: BTreeMap::new(),
@@ -98,13 +39,28 @@ impl<T: Named> Table<T> {
     }
 
     pub(super) fn by_name(&self, name: &str) -> Option<&T> {
-        self.find(*self.names.get(name)?)
+        if T::UNIQUE_NAMES {
+            return self.find(*self.names.get(name)?);
+        }
+        let named = self.iter().filter(|object| object.meta().name == name);
+        named.max_by_key(|object| object.meta().created)
+    }
+
+    /// The object that a user means by a name or an ID.
+    pub(super) fn resolve(&self, name: &str) -> Result<&T, CodedError> {
+        // A name may look like an ID. The ID takes precedence, because it never changes.
+        let by_id = name.parse().ok().and_then(|id| self.find(id));
+        by_id.or_else(|| self.by_name(name)).ok_or_else(|| {
+            let name: String = name.chars().take(MAX_QUOTED).collect();
+            let message = format!("{} {name:?} not found", T::Document::NOUN);
+            CodedError::new(ErrorCode::NotFound, message)
+        })
     }
 
     /// The object, or the refusal for a command that names it.
     pub(super) fn want(&self, id: T::Id) -> Result<&T, Refusal> {
         self.find(id).ok_or(Refusal::NotFound {
-            object: T::reference(id),
+            object: T::REFERENCE(id),
         })
     }
 
@@ -115,7 +71,7 @@ impl<T: Named> Table<T> {
         match expected.filter(|expected| *expected < found) {
             None => Ok(object),
             Some(expected) => Err(Refusal::Conflict {
-                object: T::reference(id),
+                object: T::REFERENCE(id),
                 expected,
                 found,
             }),
@@ -126,18 +82,18 @@ impl<T: Named> Table<T> {
     pub(super) fn check_new(&self, id: T::Id, name: &str) -> Result<(), Refusal> {
         if self.objects.contains_key(&id) {
             return Err(Refusal::Exists {
-                object: T::reference(id),
+                object: T::REFERENCE(id),
             });
         }
         if let Some(holder) = self.names.get(name) {
             return Err(Refusal::NameTaken {
                 name: name.into(),
-                object: T::reference(*holder),
+                object: T::REFERENCE(*holder),
             });
         }
         if self.objects.len() >= T::MAX {
             return Err(Refusal::Limit {
-                what: T::WHAT,
+                what: T::PLURAL,
                 max: T::MAX,
             });
         }
@@ -147,28 +103,96 @@ impl<T: Named> Table<T> {
     /// Stores a new object, or a new version of an existing one.
     pub(super) fn put(&mut self, object: T) {
         let id = object.id();
-        if !self.objects.contains_key(&id) {
+        if T::UNIQUE_NAMES && !self.objects.contains_key(&id) {
             self.names.insert(object.meta().name.clone(), id);
         }
         self.objects.insert(id, Arc::new(object));
     }
 
-    pub(super) fn remove(&mut self, id: T::Id) {
-        if let Some(object) = self.objects.remove(&id) {
-            self.names.remove(&object.meta().name);
-        }
+    pub(super) fn remove(&mut self, id: T::Id) -> Option<Arc<T>> {
+        let object = self.objects.remove(&id)?;
+        self.names.remove(&object.meta().name);
+        Some(object)
     }
 
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &T> + Clone {
         self.objects.values().map(|object| &**object)
     }
 
-    /// All objects by id, shared with the table.
-    pub(super) fn shared(&self) -> Vec<Arc<T>> {
-        self.objects.values().cloned().collect()
-    }
-
     pub(super) fn len(&self) -> usize {
         self.objects.len()
+    }
+}
+
+/// The constants of an [`Object`], for code that handles all kinds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Definition {
+    pub(super) record: Kind,
+    pub(super) kind: &'static str,
+    pub(super) noun: &'static str,
+    pub(super) plural: &'static str,
+    pub(super) max: usize,
+}
+
+/// A [`Table`] of any kind.
+pub(super) trait AnyTable: Any + Debug + Send + Sync {
+    fn definition(&self) -> Definition;
+
+    fn metas(&self) -> Box<dyn ExactSizeIterator<Item = &Meta> + '_>;
+
+    /// The name of an object, if it is in this table.
+    fn name_of(&self, object: ObjectRef) -> Option<&str>;
+
+    /// As [`Table::resolve`].
+    fn resolve_reference(&self, name: &str) -> Result<ObjectRef, CodedError>;
+
+    /// All objects by ID, shared with the table.
+    fn freeze(&self) -> Box<dyn FrozenTable>;
+
+    /// As [`restore_object`].
+    fn restore(&mut self, record: &RawRecord<'_>) -> Result<bool, RecordError>;
+
+    fn clone_box(&self) -> Box<dyn AnyTable>;
+}
+
+impl<T: Object> AnyTable for Table<T> {
+    fn definition(&self) -> Definition {
+        Definition {
+            record: T::KIND,
+            kind: T::Document::KIND,
+            noun: T::Document::NOUN,
+            plural: T::PLURAL,
+            max: T::MAX,
+        }
+    }
+
+    fn metas(&self) -> Box<dyn ExactSizeIterator<Item = &Meta> + '_> {
+        Box::new(self.iter().map(T::meta))
+    }
+
+    fn name_of(&self, object: ObjectRef) -> Option<&str> {
+        Some(&self.find(object.id_of::<T>()?)?.meta().name)
+    }
+
+    fn resolve_reference(&self, name: &str) -> Result<ObjectRef, CodedError> {
+        Ok(T::REFERENCE(self.resolve(name)?.id()))
+    }
+
+    fn freeze(&self) -> Box<dyn FrozenTable> {
+        Box::new(self.objects.values().cloned().collect::<Vec<_>>())
+    }
+
+    fn restore(&mut self, record: &RawRecord<'_>) -> Result<bool, RecordError> {
+        restore_object(self, record)
+    }
+
+    fn clone_box(&self) -> Box<dyn AnyTable> {
+        Box::new(self.clone())
+    }
+}
+
+impl Clone for Box<dyn AnyTable> {
+    fn clone(&self) -> Self {
+        self.clone_box()
     }
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use godwit_proto::cluster::{Entry, EntryError};
+use godwit_proto::cluster::{Entry, EntryError, FeatureLevel};
 use godwit_proto::raft::{LogEntry, LogId, LogPayload, Membership};
 use godwit_proto::record::{Record, RecordError};
 
@@ -38,14 +38,13 @@ pub struct Command {
 }
 
 impl Command {
-    /// Encodes `entry` as a command.
+    /// Encodes `entry` for the log of a cluster at `level`.
     ///
     /// # Errors
     /// The entry is too long.
-    pub fn new(entry: Entry) -> Result<Self, EntryError> {
-        let bytes = entry.encode()?.into();
-        let entry = Arc::new(entry);
-        Ok(Self { entry, bytes })
+    pub fn new(entry: &Entry, level: FeatureLevel) -> Result<Self, EntryError> {
+        // Decoding converts old spellings, and the leader must apply exactly what the other members do.
+        Self::decode(entry.encode(level)?)
     }
 
     /// Decodes a command.

@@ -303,14 +303,8 @@ fn a_file_is_created_only_for_a_volume_that_never_had_data() {
             pool: POOL,
             node: Some(home),
             size_bytes: SIZE,
+            content: is_blank.map(|is_blank| VolumeContent { is_blank }),
         });
-        let command = match is_blank {
-            Some(is_blank) => Command::WithContent {
-                command: Box::new(command),
-                content: VolumeContent { is_blank },
-            },
-            None => command,
-        };
         world.workload.apply(command).unwrap();
     }
     let state = restored(&world.workload.state);

@@ -9,7 +9,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::sync::watch;
 
 use super::error::ApiError;
-use super::serve::places::Place;
+use super::serve::connection_limit::Slot;
 
 /// The caller of a request. Becomes the actor of the commands that the request proposes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,27 +37,27 @@ pub struct Connection {
     pub caller: Caller,
     /// Becomes true when the server stops.
     stopping: Option<watch::Receiver<bool>>,
-    place: Option<Arc<Place>>,
+    slot: Option<Arc<Slot>>,
 }
 
 impl Connection {
-    pub(super) fn new(caller: Caller, stopping: watch::Receiver<bool>, place: Arc<Place>) -> Self {
+    pub(super) fn new(caller: Caller, stopping: watch::Receiver<bool>, slot: Arc<Slot>) -> Self {
         Self {
             caller,
             stopping: Some(stopping),
-            place: Some(place),
+            slot: Some(slot),
         }
     }
 
-    /// Keeps the connection's place from being taken by others, because a request has arrived.
-    /// Returns whether it still has its place.
+    /// Keeps the connection's slot from being taken by others, because a request has arrived.
+    /// Returns whether it still has its slot.
     pub(super) fn settle(&self) -> bool {
-        self.place.as_ref().is_none_or(|place| place.settle())
+        self.slot.as_ref().is_none_or(|slot| slot.settle())
     }
 
     /// Counts the connection as a stream, which a watch or a console is. An error if there are too many.
     pub(super) fn stream(&self) -> Result<(), ApiError> {
-        let counted = self.place.as_ref().map_or(Ok(()), |place| place.stream());
+        let counted = self.slot.as_ref().map_or(Ok(()), |slot| slot.stream());
         counted.map_err(|most| {
             let message = format!("limit of {most} open watches and consoles reached");
             let error = CodedError::new(ErrorCode::Busy, message)
@@ -88,7 +88,7 @@ impl<S: Sync> FromRequestParts<S> for Connection {
                 certificate: None,
             },
             stopping: None,
-            place: None,
+            slot: None,
         }))
     }
 }

@@ -6,7 +6,7 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{CreateVolume, Seed};
-use godwit_proto::cluster::{Applied, Meta, ObjectRef, PoolKind, Volume};
+use godwit_proto::cluster::{Applied, Image, Meta, ObjectRef, Pool, PoolKind, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::peer::{NewVolume, VolumeSource};
@@ -14,7 +14,7 @@ use godwit_system::size::bytes;
 
 use super::images::has_created;
 use super::service::Api;
-use super::{find, room};
+use super::{find, pool_space};
 
 /// The size of a volume is a multiple of this many bytes.
 const SECTOR: u64 = 512;
@@ -68,7 +68,7 @@ fn plan(
     let invalid = |text: String| CodedError::new(ErrorCode::RequestInvalid, text);
     let source = match (&request.image, &request.seed) {
         (Some(name), None) => {
-            let image = find::image(state, name)?;
+            let image = state.resolve::<Image>(name)?;
             let least = image.size_bytes.next_multiple_of(SECTOR);
             if request.size_bytes == 0 {
                 request.size_bytes = least;
@@ -100,7 +100,7 @@ fn plan(
             return Err(invalid(text.into()).with_fix("create a separate volume for each"));
         }
     };
-    let pool = find::pool(state, &request.pool)?;
+    let pool = state.resolve::<Pool>(&request.pool)?;
     let named = request.node.as_deref();
     let named = named.map(|name| find::node(state, name).map(|node| node.id));
     let node = match (named.transpose()?, pool.kind) {
@@ -119,11 +119,12 @@ fn plan(
         size_bytes: request.size_bytes.max(SECTOR),
         attached: None,
         erasing: false,
+        content: None,
     };
     let checked = state.check_new_volume(&volume);
     checked.map_err(|refusal| refusal.to_coded_error())?;
     request.node = node.map(|node| node.to_string());
-    let maker = node.or_else(|| room::reached_from(state, pool, here));
+    let maker = node.or_else(|| pool_space::reached_from(state, pool, here));
     let maker = maker.ok_or_else(|| {
         let text = format!("no node can access pool {}", pool.meta.name);
         CodedError::new(ErrorCode::NodeNotReady, text)

@@ -5,7 +5,7 @@ use axum::response::{IntoResponse, Response};
 use godwit_proto::api::Failure;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::answer::json;
+use super::response::json;
 
 /// An error and its HTTP status.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@
 //!                                              '-> view: the object as JSON
 //! ```
 //!
-//! `route_table` is also the source of the OpenAPI document.
+//! `route_table` is also the source of the OpenAPI document. `collection` has the routes that all kinds of objects share.
 //!
 //! The API makes no decisions of its own: the scheduler places guests, and the state machine checks
 //! each command again when it is applied. It does not touch guests. [`Cluster`] is its interface to
@@ -18,8 +18,8 @@
 //! API panic. An error names the field that is wrong, and has a code and a fix. The rules are
 //! numbered in `docs/spec/api.md`.
 
-mod answer;
 mod cluster;
+mod collection;
 mod connection;
 mod content;
 mod error;
@@ -32,17 +32,18 @@ mod lines;
 mod list;
 mod metrics;
 mod monitoring;
+mod node_loss;
 mod openapi;
 mod placing;
+mod pool_space;
 mod progress;
-mod room;
+mod response;
 mod route_table;
 mod router;
 mod routes;
 mod serve;
 mod service;
 mod space;
-mod survival;
 #[cfg(test)]
 mod tests;
 mod time_limit;

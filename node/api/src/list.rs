@@ -6,18 +6,13 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_proto::api::Page;
-use godwit_proto::cluster::{
-    Guest, Image, Labels, Migration, Network, Node, Operation, PlacementRule, Pool, Volume,
-};
+use godwit_proto::cluster::{Labels, Object};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{
-    GuestId, ImageId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RuleId, VolumeId,
-};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::answer::{as_of, json};
 use super::error::ApiError;
+use super::response::{as_of, json};
 use super::service::Api;
 
 /// The most objects on a page.
@@ -85,46 +80,10 @@ impl ListQuery {
     }
 }
 
-/// Objects that can be listed.
-pub(super) trait Listed {
-    type Id: Ord + FromStr + ToString;
-
-    fn id(&self) -> Self::Id;
-    fn labels(&self) -> &Labels;
-}
-
-macro_rules! listed {
-    ($($type:ty, $id:ty;)*) => {
-        $(impl Listed for $type {
-            type Id = $id;
-
-            fn id(&self) -> $id {
-                self.id
-            }
-
-            fn labels(&self) -> &Labels {
-                &self.meta.labels
-            }
-        })*
-    };
-}
-
-listed! {
-    Guest, GuestId;
-    Image, ImageId;
-    Migration, MigrationId;
-    Network, NetworkId;
-    Node, NodeId;
-    Operation, OperationId;
-    PlacementRule, RuleId;
-    Pool, PoolId;
-    Volume, VolumeId;
-}
-
 impl<I: Ord + ToString> Part<I> {
     /// The objects on this page, and the position of the next one. `objects` must be in the order
     /// of their ids.
-    pub(super) fn take<'a, T: Listed<Id = I> + 'a, V>(
+    pub(super) fn take<'a, T: Object<Id = I>, V>(
         &self,
         objects: impl Iterator<Item = &'a T>,
         view: impl Fn(&T) -> V,

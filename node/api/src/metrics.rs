@@ -15,7 +15,7 @@ use self::certificates::Certificates;
 use self::cluster_state::ClusterState;
 use super::cluster::Cluster;
 use super::connection::Connection;
-use super::survival::KnownSurvival;
+use super::node_loss::KnownSurvival;
 
 mod certificates;
 mod cluster_state;

@@ -9,11 +9,13 @@ use godwit_control_plane::state::State;
 use godwit_network::Range;
 use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, NewNetworkCard, labels};
 use godwit_proto::cluster::{
-    Guest, GuestTemplate, NetworkAttachment, NewGuest, Owner, VolumeAttachment,
+    Guest, GuestOptions, GuestTemplate, Network, NetworkAttachment, NewGuest, Owner, Volume,
+    VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::device::Slots;
 use godwit_proto::firmware::Firmware;
-use godwit_proto::guest::{BootSpec, Kernel};
+use godwit_proto::guest::Kernel;
 use godwit_proto::id::{GuestId, NetworkId, NodeId};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -126,10 +128,12 @@ pub(super) fn new_guest(
     for (index, card) in (0..).zip(&request.networks) {
         networks.push(card_of(state, index, card, &networks)?);
     }
-    Ok(NewGuest {
+    let (own_labels, options) = GuestOptions::split(labels(&request.labels));
+    let mut new = NewGuest {
         id,
         name: request.name.clone(),
-        labels: labels(&request.labels),
+        labels: own_labels,
+        options,
         template: GuestTemplate {
             vcpus: request.vcpus,
             memory_bytes: request.memory_bytes,
@@ -137,21 +141,32 @@ pub(super) fn new_guest(
             cpu: request.cpu.into(),
             boot: match firmware {
                 None => request.boot.clone().into(),
-                Some(firmware) => BootSpec {
-                    kernel: firmware.in_cluster(),
-                    initrd: None,
-                    cmdline: None,
-                },
+                Some(_) => Boot::default().into(),
             },
+            firmware,
             volumes: disks
                 .map(|(index, disk)| disk_of(state, index, disk))
                 .collect::<Result<_, _>>()?,
             networks,
             rng: request.rng,
             node_selector: labels(&node_selector),
+            slots: Slots::default(),
         },
         failover: request.failover.into(),
-    })
+    };
+    new.template.slots = slots(&new.template, request)?;
+    Ok(new)
+}
+
+/// The slots that `request` asks for. `template` has its disks and NICs in the same order.
+fn slots(template: &GuestTemplate, request: &CreateGuest) -> Result<Slots, CodedError> {
+    let disks = template.volumes.iter().zip(&request.disks);
+    let disks = disks.filter_map(|(disk, new)| Some((&*disk.id, new.slot?)));
+    let nics = template.networks.iter().zip(&request.networks);
+    let nics = nics.filter_map(|(nic, new)| Some((&*nic.id, new.slot?)));
+    let requested: Vec<_> = disks.chain(nics).collect();
+    let slots = template.device_set().request(&requested);
+    slots.map_err(|error| CodedError::from_error(ErrorCode::RequestInvalid, &error))
 }
 
 /// Checks what the guest boots: its files with [`path`], and whether the parts fit each other.
@@ -211,7 +226,7 @@ fn disk_of(state: &State, index: u32, disk: &NewDisk) -> Result<VolumeAttachment
     }
     Ok(VolumeAttachment {
         id,
-        volume: find::volume(state, &disk.volume)?.id,
+        volume: state.resolve::<Volume>(&disk.volume)?.id,
         read_only: disk.read_only || disk.cdrom,
     })
 }
@@ -223,7 +238,7 @@ fn card_of(
     card: &NewNetworkCard,
     others: &[NetworkAttachment],
 ) -> Result<NetworkAttachment, CodedError> {
-    let network = find::network(state, &card.network)?;
+    let network = state.resolve::<Network>(&card.network)?;
     let is_nat = network.bridge == godwit_network::BRIDGE;
     let taken = || numbers(state, network.id, others);
     let invalid = |message: String| CodedError::new(ErrorCode::RequestInvalid, message);

@@ -6,9 +6,10 @@ use axum::extract::State as Of;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use godwit_proto::api::{
-    CONSOLE_PROTOCOL, ClusterStatus, DrainPlan, Event, Explanation, Guest, Image, Migration,
-    Network, Node, Operation, Pool, Restore, Rule, Settings, Usage, Volume, WatchLine,
+    CONSOLE_PROTOCOL, ClusterStatus, DrainPlan, Event, Explanation, Guest, Migration, Node,
+    Operation, Restore, Settings, Usage, WatchLine,
 };
+use godwit_proto::cluster as stored;
 use godwit_proto::codes::ErrorCode::{self, *};
 use serde_json::Value;
 
@@ -16,17 +17,15 @@ use super::openapi::{
     self, About, Forecast, Progress, Receipt, Routes, answers, changes, commits, creates, lists,
     shows,
 };
-use super::routes::resources::{network, pool, volume};
 use super::routes::{
-    cluster, console, drains, events, guests, health, images, migrations, nodes, operations,
-    resources, rules, usage,
+    cluster, console, drains, events, guests, health, migrations, nodes, of_resources, usage,
 };
 use super::service::Api;
 
 pub(super) fn routes() -> Routes {
     let routes = Routes::default();
     let routes = of_the_cluster(of_nodes(of_guests(routes)));
-    of_this_node(of_images(of_resources(of_migrations(routes))))
+    of_this_node(of_resources(of_migrations(routes)))
 }
 
 fn of_guests(routes: Routes) -> Routes {
@@ -70,13 +69,9 @@ fn of_guests(routes: Routes) -> Routes {
             shows::<Guest>("showGuest", "Shows a VM and its current resource usage.")
                 .note("`usage` is measured by the VM's node. It is absent with `stale=true`."),
         )
-        .delete(
-            "/v1/guests/{guest}",
-            guests::delete,
-            changes::<Guest>("deleteGuest", "Deletes a stopped VM.")
-                .note("The VM's volumes are kept.")
-                .fails(&[Conflict, WrongState]),
-        )
+        .delete_object::<stored::Guest>("Deletes a stopped VM.")
+        .note("The VM's volumes are kept.")
+        .fails(&[Conflict, WrongState])
         .post(
             "/v1/guests/{guest}/start",
             guests::start,
@@ -188,20 +183,12 @@ fn of_guests(routes: Routes) -> Routes {
 
 fn of_migrations(routes: Routes) -> Routes {
     routes
-        .get(
-            "/v1/migrations",
-            migrations::list,
-            lists::<Migration>("listMigrations", "Lists migrations.")
-                .note("The cluster keeps the last 1000 finished migrations.")
-                .without("node"),
-        )
-        .get(
-            "/v1/migrations/{migration}",
-            migrations::show,
-            shows::<Migration>("showMigration", "Shows a migration.").note(
-                "In every migration path, the name or ID of a VM selects that VM's latest migration. A migration's own \
-                 name (`VM-EPOCH`) takes precedence over a VM's name.",
-            ),
+        .list_objects::<stored::Migration>("Lists migrations.")
+        .note("The cluster keeps the last 1000 finished migrations.")
+        .show_object::<stored::Migration>("Shows a migration.")
+        .note(
+            "In every migration path, the name or ID of a VM selects that VM's latest migration. A \
+             migration's own name (`VM-EPOCH`) takes precedence over a VM's name.",
         )
         .get(
             "/v1/migrations/{migration}/progress",
@@ -239,16 +226,8 @@ fn of_migrations(routes: Routes) -> Routes {
             .reads()
             .fails(&[WrongState]),
         )
-        .get(
-            "/v1/operations",
-            operations::list,
-            lists::<Operation>("listOperations", "Lists operations (node drains).").without("node"),
-        )
-        .get(
-            "/v1/operations/{operation}",
-            operations::show,
-            shows::<Operation>("showOperation", "Shows an operation."),
-        )
+        .list_objects::<stored::Operation>("Lists operations (node drains).")
+        .show_object::<stored::Operation>("Shows an operation.")
         .post(
             "/v1/operations/{operation}/pause",
             drains::pause,
@@ -286,143 +265,9 @@ fn of_migrations(routes: Routes) -> Routes {
         )
 }
 
-fn of_images(routes: Routes) -> Routes {
-    routes
-        .get(
-            "/v1/images",
-            images::list,
-            lists::<Image>("listImages", "Lists disk images.").without("node"),
-        )
-        .post(
-            "/v1/images",
-            images::import,
-            creates::<Image>("importImage", "Imports a raw disk image.")
-                .note(
-                    "The body is a raw disk image of `size_bytes` bytes. The request does not \
-                     time out as long as the client keeps sending data.",
-                )
-                .fails(&[Busy, Disk, FeatureLevel]),
-        )
-        .get(
-            "/v1/images/{image}",
-            images::show,
-            shows::<Image>("showImage", "Shows a disk image."),
-        )
-        .delete(
-            "/v1/images/{image}",
-            images::delete,
-            changes::<Image>("deleteImage", "Deletes a disk image.")
-                .note("Volumes created from the image are not affected."),
-        )
-}
-
-fn of_resources(routes: Routes) -> Routes {
-    routes
-        .get(
-            "/v1/pools",
-            pool::list,
-            lists::<Pool>("listPools", "Lists pools.").without("node"),
-        )
-        .post(
-            "/v1/pools",
-            resources::create_pool,
-            creates::<Pool>("createPool", "Creates a pool from an existing directory.")
-                .note("Nodes that can access the directory are added to the pool's `nodes`."),
-        )
-        .get("/v1/pools/{pool}", pool::show, shows::<Pool>("showPool", "Shows a pool."))
-        .delete(
-            "/v1/pools/{pool}",
-            pool::delete,
-            changes::<Pool>("deletePool", "Deletes a pool that has no volumes.").fails(&[InUse]),
-        )
-        .get(
-            "/v1/volumes",
-            volume::list,
-            lists::<Volume>("listVolumes", "Lists volumes.").without("node"),
-        )
-        .post(
-            "/v1/volumes",
-            resources::create_volume,
-            creates::<Volume>("createVolume", "Creates a volume, empty or from a disk image.")
-                .note(
-                    "With `image` or `seed`, the response is sent after the volume's content has \
-                     been written.",
-                )
-                .fails(&[NotFound, NodeNotReady, Disk, ConfigInvalid, PeerProtocol]),
-        )
-        .get(
-            "/v1/volumes/{volume}",
-            volume::show,
-            shows::<Volume>("showVolume", "Shows a volume."),
-        )
-        .delete(
-            "/v1/volumes/{volume}",
-            resources::delete_volume,
-            changes::<Volume>("deleteVolume", "Deletes a volume and its image file.")
-                .note(
-                    "The volume is `deleting` until a node has removed the image file. With \
-                     `keep_image=true`, the volume is removed from the cluster immediately, and \
-                     the file stays in the pool.",
-                )
-                .fails(&[InUse]),
-        )
-        .get(
-            "/v1/networks",
-            network::list,
-            lists::<Network>("listNetworks", "Lists networks.")
-                .note("A network's `nodes` lists the nodes that have it.")
-                .without("node"),
-        )
-        .post(
-            "/v1/networks",
-            resources::create_network,
-            creates::<Network>("createNetwork", "Creates a network from a bridge on the nodes.").note(
-    "Each node reports whether it has the bridge, and the network's `nodes` lists those that do. \
-     VMs on the network run only on those nodes.",
-),
-        )
-        .get(
-            "/v1/networks/{network}",
-            network::show,
-            shows::<Network>("showNetwork", "Shows a network and the nodes that have it."),
-        )
-        .delete(
-            "/v1/networks/{network}",
-            network::delete,
-            changes::<Network>("deleteNetwork", "Deletes a network that no VM uses.")
-                .note("The bridges are not removed.")
-                .fails(&[InUse]),
-        )
-        .get(
-            "/v1/rules",
-            rules::list,
-            lists::<Rule>("listRules", "Lists placement rules.").without("node"),
-        )
-        .post(
-            "/v1/rules",
-            rules::create,
-            creates::<Rule>("createRule", "Creates a placement rule.")
-                .note("The rule applies to future placements. It does not trigger migrations."),
-        )
-        .get(
-            "/v1/rules/{rule}",
-            rules::show,
-            shows::<Rule>("showRule", "Shows a placement rule."),
-        )
-        .delete(
-            "/v1/rules/{rule}",
-            rules::delete,
-            changes::<Rule>("deleteRule", "Deletes a placement rule."),
-        )
-}
-
 fn of_nodes(routes: Routes) -> Routes {
     routes
-        .get(
-            "/v1/nodes",
-            nodes::list,
-            lists::<Node>("listNodes", "Lists nodes.").without("node"),
-        )
+        .list_objects::<stored::Node>("Lists nodes.")
         .get(
             "/v1/nodes/{node}",
             nodes::show,

@@ -13,10 +13,10 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use super::cluster::Cluster;
 use super::error::ApiError;
 use super::metrics::Metrics;
+use super::node_loss::KnownSurvival;
 use super::placing::Turns;
 use super::route_table::routes;
 use super::service::{Api, Options};
-use super::survival::KnownSurvival;
 use super::time_limit::TimeLimit;
 use super::uploads::Uploads;
 

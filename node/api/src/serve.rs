@@ -1,14 +1,14 @@
 //! The server of the API: accepts, counts and serves connections.
 //!
 //! ```text
-//! Accept --> handshake (bounded) --> one of MAX_CONNECTIONS places --> HTTP/1.1 --> Router
+//! Accept --> handshake (bounded) --> one of MAX_CONNECTIONS slots --> HTTP/1.1 --> Router
 //!                                       |                                |
 //!                                       none: 503, closed                reads nothing for a while: cut
 //! ```
 //!
-//! A client that has not authenticated takes no place from one that has. When all places are taken, a
-//! connection without any request so far gives up its place; one with a request, such as a watch, keeps it.
-//! Streams, which are watches and consoles, can take [`MAX_STREAMS`] places. Short requests always have the others.
+//! A client that has not authenticated takes no slot from one that has. When all slots are taken, a
+//! connection without any request so far gives up its slot; one with a request, such as a watch, keeps it.
+//! Streams, which are watches and consoles, can take [`MAX_STREAMS`] slots. Short requests always have the others.
 //!
 //! [`serve`] ends when `stop` becomes true or is dropped. Then it accepts no more connections and
 //! ends watches and consoles. Responses under way have [`GRACE`] to complete; after that their
@@ -33,13 +33,13 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use self::places::{Place, Places};
+use self::connection_limit::{ConnectionLimit, Slot};
 use super::connection::{Caller, Connection};
 use super::error::ApiError;
 use super::write_timeout::WriteTimeout;
 use godwit_system::log::Gate;
 
-pub(super) mod places;
+pub(super) mod connection_limit;
 
 /// The most connections at a time, including streams.
 const MAX_CONNECTIONS: usize = 1280;
@@ -103,7 +103,7 @@ pub(super) async fn serve_within<A: Accept>(
     mut listener: A,
     mut stop: watch::Receiver<bool>,
 ) {
-    let places = Places::new(limits.connections).with_streams(limits.streams);
+    let slots = ConnectionLimit::new(limits.connections).with_streams(limits.streams);
     let turned_away = Arc::new(Semaphore::new(MAX_TURNED_AWAY));
     let mut connections = JoinSet::new();
     let mut failures = Gate::default();
@@ -125,13 +125,13 @@ pub(super) async fn serve_within<A: Accept>(
             }
         };
         let (router, stop) = (router.clone(), stop.clone());
-        let (places, turned_away) = (places.clone(), turned_away.clone());
+        let (slots, turned_away) = (slots.clone(), turned_away.clone());
         connections.spawn(async move {
             let Ok(Ok((stream, caller))) = timeout(HANDSHAKE_TIME, handshake).await else {
                 return;
             };
-            match places.take(caller.name.clone()) {
-                Some(place) => one(limits, router, stream, caller, place, stop).await,
+            match slots.take(caller.name.clone()) {
+                Some(slot) => one(limits, router, stream, caller, slot, stop).await,
                 // Connections beyond that limit are closed without a response.
                 None => {
                     if let Ok(_place) = turned_away.try_acquire() {
@@ -159,11 +159,11 @@ async fn one<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     router: Router,
     stream: S,
     caller: Caller,
-    place: Place,
+    slot: Slot,
     mut stop: watch::Receiver<bool>,
 ) {
-    let place = Arc::new(place);
-    let connection = Connection::new(caller, stop.clone(), place.clone());
+    let slot = Arc::new(slot);
+    let connection = Connection::new(caller, stop.clone(), slot.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
         let has_place = connection.settle();
         request.extensions_mut().insert(connection.clone());
@@ -184,7 +184,7 @@ async fn one<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     tokio::select! {
         _ = served.as_mut() => return,
         // No request has arrived.
-        () = place.lost() => return,
+        () = slot.lost() => return,
         _ = stop.wait_for(|stop| *stop) => {}
     }
     served.as_mut().graceful_shutdown();

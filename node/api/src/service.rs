@@ -1,25 +1,28 @@
 //! Functions that every route uses: read a state that is new enough, and commit changes.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Read, Written};
-use godwit_proto::cluster::{Applied, Command, ObjectRef};
+use godwit_proto::cluster::{Applied, Command};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Revision, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::answer::{as_of, json};
 use super::cluster::Cluster;
 use super::error::ApiError;
 use super::idempotency::ChangeRequest;
 use super::metrics::Metrics;
+use super::node_loss::KnownSurvival;
 use super::placing::Turns;
-use super::survival::KnownSurvival;
+use super::response::{as_of, json};
 use super::uploads::Uploads;
 use super::usage::UsageReadings;
 
@@ -63,6 +66,15 @@ pub(super) struct Api {
     pub(super) turns: Turns,
     pub(super) survival: KnownSurvival,
     pub(super) usage: Arc<UsageReadings>,
+}
+
+/// Lets a handler take the API as an argument.
+impl FromRequestParts<Self> for Api {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(_: &mut Parts, api: &Self) -> Result<Self, Infallible> {
+        Ok(api.clone())
+    }
 }
 
 /// Query parameters for a read.
@@ -230,7 +242,10 @@ impl Api {
             let (object, warnings) = seen.unzip();
             Written {
                 revision: applied.revision.get(),
-                id: id_of(applied.object),
+                id: applied
+                    .object
+                    .id()
+                    .unwrap_or_else(|| applied.object.kind().into()),
                 object,
                 warnings: warnings.unwrap_or_default(),
             }
@@ -262,20 +277,4 @@ pub(super) fn shown<T: Serialize>(query: ReadQuery, revision: Revision, object: 
     let stale = query.stale;
     let read = Read { object, stale };
     as_of(json(StatusCode::OK, &read), revision, stale)
-}
-
-fn id_of(object: ObjectRef) -> String {
-    match object {
-        ObjectRef::Settings => "settings".into(),
-        ObjectRef::Node(id) | ObjectRef::Lease(id) => id.to_string(),
-        ObjectRef::Guest(id) => id.to_string(),
-        ObjectRef::Migration(id) => id.to_string(),
-        ObjectRef::Pool(id) => id.to_string(),
-        ObjectRef::Volume(id) => id.to_string(),
-        ObjectRef::Network(id) => id.to_string(),
-        ObjectRef::Rule(id) => id.to_string(),
-        ObjectRef::Operation(id) => id.to_string(),
-        ObjectRef::Baseline(id) => id.to_string(),
-        ObjectRef::Image(id) => id.to_string(),
-    }
 }

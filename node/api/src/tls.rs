@@ -3,8 +3,8 @@
 //! A node shows its own certificate. A client must show one that the cluster's authority issued to a
 //! client of the API (`NAME.client.godwit`). Clients without a certificate, and nodes, are refused.
 //!
-//! Anyone can connect and send nothing. So a connection keeps its place for the handshake only until others need it,
-//! and an address that connects often loses its places to those that connect rarely. Thus a client with a certificate
+//! Anyone can connect and send nothing. So a connection keeps its slot for the handshake only until others need it,
+//! and an address that connects often loses its slots to those that connect rarely. Thus a client with a certificate
 //! gets in, however many strangers connect.
 
 use std::future::Future;
@@ -24,11 +24,11 @@ use tokio_rustls::server::TlsStream;
 
 use super::connection::{Caller, Certificate};
 use super::serve::Accept;
-use super::serve::places::Places;
+use super::serve::connection_limit::ConnectionLimit;
 use godwit_peers::identity::Credentials;
 use godwit_peers::identity::verify::{Clients, VerifyError, client_in, provider};
 
-/// The most connections at a time that have not authenticated. A new one takes the place of
+/// The most connections at a time that have not authenticated. A new one takes the slot of
 /// another.
 const MAX_HANDSHAKES: usize = 64;
 /// How long a handshake may take.
@@ -44,7 +44,7 @@ pub struct TlsSocket {
     listener: TcpListener,
     acceptor: TlsAcceptor,
     clients: Arc<Clients>,
-    handshakes: Places,
+    handshakes: ConnectionLimit,
 }
 
 impl TlsSocket {
@@ -70,7 +70,7 @@ impl TlsSocket {
             listener,
             acceptor: TlsAcceptor::from(Arc::new(config)),
             clients,
-            handshakes: Places::new(MAX_HANDSHAKES),
+            handshakes: ConnectionLimit::new(MAX_HANDSHAKES),
         })
     }
 
@@ -105,15 +105,15 @@ impl Accept for TlsSocket {
     async fn accept(&mut self) -> io::Result<Self::Handshake> {
         let (stream, address) = self.listener.accept().await?;
         let (acceptor, clients) = (self.acceptor.clone(), self.clients.clone());
-        let place = self.handshakes.take(network_of(address.ip()));
-        let place = place.expect("a place for a handshake is never settled");
+        let slot = self.handshakes.take(network_of(address.ip()));
+        let slot = slot.expect("a slot for a handshake is never settled");
         Ok(Box::pin(async move {
             let shaken = tokio::select! {
                 biased;
                 shaken = timeout(HANDSHAKE_TIME, handshake(acceptor, clients, stream)) => {
                     shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
                 }
-                () = place.lost() => Err(io::Error::other("handshake dropped in favor of another connection")),
+                () = slot.lost() => Err(io::Error::other("handshake dropped in favor of another connection")),
             };
             shaken.inspect_err(|error| {
                 tracing::debug!(%address, %error, "refused a connection to the API");
@@ -122,7 +122,7 @@ impl Accept for TlsSocket {
     }
 }
 
-/// The owner of the places that `address` shares. One host usually has 2^64 IPv6 addresses.
+/// The owner of the slots that `address` shares. One host usually has 2^64 IPv6 addresses.
 fn network_of(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use godwit_proto::api::{
+    Guest, GuestState, Intent, Migration, MigrationPhase, Node, NodeState, Scheduling, Volume,
+};
 use godwit_proto::codes::CodedError;
-use serde_json::Value;
 
 use crate::journal::{Check, Kind};
-use crate::text;
 use crate::workload::{CANARY_LABEL, Failure, Target, Workload, describe, require, retry};
 
 /// Reading all VMs and nodes costs the daemons more than the other polls do.
@@ -37,16 +38,15 @@ impl Workload {
         self.journal
             .record(Kind::Check, start, "check", Ok(&detail));
         // Finished migrations are not kept forever, so their figures are collected at every check.
-        for migration in target.api().list("/v1/migrations").unwrap_or_default() {
-            if let Some(downtime) = migration["blackout_ms"].as_f64()
-                && migration["phase"] == "completed"
-                && self.is_ours(&migration["guest"])
-                && !self.earlier_migrations.contains(text(&migration["id"]))
+        let migrations = target.api().list::<Migration>().wait();
+        for migration in migrations.map(|page| page.items).unwrap_or_default() {
+            if let Some(downtime) = migration.blackout_ms
+                && migration.phase == MigrationPhase::Completed
+                && self.is_ours(&migration.guest.name)
+                && !self.earlier_migrations.contains(&migration.id)
             {
-                let id = text(&migration["id"]).into();
-                self.downtimes_ms.insert(id, downtime);
-                self.migrated
-                    .insert(text(&migration["guest"]["name"]).into());
+                self.downtimes_ms.insert(migration.id, downtime);
+                self.migrated.insert(migration.guest.name);
             }
         }
         Ok(Some(elapsed))
@@ -65,7 +65,7 @@ impl Workload {
             .flatten()
             .filter(|vm| is_canary(vm) && has_disk(vm))
         {
-            let (id, name, start) = (text(&vm["id"]), text(&vm["name"]), self.journal.seconds());
+            let (id, name, start) = (&vm.id, &vm.name, self.journal.seconds());
             let stopped = retry(target, timeout, |target| self.stop(target, name));
             let boots = self.canaries.progress(id).boots;
             let booted = stopped.and_then(|_| {
@@ -97,15 +97,14 @@ impl Workload {
     ) -> Result<(), Failure> {
         retry(target, timeout, |target| {
             for vm in self.vms(target)?.iter().filter(|vm| is_canary(vm)) {
-                self.delete(target, text(&vm["name"]))?;
+                self.delete(target, &vm.name)?;
             }
-            let mut left = target.api().list("/v1/volumes")?;
-            left.retain(|volume| self.volumes.iter().any(|name| volume["name"] == **name));
-            for volume in left.iter().filter(|volume| volume["deleting"] != true) {
-                let path = format!("/v1/volumes/{}", text(&volume["id"]));
-                target.api().send("DELETE", &path, &Value::Null)?;
+            let mut left = target.api().list::<Volume>().wait()?.items;
+            left.retain(|volume| self.volumes.contains(&volume.name));
+            for volume in left.iter().filter(|volume| !volume.deleting) {
+                target.api().delete::<Volume>(&volume.id).wait()?;
             }
-            let name = || format!("volume {} has not been deleted", text(&left[0]["name"]));
+            let name = || format!("volume {} has not been deleted", left[0].name);
             require(left.is_empty(), name)
         })
     }
@@ -128,14 +127,13 @@ impl Workload {
         }
     }
 
-    fn is_ours(&self, vm: &Value) -> bool {
-        let name = text(&vm["name"]);
+    fn is_ours(&self, name: &str) -> bool {
         self.should_run.contains_key(name) || self.in_doubt.contains(name)
     }
 
-    pub(crate) fn vms(&self, target: &impl Target) -> Result<Vec<Value>, Failure> {
-        let mut vms = target.api().list("/v1/guests")?;
-        vms.retain(|vm| self.is_ours(vm));
+    pub(crate) fn vms(&self, target: &impl Target) -> Result<Vec<Guest>, Failure> {
+        let mut vms = target.api().list::<Guest>().wait()?.items;
+        vms.retain(|vm| self.is_ours(&vm.name));
         Ok(vms)
     }
 
@@ -148,18 +146,24 @@ impl Workload {
         let api = target.api();
         // The nodes of an existing cluster are its operator's business.
         if self.confinement.is_none() {
-            for node in api.list("/v1/nodes")? {
-                let (name, state) = (text(&node["name"]), text(&node["state"]));
-                require(state == "ready", || format!("node {name} is {state}"))?;
-                if node["scheduling"] != "enabled" {
-                    api.post(&format!("/v1/nodes/{name}/uncordon"), &Value::Null)?;
+            for node in api.list::<Node>().wait()?.items {
+                let (name, state) = (&node.name, node.state.name());
+                require(node.state == NodeState::Ready, || {
+                    format!("node {name} is {state}")
+                })?;
+                if node.scheduling != Scheduling::Enabled {
+                    api.uncordon_node(name).wait()?;
                 }
             }
         }
         let vms = self.vms(target)?;
         for (name, should_run) in &self.should_run {
-            let found = vms.iter().find(|vm| vm["name"] == **name);
-            let intent = found.map_or("deleted", |vm| text(&vm["intent"]));
+            let found = vms.iter().find(|vm| vm.name == *name);
+            let intent = match found.map(|vm| vm.intent) {
+                Some(Intent::Running) => "running",
+                Some(Intent::Stopped) => "stopped",
+                None => "deleted",
+            };
             let wanted = if *should_run { "running" } else { "stopped" };
             let problem = || {
                 format!(
@@ -170,33 +174,35 @@ impl Workload {
         }
         let mut stalled = None;
         for vm in &vms {
-            if vm["intent"] != "running" {
-                require(vm["node"].is_null(), || {
+            if vm.intent != Intent::Running {
+                require(vm.node.is_none(), || {
                     format!("{}, although it should be stopped", describe(vm))
                 })?;
                 continue;
             }
-            let is_settled = vm["moving"].is_null() && vm["memory_from"].is_null();
-            require(vm["state"] == "running" && is_settled, || describe(vm))?;
-            let progress = self.canaries.progress(text(&vm["id"]));
+            let is_settled = vm.moving.is_none() && vm.memory_from.is_none();
+            require(vm.state == GuestState::Running && is_settled, || {
+                describe(vm)
+            })?;
+            let progress = self.canaries.progress(&vm.id);
             let count = match has_disk(vm) {
                 true => progress.flush_reports.values().sum(),
                 false => progress.memory_checks,
             };
-            let key = (text(&vm["id"]).to_owned(), vm["epoch"].as_u64());
+            let key = (vm.id.clone(), vm.epoch);
             if is_canary(vm) && count == *baselines.entry(key).or_insert(count) {
                 stalled = Some(format!("{}, but is not making progress", describe(vm)));
             }
         }
-        let running = vms.iter().filter(|vm| vm["intent"] == "running").count();
+        let running = vms.iter().filter(|vm| vm.intent == Intent::Running).count();
         stalled.map_or(Ok(running), |why| Err(Failure::Step(why)))
     }
 }
 
-pub(crate) fn is_canary(vm: &Value) -> bool {
-    vm["labels"][CANARY_LABEL].is_string()
+pub(crate) fn is_canary(vm: &Guest) -> bool {
+    vm.labels.contains_key(CANARY_LABEL)
 }
 
-fn has_disk(vm: &Value) -> bool {
-    !vm["disks"][0].is_null()
+fn has_disk(vm: &Guest) -> bool {
+    !vm.disks.is_empty()
 }

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use godwit_lab::api::Api;
+use godwit_client::Client;
 use godwit_lab::freeze;
+use godwit_proto::api::{Guest, GuestState, LabelMap, Migration, Node};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::signals::Signals;
-use serde_json::{Value, json};
 
 use crate::checks::is_canary;
 use crate::generate::{Seed, cluster_plan};
@@ -23,7 +23,7 @@ use crate::scenario::{Action, NodeRef, Operation, Step};
 use crate::workload::{
     CANARY_LABEL, Confinement, Failure, MEMORY_LOAD, Target, Workload, describe,
 };
-use crate::{console, text};
+use crate::{console, host};
 
 const ALLOW: (&str, &str) = ("chaos", "allow");
 const CANARY_PREFIX: &str = "chaos-";
@@ -71,14 +71,14 @@ pub struct Planned {
 }
 
 struct Cluster {
-    api: Api,
+    socket: PathBuf,
     /// `None` while cleaning up, which Ctrl-C must not cut short.
     signals: Option<Signals>,
 }
 
 impl Target for Cluster {
-    fn api(&self) -> Api {
-        self.api.clone()
+    fn api(&self) -> Client {
+        godwit_lab::api(&self.socket)
     }
 
     fn sleep(&mut self, time: Duration) -> Result<(), CodedError> {
@@ -92,13 +92,12 @@ impl Planned {
     /// # Errors
     /// The cluster cannot be reached or does not allow chaos testing, or a named VM cannot take part.
     pub fn new(options: Options) -> Result<Self, CodedError> {
-        let api = Api::new(&options.socket);
+        let api = godwit_lab::api(&options.socket);
         let (key, value) = ALLOW;
         let allow = format!("`godwit node set NODE --label {key}={value}`");
-        let mut nodes = api.list("/v1/nodes")?;
-        nodes.retain(|node| node["labels"][key] == value);
-        let name = |object: &Value| text(&object["name"]).to_owned();
-        let nodes: Vec<_> = nodes.iter().map(name).collect();
+        let nodes = api.list::<Node>().wait()?.items.into_iter();
+        let nodes = nodes.filter(|node| allows_chaos(&node.labels));
+        let nodes: Vec<_> = nodes.map(|node| node.name).collect();
         if nodes.len() < 2 {
             let error = CodedError::new(
                 ErrorCode::WrongState,
@@ -106,15 +105,15 @@ impl Planned {
             );
             return Err(error.with_fix(format!("enable it on at least two nodes with {allow}")));
         }
-        let all = api.list("/v1/guests")?;
+        let all = api.list::<Guest>().wait()?.items;
         let mut homes = Vec::new();
         for wanted in &options.vms {
-            let found = all.iter().find(|vm| vm["name"] == **wanted);
+            let found = all.iter().find(|vm| vm.name == *wanted);
             let missing =
                 || CodedError::new(ErrorCode::NotFound, format!("VM {wanted:?} not found"));
             let vm = found.ok_or_else(missing)?;
-            let host = name(&vm["node"]);
-            if vm["state"] != "running" || !nodes.contains(&host) || is_canary(vm) {
+            let host = host(vm).to_owned();
+            if vm.state != GuestState::Running || !nodes.contains(&host) || is_canary(vm) {
                 let fix = format!(
                     "specify a running VM that is not a canary, on a node enabled with {allow}"
                 );
@@ -134,7 +133,7 @@ impl Planned {
         Ok(Self {
             nodes,
             steps: cluster_plan(options.seed, &canaries, &options.vms, freeze, rounds),
-            expired: expired.map(name).collect(),
+            expired: expired.map(|vm| vm.name.clone()).collect(),
             options,
             canaries,
             homes,
@@ -154,14 +153,14 @@ impl Planned {
             .map(|command| Probe::start(command, journal.clone()))
             .transpose()?;
         let mut target = Cluster {
-            api: Api::new(&options.socket),
+            socket: options.socket.clone(),
             signals: Some(signals),
         };
         let mut workload = Workload::new(&journal);
         let lifetime = options.duration + GRACE;
         workload.confinement = Some(Confinement {
             nodes: self.nodes.clone(),
-            selector: json!({ ALLOW.0: ALLOW.1 }),
+            selector: [(ALLOW.0.into(), ALLOW.1.into())].into(),
             lifetime,
             expires: unix_time() + lifetime.as_secs(),
         });
@@ -196,8 +195,8 @@ impl Planned {
 
     fn execute(&self, workload: &mut Workload, target: &mut Cluster) -> Result<(), CodedError> {
         let timeout = self.options.recovery_timeout;
-        let earlier = target.api.list("/v1/migrations")?.into_iter();
-        workload.earlier_migrations = earlier.map(|one| text(&one["id"]).into()).collect();
+        let earlier = target.api().list::<Migration>().wait()?.items;
+        workload.earlier_migrations = earlier.into_iter().map(|one| one.id).collect();
         for vm in &self.expired {
             perform(
                 workload,
@@ -273,9 +272,8 @@ impl Planned {
 }
 
 /// How long the daemon of `node` may be frozen: too short for its lease to expire, so that no other VM pauses or fails over.
-fn longest_freeze(api: &Api, node: &str, allowed: &[String]) -> Result<Duration, CodedError> {
-    let status = api.get("/v1/cluster")?;
-    let local = text(&status["node"]["name"]);
+fn longest_freeze(api: &Client, node: &str, allowed: &[String]) -> Result<Duration, CodedError> {
+    let local = api.cluster_status().wait()?.node.name;
     let is_root = rustix::process::geteuid().is_root();
     if !is_root || node != local || !allowed.iter().any(|name| name == node) {
         let (key, value) = ALLOW;
@@ -284,26 +282,38 @@ fn longest_freeze(api: &Api, node: &str, allowed: &[String]) -> Result<Duration,
             "run this command as root on that node, which must have the label {key}={value}"
         )));
     }
-    let lease_ms = api.get("/v1/cluster/settings")?["lease"]["duration_ms"].as_u64();
-    Ok(Duration::from_millis((lease_ms.unwrap_or(0) / 4).max(1)))
+    let lease_ms = u64::from(api.settings().wait()?.lease.duration_ms);
+    Ok(Duration::from_millis((lease_ms / 4).max(1)))
+}
+
+fn allows_chaos(labels: &LabelMap) -> bool {
+    labels.get(ALLOW.0).is_some_and(|value| value == ALLOW.1)
 }
 
 /// Whether `vm` is a canary that a killed run has left, by everything that marks one: it is deleted with its volume.
-fn is_expired_canary(vm: &Value, now: u64) -> bool {
-    let name = text(&vm["name"]);
+fn is_expired_canary(vm: &Guest, now: u64) -> bool {
+    let name = &vm.name;
     let parts = name
         .strip_prefix(CANARY_PREFIX)
         .and_then(|rest| rest.split_once('-'));
     let is_generated = |(run, number): (&str, &str)| {
         run.len() == 8 && u32::from_str_radix(run, 16).is_ok() && number.parse::<u16>().is_ok()
     };
-    let expires = text(&vm["labels"][CANARY_LABEL]).parse::<u64>();
+    let expires = vm
+        .labels
+        .get(CANARY_LABEL)
+        .and_then(|at| at.parse::<u64>().ok());
+    let volume = vm.disks.first().map_or("", |disk| &disk.volume.name);
     parts.is_some_and(is_generated)
-        && expires.is_ok_and(|at| at < now)
-        && vm["node_selector"][ALLOW.0] == ALLOW.1
-        && vm["boot"]["kernel"].is_null()
-        && text(&vm["boot"]["cmdline"]).starts_with(MEMORY_LOAD)
-        && text(&vm["disks"][0]["volume"]["name"]).starts_with(&format!("{name}-disk"))
+        && expires.is_some_and(|at| at < now)
+        && allows_chaos(&vm.node_selector)
+        && vm.boot.kernel.is_none()
+        && vm
+            .boot
+            .cmdline
+            .as_ref()
+            .is_some_and(|line| line.starts_with(MEMORY_LOAD))
+        && volume.starts_with(&format!("{name}-disk"))
 }
 
 fn perform(workload: &mut Workload, target: &mut Cluster, step: &Step) -> Result<(), CodedError> {
@@ -324,18 +334,31 @@ fn unix_time() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
     fn a_vm_is_deleted_as_an_expired_canary_only_if_everything_says_so() {
+        let disks = |name: &str| {
+            let volume = json!({ "id": "2", "name": name });
+            json!([{ "id": "disk0", "volume": volume, "read_only": false }])
+        };
+        let is_expired =
+            |vm: &Value, now| is_expired_canary(&serde_json::from_value(vm.clone()).unwrap(), now);
+        let time = "2026-01-01T00:00:00.000Z";
         let canary = json!({
+            "id": "1", "revision": 1, "generation": 1, "created": time, "observed": time,
+            "intent": "stopped", "state": "stopped", "failed_on": [], "failover": "never",
+            "vcpus": 1, "memory_bytes": 1, "huge_pages": "none", "cpu": "cluster",
+            "networks": [], "rng": true,
             "name": "chaos-0123abcd-1",
             "labels": { CANARY_LABEL: "100" },
             "node_selector": { "chaos": "allow" },
             "boot": { "cmdline": format!("{MEMORY_LOAD},rate:50") },
-            "disks": [{ "volume": { "name": "chaos-0123abcd-1-disk1" } }],
+            "disks": disks("chaos-0123abcd-1-disk1"),
         });
-        assert!(is_expired_canary(&canary, 101) && !is_expired_canary(&canary, 99));
+        assert!(is_expired(&canary, 101) && !is_expired(&canary, 99));
         for (field, value) in [
             ("name", json!("chaos-db")),
             ("labels", json!({})),
@@ -344,11 +367,11 @@ mod tests {
                 "boot",
                 json!({ "kernel": "/boot/vmlinuz", "cmdline": MEMORY_LOAD }),
             ),
-            ("disks", json!([{ "volume": { "name": "data" } }])),
+            ("disks", disks("data")),
         ] {
             let mut other = canary.clone();
             other[field] = value;
-            assert!(!is_expired_canary(&other, 101), "{field}");
+            assert!(!is_expired(&other, 101), "{field}");
         }
     }
 }

@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use godwit_lab::Lab;
-use serde_json::{Value, json};
+use godwit_proto::api::{Guest, GuestState, NewNetworkCard, Node};
 
-use crate::text;
+use crate::host;
 use crate::workload::{Failure, require};
 
 /// The NAT network of a new cluster.
@@ -18,33 +18,38 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The NIC of canary number `number`, and the words that tell the built-in guest, which has no DHCP client, its address.
 /// On a NAT network the last two bytes of the MAC address choose the IP address.
-pub(crate) fn nic(number: usize) -> (Value, String) {
+pub(crate) fn nic(number: usize) -> (NewNetworkCard, String) {
     let (high, low) = (number / 250 % 250, 2 + number % 250);
     let mac = format!("52:54:67:77:{high:02x}:{low:02x}");
     let words = format!("net=ip:10.86.{high}.{low}/16");
-    (json!([{ "network": NETWORK, "mac": mac }]), words)
+    let nic = NewNetworkCard {
+        network: NETWORK.into(),
+        id: None,
+        mac: Some(mac),
+        slot: None,
+    };
+    (nic, words)
 }
 
 /// Whether this node, as the API shows it, can have the network.
-pub(crate) fn is_available(node: &Value) -> bool {
-    let mut networks = node["networks"].as_array().into_iter().flatten();
-    networks.any(|network| network["name"] == NETWORK)
+pub(crate) fn is_available(node: &Node) -> bool {
+    node.networks.iter().any(|network| network.name == NETWORK)
 }
 
 /// Sends a datagram to each running VM with a NIC, from each node that has such a VM; only those nodes have the network.
 /// `passed` has the pairs of node and VM that need not be tried again.
 pub(crate) fn check(
     lab: &Lab,
-    vms: &[Value],
+    vms: &[Guest],
     passed: &mut BTreeSet<(usize, Ipv4Addr)>,
 ) -> Result<(), Failure> {
-    let running = vms.iter().filter(|vm| vm["state"] == "running");
+    let running = vms.iter().filter(|vm| vm.state == GuestState::Running);
     let located = running.filter_map(|vm| {
-        let address = text(&vm["networks"][0]["address"]).parse().ok()?;
-        let node = (lab.names().iter()).position(|name| vm["node"]["name"] == **name)?;
+        let address = vm.networks.first()?.address.as_ref()?.parse().ok()?;
+        let node = (lab.names().iter()).position(|name| host(vm) == *name)?;
         Some((vm, node, address))
     });
-    let located: Vec<(&Value, usize, Ipv4Addr)> = located.collect();
+    let located: Vec<(&Guest, usize, Ipv4Addr)> = located.collect();
     let nodes: BTreeSet<usize> = located.iter().map(|(_, node, _)| *node).collect();
     // All pairs are tried: which of them fail shows whether a VM, a node or a link is at fault.
     let mut silent = Vec::new();
@@ -53,10 +58,10 @@ pub(crate) fn check(
             if passed.contains(&(from, *address)) {
                 continue;
             }
-            match lab.in_network_of(from, || echo(*address, text(&vm["id"]))) {
+            match lab.in_network_of(from, || echo(*address, &vm.id)) {
                 Ok(()) => drop(passed.insert((from, *address))),
                 Err(error) => {
-                    let (vm, host) = (text(&vm["name"]), text(&vm["node"]["name"]));
+                    let (vm, host) = (&vm.name, host(vm));
                     let node = &lab.names()[from];
                     silent.push(format!(
                         "VM {vm} on {host} does not respond to UDP echo requests from node {node} ({error})"

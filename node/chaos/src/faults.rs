@@ -9,8 +9,8 @@ use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use godwit_client::Client;
 use godwit_lab::Lab;
-use godwit_lab::api::Api;
 use godwit_lab::links::Impaired;
 use godwit_lab::processes::{Process, Role};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -209,7 +209,7 @@ impl FaultyLab {
 
 impl Target for FaultyLab {
     /// Rotates over the nodes without a fault.
-    fn api(&self) -> Api {
+    fn api(&self) -> Client {
         let count = self.lab.names().len();
         let first = self.next_api.replace((self.next_api.get() + 1) % count);
         let mut nodes = (0..count).map(|offset| (first + offset) % count);

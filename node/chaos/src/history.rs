@@ -2,20 +2,20 @@
 //! The register is a label of a stopped VM.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use godwit_client::{Client, Error, Outcome};
 use godwit_control_plane::history::{self, Answer, Call, Record, Refused, Slot, Violation};
 use godwit_control_plane::workload::Random;
-use godwit_lab::api::{Api, ApiError};
+use godwit_proto::api::{CreateGuest, Guest, LabelMap, SetPolicy};
 use godwit_proto::codes::ErrorCode;
-use serde_json::{Value, json};
 
 use crate::journal::{Check, Journal};
-use crate::text;
-use crate::workload::{CANARY_MEMORY_BYTES, path};
+use crate::workload::CANARY_MEMORY_BYTES;
 
 const CLIENTS: usize = 3;
 const MAX_PAUSE_MS: u64 = 600;
@@ -32,10 +32,11 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn start(apis: &[Api]) -> Self {
+    pub(crate) fn start(sockets: &[PathBuf]) -> Self {
         let (stop, started) = (Arc::new(AtomicBool::new(false)), Instant::now());
         let threads = (0..CLIENTS).map(|client| {
-            let (apis, stop) = (apis.to_vec(), stop.clone());
+            let apis: Vec<_> = sockets.iter().map(|path| godwit_lab::api(path)).collect();
+            let stop = stop.clone();
             thread::spawn(move || run(client, &apis, started, &stop))
         });
         let threads = threads.collect();
@@ -69,7 +70,7 @@ impl Drop for Clients {
     }
 }
 
-fn run(client: usize, apis: &[Api], started: Instant, stop: &AtomicBool) -> Vec<Entry> {
+fn run(client: usize, apis: &[Client], started: Instant, stop: &AtomicBool) -> Vec<Entry> {
     let mut random = Random::new(client as u64);
     let (mut entries, mut revision, mut current) = (Vec::new(), 0, 0);
     for count in 1.. {
@@ -92,8 +93,9 @@ fn run(client: usize, apis: &[Api], started: Instant, stop: &AtomicBool) -> Vec<
         };
         let api = &apis[random.below(apis.len() as u64) as usize];
         let answer = match send(api, &format!("register-{register}"), call) {
-            Err(ApiError::NotSent(_)) => continue,
-            response => answer(call, response),
+            Ok(answer) => Some(answer),
+            Err(error) if error.outcome() == Outcome::NotSent => continue,
+            Err(error) => rejection(call, &error),
         };
         if let Some(Answer::Found(_, Some(seen)) | Answer::Done(Some(seen))) = answer {
             revision = seen;
@@ -114,39 +116,42 @@ fn run(client: usize, apis: &[Api], started: Instant, stop: &AtomicBool) -> Vec<
     entries
 }
 
-fn send(api: &Api, name: &str, call: Call) -> Result<Value, ApiError> {
-    let labels = |value: u64| json!({ "value": value.to_string() });
-    let policy = format!("{}/policy", path(name));
-    match call {
-        Call::Read => api.get(&path(name)),
-        Call::Delete => api.send("DELETE", &path(name), &Value::Null),
-        Call::Put(value) => api.send("PUT", &policy, &json!({ "labels": labels(value) })),
-        Call::Swap { expected, value } => {
-            let body = json!({ "labels": labels(value), "revision": expected });
-            api.send("PUT", &policy, &body)
+fn send(api: &Client, name: &str, call: Call) -> Result<Answer, Error> {
+    let labels = |value: u64| LabelMap::from([("value".into(), value.to_string())]);
+    let put = |value, revision| {
+        let policy = SetPolicy {
+            labels: Some(labels(value)),
+            revision,
+            ..SetPolicy::default()
+        };
+        api.set_guest_policy(name, &policy)
+    };
+    let write = match call {
+        Call::Read => {
+            let found: Guest = api.show(name).wait()?;
+            // No client writes 0, so a missing label fails the check.
+            let value = found.labels.get("value").and_then(|text| text.parse().ok());
+            return Ok(Answer::Found(value.unwrap_or(0), Some(found.revision)));
         }
-        Call::Create(value) => {
-            let body = json!({
-                "name": name, "labels": labels(value), "start": false, "memory_bytes": CANARY_MEMORY_BYTES,
-            });
-            api.post("/v1/guests", &body)
-        }
-    }
+        Call::Delete => api.delete(name),
+        Call::Put(value) => put(value, None),
+        Call::Swap { expected, value } => put(value, Some(expected)),
+        Call::Create(value) => api.create(&CreateGuest {
+            labels: labels(value),
+            start: false,
+            memory_bytes: CANARY_MEMORY_BYTES,
+            ..CreateGuest::new(name)
+        }),
+    };
+    Ok(Answer::Done(Some(write.wait()?.revision)))
 }
 
-/// `None` if the response does not say whether the call took effect.
-fn answer(call: Call, response: Result<Value, ApiError>) -> Option<Answer> {
-    let code = match (call, response) {
-        (Call::Read, Ok(found)) => {
-            // No client writes 0, so a missing label fails the check.
-            let value = text(&found["labels"]["value"]).parse().unwrap_or(0);
-            return Some(Answer::Found(value, found["revision"].as_u64()));
-        }
-        (_, Ok(done)) => return Some(Answer::Done(done["revision"].as_u64())),
-        (_, Err(ApiError::Rejected { code, .. })) => code,
-        (_, Err(_)) => return None,
-    };
-    Some(match (call, code) {
+/// `None` if the error does not show whether the call took effect.
+fn rejection(call: Call, error: &Error) -> Option<Answer> {
+    if error.outcome() != Outcome::Rejected {
+        return None;
+    }
+    Some(match (call, error.code()) {
         (Call::Read, ErrorCode::NotFound) => Answer::Nothing,
         (_, ErrorCode::NotFound) => Answer::Refused(Refused::Absent),
         (_, ErrorCode::AlreadyExists) => Answer::Refused(Refused::Exists),

@@ -26,12 +26,14 @@ mod workload;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use godwit_proto::api::Guest;
+
 /// The data behind this crate's locks is only appended to, so it stays usable after a panic.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A string field of an API document; empty if it is missing.
-fn text(value: &serde_json::Value) -> &str {
-    value.as_str().unwrap_or_default()
+/// The name of the node that a VM is on; empty if there is none.
+fn host(vm: &Guest) -> &str {
+    vm.node.as_ref().map_or("", |node| &node.name)
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_lab::{Lab, Place};
+use godwit_proto::api::{Guest, Node, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::faults::FaultyLab;
@@ -163,15 +164,17 @@ impl Run {
         lab.create_shared_pool()?;
         // A node reports its networks together with its pools.
         let nodes = lab.until("a node responds", |lab| {
-            Ok(Some(lab.api(0).list("/v1/nodes")?))
+            Ok(Some(lab.api(0).list::<Node>().wait()?.items))
         })?;
         self.workload.with_nics = lab.no_router.is_none() && nodes.iter().all(echo::is_available);
         self.left_out = left_out(lab, self.workload.with_nics);
         for what in &self.left_out {
             self.workload.journal.note(&format!("not tested: {what}"));
         }
-        let apis: Vec<_> = (0..lab.names().len()).map(|node| lab.api(node)).collect();
-        let clients = Clients::start(&apis);
+        let sockets: Vec<_> = (0..lab.names().len())
+            .map(|node| lab.socket(node))
+            .collect();
+        let clients = Clients::start(&sockets);
         let steps: Box<dyn Iterator<Item = Step>> = match plan.clone() {
             Plan::Scenario(scenario) => Box::new(scenario.steps.into_iter()),
             Plan::Random {
@@ -253,7 +256,8 @@ impl Run {
         }
         let clean = retry(&mut self.target, self.timeout, |target| {
             let api = target.api();
-            let (vms, volumes) = (api.list("/v1/guests")?, api.list("/v1/volumes")?);
+            let vms = api.list::<Guest>().wait()?.items;
+            let volumes = api.list::<Volume>().wait()?.items;
             let found = orphans::find(&target.lab, &vms, &volumes);
             if !found.is_empty() {
                 target.sleep(Duration::from_millis(200))?;

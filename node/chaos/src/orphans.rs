@@ -6,22 +6,22 @@ use std::path::Path;
 
 use godwit_lab::processes::Role;
 use godwit_lab::{Lab, SHARED_POOL};
+use godwit_proto::api::{Guest, Volume};
 use godwit_proto::id::VolumeId;
-use serde_json::Value;
 
 use crate::canary::key;
-use crate::text;
+use crate::host;
 
 /// Describes each file, process and tap that none of `vms` and `volumes` explains. No migration may be in progress.
-pub(crate) fn find(lab: &Lab, vms: &[Value], volumes: &[Value]) -> Vec<String> {
+pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> {
     let mut found = stray_files(&lab.dir().join(SHARED_POOL), None, volumes);
     for (index, (name, dir)) in lab.names().iter().zip(lab.data_dirs()).enumerate() {
         found.extend(stray_files(&dir.join("guest-volumes"), Some(name), volumes));
-        let here = vms.iter().filter(|vm| vm["node"]["name"] == **name);
-        let mut expected: Vec<_> = here.clone().map(|vm| key(text(&vm["id"]))).collect();
+        let here = vms.iter().filter(|vm| host(vm) == *name);
+        let mut expected: Vec<_> = here.clone().map(|vm| key(&vm.id)).collect();
         // Without a router the nodes share the host's network, whose taps are not theirs.
         if lab.no_router.is_none() {
-            let nics = here.filter(|vm| !vm["networks"][0].is_null()).count();
+            let nics = here.filter(|vm| !vm.networks.is_empty()).count();
             let taps = lab.in_network_of(index, taps).unwrap_or_default();
             if taps.len() > nics {
                 found.push(format!(
@@ -53,7 +53,7 @@ fn taps() -> io::Result<Vec<String>> {
 }
 
 /// The files in a pool's directory that are named after a volume and are not its one copy.
-fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Value]) -> Vec<String> {
+fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Volume]) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let stray =
         entries.filter(|entry| is_stray(&entry.file_name().to_string_lossy(), node, volumes));
@@ -61,9 +61,11 @@ fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Value]) -> Vec<String>
     stray.map(describe).collect()
 }
 
-fn is_stray(file: &str, node: Option<&str>, volumes: &[Value]) -> bool {
+fn is_stray(file: &str, node: Option<&str>, volumes: &[Volume]) -> bool {
     let stem = file.split('.').next().unwrap_or_default();
-    let is_it = |volume: &Value| volume["id"] == file && volume["node"]["name"].as_str() == node;
+    let is_it = |volume: &Volume| {
+        volume.id == file && volume.node.as_ref().map(|node| node.name.as_str()) == node
+    };
     stem.parse::<VolumeId>().is_ok() && !volumes.iter().any(is_it)
 }
 
@@ -74,7 +76,12 @@ mod tests {
     #[test]
     fn only_the_copy_that_the_cluster_names_is_no_orphan() {
         let id = VolumeId::from_bytes([7; 16]).to_string();
-        let volumes = [serde_json::json!({ "id": id, "node": { "name": "a" } })];
+        let named = serde_json::json!({ "id": "1", "name": "a" });
+        let volume = serde_json::json!({
+            "id": id, "name": "data", "revision": 1, "created": "2026-01-01T00:00:00.000Z",
+            "pool": named, "node": named, "size_bytes": 1, "deleting": false,
+        });
+        let volumes = [serde_json::from_value(volume).unwrap()];
         assert!(!is_stray(&id, Some("a"), &volumes));
         assert!(!is_stray("godwit-pool.json", Some("a"), &volumes));
         assert!(is_stray(&id, Some("b"), &volumes));

@@ -4,20 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use godwit_client::{Call, Client, Error, MigrationProgress, Outcome, StopMode};
 use godwit_lab::SHARED_POOL;
-use godwit_lab::api::{Api, ApiError};
+use godwit_proto::api::{
+    CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, LabelMap, MigrateGuest,
+    Migration, MigrationPhase, NewDisk, Node, Scheduling, StartDrain, StartGuest, StartRestore,
+    Volume, Written,
+};
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use serde_json::{Value, json};
+use godwit_proto::migrate::{Terms, TimeoutAction};
 
 use crate::canary::Canaries;
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{echo, text};
+use crate::{echo, host};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
 pub(crate) const CANARY_MEMORY_BYTES: u64 = 32 << 20;
 const CANARY_DISK_BYTES: u64 = 4 << 20;
+/// Leaves a gap, so that migrations and failovers must preserve explicit slots.
+const CANARY_DISK_SLOT: u8 = 7;
 /// Light enough for the emulator on a small machine.
 pub(crate) const MEMORY_LOAD: &str = "tick=20000 every=250 check=2M,verify:500";
 const PAGE_BYTES: u64 = 4096;
@@ -34,7 +42,7 @@ const SLOWEST_POLL: Duration = Duration::from_millis(150);
 /// The cluster under test.
 pub(crate) trait Target {
     /// The API of a node that is likely to respond.
-    fn api(&self) -> Api;
+    fn api(&self) -> Client;
 
     /// Sleeps, and lets faults expire meanwhile.
     fn sleep(&mut self, time: Duration) -> Result<(), CodedError>;
@@ -49,9 +57,12 @@ pub(crate) enum Failure {
     Fatal(CodedError),
 }
 
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        Self::Step(error.to_string())
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Step(match error.outcome() {
+            Outcome::Unknown => format!("outcome unknown: {}", error.message),
+            Outcome::NotSent | Outcome::Rejected => error.message.clone(),
+        })
     }
 }
 
@@ -90,7 +101,7 @@ pub(crate) struct Confinement {
     /// The nodes that VMs may be on.
     pub(crate) nodes: Vec<String>,
     /// The labels that select them.
-    pub(crate) selector: Value,
+    pub(crate) selector: LabelMap,
     /// Canaries power off after this time.
     pub(crate) lifetime: Duration,
     /// The Unix time after which a later run may delete them.
@@ -117,7 +128,7 @@ pub(crate) struct Workload {
     pub(crate) recoveries_ms: Vec<f64>,
     /// The names of all volumes that were requested.
     pub(crate) volumes: Vec<String>,
-    migrations: BTreeMap<String, Value>,
+    migrations: BTreeMap<String, Migration>,
     creations: usize,
     timeout: Duration,
 }
@@ -221,38 +232,43 @@ impl Workload {
             Operation::Delete(vm) => self.delete(target, vm),
             Operation::Migrate(migrate) => self.migrate(target, migrate),
             Operation::Cancel(vm) => {
-                let id = text(&self.migration(vm)?["id"]).to_owned();
-                let path = format!("/v1/migrations/{id}");
-                let requested = target.api().post(&format!("{path}/cancel"), &Value::Null);
+                let id = &self.migration(vm)?.id;
                 // A rejection means that the migration is past the point where it can be cancelled.
-                if let Err(error @ (ApiError::NotSent(_) | ApiError::Unknown(_))) = requested {
+                if let Err(error) = target.api().cancel_migration(id).wait()
+                    && error.outcome() != Outcome::Rejected
+                {
                     return Err(error.into());
                 }
                 retry(target, self.timeout, |target| {
-                    let migration = target.api().get(&path)?;
-                    require(!migration["ended"].is_null(), || {
+                    let migration: Migration = target.api().show(id).wait()?;
+                    require(migration.ended.is_some(), || {
                         "the migration is still in progress".into()
                     })?;
-                    Ok(text(&migration["phase"]).into())
+                    Ok(migration.phase.name().into())
                 })
             }
             Operation::Drain(node) => {
-                let path = format!("/v1/nodes/{}", self.resolve(target, node)?);
-                if target.api().get(&path)?["scheduling"]["draining"].is_null() {
-                    let body = json!({ "terms": self.terms() });
-                    target.api().post(&format!("{path}/drain"), &body)?;
+                let name = self.resolve(target, node)?;
+                let node: Node = target.api().show(&name).wait()?;
+                if !matches!(node.scheduling, Scheduling::Draining { .. }) {
+                    let request = StartDrain {
+                        terms: self.terms(),
+                        ..StartDrain::default()
+                    };
+                    target.api().drain_node(&name, &request).wait()?;
                 }
                 retry(target, self.timeout, |target| {
-                    let left = &target.api().get(&path)?["guests"];
-                    require(*left == 0, || format!("{left} VMs remain"))?;
+                    let left = target.api().show::<Node>(&name).wait()?.guests;
+                    require(left == 0, || format!("{left} VMs remain"))?;
                     Ok(String::new())
                 })
             }
             Operation::Restore(node) => {
-                let path = format!("/v1/nodes/{}/restore", self.resolve(target, node)?);
+                let (name, terms) = (self.resolve(target, node)?, self.terms());
                 target
                     .api()
-                    .post(&path, &json!({ "terms": self.terms() }))?;
+                    .restore_node(&name, &StartRestore { terms })
+                    .wait()?;
                 Ok(String::new())
             }
         }
@@ -262,17 +278,13 @@ impl Workload {
     pub(crate) fn resolve(&self, target: &impl Target, node: &NodeRef) -> Result<String, Failure> {
         let named = match node {
             NodeRef::Named(name) => return Ok(name.clone()),
-            NodeRef::Leader => target.api().get("/v1/cluster")?["leader"].take(),
-            NodeRef::Host(vm) => {
-                target.api().get(&format!("{}?stale=true", path(vm)))?["node"].take()
-            }
-            NodeRef::Source(vm) => self.migration(vm)?["source"].clone(),
-            NodeRef::Target(vm) => self.migration(vm)?["target"].clone(),
+            NodeRef::Leader => target.api().cluster_status().wait()?.leader,
+            NodeRef::Host(vm) => show(target, vm).stale(true).wait()?.node,
+            NodeRef::Source(vm) => Some(self.migration(vm)?.source.clone()),
+            NodeRef::Target(vm) => Some(self.migration(vm)?.target.clone()),
         };
-        require(!named.is_null(), || {
-            "no node currently has that role".into()
-        })?;
-        Ok(text(&named["name"]).into())
+        let missing = || Failure::Step("no node currently has that role".into());
+        Ok(named.ok_or_else(missing)?.name)
     }
 
     pub(crate) fn resolve_any(
@@ -285,8 +297,7 @@ impl Workload {
 
     /// The id of a VM, also without a quorum.
     pub(crate) fn id(&self, target: &impl Target, vm: &str) -> Result<String, Failure> {
-        let found = target.api().get(&format!("{}?stale=true", path(vm)))?;
-        Ok(text(&found["id"]).into())
+        Ok(show(target, vm).stale(true).wait()?.id)
     }
 
     /// Waits until a VM reports newly flushed writes, on `node` if one is given.
@@ -314,48 +325,42 @@ impl Workload {
     }
 
     pub(crate) fn start(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
-        if target.api().get(&path(vm))?["intent"] != "running" {
-            self.change(
-                target,
-                vm,
-                "POST",
-                &format!("{}/start", path(vm)),
-                &json!({}),
-            )?;
+        if show(target, vm).wait()?.intent != Intent::Running {
+            self.change(vm, &target.api().start_guest(vm, &StartGuest::default()))?;
         }
         self.should_run.insert(vm.into(), true);
         retry(target, self.timeout, |target| {
-            let found = target.api().get(&path(vm))?;
-            require(found["state"] == "running", || describe(&found))?;
-            self.canaries.name(text(&found["id"]), vm);
-            Ok(format!("on {}", text(&found["node"]["name"])))
+            let found = show(target, vm).wait()?;
+            require(found.state == GuestState::Running, || describe(&found))?;
+            self.canaries.name(&found.id, vm);
+            Ok(format!("on {}", host(&found)))
         })
     }
 
     pub(crate) fn stop(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
-        if target.api().get(&path(vm))?["intent"] != "stopped" {
-            let stop = format!("{}/stop?force=true", path(vm));
-            self.change(target, vm, "POST", &stop, &Value::Null)?;
+        if show(target, vm).wait()?.intent != Intent::Stopped {
+            self.change(vm, &target.api().stop_guest(vm, StopMode::Force))?;
         }
         self.should_run.insert(vm.into(), false);
         retry(target, self.timeout, |target| {
-            let found = target.api().get(&path(vm))?;
-            require(found["node"].is_null(), || describe(&found))?;
+            let found = show(target, vm).wait()?;
+            require(found.node.is_none(), || describe(&found))?;
             Ok(String::new())
         })
     }
 
     pub(crate) fn delete(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
-        let found = match target.api().get(&path(vm)) {
-            Err(error) if error.is(ErrorCode::NotFound) => return Ok("not found".into()),
+        let found = match show(target, vm).wait() {
+            Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {
+                return Ok("not found".into());
+            }
             found => found?,
         };
         self.stop(target, vm)?;
-        self.change(target, vm, "DELETE", &path(vm), &Value::Null)?;
+        self.change(vm, &target.api().delete(vm))?;
         self.should_run.remove(vm);
-        if let Some(volume) = found["disks"][0]["volume"]["id"].as_str() {
-            let volume = format!("/v1/volumes/{volume}");
-            target.api().send("DELETE", &volume, &Value::Null)?;
+        if let Some(disk) = found.disks.first() {
+            target.api().delete::<Volume>(&disk.volume.id).wait()?;
         }
         Ok(String::new())
     }
@@ -368,69 +373,77 @@ impl Workload {
         node: Option<&str>,
         dirty_rate: u64,
     ) -> Result<String, Failure> {
-        match target.api().get(&path(vm)) {
-            Err(error) if error.is(ErrorCode::NotFound) => {}
+        match show(target, vm).wait() {
+            Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
             found => {
                 return found
                     .map_err(Failure::from)
                     .and_then(|_| self.start(target, vm));
             }
         }
-        let mut guest = json!({
-            "name": vm,
-            "labels": { CANARY_LABEL: "0" },
-            "memory_bytes": CANARY_MEMORY_BYTES,
-            "node": node,
-        });
+        let mut guest = CreateGuest {
+            labels: [(CANARY_LABEL.into(), "0".into())].into(),
+            memory_bytes: CANARY_MEMORY_BYTES,
+            node: node.map(Into::into),
+            ..CreateGuest::new(vm)
+        };
         // A local disk ties its VM to one node.
         if disk != DiskKind::Local {
-            guest["failover"] = json!({ "restart": {} });
+            guest.failover = Failover::Restart { priority: 0 };
         }
         let mut cmdline = format!("{MEMORY_LOAD},rate:{}", (dirty_rate / PAGE_BYTES).max(1));
         if let Some(limits) = &self.confinement {
-            guest["labels"][CANARY_LABEL] = limits.expires.to_string().into();
-            guest["node_selector"] = limits.selector.clone();
+            guest
+                .labels
+                .insert(CANARY_LABEL.into(), limits.expires.to_string());
+            guest.node_selector.clone_from(&limits.selector);
             cmdline += &format!(" for={} end=poweroff", limits.lifetime.as_millis());
         }
         self.creations += 1;
         if self.with_nics {
             let (nic, words) = echo::nic(self.creations);
-            guest["networks"] = nic;
+            guest.networks.push(nic);
             cmdline += &format!(" {words}");
         }
         let mut volume = None;
         if disk != DiskKind::None {
             let name = format!("{vm}-disk{}", self.volumes.len() + 1);
-            let mut body =
-                json!({ "name": name, "pool": SHARED_POOL, "size_bytes": CANARY_DISK_BYTES });
+            let mut request = CreateVolume::new(&name, SHARED_POOL, CANARY_DISK_BYTES);
             if disk == DiskKind::Local {
                 let node = match node {
                     Some(node) => node.into(),
                     None => schedule(target, &guest)?,
                 };
-                (body["pool"], body["node"]) = ("default".into(), node.into());
+                (request.pool, request.node) = ("default".into(), Some(node));
             }
+            let level = target.api().cluster_status().wait()?.feature_level;
+            let has_slots = level >= Some(FeatureLevel::COMMITTED.0);
             self.volumes.push(name.clone());
-            target.api().post("/v1/volumes", &body)?;
-            guest["disks"] = json!([{ "volume": name }]);
+            target.api().create(&request).wait()?;
+            guest.disks.push(NewDisk {
+                slot: (has_slots && self.creations % 2 == 1).then_some(CANARY_DISK_SLOT),
+                ..NewDisk::new(&name)
+            });
             cmdline += &format!(" {DISK_LOAD}");
-            volume = Some(format!("/v1/volumes/{name}"));
+            volume = Some(name);
         }
-        guest["boot"] = json!({ "cmdline": cmdline });
-        let created = self.change(target, vm, "POST", "/v1/guests", &guest);
-        if let (Err(ApiError::Rejected { .. }), Some(volume)) = (&created, volume) {
+        guest.boot.cmdline = Some(cmdline);
+        let created = self.change(vm, &target.api().create(&guest));
+        if let (Err(error), Some(volume)) = (&created, volume)
+            && error.outcome() == Outcome::Rejected
+        {
             // If this fails too, the end of the run deletes it.
-            let _ = target.api().send("DELETE", &volume, &Value::Null);
+            let _ = target.api().delete::<Volume>(&volume).wait();
         }
-        self.canaries.name(text(&created?["id"]), vm);
+        self.canaries.name(&created?.id, vm);
         self.start(target, vm)
     }
 
     fn migrate(&mut self, target: &mut impl Target, how: &Migrate) -> Result<String, Failure> {
         let vm = &how.vm;
         let mut to = self.resolve_any(target, how.to.as_ref())?;
-        let found = target.api().get(&path(vm))?;
-        let host = text(&found["node"]["name"]);
+        let found = show(target, vm).wait()?;
+        let host = host(&found);
         if let Some(Confinement { nodes, .. }) = &self.confinement {
             let at = nodes.iter().position(|node| node == host);
             let at = at.ok_or(Failure::Step(
@@ -438,65 +451,70 @@ impl Workload {
             ))?;
             to = to.or_else(|| Some(nodes[(at + 1) % nodes.len()].clone()));
         }
-        if to.as_deref() == Some(host) && found["moving"].is_null() {
+        if to.as_deref() == Some(host) && found.moving.is_none() {
             return Ok(format!("already on {host}"));
         }
-        let mut terms = self.terms();
         let millis = |time: Duration| time.as_millis() as u64;
-        terms["mode"] = how.mode.into();
-        terms["bandwidth_cap"] = how.bandwidth.into();
-        terms["downtime_limit_ms"] = how.downtime_limit.map(millis).into();
-        terms["timeout_ms"] = how.timeout.map(millis).into();
-        terms["timeout_action"] = how.timeout.map(|_| "cancel").into();
+        let terms = Terms {
+            mode: how.mode,
+            bandwidth_cap: how.bandwidth,
+            downtime_limit_ms: how.downtime_limit.map(millis),
+            timeout_ms: how.timeout.map(millis),
+            timeout_action: how.timeout.map(|_| TimeoutAction::Cancel),
+            ..self.terms()
+        };
         self.migrations.remove(vm);
-        let body = json!({ "target": to, "terms": terms });
-        let begun = target.api().post(&format!("{}/migrate", path(vm)), &body)?;
-        self.migrations.insert(vm.clone(), begun["object"].clone());
-        let progress = format!("/v1/migrations/{}/progress?stale=true", text(&begun["id"]));
+        let request = MigrateGuest { target: to, terms };
+        let begun = target.api().migrate_guest(vm, &request).wait()?;
+        self.migrations
+            .extend(begun.object.map(|migration| (vm.clone(), migration)));
         let timeout = self.timeout + how.timeout.unwrap_or_default();
         let migration = retry(target, timeout, |target| {
-            let mut now = target.api().get(&progress)?;
-            let reached = stage(&now) >= how.until;
-            require(reached, || {
+            let now = target
+                .api()
+                .migration_progress(&begun.id)
+                .stale(true)
+                .wait()?;
+            require(stage(&now) >= how.until, || {
                 format!(
-                    "the migration is still in phase {}",
-                    now["migration"]["phase"]
+                    "the migration is still in phase {:?}",
+                    now.migration.phase.name()
                 )
             })?;
-            Ok(now["migration"].take())
+            Ok(now.migration)
         })?;
         self.migrations.insert(vm.clone(), migration.clone());
-        let why = || format!("aborted: {}", text(&migration["failure"]["message"]));
-        require(migration["phase"] != "aborted", why)?;
-        let (from, to) = (&migration["source"]["name"], &migration["target"]["name"]);
-        Ok(format!("{} to {}", text(from), text(to)))
+        let why = migration
+            .failure
+            .as_ref()
+            .map_or("", |failure| &failure.message);
+        require(migration.phase != MigrationPhase::Aborted, || {
+            format!("aborted: {why}")
+        })?;
+        Ok(format!(
+            "{} to {}",
+            migration.source.name, migration.target.name
+        ))
     }
 
-    fn migration(&self, vm: &str) -> Result<&Value, Failure> {
+    fn migration(&self, vm: &str) -> Result<&Migration, Failure> {
         let found = self.migrations.get(vm);
         found.ok_or_else(|| Failure::Step(format!("no migration has been started for {vm}")))
     }
 
-    fn terms(&self) -> Value {
-        match self.confinement {
-            Some(_) => json!({}),
-            None => json!({ "recovery_window_ms": RECOVERY_WINDOW_MS }),
+    fn terms(&self) -> Terms {
+        Terms {
+            recovery_window_ms: self.confinement.is_none().then_some(RECOVERY_WINDOW_MS),
+            ..Terms::default()
         }
     }
 
-    /// A request that changes whether `vm` exists or should run.
-    fn change(
-        &mut self,
-        target: &impl Target,
-        vm: &str,
-        method: &str,
-        path: &str,
-        body: &Value,
-    ) -> Result<Value, ApiError> {
-        let result = target.api().send(method, path, body);
+    /// Sends a request that changes whether `vm` exists or should run.
+    fn change(&mut self, vm: &str, call: &Call<Written<Guest>>) -> Result<Written<Guest>, Error> {
+        let result = call.wait();
         // A forced stop is committed before the VM's node is told, which can fail.
-        let is_in_doubt = |error: &ApiError| {
-            matches!(error, ApiError::Unknown(_)) || error.is(ErrorCode::NodeNotReady)
+        let is_in_doubt = |error: &Error| {
+            error.outcome() == Outcome::Unknown || error.is_rejected_with(ErrorCode::NodeNotReady)
         };
         if result.as_ref().is_err_and(is_in_doubt) {
             self.in_doubt.insert(vm.into());
@@ -506,45 +524,46 @@ impl Workload {
 }
 
 /// The node that the scheduler would choose for a new VM. A local volume has to be there first.
-fn schedule(target: &impl Target, guest: &Value) -> Result<String, Failure> {
-    let explanation = target.api().post("/v1/guests/explain", guest)?;
-    let mut nodes = explanation["nodes"].as_array().into_iter().flatten();
-    let chosen = nodes.find(|node| node["verdict"] == "chosen");
-    let chosen =
-        chosen.ok_or_else(|| Failure::Step("no target node is available for the VM".into()))?;
-    Ok(text(&chosen["name"]).into())
+fn schedule(target: &impl Target, guest: &CreateGuest) -> Result<String, Failure> {
+    let chosen = target.api().explain_new_guest(guest).wait()?.chosen;
+    let missing = || Failure::Step("no target node is available for the VM".into());
+    Ok(chosen.ok_or_else(missing)?.name)
 }
 
-pub(crate) fn path(vm: &str) -> String {
-    format!("/v1/guests/{vm}")
+fn show(target: &impl Target, vm: &str) -> Call<Guest> {
+    target.api().show(vm)
 }
 
 /// The state of a VM, for a message.
-pub(crate) fn describe(vm: &Value) -> String {
-    let mut words = format!("VM {} is {}", text(&vm["name"]), text(&vm["state"]));
-    if let Some(node) = vm["node"]["name"].as_str() {
-        words += &format!(" on {node}");
+pub(crate) fn describe(vm: &Guest) -> String {
+    let mut words = format!("VM {} is {}", vm.name, vm.state.name());
+    if let Some(node) = &vm.node {
+        words += &format!(" on {}", node.name);
     }
-    if let Some(node) = vm["moving"]["target"]["name"].as_str() {
-        words += &format!(", migrating to {node}");
+    if let Some(moving) = &vm.moving {
+        words += &format!(", migrating to {}", moving.target.name);
     }
-    if let Some(failure) = vm["failure"]["message"].as_str() {
-        words += &format!(" ({failure})");
+    if let Some(failure) = &vm.failure {
+        words += &format!(" ({})", failure.message);
     }
     words
 }
 
 /// How far a migration is, by the log and by its source.
-fn stage(now: &Value) -> Stage {
-    let by_source = match text(&now["progress"]["phase"]) {
+fn stage(now: &MigrationProgress) -> Stage {
+    let phase = now
+        .progress
+        .as_ref()
+        .and_then(|sample| sample["phase"].as_str());
+    let by_source = match phase.unwrap_or_default() {
         "copying" | "opening-window" => Stage::Copying,
         "switching" => Stage::Switching,
         "handed-over" | "post-copy" => Stage::HandedOver,
         _ => Stage::Started,
     };
-    by_source.max(match text(&now["migration"]["phase"]) {
-        "window-open" => Stage::WindowOpen,
-        "completed" | "aborted" => Stage::Finished,
-        _ => Stage::Started,
+    by_source.max(match now.migration.phase {
+        MigrationPhase::Prepared => Stage::Started,
+        MigrationPhase::WindowOpen => Stage::WindowOpen,
+        MigrationPhase::Completed | MigrationPhase::Aborted => Stage::Finished,
     })
 }

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use godwit_control_plane::state::check_identity;
 use godwit_proto::cluster::Pool;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_storage::{Layout, Storage};
 use godwit_vmm::processor::ProcessorChoice;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::membership::record::MembershipRecord;
-use crate::storage::pools;
 use crate::vms::host_shutdown;
 use godwit_system::{address, encoding};
 
@@ -233,14 +233,13 @@ impl DataDir {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             other => other,
         };
-        // Images of deleted volumes that users kept stay.
-        self.forget_volumes()
-            .map_err(|error| failed(&self.volumes(), &error))?;
+        let layout = self.storage_layout();
+        Storage::release_default_pool(&layout).map_err(|error| failed(&self.volumes(), &error))?;
         // The directory is empty unless guest processes are left.
         let guests = self.guests();
         is_gone(fs::remove_dir(&guests)).map_err(|error| failed(&guests, &error))?;
+        Storage::delete_image_store(&layout).map_err(|error| failed(&self.images(), &error))?;
         for dir in [
-            self.images(),
             self.shutdown(),
             self.replica(),
             self.tokens(),
@@ -341,23 +340,13 @@ impl DataDir {
         self.0.join(Pool::IN_DATA_DIR)
     }
 
-    /// Makes the directory of the node's own pool nobody's, and removes it if it is empty then.
-    fn forget_volumes(&self) -> std::io::Result<()> {
-        let volumes = self.volumes();
-        match fs::remove_file(volumes.join(pools::MARK)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        match fs::remove_dir(volumes) {
-            Err(error)
-                if !matches!(
-                    error.kind(),
-                    std::io::ErrorKind::NotFound | std::io::ErrorKind::DirectoryNotEmpty
-                ) =>
-            {
-                Err(error)
-            }
-            _ => Ok(()),
+    /// The locations that [`Storage`] uses or must protect.
+    pub(crate) fn storage_layout(&self) -> Layout {
+        Layout {
+            data_dir: self.0.clone(),
+            default_pool: self.volumes(),
+            images: self.images(),
+            reserved: self.own(),
         }
     }
 
@@ -426,7 +415,7 @@ mod tests {
             for own in [data.images(), data.replica(), volumes.clone()] {
                 fs::create_dir_all(own).unwrap();
             }
-            for file in [Some(pools::MARK), kept].into_iter().flatten() {
+            for file in [Some("godwit-pool.json"), kept].into_iter().flatten() {
                 fs::write(volumes.join(file), "").unwrap();
             }
             data.clear().unwrap();
@@ -436,6 +425,32 @@ mod tests {
             assert_eq!(left, kept.map(|_| volumes.clone()).as_slice());
         }
         assert_eq!(fs::read_dir(volumes).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn vms_cannot_use_the_files_of_the_node_whatever_is_configured() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let everything = ["/".into(), data.path().to_owned()];
+        for roots in [None, Some(&everything[..])] {
+            let storage = crate::storage::open_for_test(&data, roots);
+            let allows = |name: &str| {
+                let path = format!("{}/{name}", data.path().display());
+                storage.resolve_allowed_path(&path, ErrorCode::Disk).is_ok()
+            };
+            for name in [
+                "identity/node.key",
+                "join-tokens",
+                "replica/log",
+                "guests",
+                "config.json",
+                "disk-images/image",
+                "guest-volumes/disk",
+            ] {
+                assert!(!allows(name), "{name}");
+            }
+            assert!(allows("images"));
+        }
     }
 
     #[test]

@@ -31,6 +31,7 @@ use godwit_control_plane::raft::{InitializeError, Limits, Member, Replica, Repli
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::PeerRequest;
+use godwit_storage::Storage;
 use tokio::task::JoinSet;
 
 use self::config::{DataDir, NodeConfig};
@@ -44,12 +45,10 @@ use self::membership::status::Membership;
 use self::network::mesh;
 use self::network::migration_address;
 use self::network::nat;
-use self::network::nat_activation::Presence;
+use self::network::nat_activation::NatActivation;
 use self::node::{Node, Opened};
-use self::rpc::api_backend::Port;
+use self::rpc::api_backend::ApiBackend;
 use self::rpc::peer;
-use self::storage::allowed_paths::GuestFiles;
-use self::storage::images::Store;
 use self::storage::space_guard::SpaceGuard;
 use self::storage::volume_gc;
 use self::vms::agent::AgentLoop;
@@ -110,18 +109,19 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     }
     let me = credentials.node;
     let roots = options.guest_files.as_ref().or(config.guest_files.as_ref());
-    let files = Arc::new(GuestFiles::new(roots.map(Vec::as_slice), data)?);
-    let presence = Arc::new(Presence::default());
+    let roots = roots.map(Vec::as_slice);
+    let storage = Storage::open(me, &credentials.authority, data.storage_layout(), roots)?;
+    let storage = Arc::new(storage);
+    let nat_activation = Arc::new(NatActivation::default());
     processes::reachable::check(&data.guests())?;
     host_shutdown::end(data);
     let guests = Guests::open(
         options.program.clone(),
         me,
-        data.guests(),
-        data.forecasts(),
+        data,
         migration_address::find(&config).await,
-        files.clone(),
-        presence.clone(),
+        storage.clone(),
+        nat_activation.clone(),
     );
     let guests = guests.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     let agent = AgentLoop::new(me, LedgerFile::new(data.ledger()), guests.clone())?;
@@ -136,18 +136,17 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         authority,
         tokens,
         membership,
-        files,
+        storage: storage.clone(),
         guests: guests.clone(),
         agent: agent.clone(),
         peers: peers.clone(),
         replica: replica.clone(),
-        images: Store::open(data.images())?,
-        presence: presence.clone(),
+        nat_activation: nat_activation.clone(),
     });
     if let Err(error) = processes::net::may_make_taps() {
         tracing::warn!(%error, "the daemon cannot create tap devices, so VMs with a NIC will not be placed on this node");
     }
-    let server = peers.serve(node.answers.clone());
+    let server = peers.serve(node.peer_rpc.clone());
     let socket = options.socket.clone();
     make_directory_of(&socket)?;
     let listener = godwit_api::UnixSocket::bind(&socket).map_err(|error| error.coded())?;
@@ -171,7 +170,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     };
     let (stopping, stopped) = tokio::sync::watch::channel(false);
     let router = godwit_api::router(
-        Arc::new(Port::new(node.clone())),
+        Arc::new(ApiBackend::new(node.clone())),
         godwit_api::Options::default(),
     );
     let mut tasks = JoinSet::new();
@@ -188,31 +187,31 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         tasks.spawn(godwit_api::serve(router, monitoring, stopped.clone()));
     }
     tasks.spawn(godwit_api::serve(router, listener, stopped));
-    let space = SpaceGuard::new(me, node.log.clone(), node.guest_requests.clone());
+    let space = SpaceGuard::new(me, node.log.clone(), node.vm_requests.clone());
     agent.space.get_or_init(|| space.clone());
     tasks.spawn(space.clone().watch_arrivals());
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
     tasks.spawn(stalls::run(me, node.log.clone(), guests));
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
-    tasks.spawn(node.volumes.clone().run());
+    tasks.spawn(node.volumes.clone().run(node.pools.clone()));
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
-    tasks.spawn(volume_gc::run(me, node.log.clone(), node.volumes.clone()));
-    tasks.spawn(node.images.clone().keep_clearing());
-    tasks.spawn(node.images.clone().keep_copies());
+    tasks.spawn(volume_gc::run(me, node.log.clone(), storage));
+    tasks.spawn(node.images.clone().run_gc());
+    tasks.spawn(node.images.clone().run_replication());
     let cluster = credentials.cluster();
     tasks.spawn(nat::run(
         cluster,
         replica.clone(),
         node.mesh.clone(),
-        presence.clone(),
+        nat_activation.clone(),
     ));
     tasks.spawn(mesh::run(
         me,
         cluster,
         replica.clone(),
         node.mesh.clone(),
-        presence,
+        nat_activation,
     ));
     tasks.spawn(host_shutdown::restore_node(
         me,

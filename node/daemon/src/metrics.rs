@@ -1,6 +1,7 @@
 //! The Prometheus metrics of a node's guests, and of the node itself.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -16,7 +17,7 @@ use prometheus_client::registry::Unit;
 use rustix::fs::statvfs;
 
 use crate::host::clock::boot_time;
-use crate::rpc::vm_handlers::GuestAnswers;
+use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::pools::Pools;
 use crate::vms::agent::AgentLoop;
 
@@ -52,15 +53,15 @@ fn bytes_per_second() -> Unit {
 }
 
 /// Collects what the guests of a node use and how far their migrations are, at each scrape.
-pub(crate) struct OfGuests(pub(crate) Arc<GuestAnswers>);
+pub(crate) struct VmCollector(pub(crate) Arc<VmHandlers>);
 
-impl fmt::Debug for OfGuests {
+impl fmt::Debug for VmCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OfGuests")
+        f.write_str("VmCollector")
     }
 }
 
-impl Collector for OfGuests {
+impl Collector for VmCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let usage = self.0.usage_by_name();
         let of_guest = |name, help, unit| Metric {
@@ -152,19 +153,20 @@ impl Collector for OfGuests {
 }
 
 /// Collects facts about this host: its lease, its disks and its clock.
-pub(crate) struct OfHost {
+pub(crate) struct HostCollector {
     pub(crate) agent: Arc<AgentLoop>,
+    pub(crate) data_dir: PathBuf,
     pub(crate) pools: Arc<Pools>,
     pub(crate) replica: Replica,
 }
 
-impl fmt::Debug for OfHost {
+impl fmt::Debug for HostCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OfHost")
+        f.write_str("HostCollector")
     }
 }
 
-impl Collector for OfHost {
+impl Collector for HostCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let renewals = self.agent.renewals();
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -194,9 +196,9 @@ impl Collector for OfHost {
     }
 }
 
-impl OfHost {
+impl HostCollector {
     fn encode_disks(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        if let Ok(disk) = statvfs(self.pools.data_dir()) {
+        if let Ok(disk) = statvfs(&self.data_dir) {
             for (name, help, blocks) in [
                 (
                     "data_dir_capacity",
@@ -220,7 +222,7 @@ impl OfHost {
         );
         let files = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         ConstGauge::new(self.pools.unexplained().len() as u64).encode(files)?;
-        let rooms = self.pools.rooms();
+        let rooms = self.pools.capacities();
         let names = self.replica.with_state(|state| {
             let name = |pool: PoolId| Some(state.pool(pool)?.meta.name.clone());
             let names = rooms.iter().map(|room| name(room.pool.parse().ok()?));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use godwit_control_plane::raft::Replica;
 use godwit_network::mesh::Mesh;
 use godwit_proto::id::NodeId;
+use godwit_storage::Storage;
 
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
@@ -14,20 +15,19 @@ use crate::consensus::leader::Leadership;
 use crate::consensus::leader_client::LeaderClient;
 use crate::consensus::log_fetch::Following;
 use crate::membership::admission::Admission;
-use crate::membership::ca_key::KeyHolder;
+use crate::membership::ca_key::CaKey;
 use crate::membership::joining::Joining;
 use crate::membership::leaving::Leaving;
 use crate::membership::report::Reporter;
 use crate::membership::status::Membership;
 use crate::network::mesh::Links;
-use crate::network::nat_activation::Presence;
+use crate::network::nat_activation::NatActivation;
 use crate::rpc::peer_clocks::PeerClocks;
-use crate::rpc::peer_rpc::Answers;
-use crate::rpc::peer_trust::Vouching;
-use crate::rpc::vm_handlers::GuestAnswers;
-use crate::rpc::vm_requests::GuestRequests;
-use crate::storage::allowed_paths::GuestFiles;
-use crate::storage::images::{Images, Store};
+use crate::rpc::peer_rpc::PeerRpc;
+use crate::rpc::peer_trust::PeerTrust;
+use crate::rpc::vm_handlers::VmHandlers;
+use crate::rpc::vm_requests::VmRequests;
+use crate::storage::images::Images;
 use crate::storage::pools::Pools;
 use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
@@ -45,15 +45,13 @@ pub(crate) struct Opened<'a> {
     pub(crate) authority: Option<Authority>,
     pub(crate) tokens: IssuedTokens,
     pub(crate) membership: Membership,
-    pub(crate) files: Arc<GuestFiles>,
+    pub(crate) storage: Arc<Storage>,
     pub(crate) guests: Arc<Guests>,
     pub(crate) agent: Arc<AgentLoop>,
     pub(crate) peers: Peers,
     pub(crate) replica: Replica,
-    /// The directory of disk images.
-    pub(crate) images: Store,
     /// Whether the NAT network is here.
-    pub(crate) presence: Arc<Presence>,
+    pub(crate) nat_activation: Arc<NatActivation>,
 }
 
 /// The parts of this node that the daemon runs, or that the API uses.
@@ -66,17 +64,18 @@ pub(crate) struct Node {
     pub(crate) membership: Arc<Membership>,
     pub(crate) following: Arc<Following>,
     pub(crate) log: Arc<ClusterLog>,
+    pub(crate) storage: Arc<Storage>,
     pub(crate) pools: Arc<Pools>,
     pub(crate) reporter: Arc<Reporter>,
     pub(crate) joining: Arc<Joining>,
-    pub(crate) key: Arc<KeyHolder>,
+    pub(crate) key: Arc<CaKey>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) leaving: Arc<Leaving>,
-    pub(crate) guest_answers: Arc<GuestAnswers>,
-    pub(crate) guest_requests: Arc<GuestRequests>,
+    pub(crate) vm_handlers: Arc<VmHandlers>,
+    pub(crate) vm_requests: Arc<VmRequests>,
     pub(crate) images: Arc<Images>,
     pub(crate) volumes: Arc<Volumes>,
-    pub(crate) answers: Arc<Answers>,
+    pub(crate) peer_rpc: Arc<PeerRpc>,
     /// The way to guests on other nodes.
     pub(crate) mesh: Arc<Mesh>,
 }
@@ -87,6 +86,7 @@ impl Node {
             credentials,
             peers,
             replica,
+            storage,
             ..
         } = opened;
         let id = credentials.node;
@@ -121,8 +121,7 @@ impl Node {
             membership.clone(),
             following.clone(),
         ));
-        let authority = credentials.authority.clone();
-        let pools = Pools::new(id, replica.clone(), authority, opened.files);
+        let pools = Pools::new(id, replica.clone(), storage.clone());
         let reporter = Reporter::new(
             id,
             config.clone(),
@@ -130,10 +129,10 @@ impl Node {
             log.clone(),
             membership.clone(),
             pools.clone(),
-            opened.presence,
+            opened.nat_activation,
         );
         let joining = Joining::new(membership.clone(), replica.clone(), reporter.clone());
-        let key = KeyHolder::new(
+        let key = CaKey::new(
             opened.identity,
             credentials,
             opened.authority,
@@ -158,31 +157,30 @@ impl Node {
         );
         let images = Images::new(
             id,
-            opened.images,
             replica.clone(),
             log.clone(),
             peers.clone(),
-            pools.clone(),
+            storage.clone(),
         );
-        let volumes = Volumes::new(id, log.clone(), pools.clone());
+        let volumes = Volumes::new(id, log.clone(), storage.clone());
         let links = Links::new(peers.clone(), replica.clone());
         let mesh = Mesh::new(links.clone());
-        let guest_answers =
-            GuestAnswers::new(opened.guests, pools.clone(), replica.clone(), peers.clone());
-        let guest_requests = Arc::new(GuestRequests::new(
+        let vm_handlers =
+            VmHandlers::new(opened.guests, pools.clone(), replica.clone(), peers.clone());
+        let vm_requests = Arc::new(VmRequests::new(
             id,
             replica.clone(),
             peers,
-            guest_answers.clone(),
+            vm_handlers.clone(),
         ));
-        let answers = Arc::new(Answers {
+        let peer_rpc = Arc::new(PeerRpc {
             me: id,
             replica: replica.clone(),
             log: log.clone(),
-            vouching: Vouching::new(replica.clone(), log.clone()),
+            trust: PeerTrust::new(replica.clone(), log.clone()),
             clocks: PeerClocks::default(),
             agent: opened.agent,
-            guests: guest_answers.clone(),
+            guests: vm_handlers.clone(),
             key: key.clone(),
             admission: admission.clone(),
             images: images.clone(),
@@ -198,17 +196,18 @@ impl Node {
             membership,
             following,
             log,
+            storage,
             pools,
             reporter,
             joining,
             key,
             admission,
             leaving,
-            guest_answers,
-            guest_requests,
+            vm_handlers,
+            vm_requests,
             images,
             volumes,
-            answers,
+            peer_rpc,
             mesh,
         })
     }

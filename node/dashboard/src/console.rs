@@ -1,25 +1,18 @@
 //! A guest's console, for the page: rows that change one way, what is typed the other way.
 
-use std::str::FromStr;
-
 use axum::extract::{Path, Request, State as Of};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::Response;
 use futures_util::StreamExt;
 use godwit_api::{ApiError, Connection};
-use godwit_proto::api::CONSOLE_PROTOCOL;
-use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::body::Bytes;
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
+use godwit_client::{Channel, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::admission::Admitted;
+use crate::auth::Authenticated;
 use crate::server::App;
-use crate::stream::failure;
+use crate::stream::report;
 use crate::terminal::Screen;
-use crate::websocket::{WebSocket, fail, send, upgrade};
+use crate::websocket::{WebSocket, send, upgrade};
 
 /// The most input that waits for a guest, in bytes.
 const MAX_TYPED_BYTES: usize = 2 << 20;
@@ -27,7 +20,7 @@ const MAX_TYPED_BYTES: usize = 2 << 20;
 /// `GET /ui/console/{guest}`, by name or id.
 pub(crate) async fn attach(
     Of(app): Of<App>,
-    _: Admitted,
+    _: Authenticated,
     Path(guest): Path<String>,
     connection: Connection,
     request: Request,
@@ -35,38 +28,19 @@ pub(crate) async fn attach(
     let is_name = guest
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    let target = Uri::from_str(&format!("/v1/guests/{guest}/console"));
-    let Some(target) = target.ok().filter(|_| is_name) else {
+    if !is_name {
         return Err(ApiError::invalid("invalid VM name"));
-    };
+    }
     upgrade(request, connection, async move |socket| {
-        let headers = HeaderMap::from_iter([
-            (header::CONNECTION, HeaderValue::from_static("upgrade")),
-            (header::UPGRADE, HeaderValue::from_static(CONSOLE_PROTOCOL)),
-        ]);
-        let opened = app.node.ask(&Method::GET, &target, headers, Bytes::new());
-        let answer = match opened.await {
-            Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => answer,
-            Ok(answer) => {
-                let status = answer.status();
-                return fail(socket, status, &failure(answer).await).await;
-            }
-            Err(error) => {
-                return fail(socket, StatusCode::SERVICE_UNAVAILABLE, &(&error).into()).await;
-            }
-        };
-        match hyper::upgrade::on(answer).await {
-            Ok(console) => carry(socket, TokioIo::new(console)).await,
-            Err(error) => {
-                let error = CodedError::from_error(ErrorCode::LinkLost, &error);
-                fail(socket, StatusCode::BAD_GATEWAY, &(&error).into()).await
-            }
+        match app.client.connect(&guest, Channel::Serial).await {
+            Ok(console) => carry(socket, console).await,
+            Err(error) => report(socket, &error).await,
         }
     })
 }
 
 /// Runs until the console or the page ends.
-async fn carry(mut socket: WebSocket, console: TokioIo<Upgraded>) -> Result<(), Error> {
+async fn carry(mut socket: WebSocket, console: Box<dyn Stream>) -> Result<(), Error> {
     let (mut from_guest, mut to_guest) = split(console);
     let mut screen = Screen::new();
     send(&mut socket, &Screen::begin()).await?;

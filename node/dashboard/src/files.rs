@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use godwit_api::ApiError;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use crate::admission;
+use crate::auth;
 
 macro_rules! files {
     ($($kind:literal: $($path:literal)*;)*) => {
@@ -63,7 +63,7 @@ pub(crate) async fn serve(request: Request) -> Response {
         let error = CodedError::new(ErrorCode::NotFound, text);
         return ApiError::with_status(StatusCode::NOT_FOUND, error).into_response();
     };
-    let host = admission::host(request.headers()).unwrap_or_default();
+    let host = auth::host(request.headers()).unwrap_or_default();
     let policy = HeaderValue::from_str(&policy(host)).expect("the host has been checked");
     let mut answer = (*content).into_response();
     if name == "index.html" {

@@ -15,10 +15,10 @@
 //!
 //! Connections, requests and messages are bounded by [`godwit_api::serve`] and by the limits in each module.
 
-mod admission;
+mod auth;
 mod console;
 mod files;
-mod node;
+mod proxy;
 mod server;
 mod stream;
 mod terminal;
@@ -26,5 +26,4 @@ mod terminal;
 mod tests;
 mod websocket;
 
-pub use node::Connect;
 pub use server::Dashboard;

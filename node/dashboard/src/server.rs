@@ -9,21 +9,21 @@ use axum::Router;
 use axum::middleware;
 use axum::routing::{any, get, post};
 use godwit_api::{Accept, Caller};
+use godwit_client::{Client, PATH_PREFIX};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-use crate::admission::{self, Admission};
-use crate::node::{Connect, Node};
-use crate::{console, files, node, stream};
+use crate::auth::{self, Auth};
+use crate::{console, files, proxy, stream};
 
 /// What requests share.
 #[derive(Clone)]
 pub(crate) struct App(Arc<Shared>);
 
 pub(crate) struct Shared {
-    pub(crate) admission: Admission,
-    pub(crate) node: Node,
+    pub(crate) auth: Auth,
+    pub(crate) client: Client,
     /// Becomes true when a browser has been let in.
     pub(crate) opened: watch::Sender<bool>,
 }
@@ -44,12 +44,12 @@ pub struct Dashboard {
 }
 
 impl Dashboard {
-    /// Listens on a port of 127.0.0.1; on any free one if it is 0. `connect` leads to the API of a node. Must be called
+    /// Listens on a port of 127.0.0.1; on any free one if it is 0. `client` reaches the cluster. Must be called
     /// within a runtime.
     ///
     /// # Errors
     /// The port is in use or reserved, or the kernel has no random bytes.
-    pub async fn bind(port: u16, connect: Connect) -> Result<Self, CodedError> {
+    pub async fn bind(port: u16, client: Client) -> Result<Self, CodedError> {
         let failed = |error: io::Error| {
             let text = format!("cannot listen on 127.0.0.1:{port}");
             let mut failed = CodedError::new(ErrorCode::Usage, text);
@@ -59,13 +59,13 @@ impl Dashboard {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
         let listener = listener.map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
-        let (admission, token) = Admission::draw()?;
+        let (auth, token) = Auth::draw()?;
         Ok(Self {
             listener: Loopback(listener),
             address: format!("http://127.0.0.1:{port}/#token={token}"),
             app: App(Arc::new(Shared {
-                admission,
-                node: Node::new(connect),
+                auth,
+                client,
                 opened: watch::Sender::new(false),
             })),
         })
@@ -91,12 +91,12 @@ impl Dashboard {
 
 fn router(app: App) -> Router {
     Router::new()
-        .route("/ui/session", post(admission::exchange))
+        .route("/ui/session", post(auth::exchange))
         .route("/ui/stream/{*path}", get(stream::follow))
         .route("/ui/console/{guest}", get(console::attach))
-        .route("/v1/{*path}", any(node::pass_on))
+        .route(&format!("{PATH_PREFIX}{{*path}}"), any(proxy::forward))
         .fallback(files::serve)
-        .layer(middleware::from_fn(admission::check_host))
+        .layer(middleware::from_fn(auth::check_host))
         .with_state(app)
 }
 

@@ -2,17 +2,17 @@
 
 use axum::extract::{Request, State as Of};
 use axum::http::uri::PathAndQuery;
-use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use futures_util::{SinkExt, StreamExt};
 use godwit_api::{ApiError, Connection};
+use godwit_client::PATH_PREFIX;
 use godwit_proto::api::Failure;
-use godwit_proto::codes::{CodedError, ErrorCode};
-use http_body_util::{BodyExt, Limited};
+use http_body_util::BodyExt;
 use hyper::body::{Bytes, Incoming};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::admission::Admitted;
+use crate::auth::Authenticated;
 use crate::server::App;
 use crate::websocket::{WebSocket, fail, upgrade};
 
@@ -20,13 +20,11 @@ use crate::websocket::{WebSocket, fail, upgrade};
 const PREFIX: &str = "/ui/stream";
 /// The longest line of a watch, in bytes.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// The longest failure, in bytes.
-const MAX_FAILURE_BYTES: usize = 1 << 20;
 
 /// `GET /ui/stream/v1/...`: the endless answer to `GET /v1/...`.
 pub(crate) async fn follow(
     Of(app): Of<App>,
-    _: Admitted,
+    _: Authenticated,
     connection: Connection,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -36,39 +34,29 @@ pub(crate) async fn follow(
         .map_or("", PathAndQuery::as_str);
     let target = target.strip_prefix(PREFIX).unwrap_or_default();
     let target = target
-        .starts_with("/v1/")
+        .starts_with(PATH_PREFIX)
         .then(|| target.parse::<Uri>().ok());
     let Some(target) = target.flatten() else {
         return Err(ApiError::invalid("only API paths can be streamed"));
     };
     upgrade(request, connection, async move |socket| {
-        let asked = app
-            .node
-            .ask(&Method::GET, &target, HeaderMap::new(), Bytes::new());
-        match asked.await {
-            Ok(answer) if answer.status().is_success() => carry(socket, answer.into_body()).await,
-            Ok(answer) => {
-                let status = answer.status();
-                fail(socket, status, &failure(answer).await).await
+        let mut request = Request::new(Bytes::new());
+        *request.uri_mut() = target;
+        let error = match app.client.forward(request).await {
+            Ok(response) if response.status().is_success() => {
+                return carry(socket, response.into_body()).await;
             }
-            Err(error) => fail(socket, StatusCode::SERVICE_UNAVAILABLE, &(&error).into()).await,
-        }
+            Ok(response) => godwit_client::Error::from_response(response).await,
+            Err(error) => error,
+        };
+        report(socket, &error).await
     })
 }
 
-/// The reason that a node gave for not answering as asked.
-pub(crate) async fn failure(answer: Response<Incoming>) -> Failure {
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), MAX_FAILURE_BYTES)
-        .collect()
-        .await;
-    let body = body
-        .map(http_body_util::Collected::to_bytes)
-        .unwrap_or_default();
-    serde_json::from_slice(&body).unwrap_or_else(|_| {
-        let text = format!("the node responded with status {status} and no error message");
-        (&CodedError::new(ErrorCode::PeerProtocol, text)).into()
-    })
+/// Sends the page the reason why a stream cannot be opened.
+pub(crate) async fn report(socket: WebSocket, error: &godwit_client::Error) -> Result<(), Error> {
+    let status = error.status().unwrap_or(StatusCode::SERVICE_UNAVAILABLE);
+    fail(socket, status, &Failure::from(&**error)).await
 }
 
 /// Copies lines until the answer or the page ends.

@@ -10,14 +10,14 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use futures_util::{SinkExt, StreamExt};
-use godwit_api::Stream;
+use godwit_client::{Client, Endpoint};
 use godwit_proto::api::CONSOLE_PROTOCOL;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixListener};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
@@ -78,19 +78,23 @@ struct Served {
     at: SocketAddr,
     token: String,
     _stop: watch::Sender<bool>,
+    _dir: tempfile::TempDir,
 }
 
 impl Served {
     async fn start() -> Self {
-        let connect = Box::new(|| {
-            let (here, there) = duplex(64 << 10);
-            let service = TowerToHyperService::new(node());
-            let served = http1::Builder::new().serve_connection(TokioIo::new(there), service);
-            tokio::spawn(served.with_upgrades());
-            let stream: Box<dyn Stream> = Box::new(here);
-            Box::pin(std::future::ready(Ok(stream))) as godwit_api::BoxFuture<'static, _>
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("api.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let service = TowerToHyperService::new(node());
+                let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+                tokio::spawn(served.with_upgrades());
+            }
         });
-        let dashboard = Dashboard::bind(0, connect).await.unwrap();
+        let client = Client::new(Endpoint::socket(socket));
+        let dashboard = Dashboard::bind(0, client).await.unwrap();
         let address = dashboard.address().strip_prefix("http://").unwrap();
         let (at, token) = address.split_once("/#token=").unwrap();
         let (at, token) = (at.parse().unwrap(), token.to_owned());
@@ -100,6 +104,7 @@ impl Served {
             at,
             token,
             _stop: stop,
+            _dir: dir,
         }
     }
 

@@ -6,10 +6,10 @@ use std::fs::File;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::clone::extents;
+pub use crate::decompress::Packing;
 use crate::disk_format::Format;
 use crate::error::ImageError;
 use crate::layout::{HEAD as HEAD_OF_DISK, Layout};
-pub use crate::packed::Packing;
 use crate::qcow2::Layer;
 use crate::source::Source;
 use crate::virtual_size::{self, VHD_FOOTER};

@@ -18,12 +18,12 @@
 pub mod checksum;
 pub mod clone;
 pub mod convert;
+mod decompress;
 pub mod disk_format;
 mod el_torito;
 mod error;
 pub mod inspect;
 pub mod layout;
-mod packed;
 mod partitions;
 mod qcow2;
 mod qemu_img;

@@ -1,4 +1,4 @@
-//! The system calls of a lab that have no safe wrapper: namespaces, TUN devices, file system ioctls, and ptrace.
+//! The system calls of a lab that need `unsafe`: sessions, namespaces, TUN devices, file system ioctls, and ptrace.
 
 #![allow(unsafe_code)]
 
@@ -7,7 +7,9 @@ use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 
 use rustix::mount::{MountPropagationFlags, mount_change};
 
@@ -23,6 +25,13 @@ const LOOP_MAJOR: u32 = 7;
 /// The size of `struct ifreq` and of the name at its start (netdevice(7)).
 const IFREQ_BYTES: usize = 40;
 const NAME_BYTES: usize = 16;
+
+/// Makes the process of `command` the leader of a new session.
+pub(crate) fn start_in_new_session(command: &mut Command) {
+    let setsid = || rustix::process::setsid().map(drop).map_err(io::Error::from);
+    // SAFETY: the closure makes one async-signal-safe system call, and neither allocates nor takes a lock.
+    unsafe { command.pre_exec(setsid) };
+}
 
 /// Moves this thread, and the threads and processes that it starts, into a private mount namespace.
 pub(crate) fn enter_mount_namespace() -> io::Result<()> {
@@ -115,6 +124,16 @@ fn check(result: libc::c_int) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_process_leads_its_new_session() {
+        let mut command = Command::new("cat");
+        start_in_new_session(command.arg("/proc/self/stat"));
+        let stat = String::from_utf8(command.output().unwrap().stdout).unwrap();
+        // The process id and the session id (proc(5)).
+        let fields: Vec<_> = stat.split(' ').collect();
+        assert_eq!(fields[0], fields[5], "{stat}");
+    }
 
     #[test]
     fn an_ordinary_directory_is_never_taken_for_a_lab_disk() {

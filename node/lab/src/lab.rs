@@ -4,18 +4,17 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use godwit_client::{Client, Endpoint};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::signals::Signals;
 use godwit_system::wait::{self, Watched};
 use rustix::process::{Pid, Signal};
 
-use crate::api::Api;
 use crate::cleanup::{self, Claim, Owned};
 use crate::links::{Impaired, Links};
 use crate::network::{self, Site};
@@ -25,6 +24,8 @@ use crate::{Disk, Host, Options, Place, failed, kernel};
 /// The limit of [`Lab::until`]. Emulated VMs on a busy machine can delay a step by half a minute.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
+/// Longer than the 3 s that a node waits for a quorum.
+const API_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -157,8 +158,10 @@ impl Lab {
     pub(crate) fn command(&self, index: usize) -> Command {
         let words = &self.nodes[index].command;
         let mut command = Command::new(&words[0]);
-        // Ctrl-C is for the lab's creator, which then removes the nodes in order.
-        command.args(&words[1..]).process_group(0);
+        command.args(&words[1..]);
+        // Ctrl-C is for the lab's creator, which then removes the nodes in order. And Linux shares CPU time by session:
+        // daemons in the creator's session would together get no more than one VM, and starve the creator.
+        kernel::start_in_new_session(&mut command);
         command
     }
 
@@ -327,10 +330,10 @@ impl Lab {
         self.nodes[index].dir.join("api.sock")
     }
 
-    /// A client of a node's API.
+    /// A client of a node's API, as [`api`] creates it.
     #[must_use]
-    pub fn api(&self, index: usize) -> Api {
-        Api::new(&self.socket(index))
+    pub fn api(&self, index: usize) -> Client {
+        api(&self.socket(index))
     }
 
     /// Sleeps for `time`.
@@ -408,6 +411,13 @@ impl Drop for Lab {
         }
         claim.release();
     }
+}
+
+/// A client of the daemon at `socket` that never retries, so that each error shows whether its request may have taken effect.
+#[must_use]
+pub fn api(socket: &Path) -> Client {
+    let client = Client::new(Endpoint::socket(socket));
+    client.without_retries().with_timeout(API_TIMEOUT)
 }
 
 fn claim(options: &Options) -> Result<(PathBuf, Claim), CodedError> {

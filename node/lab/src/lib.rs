@@ -4,7 +4,6 @@
 //! network namespace and a file system on a loop device, mounted in a private mount namespace. The host's network and
 //! mounts never change. A watchdog process removes the lab if its creator is killed.
 
-pub mod api;
 pub mod cleanup;
 mod disk;
 pub mod freeze;
@@ -13,6 +12,7 @@ mod lab;
 pub mod links;
 mod network;
 mod options;
+mod port;
 pub mod processes;
 mod relay;
 mod router;
@@ -23,8 +23,9 @@ use std::fmt::Display;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 pub use disk::Disk;
-pub use lab::{Lab, sleep};
+pub use lab::{Lab, api, sleep};
 pub use options::{Host, Options, Place};
+pub use port::ReservedPort;
 pub use setup::SHARED_POOL;
 
 fn failed(what: &str, error: &dyn Display) -> CodedError {

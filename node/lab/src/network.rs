@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::process::{Child, Command};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::thread;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::links::{Links, Queue};
-use crate::{kernel, relay, router};
+use crate::{ReservedPort, kernel, relay, router};
 
 /// The port of nodes that have an address each.
 const PORT: u16 = 7400;
@@ -22,6 +22,8 @@ pub(crate) struct Site {
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: Option<SocketAddr>,
     namespace: Option<File>,
+    /// Held while the lab exists, because a daemon that restarts needs its port again.
+    _port: Option<ReservedPort>,
 }
 
 impl Site {
@@ -31,7 +33,17 @@ impl Site {
             listen,
             advertise: None,
             namespace: None,
+            _port: None,
         }
+    }
+
+    fn on_loopback() -> io::Result<Self> {
+        let port = ReservedPort::new()?;
+        let site = Self::at(port.address());
+        Ok(Self {
+            _port: Some(port),
+            ..site
+        })
     }
 
     /// Starts a process in the node's network.
@@ -56,14 +68,12 @@ impl Site {
 
 /// Nodes that reach each other directly on loopback.
 pub(crate) fn direct(count: usize) -> io::Result<Vec<Site>> {
-    sites_of(&free_ports(count)?)
+    (0..count).map(|_| Site::on_loopback()).collect()
 }
 
 /// Nodes on loopback whose daemons talk through a relay.
 pub(crate) fn relayed(count: usize, links: &Arc<Links>) -> io::Result<Vec<Site>> {
-    // Held until the relay has its ports, so that it cannot get these.
-    let reserved = free_ports(count)?;
-    let mut sites = sites_of(&reserved)?;
+    let mut sites = direct(count)?;
     let mut ports = Vec::new();
     for site in &mut sites {
         let port = relay::Port::new(site.listen)?;
@@ -86,22 +96,13 @@ pub(crate) fn routed(count: usize, links: &Arc<Links>) -> io::Result<Vec<Site>> 
             listen: (address, PORT).into(),
             advertise: None,
             namespace: Some(namespace),
+            _port: None,
         });
     }
     let queue = Queue::new(links.clone());
     let router = thread::Builder::new().name("router".into());
     router.spawn(move || router::run(&devices, queue))?;
     Ok(sites)
-}
-
-fn free_ports(count: usize) -> io::Result<Vec<UdpSocket>> {
-    let bind = |_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
-    (0..count).map(bind).collect()
-}
-
-fn sites_of(ports: &[UdpSocket]) -> io::Result<Vec<Site>> {
-    let site = |port: &UdpSocket| Ok(Site::at(port.local_addr()?));
-    ports.iter().map(site).collect()
 }
 
 /// A namespace belongs to a thread, so changing it in a short-lived one leaves the caller where it is.

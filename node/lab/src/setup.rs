@@ -4,9 +4,9 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
+use godwit_proto::api::{ClusterStatus, CreatePool, Pool, PoolKind};
 use godwit_proto::codes::CodedError;
 use godwit_system::unix_path;
-use serde_json::{Value, json};
 
 use crate::{Lab, failed};
 
@@ -19,7 +19,7 @@ impl Lab {
     ///
     /// # Errors
     /// The nodes did not form a cluster.
-    pub fn form(&mut self) -> Result<Value, CodedError> {
+    pub fn form(&mut self) -> Result<ClusterStatus, CodedError> {
         let count = self.nodes.len();
         for index in 0..count {
             self.create_node(index)?;
@@ -29,18 +29,18 @@ impl Lab {
         // The number of voters is always odd.
         let voters = (count.min(MAX_VOTERS) - 1) | 1;
         self.until("all nodes are ready", |lab| {
-            let mut status = Value::Null;
+            let mut last = None;
             // A node that does not know the voters yet could not elect a leader.
             for index in 0..count {
-                status = lab.api(index).get("/v1/cluster")?;
-                if status["voters"].as_array().map(Vec::len) != Some(voters)
-                    || status["voters_changing"] != false
-                    || status["nodes"]["ready"] != count
+                let status = last.insert(lab.api(index).cluster_status().wait()?);
+                if status.voters.len() != voters
+                    || status.voters_changing
+                    || status.nodes.get("ready") != Some(&(count as u64))
                 {
                     return Ok(None);
                 }
             }
-            Ok(Some(status))
+            Ok(last)
         })
     }
 
@@ -62,14 +62,18 @@ impl Lab {
         self.claim_entry(SHARED_POOL)?;
         let (path, count) = (self.dir().join(SHARED_POOL), self.nodes.len());
         fs::create_dir(&path).map_err(|error| failed("cannot create the shared pool", &error))?;
-        let pool = json!({ "name": SHARED_POOL, "kind": "shared", "path": path.to_string_lossy() });
+        let pool = CreatePool {
+            name: SHARED_POOL.into(),
+            kind: PoolKind::Shared,
+            path: path.to_string_lossy().into(),
+        };
         self.until("the pools are available on all nodes", |lab| {
-            let pools = lab.api(0).list("/v1/pools")?;
-            if !pools.iter().any(|pool| pool["name"] == SHARED_POOL) {
-                lab.api(0).post("/v1/pools", &pool)?;
+            let pools = lab.api(0).list::<Pool>().wait()?.items;
+            if !pools.iter().any(|pool| pool.name == SHARED_POOL) {
+                lab.api(0).create(&pool).wait()?;
                 return Ok(None);
             }
-            let everywhere = |pool: &Value| pool["nodes"].as_array().map(Vec::len) == Some(count);
+            let everywhere = |pool: &Pool| pool.nodes.len() == count;
             Ok(pools.iter().all(everywhere).then_some(()))
         })
     }

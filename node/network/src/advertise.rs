@@ -3,17 +3,15 @@
 
 use std::net::Ipv6Addr;
 
+use etherparse::Icmpv6Type;
+use etherparse::icmpv6::{PrefixInformation, RouterAdvertisementHeader};
+
 use crate::DOMAIN;
 use crate::addresses::{Range, link_local, prefix6};
-use crate::mesh::{HOME, Placed, icmpv6};
+use crate::mesh::{HOME, Placed, ndp};
 use crate::nat::host_mac;
 
-const ADVERTISEMENT: u8 = 134;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// The addresses of a prefix are on this link.
-const ON_LINK: u8 = 0x80;
-/// Guests choose addresses with the prefix.
-const AUTONOMOUS: u8 = 0x40;
 
 /// How long guests remember a router and a prefix.
 const ROUTER_SECONDS: u16 = 1800;
@@ -35,34 +33,37 @@ impl Router {
     /// The frame for one guest. A bridge would take one from the gateway's card for a loop.
     pub(crate) fn advertisement(&self, guest: &Placed) -> Vec<u8> {
         let router = link_local(host_mac(self.range.gateway()));
-        let cards = (guest.mac, host_mac(HOME));
-        icmpv6(cards, router, ALL_NODES, &self.message(guest))
+        let macs = (guest.mac, host_mac(HOME));
+        let is_of_use = self.has_way_out || self.forwards && !guest.homes.is_empty();
+        let kind = Icmpv6Type::RouterAdvertisement(RouterAdvertisementHeader {
+            cur_hop_limit: 64,
+            managed_address_config: false,
+            other_config: false,
+            router_lifetime: if is_of_use { ROUTER_SECONDS } else { 0 },
+        });
+        ndp(macs, router, ALL_NODES, kind, &self.body(guest))
     }
 
-    fn message(&self, guest: &Placed) -> Vec<u8> {
-        let is_of_use = self.has_way_out || self.forwards && !guest.homes.is_empty();
-        let lifetime = if is_of_use { ROUTER_SECONDS } else { 0 };
-        // A hop limit of 64, no flags, and no times of neighbours.
-        let mut bytes = vec![ADVERTISEMENT, 0, 0, 0, 64, 0];
-        bytes.extend(lifetime.to_be_bytes());
-        bytes.extend([0; 8]);
-
+    fn body(&self, guest: &Placed) -> Vec<u8> {
+        // The reachable time and the retransmission timer are unspecified.
+        let mut bytes = vec![0; 8];
         option(&mut bytes, 1, &[&host_mac(self.range.gateway())]);
         let mtu = u32::from(self.mtu).to_be_bytes();
         option(&mut bytes, 5, &[&[0; 2], &mtu]);
         let (block, length) = self.range.block6();
         let seconds = PREFIX_SECONDS.to_be_bytes();
-        for (prefix, length, flags) in [
-            (block, length, ON_LINK),
-            (prefix6(guest.address), 64, ON_LINK | AUTONOMOUS),
-        ] {
-            let numbers = [length, flags];
-            let prefix = prefix.octets();
-            option(
-                &mut bytes,
-                3,
-                &[&numbers, &seconds, &seconds, &[0; 4], &prefix],
-            );
+        for (prefix, prefix_length, is_own) in
+            [(block, length, false), (prefix6(guest.address), 64, true)]
+        {
+            let information = PrefixInformation {
+                prefix_length,
+                on_link: true,
+                autonomous_address_configuration: is_own,
+                valid_lifetime: PREFIX_SECONDS,
+                preferred_lifetime: PREFIX_SECONDS,
+                prefix: prefix.octets(),
+            };
+            bytes.extend(information.to_bytes());
         }
         // The DNS server and the domain of names (RFC 8106).
         let server = self.range.gateway6().octets();
@@ -118,7 +119,9 @@ mod tests {
                 forwards,
                 has_way_out,
             };
-            let bytes = router.message(&guest);
+            let frame = router.advertisement(&guest);
+            // After the virtio-net, Ethernet and IPv6 headers.
+            let bytes = &frame[10 + 14 + 40..];
             assert_eq!(bytes[6..8] != [0, 0], is_router);
             let mut rest = &bytes[16..];
             let mut found = Vec::new();

@@ -14,7 +14,6 @@ mod dhcp;
 mod dns;
 mod error;
 mod host;
-mod label;
 pub mod mesh;
 #[cfg(test)]
 mod mutation;
@@ -30,7 +29,7 @@ use std::path::PathBuf;
 
 pub use addresses::{Range, RangeError, address, mac, nodes, prefix6};
 pub use error::NetworkError;
-pub use label::{publish_label, published};
+pub use godwit_proto::cluster::Protocol;
 pub use nat::NatNetwork;
 pub use serve::Servers;
 
@@ -79,26 +78,6 @@ impl Config {
 /// `nft` is missing, or this process lacks the privilege.
 pub fn firewalls_before(port: u16) -> Result<Vec<(String, String)>, NetworkError> {
     Ok(ruleset::Ruleset::read()?.closing(port))
-}
-
-/// A protocol with ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protocol {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-}
-
-impl Protocol {
-    /// Its name, as programs and people write it.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        }
-    }
 }
 
 /// A port of the host that leads to a guest.

@@ -265,7 +265,8 @@ impl Join {
         let request = JoinRequest {
             secret: token.secret,
             public_key: key.public().to_vec(),
-            program: JoinRequest::this_version(),
+            program: env!("CARGO_PKG_VERSION").into(),
+            level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED),
             name: config.name.clone(),
         };
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -4,11 +4,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
-use godwit_proto::api::{ClusterStatus, Node, Standing};
+use godwit_proto::api::{Node, Standing};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 
-use super::client::{read, segment};
 use super::confirm::Confirm;
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::waiting::{Wait, tell_on_interrupt};
@@ -35,13 +33,10 @@ impl Leave {
     fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let question = "Migrate all VMs off this node and remove it from its cluster?";
         self.confirm.ask(question)?;
-        let begun = session
-            .client
-            .change::<()>(&Method::POST, "/v1/cluster/leave", None)?;
-        let status: ClusterStatus = read(begun.clone())?;
-        let name = status.node.name;
+        let begun = session.client.leave_cluster().document().wait()?;
+        let name = &begun.node.name;
         if self.wait.is_detached() {
-            return session.done(&begun, &format!("node {name} is leaving"));
+            return session.done(begun.raw(), &format!("node {name} is leaving"));
         }
         let how =
             "`godwit cluster status` shows the progress, and `godwit node uncordon` cancels it";
@@ -49,7 +44,7 @@ impl Leave {
         let (since, mut told) = (Instant::now(), String::new());
         loop {
             std::thread::sleep(LOOK_EVERY);
-            let status: ClusterStatus = session.fetch("/v1/cluster")?;
+            let status = session.fetch(session.client.cluster_status().document())?;
             match status.standing {
                 Standing::Left => {
                     return session.done(&status, &format!("node {name} has left the cluster"));
@@ -63,7 +58,7 @@ impl Leave {
             }
             self.wait
                 .check(since, || format!("node {name} has not left"))?;
-            let text = self.progress(session, &name, status.held_up);
+            let text = self.progress(session, name, status.held_up.as_deref());
             if text != told && session.output.is_for_people() {
                 eprintln!("{text}");
                 told = text;
@@ -72,10 +67,9 @@ impl Leave {
     }
 
     /// What is left to do, as far as this node knows.
-    fn progress(&self, session: &mut Session, name: &str, held_up: Option<String>) -> String {
-        let path = format!("/v1/nodes/{}?stale=true", segment(name));
-        let guests = session.fetch::<Node>(&path).map(|node| node.guests);
-        let left = match guests {
+    fn progress(&self, session: &mut Session, name: &str, held_up: Option<&str>) -> String {
+        let node = session.client.show::<Node>(name).stale(true).wait();
+        let left = match node.map(|node| node.guests) {
             Ok(0) => "removing the node from the cluster".into(),
             Ok(guests) => format!("VMs left on node {name}: {guests}"),
             // The node is no longer in the list.

@@ -7,7 +7,6 @@ use clap::{Args, ValueEnum};
 use godwit_proto::api::{Configure, Lease, Overcommit, Settings, Strategy};
 use godwit_proto::cluster::LeaseProfile;
 use godwit_proto::codes::CodedError;
-use hyper::Method;
 
 use super::session::{Reach, Session};
 use super::table::Facts;
@@ -96,14 +95,12 @@ impl SettingsArgs {
         self.reach.run(|session| {
             let changes = self.changes(session)?;
             if changes != Configure::default() {
-                let path = "/v1/cluster/settings";
-                session.change(&Method::PATCH, path, &changes)?;
+                session.change(session.client.change_settings(&changes))?;
             }
             if self.raise_cpu_baseline {
-                let path = "/v1/cluster/raise-baseline";
-                session.client.change::<()>(&Method::POST, path, None)?;
+                session.client.raise_baseline().raw().wait()?;
             }
-            session.show("/v1/cluster/settings", facts)
+            session.show(session.client.settings(), facts)
         })
     }
 
@@ -111,7 +108,7 @@ impl SettingsArgs {
         let overcommit = match (self.cpu_overcommit, self.memory_overcommit) {
             (None, None) => None,
             (cpu, memory) => {
-                let now: Settings = session.fetch("/v1/cluster/settings")?;
+                let now: Settings = session.fetch(session.client.settings())?;
                 Some(Overcommit {
                     cpu_permille: cpu.map_or(now.overcommit.cpu_permille, |ratio| ratio.0),
                     memory_permille: memory.map_or(now.overcommit.memory_permille, |ratio| ratio.0),

@@ -23,7 +23,7 @@ pub(super) struct Status {
 impl Status {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.run(|session| {
-            let document = session.client.get("/v1/cluster")?;
+            let document = session.client.cluster_status().raw().wait()?;
             session.write(document, facts)
         })
     }

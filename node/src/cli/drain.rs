@@ -3,16 +3,15 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use godwit_client::{Call, Client};
 use godwit_proto::api::{
-    DrainPlan, DrainStep, Node, Operation, OperationState, Restore, ReturnState, Scheduling,
-    StartDrain, StartRestore, Survival,
+    DrainPlan, DrainStep, Node, Operation, OperationState, ReturnState, Scheduling, StartDrain,
+    StartRestore, Survival, Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
-use hyper::Method;
 
-use super::client::segment;
-use super::find::{Kind, Purpose};
+use super::find::Purpose;
 use super::session::{LOOK_EVERY, Session};
 use super::table::Table;
 use super::text::names;
@@ -25,6 +24,9 @@ const STANDSTILL: Duration = Duration::from_secs(18);
 const STANDSTILL_WITHOUT_PLACE: Duration = Duration::from_secs(3);
 /// Guests that are named in a line; the others are counted.
 const MAX_SHOWN: usize = 8;
+
+/// Pauses, resumes or aborts an operation.
+type Action = fn(&Client, &str) -> Call<Written<Operation>>;
 
 #[derive(Args, Debug)]
 pub(super) struct Drain {
@@ -76,10 +78,6 @@ pub(super) struct BringBack {
     wait: Wait,
 }
 
-fn path(node: &str, rest: &str) -> String {
-    format!("/v1/nodes/{}{rest}", segment(node))
-}
-
 fn time_is_up(begun: Instant, timeout: Option<u64>, what: &str) -> Result<(), CodedError> {
     match timeout {
         Some(seconds) if begun.elapsed() >= Duration::from_secs(seconds) => {
@@ -92,19 +90,23 @@ fn time_is_up(begun: Instant, timeout: Option<u64>, what: &str) -> Result<(), Co
 
 impl Drain {
     pub(super) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
-        let name = &session.find(Kind::Node, &self.node, Purpose::End)?;
+        let name = &session.find::<Node>(&self.node, Purpose::End)?;
         if self.plan {
-            return session.show(&path(name, "/drain"), plan_text);
+            return session.show(session.client.plan_drain(name), plan_text);
         }
-        for (asked, verb, done) in [
-            (self.pause, "pause", "is paused"),
-            (self.resume, "resume", "has resumed"),
-            (self.abort, "abort", "was aborted; the node stays cordoned"),
-        ] {
+        let actions: [(bool, Action, &str); 3] = [
+            (self.pause, Client::pause_operation, "is paused"),
+            (self.resume, Client::resume_operation, "has resumed"),
+            (
+                self.abort,
+                Client::abort_operation,
+                "was aborted; the node stays cordoned",
+            ),
+        ];
+        for (asked, action, done) in actions {
             if asked {
                 let operation = drained_by(session, name)?;
-                let path = format!("/v1/operations/{}/{verb}", segment(&operation));
-                let changed = session.client.change::<()>(&Method::POST, &path, None)?;
+                let changed = action(&session.client, &operation).raw().wait()?;
                 return session.done(&changed, &format!("the drain of node {name} {done}"));
             }
         }
@@ -117,31 +119,22 @@ impl Drain {
                 ..Terms::default()
             },
         };
-        let drain = path(
-            name,
-            if self.force {
-                "/drain?force=true"
-            } else {
-                "/drain"
-            },
-        );
-        let begun = session.client.change(&Method::POST, &drain, Some(&request));
-        let changed = match begun {
+        let drain = session
+            .client
+            .drain_node(name, &request)
+            .force(self.force)
+            .raw();
+        let changed = match drain.wait() {
             // The drain may be that of a command that was interrupted: this one then goes on watching it.
             Err(error) if error.code() == ErrorCode::InUse => match drained_by(session, name) {
                 Ok(operation) => {
                     let text = format!("node {name} is already being drained");
                     session.output.say(&text);
-                    let operation = format!("/v1/operations/{}", segment(&operation));
-                    session.client.get(&operation)?
+                    session.client.show::<Operation>(&operation).raw().wait()?
                 }
                 // That drain has ended since the refusal.
-                Err(since) if since.code() == ErrorCode::WrongState => {
-                    session
-                        .client
-                        .change(&Method::POST, &drain, Some(&request))?
-                }
-                Err(_) => return Err(error),
+                Err(since) if since.code() == ErrorCode::WrongState => drain.wait()?,
+                Err(_) => return Err(error.into()),
             },
             begun => begun?,
         };
@@ -160,7 +153,7 @@ impl Drain {
         let begun = Instant::now();
         let (mut told, mut moved_at) = (String::new(), begun);
         loop {
-            let now: Node = session.look_again(&path(name, ""), || {})?;
+            let now: Node = session.poll(&session.client.show(name), || {})?;
             if now.guests == 0 && now.serves == 0 {
                 return Ok(());
             }
@@ -169,8 +162,7 @@ impl Drain {
                 return Err(CodedError::new(ErrorCode::Cancelled, message)
                     .with_fix("see `godwit event watch` for the user who ended the drain"));
             };
-            let operation: Operation =
-                session.look_again(&format!("/v1/operations/{}", segment(operation)), || {})?;
+            let operation: Operation = session.poll(&session.client.show(operation), || {})?;
             let standing = left_of(&now, Some(&operation));
             if standing != told {
                 session.output.say(&standing);
@@ -202,7 +194,7 @@ impl Drain {
 
 /// The operation that drains a node.
 fn drained_by(session: &mut Session, name: &str) -> Result<String, CodedError> {
-    let node: Node = session.fetch(&path(name, ""))?;
+    let node: Node = session.get(name)?;
     match node.scheduling {
         Scheduling::Draining { operation } => Ok(operation),
         _ => {
@@ -371,12 +363,9 @@ pub(super) fn survival(survival: &Survival) -> String {
 
 impl BringBack {
     pub(super) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
-        let name = &session.find(Kind::Node, &self.node, Purpose::Use)?;
-        let path = path(name, "/restore");
+        let name = &session.find::<Node>(&self.node, Purpose::Use)?;
         let request = StartRestore::default();
-        let changed = session
-            .client
-            .change(&Method::POST, &path, Some(&request))?;
+        let changed = session.client.restore_node(name, &request).raw().wait()?;
         if self.wait.is_detached() {
             return session.done(
                 &changed,
@@ -391,7 +380,7 @@ impl BringBack {
         let begun = Instant::now();
         let (mut told, mut moved_at) = (String::new(), begun);
         loop {
-            let now: Restore = session.look_again(&path, || {})?;
+            let now = session.poll(&session.client.restore_status(name).document(), || {})?;
             let count = |state| now.guests.iter().filter(|one| one.state == state).count();
             let home = count(ReturnState::Home);
             let called = now.guests.len() - count(ReturnState::Elsewhere);
@@ -411,7 +400,7 @@ impl BringBack {
                     called - home
                 );
                 let mut error = CodedError::new(ErrorCode::Unschedulable, text);
-                let held = now.guests.into_iter().filter_map(|one| one.failure);
+                let held = now.guests.iter().filter_map(|one| one.failure.clone());
                 error.causes = held
                     .map(|failure| CodedError::from(failure).to_string())
                     .collect();

@@ -3,11 +3,10 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use godwit_client::parse;
 use godwit_proto::api::{Event, WatchLine};
-use godwit_proto::codes::{CodedError, ErrorCode};
-use serde_json::Value;
+use godwit_proto::codes::CodedError;
 
-use super::client::read;
 use super::session::{Reach, Session, print};
 
 /// Watch cluster events
@@ -41,22 +40,14 @@ impl EventArgs {
 }
 
 fn watch(session: &mut Session, from: Option<u64>, changes: bool) -> Result<(), CodedError> {
-    let mut path = session.reading("/v1/events?watch=true");
-    if let Some(from) = from {
-        path.push_str(&format!("&from={from}"));
-    }
-    if changes {
-        path.push_str("&changes=true");
-    }
     let output = session.output;
-    session.client.watch(&path, |line| {
-        let line: Value = serde_json::from_slice(line)
-            .map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
+    let lines = session.client.watch_events(from, changes);
+    lines.stale(session.stale).raw().try_for_each(|line| {
+        let line = line?;
         if !output.is_for_people() {
             return print(&output.format.one_of_many(&line));
         }
-        let line: WatchLine = read(line)?;
-        match line {
+        match parse(line)? {
             WatchLine::Event(event) => print(&told(&event)),
             WatchLine::Change {
                 revision,

@@ -6,45 +6,15 @@
 
 use std::io::IsTerminal;
 
-use godwit_proto::api::Named;
+use godwit_proto::api::{Guest, Named, Page, Resource};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use serde_json::Value;
 
-use super::client::{read, segment};
 use super::session::Session;
 
 /// The fewest digits of an id that stand for it. Eight are shown first, up to the dash.
 const LEAST_DIGITS: usize = 6;
 /// Objects that an error names; the others are counted.
 const MAX_TOLD: usize = 8;
-
-/// The kinds of objects that commands name, as in the paths of the API.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Guest,
-    Node,
-    Migration,
-    Pool,
-    Volume,
-    Image,
-    Network,
-    Rule,
-}
-
-impl Kind {
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Guest => "guest",
-            Self::Node => "node",
-            Self::Migration => "migration",
-            Self::Pool => "pool",
-            Self::Volume => "volume",
-            Self::Image => "image",
-            Self::Network => "network",
-            Self::Rule => "rule",
-        }
-    }
-}
 
 /// What the object is found for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +31,8 @@ impl Session {
     ///
     /// # Errors
     /// Several objects begin like that.
-    pub(super) fn find(
-        &mut self,
-        kind: Kind,
+    pub(super) fn find<T: Resource>(
+        &self,
         typed: &str,
         purpose: Purpose,
     ) -> Result<String, CodedError> {
@@ -71,29 +40,25 @@ impl Session {
         if !by_name && !begins_id(typed) {
             return Ok(typed.into());
         }
-        let list = format!("/v1/{}s", kind.name());
-        let path = format!("{list}/{}", segment(typed));
+        let show = self.client.show::<T>(typed).raw();
         // This node alone answers the first question at once. What it does not know may still be there.
-        if self.client.get(&format!("{path}?stale=true")).is_ok() {
+        if show.clone().stale(true).wait().is_ok() {
             return Ok(typed.into());
         }
-        match self.fetch::<Value>(&path) {
+        match self.fetch(show) {
             Err(error) if error.code() == ErrorCode::NotFound => {}
             _ => return Ok(typed.into()),
         }
-        let path = self.reading(&list);
-        let items = self.client.list(&path)?.items.into_iter();
-        let items: Vec<Named> = items.map(read).collect::<Result<_, _>>()?;
-        choose(&items, kind, typed, by_name)
+        let page: Page<Named> = self.fetch(self.client.list::<T>().parse_as())?;
+        choose::<T>(&page.items, typed, by_name)
     }
 
     /// The same for an option that names an object, if it is given.
-    pub(super) fn find_given(
-        &mut self,
-        kind: Kind,
+    pub(super) fn find_given<T: Resource>(
+        &self,
         typed: Option<&str>,
     ) -> Result<Option<String>, CodedError> {
-        let found = typed.map(|typed| self.find(kind, typed, Purpose::Use));
+        let found = typed.map(|typed| self.find::<T>(typed, Purpose::Use));
         found.transpose()
     }
 }
@@ -111,7 +76,7 @@ fn begins_id(typed: &str) -> bool {
 }
 
 /// The only object whose id begins with `typed`, or whose name does. Its name, unless another has the same.
-fn choose(items: &[Named], kind: Kind, typed: &str, by_name: bool) -> Result<String, CodedError> {
+fn choose<T: Resource>(items: &[Named], typed: &str, by_name: bool) -> Result<String, CodedError> {
     let lower = typed.to_lowercase();
     let by_id = items
         .iter()
@@ -135,9 +100,10 @@ fn choose(items: &[Named], kind: Kind, typed: &str, by_name: bool) -> Result<Str
             let mut text = format!(
                 "{typed:?} is ambiguous; it matches {} {}s: {}",
                 found.len(),
-                match kind {
-                    Kind::Guest => "VM",
-                    _ => kind.name(),
+                if T::KIND == Guest::KIND {
+                    T::NOUN
+                } else {
+                    T::KIND
                 },
                 named.collect::<Vec<_>>().join(", ")
             );
@@ -169,7 +135,7 @@ mod tests {
 
     #[test]
     fn the_beginning_of_an_id_is_enough_if_it_is_the_only_one() {
-        let found = |typed| choose(&items(), Kind::Guest, typed, false);
+        let found = |typed| choose::<Guest>(&items(), typed, false);
         assert_eq!(
             found("001122333"),
             Ok("001122333".into()),
@@ -198,7 +164,7 @@ mod tests {
 
     #[test]
     fn the_beginning_of_a_name_counts_only_for_people() {
-        let found = |typed, by_name| choose(&items(), Kind::Guest, typed, by_name);
+        let found = |typed, by_name| choose::<Guest>(&items(), typed, by_name);
         assert_eq!(found("web-", false), Ok("web-".into()));
         assert!(found("web-", true).is_err());
         assert_eq!(found("web-2", true), Ok("web-2".into()));

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use godwit_proto::api::LabelMap;
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{
     BootSpec, DiskSpec, GuestSpec, HugePages, Kernel, MemorySpec, NetSpec, SerialSpec,
 };
@@ -30,16 +30,16 @@ pub(super) struct GuestArgs {
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = one_line)]
     cmdline: Option<String>,
     /// Attach a raw image or block device as a disk; repeatable. Write a comma in PATH as `,,`. With format=raw, the
-    /// file is used as is, even if its header looks like another image format
+    /// file is used as is, even if its header looks like another image format. slot=N selects the PCI slot
     #[arg(
         long = "disk",
-        value_name = "PATH[,id=ID][,readonly][,discard][,direct][,format=raw]"
+        value_name = "PATH[,id=ID][,readonly][,discard][,direct][,format=raw][,slot=N]"
     )]
     disks: Vec<DiskArg>,
-    /// Attach a NIC backed by a tap interface; repeatable
+    /// Attach a NIC backed by a tap interface; repeatable. slot=N selects the PCI slot
     #[arg(
         long = "net",
-        value_name = "tap=NAME[,mac=MAC][,id=ID][,queues=N][,offload=off]"
+        value_name = "tap=NAME[,mac=MAC][,id=ID][,queues=N][,offload=off][,slot=N]"
     )]
     nets: Vec<NetArg>,
     /// Number of vCPUs, 1 to 64
@@ -112,7 +112,22 @@ impl GuestArgs {
             nets: nets.map(|(index, net)| net.spec(index)).collect(),
             rng: !self.no_rng,
             console: self.console.as_ref().map(|end| end.0.clone()),
+            slots: Default::default(),
         }
+    }
+
+    /// Applies the `slot=` options, once `spec` has all of its devices.
+    pub(super) fn assign_slots(&self, spec: &mut GuestSpec) -> Result<(), CodedError> {
+        let own = self.spec();
+        let disks = own.disks.iter().zip(&self.disks);
+        let disks = disks.filter_map(|(disk, arg)| Some((&*disk.id, arg.slot?)));
+        let nets = own.nets.iter().zip(&self.nets);
+        let nets = nets.filter_map(|(net, arg)| Some((&*net.id, arg.slot?)));
+        let requested: Vec<_> = disks.chain(nets).collect();
+        let slots = spec.device_set().request(&requested);
+        spec.slots =
+            slots.map_err(|error| CodedError::from_error(ErrorCode::ConfigInvalid, &error))?;
+        Ok(())
     }
 }
 
@@ -164,6 +179,7 @@ struct DiskArg {
     direct: bool,
     /// Whatever it looks like.
     is_raw: bool,
+    slot: Option<u8>,
 }
 
 impl DiskArg {
@@ -191,6 +207,7 @@ impl FromStr for DiskArg {
             discard: false,
             direct: false,
             is_raw: false,
+            slot: None,
         };
         for part in parts {
             match part.split_once('=').unwrap_or((&part, "")) {
@@ -199,9 +216,10 @@ impl FromStr for DiskArg {
                 ("discard", "") => disk.discard = true,
                 ("direct", "") => disk.direct = true,
                 ("format", "raw") => disk.is_raw = true,
+                ("slot", slot) => disk.slot = Some(parse_slot(slot)?),
                 _ => {
                     return Err(format!(
-                        "invalid option {part:?}; use id=ID, readonly, discard, direct or format=raw"
+                        "invalid option {part:?}; use id=ID, readonly, discard, direct, format=raw or slot=N"
                     ));
                 }
             }
@@ -217,6 +235,7 @@ struct NetArg {
     mac: Option<[u8; 6]>,
     queues: u16,
     offload: bool,
+    slot: Option<u8>,
 }
 
 impl NetArg {
@@ -241,6 +260,7 @@ impl FromStr for NetArg {
             mac: None,
             queues: 1,
             offload: true,
+            slot: None,
         };
         for part in split_commas(text) {
             match part.split_once('=').unwrap_or((&part, "")) {
@@ -253,9 +273,10 @@ impl FromStr for NetArg {
                 }
                 ("offload", "on") => net.offload = true,
                 ("offload", "off") => net.offload = false,
+                ("slot", slot) => net.slot = Some(parse_slot(slot)?),
                 _ => {
                     return Err(format!(
-                        "invalid option {part:?}; use tap=NAME, mac=MAC, id=ID, queues=N or offload=on|off"
+                        "invalid option {part:?}; use tap=NAME, mac=MAC, id=ID, queues=N, offload=on|off or slot=N"
                     ));
                 }
             }
@@ -265,6 +286,11 @@ impl FromStr for NetArg {
             false => Ok(net),
         }
     }
+}
+
+pub(super) fn parse_slot(text: &str) -> Result<u8, String> {
+    text.parse()
+        .map_err(|_| format!("{text:?} is not a valid PCI slot; use 1 to 31"))
 }
 
 fn parse_mac(text: &str) -> Result<[u8; 6], String> {
@@ -357,7 +383,14 @@ mod tests {
             ("a,b.img", Some("root"))
         );
         assert!(disk.read_only && disk.direct && !disk.discard);
-        for text in ["", ",readonly", "a,readonly=1", "a,cache=none", "a,"] {
+        for text in [
+            "",
+            ",readonly",
+            "a,readonly=1",
+            "a,cache=none",
+            "a,",
+            "a,slot=x",
+        ] {
             assert!(text.parse::<DiskArg>().is_err(), "{text:?}");
         }
     }

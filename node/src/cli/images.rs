@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::{IsTerminal, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
+use godwit_client::{NewImage, parse};
 use godwit_control_plane::state::check_image_name;
 use godwit_image::inspect::ImageFormat;
 use godwit_image::{ImageInfo, Limits, Source, inspect, to_raw};
@@ -18,12 +18,9 @@ use serde_json::Value;
 
 use self::content::Content;
 use self::name::name_of;
-use super::client::{read, segment};
-use super::confirm::Confirm;
-use super::find::{Kind, Purpose};
 use super::look_at_disk::startup;
-use super::resources::delete;
-use super::session::{Reach, Session};
+use super::resource::{Help, Listed, Managed, Show};
+use super::session::Session;
 use super::table::Facts;
 use super::text::age;
 
@@ -33,17 +30,8 @@ mod name;
 /// The largest disk that an image may have.
 pub(super) const LARGEST: u64 = 16 << 40;
 
-/// Manage the disk images that volumes are created from
-#[derive(Args, Debug)]
-pub(super) struct ImageArgs {
-    #[command(flatten)]
-    reach: Reach,
-    #[command(subcommand)]
-    command: ImageCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum ImageCommand {
+pub(super) enum Command {
     /// Import an image in any common format and make it available on every node
     Import {
         /// File or block device, or - for stdin
@@ -62,67 +50,60 @@ enum ImageCommand {
         #[arg(value_name = "FILE")]
         from: String,
     },
-    /// List images
-    #[command(visible_alias = "ls")]
-    List,
-    /// Show an image
-    Show {
-        /// Image name or ID
-        image: String,
-    },
-    /// Delete an image; volumes created from it are kept
-    #[command(visible_alias = "rm")]
-    Delete {
-        /// Image name or ID
-        image: String,
-        #[command(flatten)]
-        confirm: Confirm,
-    },
 }
 
-impl ImageArgs {
-    pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| match &self.command {
-            ImageCommand::Import {
+impl Managed for Image {
+    const HELP: Help = Help {
+        about: "Manage the disk images that volumes are created from",
+        list: "List images",
+        delete: "Delete an image; volumes created from it are kept",
+        placeholder: "IMAGE",
+        name: "Image name or ID",
+    };
+    const SHOW: Option<Show<Self>> = Some(Show {
+        help: "Show an image",
+        facts,
+    });
+
+    type Commands = Command;
+
+    fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
+        match command {
+            Command::Import {
                 from,
                 dry_run: true,
                 ..
             }
-            | ImageCommand::Inspect { from } => {
+            | Command::Inspect { from } => {
                 let content = Opened::new(from)?.content;
                 session.done(&content, &content.facts())
             }
-            ImageCommand::Import { from, name, .. } => import(session, from, name.as_deref()),
-            ImageCommand::List => {
-                let columns = ["NAME", "SIZE", "NODE", "AGE"];
-                session.list("/v1/images", &columns, |image: &Image| {
-                    vec![
-                        image.name.clone(),
-                        bytes(image.size_bytes),
-                        image.home.name.clone(),
-                        age(image.created),
-                    ]
-                })
-            }
-            ImageCommand::Show { image } => {
-                let image = session.find(Kind::Image, image, Purpose::Use)?;
-                let path = format!("/v1/images/{}", segment(&image));
-                session.show(&path, |image: &Image| {
-                    let facts = Facts::default()
-                        .add("name", &image.name)
-                        .add("id", &image.id)
-                        .add("size", bytes(image.size_bytes))
-                        .add("sha256", &image.sha256)
-                        .add("node", &image.home.name)
-                        .add("age", age(image.created));
-                    facts.to_string()
-                })
-            }
-            ImageCommand::Delete { image, confirm } => {
-                delete(session, Kind::Image, image, *confirm)
-            }
-        })
+            Command::Import { from, name, .. } => import(session, from, name.as_deref()),
+        }
     }
+}
+
+impl Listed for Image {
+    const COLUMNS: &[&str] = &["NAME", "SIZE", "NODE", "AGE"];
+
+    fn row(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            bytes(self.size_bytes),
+            self.home.name.clone(),
+            age(self.created),
+        ]
+    }
+}
+
+fn facts(image: &Image) -> Facts {
+    Facts::default()
+        .add("name", &image.name)
+        .add("id", &image.id)
+        .add("size", bytes(image.size_bytes))
+        .add("sha256", &image.sha256)
+        .add("node", &image.home.name)
+        .add("age", age(image.created))
 }
 
 fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), CodedError> {
@@ -147,8 +128,7 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
     };
     // Checked before the image is read, which can take long.
     check_image_name(&name)?;
-    let same: Result<Image, _> = session.fetch(&format!("/v1/images/{}", segment(&name)));
-    match same {
+    match session.get::<Image>(&name) {
         Ok(taken) if taken.name == name => {
             let text = format!("the name {name:?} is already used by image {}", taken.id);
             let error = CodedError::new(ErrorCode::AlreadyExists, text);
@@ -166,18 +146,22 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
     let (mut disk, size) = opened.into_raw(&name, shows)?;
     let startup = cd.or_else(|| startup(&disk));
     disk.rewind().map_err(|error| unwritable(&error))?;
-    let mut path = format!("/v1/images?name={}&size_bytes={size}", segment(&name));
     if let Some(startup) = startup {
-        path += &format!("&startup={}", startup.name());
         session.output.say(&format!("{from}: {}", told(startup)));
     }
     let line = Line::new(&name, "sent", shows);
-    let sent = session
+    let image = NewImage {
+        name: &name,
+        size_bytes: size,
+        startup,
+    };
+    let upload = session
         .client
-        .upload(&path, disk, size, move |at| line.tell(at, size));
+        .import_image(image, disk, move |at| line.tell(at, size));
+    let imported = session.client.block_on(upload);
     clear(shows);
-    let made = session.warned(sent?);
-    let image: Written<Value> = read(made)?;
+    let image: Written<Value> = parse(imported?.raw().clone())?;
+    session.warn(&image.warnings);
     session.done(&image, &format!("imported image {name}, {}", bytes(size)))
 }
 

@@ -5,12 +5,10 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use godwit_proto::api::{Guest, Migration};
 use godwit_proto::codes::CodedError;
-use hyper::Method;
-use serde_json::Value;
 
-use super::client::{read, segment};
-use super::find::{Kind, Purpose};
+use super::find::Purpose;
 use super::receipt::receipt;
+use super::resource::{Listed, list};
 use super::session::{Reach, Session};
 use super::text::age;
 use super::vm::follow;
@@ -49,70 +47,66 @@ struct Name {
 }
 
 impl Name {
-    /// The migration's path in the API.
-    fn path(&self, session: &mut Session, purpose: Purpose) -> Result<String, CodedError> {
+    /// The name or ID that selects the migration in the API.
+    fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
         if self.vm {
-            let vm = session.find(Kind::Guest, &self.name, purpose)?;
-            let vm: Guest = session.fetch(&format!("/v1/guests/{}", segment(&vm)))?;
-            return Ok(format!("/v1/migrations/{}", vm.id));
+            let vm = session.find::<Guest>(&self.name, purpose)?;
+            return Ok(session.get::<Guest>(&vm)?.id);
         }
-        let name = segment(&session.find(Kind::Migration, &self.name, purpose)?);
-        let path = format!("/v1/migrations/{name}");
+        let name = session.find::<Migration>(&self.name, purpose)?;
         // Migrations are named `VM-EPOCH`, so `web-2` can be both a VM and a migration of `web`. The migration takes
         // precedence, because scripts rely on that.
-        let mut local = |path: &str| session.client.get(&format!("{path}?stale=true")).ok();
-        if let Some(vm) = local(&format!("/v1/guests/{name}"))
-            && let Some(migration) = local(&path)
-            && migration["guest"]["id"] != vm["id"]
+        if let Ok(vm) = session.client.show::<Guest>(&name).stale(true).wait()
+            && let Ok(migration) = session.client.show::<Migration>(&name).stale(true).wait()
+            && migration.guest.id != vm.id
         {
-            let other = migration["guest"]["name"].as_str().unwrap_or_default();
+            let other = migration.guest.name;
             session.output.say(&format!(
                 "warning: {name} is a migration of VM {other}; for the latest migration of VM {name}, add --vm"
             ));
         }
-        Ok(path)
+        Ok(name)
     }
 }
 
 impl MigrationArgs {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.run(|session| match &self.command {
-            Command::List => list(session),
+            Command::List => list(session, session.client.list::<Migration>()),
             Command::Watch(migration) => {
-                let path = migration.path(session, Purpose::Use)?;
-                let found: Migration = session.fetch(&path)?;
+                let found: Migration = session.get(&migration.find(session, Purpose::Use)?)?;
                 follow(session, &found.id)
             }
             Command::Cancel(migration) => {
-                let path = migration.path(session, Purpose::End)? + "/cancel";
-                let told: Value = session.client.change::<()>(&Method::POST, &path, None)?;
-                let found: Option<Migration> = read(told.clone())?;
-                let which = found.map_or_else(String::new, |found| {
+                let name = migration.find(session, Purpose::End)?;
+                let found = session.client.cancel_migration(&name).document().wait()?;
+                let which = found.as_ref().map_or_else(String::new, |found| {
                     format!(" {} of VM {}", found.name, found.guest.name)
                 });
                 let line = format!("requested cancellation of migration{which}");
-                session.done(&told, &line)
+                session.done(found.raw(), &line)
             }
             Command::Receipt(migration) => {
-                let path = migration.path(session, Purpose::Use)? + "/receipt";
-                session.show(&path, receipt)
+                let name = migration.find(session, Purpose::Use)?;
+                session.show(session.client.migration_report(&name), receipt)
             }
         })
     }
 }
 
-fn list(session: &mut Session) -> Result<(), CodedError> {
-    let columns = ["NAME", "VM", "FROM", "TO", "PHASE", "AGE", "ERROR"];
-    session.list("/v1/migrations", &columns, |migration: &Migration| {
-        let failure = migration.failure.as_ref();
+impl Listed for Migration {
+    const COLUMNS: &[&str] = &["NAME", "VM", "FROM", "TO", "PHASE", "AGE", "ERROR"];
+
+    fn row(&self) -> Vec<String> {
+        let failure = self.failure.as_ref();
         vec![
-            migration.name.clone(),
-            migration.guest.name.clone(),
-            migration.source.name.clone(),
-            migration.target.name.clone(),
-            migration.phase.name().into(),
-            age(migration.created),
+            self.name.clone(),
+            self.guest.name.clone(),
+            self.source.name.clone(),
+            self.target.name.clone(),
+            self.phase.name().into(),
+            age(self.created),
             failure.map_or_else(String::new, |failure| failure.message.clone()),
         ]
-    })
+    }
 }

@@ -6,7 +6,6 @@ mod by_name;
 mod chaos;
 mod chaos_run;
 mod check_jail;
-mod client;
 mod cluster;
 mod cluster_client;
 mod cluster_leave;
@@ -14,6 +13,7 @@ mod cluster_settings;
 mod cluster_status;
 mod completions;
 mod confirm;
+mod console;
 mod daemon;
 mod demo;
 mod doctor;
@@ -35,15 +35,17 @@ mod look_at_disk;
 mod man_pages;
 mod migrate;
 mod migration;
+mod network;
 mod node;
 pub mod output;
+mod pool;
 mod pool_space;
 mod prepare_shutdown;
 mod private;
 mod processor;
 mod receipt;
 mod receive;
-mod resources;
+mod resource;
 mod restore;
 mod rule;
 mod run;
@@ -66,8 +68,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{Parser, Subcommand};
+use godwit_proto::api;
 use godwit_proto::codes::ErrorCode;
 
+use self::resource::ResourceArgs;
 use godwit_guest::guest_process::guest_slot::GuestSlot;
 
 /// The list of exit codes, for the end of `godwit --help`.
@@ -107,11 +111,11 @@ enum Command {
     Cluster(cluster::Cluster),
     Migration(migration::MigrationArgs),
     Event(event::EventArgs),
-    Pool(resources::PoolArgs),
+    Pool(ResourceArgs<api::Pool>),
     Volume(volume::VolumeArgs),
-    Image(images::ImageArgs),
-    Network(resources::NetworkArgs),
-    Rule(rule::RuleArgs),
+    Image(ResourceArgs<api::Image>),
+    Network(ResourceArgs<api::Network>),
+    Rule(ResourceArgs<api::Rule>),
     Top(top::Top),
     Doctor(doctor::Doctor),
     Ui(ui::Ui),

@@ -5,15 +5,14 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use godwit_proto::api::{Cordon, Node, NodeUsage, Operation, Processor, ReplaceLabels, Scheduling};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 
-use super::client::{read, segment};
 use super::confirm::Confirm;
 use super::daemon::Daemon;
 use super::drain::{BringBack, Drain, held_up_by};
-use super::find::{Kind, Purpose};
+use super::find::Purpose;
 use super::guest_args::{Assignment, merged};
 use super::prepare_shutdown::PrepareShutdown;
+use super::resource::{Listed, list};
 use super::session::{Reach, Session};
 use super::table::Facts;
 use super::text::{age, labels, names};
@@ -96,13 +95,8 @@ struct Name {
 }
 
 impl Name {
-    fn find(&self, session: &mut Session, purpose: Purpose) -> Result<Self, CodedError> {
-        let name = session.find(Kind::Node, &self.name, purpose)?;
-        Ok(Self { name })
-    }
-
-    fn path(&self, rest: &str) -> String {
-        format!("/v1/nodes/{}{rest}", segment(&self.name))
+    fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
+        session.find::<Node>(&self.name, purpose)
     }
 }
 
@@ -112,7 +106,7 @@ impl NodeArgs {
             return self.daemon.execute(&self.reach.path());
         };
         self.reach.run(|session| match command {
-            Command::List => list(session),
+            Command::List => list(session, session.client.list::<Node>()),
             Command::Show(node) => {
                 let node = node.find(session, Purpose::Use)?;
                 show(session, &node)
@@ -126,21 +120,14 @@ impl NodeArgs {
                 let request = Cordon {
                     reason: reason.clone(),
                 };
-                let path = node.path(if *force {
-                    "/cordon?force=true"
-                } else {
-                    "/cordon"
-                });
-                let changed = session
-                    .client
-                    .change(&Method::POST, &path, Some(&request))?;
-                session.done(&changed, &format!("node {} is cordoned", node.name))
+                let cordon = session.client.cordon_node(&node, &request).force(*force);
+                let changed = cordon.raw().wait()?;
+                session.done(&changed, &format!("node {node} is cordoned"))
             }
             Command::Uncordon(node) => {
                 let node = node.find(session, Purpose::Use)?;
-                let path = node.path("/uncordon");
-                let changed = session.client.change::<()>(&Method::POST, &path, None)?;
-                session.done(&changed, &format!("node {} is uncordoned", node.name))
+                let changed = session.client.uncordon_node(&node).raw().wait()?;
+                session.done(&changed, &format!("node {node} is uncordoned"))
             }
             Command::Set {
                 node,
@@ -152,7 +139,7 @@ impl NodeArgs {
             }
             Command::Drain(drain) => drain.execute(session),
             Command::Restore(restore) => restore.execute(session),
-            Command::PrepareShutdown(prepare) => prepare.run(session, &self.reach),
+            Command::PrepareShutdown(prepare) => prepare.run(session),
             Command::Remove {
                 node,
                 force,
@@ -160,18 +147,17 @@ impl NodeArgs {
             } => {
                 let node = node.find(session, Purpose::End)?;
                 if *force {
-                    super::volume::warn_of_newer_copies(session, &node.name)?;
+                    super::volume::warn_of_newer_copies(session, &node)?;
                 }
                 confirm.ask(&match force {
                     true => format!(
-                        "Remove node {} and restart its VMs elsewhere? The host must be powered off and must stay off.",
-                        node.name
+                        "Remove node {node} and restart its VMs elsewhere? The host must be powered off and must stay off."
                     ),
-                    false => format!("Remove node {}? It cannot rejoin with the same ID.", node.name),
+                    false => format!("Remove node {node}? It cannot rejoin with the same ID."),
                 })?;
-                let path = node.path(if *force { "?force=true" } else { "" });
-                let changed = session.client.change::<()>(&Method::DELETE, &path, None)?;
-                session.done(&changed, &format!("removed node {}", node.name))
+                let remove = session.client.delete::<Node>(&node).force(*force);
+                let changed = remove.raw().wait()?;
+                session.done(&changed, &format!("removed node {node}"))
             }
         })
     }
@@ -182,7 +168,7 @@ const MAX_TRIES: u32 = 8;
 
 fn set(
     session: &mut Session,
-    node: &Name,
+    node: &str,
     labels: &[Assignment],
     no_labels: &[String],
 ) -> Result<(), CodedError> {
@@ -192,27 +178,30 @@ fn set(
     }
     let mut tries = 1;
     loop {
-        let now: Node = session.fetch(&node.path(""))?;
+        let now: Node = session.get(node)?;
         let request = ReplaceLabels {
             labels: merged(now.labels, labels, no_labels),
             revision: Some(now.revision),
         };
-        let path = node.path("/labels");
-        match session.client.change(&Method::PUT, &path, Some(&request)) {
+        match session
+            .client
+            .replace_node_labels(node, &request)
+            .raw()
+            .wait()
+        {
             // Another property of the node has changed meanwhile.
             Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => tries += 1,
             changed => {
-                return session.done(&changed?, &format!("updated node {}", node.name));
+                return session.done(&changed?, &format!("updated node {node}"));
             }
         }
     }
 }
 
-fn show(session: &mut Session, node: &Name) -> Result<(), CodedError> {
-    let path = session.reading(&node.path(""));
-    let document = session.client.get(&path)?;
-    let drain = drain_of(session, &read(document.clone())?);
-    session.write(document, |node| facts(node, drain.as_ref()))
+fn show(session: &mut Session, node: &str) -> Result<(), CodedError> {
+    let node = session.fetch(session.client.show::<Node>(node).document())?;
+    let drain = drain_of(session, &node);
+    session.done(node.raw(), &facts(&node, drain.as_ref()))
 }
 
 /// The operation that drains `node`, if there is one.
@@ -220,12 +209,11 @@ fn drain_of(session: &mut Session, node: &Node) -> Option<Operation> {
     let Scheduling::Draining { operation } = &node.scheduling else {
         return None;
     };
-    let path = format!("/v1/operations/{}", segment(operation));
-    session.fetch(&path).ok()
+    session.get(operation).ok()
 }
 
-fn list(session: &mut Session) -> Result<(), CodedError> {
-    let columns = [
+impl Listed for Node {
+    const COLUMNS: &[&str] = &[
         "NAME",
         "STATE",
         "PLACEMENT",
@@ -236,22 +224,23 @@ fn list(session: &mut Session) -> Result<(), CodedError> {
         "AGE",
         "ACCEL",
     ];
-    session.list("/v1/nodes", &columns, |node: &Node| {
+
+    fn row(&self) -> Vec<String> {
         vec![
-            node.name.clone(),
-            node.state.name().into(),
-            placement(node),
-            node.guests.to_string(),
-            format!("{} on {}", node.used_vcpus, node.cpus),
-            memory(node),
-            node.address.clone(),
-            age(node.created),
-            match node.processor {
-                Processor::Kvm => node.processor.name().into(),
-                Processor::Software => format!("{} (no KVM, slow)", node.processor.name()),
+            self.name.clone(),
+            self.state.name().into(),
+            placement(self),
+            self.guests.to_string(),
+            format!("{} on {}", self.used_vcpus, self.cpus),
+            memory(self),
+            self.address.clone(),
+            age(self.created),
+            match self.processor {
+                Processor::Kvm => self.processor.name().into(),
+                Processor::Software => format!("{} (no KVM, slow)", self.processor.name()),
             },
         ]
-    })
+    }
 }
 
 fn memory(node: &Node) -> String {

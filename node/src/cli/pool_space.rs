@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use godwit_proto::api::{Node, NodeState, Pool, PoolKind, PoolRoom};
 use godwit_system::size::bytes;
 
-use super::client::read;
 use super::session::Session;
 
 /// Each node costs a request.
@@ -17,16 +16,14 @@ pub(super) struct PoolSpace(BTreeMap<String, Vec<PoolRoom>>);
 
 impl PoolSpace {
     /// Queries the ready nodes. Those that do not respond are left out.
-    pub(super) fn query(session: &mut Session) -> Self {
+    pub(super) fn query(session: &Session) -> Self {
         let mut space = Self::default();
-        let Ok(page) = session.client.list("/v1/nodes?stale=true") else {
-            return space;
-        };
-        let nodes = page.items.into_iter().flat_map(read::<Node>);
+        let nodes = session.client.list::<Node>().stale(true);
+        let nodes = nodes.wait_for_known_items().unwrap_or_default().into_iter();
         let ready = nodes.filter(|node| node.state == NodeState::Ready);
         for node in ready.take(MAX_NODES) {
             // Without a quorum every request would wait and fail.
-            let Ok(node) = session.fetch::<Node>(&format!("/v1/nodes/{}", node.id)) else {
+            let Ok(node) = session.get::<Node>(&node.id) else {
                 break;
             };
             let reports = node.usage.into_iter().flat_map(|usage| usage.pools);

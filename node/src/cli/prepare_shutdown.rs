@@ -11,18 +11,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use godwit_client::{Client, EventFilter};
 use godwit_control_plane::grace;
-use godwit_proto::api::{ClusterStatus, Event, EventName, Failover, Guest, Intent};
+use godwit_proto::api::{ClusterStatus, EventName, Failover, Guest, Intent};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use serde_json::json;
 use tracing::level_filters::LevelFilter;
 
-use super::client::{Client, read, segment};
 use super::confirm::Confirm;
 use super::daemon::DATA_DIR;
 use super::output::{Output, log_to};
-use super::session::{LOOK_EVERY, Reach, Session};
+use super::session::{LOOK_EVERY, Session};
 use super::vm::{grace_of, parse_grace};
 use godwit_daemon::config::{DataDir, NodeConfig};
 use godwit_daemon::vms::host_shutdown::{Outcome, Settings, Shutdown, Step, shut_down_vms};
@@ -54,11 +54,11 @@ pub(super) struct PrepareShutdown {
 }
 
 impl PrepareShutdown {
-    pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
+    pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         log_to(LevelFilter::WARN, None);
         let output = session.output;
         let data = DataDir::existing(&self.data_dir)?;
-        session.client.wait_for_answers(RESPONSE_TIMEOUT);
+        session.client = session.client.with_timeout(RESPONSE_TIMEOUT);
         let status = local_status(session, &data)?;
         self.confirm
             .ask("Migrate or shut down all VMs on this host?")?;
@@ -85,19 +85,16 @@ impl PrepareShutdown {
                 true => ELECTION_TIMEOUT,
                 false => Duration::ZERO,
             };
-            let evacuated = reach.client().and_then(|client| {
-                let mut client = client.patient(retry_for);
-                client.wait_for_answers(RESPONSE_TIMEOUT);
-                evacuate::run(&mut client, output, &status.node.id, settings, record)
-            });
+            let client = session.client.with_retries(retry_for);
+            let evacuated = evacuate::run(&client, output, &status.node.id, settings, record);
             has_quorum = or_warn(output, "cannot cordon or drain the node", evacuated).is_some();
-            let listed = list_vms(&mut session.client, &status.node.id);
+            let listed = list_vms(&session.client, &status.node.id);
             let listed = or_warn(output, "cannot read the VMs' grace periods", listed);
             vms.extend(listed.into_iter().flatten().map(|vm| (vm.id.clone(), vm)));
         }
         or_warn(output, "cannot block VM restarts", record(Step::Stop));
         let graces = vms.into_iter().map(|(id, vm): (String, Guest)| {
-            let grace = grace_of(&vm).max(requested_grace(&mut session.client, &vm));
+            let grace = grace_of(&vm).max(requested_grace(&session.client, &vm));
             (id, (vm.name, grace))
         });
         let outcomes = self.shut_down(output, &data, &graces.collect());
@@ -105,8 +102,8 @@ impl PrepareShutdown {
             CodedError::from_error(ErrorCode::Other, &error).causing("cannot shut down the VMs")
         })?;
         if let Some(status) = status.filter(|_| has_quorum) {
-            await_release(&mut session.client, &status.node.id);
-            keep_quorum::for_other_hosts(&mut session.client, output);
+            await_release(&session.client, &status.node.id);
+            keep_quorum::for_other_hosts(&session.client, output);
         }
         summarize(session, &outcomes)
     }
@@ -167,10 +164,14 @@ fn local_status(
             "run it on the host that is shutting down, with its node's --data-dir and --socket",
         )
     };
-    if !session.client.is_on_this_machine() {
+    if !session.client.is_local() {
         return Err(other_node());
     }
-    let status = session.client.get("/v1/cluster").and_then(read);
+    let status = session
+        .client
+        .cluster_status()
+        .wait()
+        .map_err(CodedError::from);
     let status: Option<ClusterStatus> =
         or_warn(session.output, "continuing without the daemon", status);
     match status.as_ref().and_then(|status| status.data_dir.as_ref()) {
@@ -180,29 +181,30 @@ fn local_status(
 }
 
 /// The VMs of a node according to its own replica, which needs no quorum.
-fn list_vms(client: &mut Client, node: &str) -> Result<Vec<Guest>, CodedError> {
-    let page = client.list(&format!("/v1/guests?node={}&stale=true", segment(node)))?;
-    page.items.into_iter().map(read).collect()
+fn list_vms(client: &Client, node: &str) -> Result<Vec<Guest>, CodedError> {
+    let vms = client.list::<Guest>().on_node(Some(node));
+    Ok(vms.stale(true).wait()?.items)
 }
 
 /// The grace period of the request by which a VM is already being stopped; zero if there is none.
-fn requested_grace(client: &mut Client, vm: &Guest) -> Duration {
+fn requested_grace(client: &Client, vm: &Guest) -> Duration {
     if vm.intent != Intent::Stopped {
         return Duration::ZERO;
     }
-    let events = client.list(&format!("/v1/events?object={}&stale=true", segment(&vm.id)));
-    let events = events.map(|page| page.items).unwrap_or_default();
-    let events = events
-        .into_iter()
-        .filter_map(|event| read::<Event>(event).ok());
-    let mut events: Vec<_> = events.collect();
+    let filter = EventFilter {
+        object: Some(&vm.id),
+        from: None,
+        limit: Some(1000),
+    };
+    let events = client.events(filter).stale(true);
+    let mut events = events.wait_for_known_items().unwrap_or_default();
     events.sort_by_key(|event| Reverse(event.revision));
     let mut latest = (events.iter()).take_while(|event| event.event == EventName::Updated);
     let requested = latest.find_map(|event| grace::requested_in(&event.actor));
     requested.unwrap_or_default()
 }
 
-fn await_release(client: &mut Client, node: &str) {
+fn await_release(client: &Client, node: &str) {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     let has_failover = |vms: Vec<Guest>| vms.iter().any(|vm| vm.failover != Failover::Never);
     while Instant::now() < deadline && list_vms(client, node).is_ok_and(has_failover) {

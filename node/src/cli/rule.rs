@@ -1,15 +1,12 @@
 //! `godwit rule`: placement rules.
 
-use std::process::ExitCode;
-
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use godwit_proto::api::{CreateRule, Rule, RuleKind, Scope, Strength};
+use godwit_proto::codes::CodedError;
 
-use super::confirm::Confirm;
-use super::find::Kind;
 use super::guest_args::Assignment;
-use super::resources::{create, delete};
-use super::session::Reach;
+use super::resource::{Help, Listed, Managed, create};
+use super::session::Session;
 use super::text::{age, labels, sign};
 use super::vm::map;
 
@@ -19,29 +16,9 @@ Examples:
   godwit rule create web-near-cache --guests app=web --together failure-domain --prefer 10
   godwit rule create on-ssd --guests disk=fast --on disk=ssd";
 
-/// Manage placement rules, which control where VMs can run
-#[derive(Args, Debug)]
-pub(super) struct RuleArgs {
-    #[command(flatten)]
-    reach: Reach,
-    #[command(subcommand)]
-    command: Command,
-}
-
 #[derive(Debug, Subcommand)]
-enum Command {
+pub(super) enum Command {
     Create(Create),
-    /// List placement rules
-    #[command(visible_alias = "ls")]
-    List,
-    /// Delete a placement rule
-    #[command(visible_alias = "rm")]
-    Delete {
-        /// Rule name or ID
-        rule: String,
-        #[command(flatten)]
-        confirm: Confirm,
-    },
 }
 
 /// Create a placement rule
@@ -50,7 +27,7 @@ enum Command {
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 #[command(group = ArgGroup::new("kind").required(true).args(["apart", "together", "on"]))]
-struct Create {
+pub(super) struct Create {
     /// Rule name: a-z, 0-9 and dashes
     name: String,
     /// Apply the rule to VMs with this label; repeatable
@@ -110,27 +87,37 @@ impl Create {
     }
 }
 
-impl RuleArgs {
-    pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| match &self.command {
-            Command::Create(rule) => create(session, "rule", &rule.name, &rule.request()),
-            Command::List => {
-                let columns = ["NAME", "VMS", "RULE", "STRENGTH", "AGE"];
-                session.list("/v1/rules", &columns, |rule: &Rule| {
-                    let kind = match &rule.rule {
-                        RuleKind::NodeAffinity { nodes } => format!("on {}", labels(nodes)),
-                        RuleKind::Affinity { scope } => format!("together, {}", sign(scope)),
-                        RuleKind::AntiAffinity { scope } => format!("apart, {}", sign(scope)),
-                    };
-                    let strength = match rule.strength {
-                        Strength::Required => "required".into(),
-                        Strength::Preferred { weight } => format!("preferred={weight}"),
-                    };
-                    let (name, guests) = (rule.name.clone(), labels(&rule.guests));
-                    vec![name, guests, kind, strength, age(rule.created)]
-                })
-            }
-            Command::Delete { rule, confirm } => delete(session, Kind::Rule, rule, *confirm),
-        })
+impl Managed for Rule {
+    const HELP: Help = Help {
+        about: "Manage placement rules, which control where VMs can run",
+        list: "List placement rules",
+        delete: "Delete a placement rule",
+        placeholder: "RULE",
+        name: "Rule name or ID",
+    };
+
+    type Commands = Command;
+
+    fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
+        let Command::Create(rule) = command;
+        create(session, &rule.name, &rule.request(), || {})
+    }
+}
+
+impl Listed for Rule {
+    const COLUMNS: &[&str] = &["NAME", "VMS", "RULE", "STRENGTH", "AGE"];
+
+    fn row(&self) -> Vec<String> {
+        let kind = match &self.rule {
+            RuleKind::NodeAffinity { nodes } => format!("on {}", labels(nodes)),
+            RuleKind::Affinity { scope } => format!("together, {}", sign(scope)),
+            RuleKind::AntiAffinity { scope } => format!("apart, {}", sign(scope)),
+        };
+        let strength = match self.strength {
+            Strength::Required => "required".into(),
+            Strength::Preferred { weight } => format!("preferred={weight}"),
+        };
+        let (name, guests) = (self.name.clone(), labels(&self.guests));
+        vec![name, guests, kind, strength, age(self.created)]
     }
 }

@@ -2,23 +2,22 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_proto::api::Page;
+use godwit_client::{Address, Call, Client, Document, Endpoint, is_transient, parse};
+use godwit_daemon::host::not_running;
+use godwit_peers::identity::ClientIdentity;
+use godwit_proto::api::{Resource, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::by_name;
-use super::client::{Client, Endpoint, passes, read};
 use super::format::Format;
 use super::output::Output;
-use super::table::Table;
 
 /// Time between two checks of the progress.
 pub(super) const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -58,7 +57,7 @@ pub(super) struct Reach {
 pub(super) struct Session {
     pub(super) client: Client,
     pub(super) output: Output,
-    stale: bool,
+    pub(super) stale: bool,
 }
 
 impl Reach {
@@ -85,7 +84,7 @@ impl Reach {
 
     /// Another client of the same daemon, for a connection of its own.
     pub(super) fn client(&self) -> Result<Client, CodedError> {
-        self.endpoint().and_then(Client::new)
+        self.endpoint().map(Client::new)
     }
 
     /// The environment variables with which another `godwit` reaches the same daemon.
@@ -105,21 +104,21 @@ impl Reach {
 
     /// The address of the daemon. Options come before environment variables, and those before the
     /// default.
-    pub(super) fn endpoint(&self) -> Result<Endpoint, CodedError> {
+    fn endpoint(&self) -> Result<Endpoint, CodedError> {
         let api = self.api.clone();
         let api = api.or_else(|| {
             let named = std::env::var("GODWIT_API").ok();
             named.filter(|named| self.socket.is_none() && !named.is_empty())
         });
         let Some(api) = api else {
-            return Ok(Endpoint::Socket(self.path()));
+            return Ok(local_endpoint(self.path()));
         };
         let identity = self.identity().ok_or_else(|| {
             let text = format!("{api} requires a client certificate");
             CodedError::new(ErrorCode::Usage, text)
                 .with_fix("use --identity with a file from `godwit cluster client` on a node")
         })?;
-        Endpoint::tls(&api, &identity)
+        remote_endpoint(api.parse()?, &identity)
     }
 
     /// The file with the identity of this client, if one is named.
@@ -145,57 +144,75 @@ pub(super) fn default_socket() -> PathBuf {
     })
 }
 
+/// The socket of a daemon. If the daemon failed to start, errors include the reason.
+pub(super) fn local_endpoint(socket: PathBuf) -> Endpoint {
+    Endpoint::socket(socket).with_diagnosis(not_running::reason)
+}
+
+fn remote_endpoint(address: Address, identity: &Path) -> Result<Endpoint, CodedError> {
+    let invalid = |error: &dyn std::error::Error| {
+        CodedError::from_error(ErrorCode::CertificateInvalid, error).with_fix(
+            "check this machine's clock, or create a new identity with `godwit cluster client` \
+             on a node",
+        )
+    };
+    let identity = ClientIdentity::load(identity).map_err(|error| error.coded())?;
+    identity.check().map_err(|error| invalid(&error))?;
+    let config = identity.to_tls().map_err(|error| invalid(&error))?;
+    Ok(Endpoint::tls(address, config))
+}
+
 impl Session {
-    /// `path` with the query for old data, if the user accepts that.
-    pub(super) fn reading(&self, path: &str) -> String {
-        let mark = if path.contains('?') { '&' } else { '?' };
-        match self.stale {
-            true => format!("{path}{mark}stale=true"),
-            false => path.into(),
-        }
+    /// Sends a read, which may return stale data if the user allows that.
+    pub(super) fn fetch<T: DeserializeOwned>(&self, call: Call<T>) -> Result<T, CodedError> {
+        let call = if self.stale { call.stale(true) } else { call };
+        Ok(call.wait()?)
     }
 
-    /// Reads an object.
-    pub(super) fn fetch<T: DeserializeOwned>(&mut self, path: &str) -> Result<T, CodedError> {
-        let path = self.reading(path);
-        read(self.client.get(&path)?)
+    /// Fetches an object by name or ID.
+    pub(super) fn get<T: Resource>(&self, name: &str) -> Result<T, CodedError> {
+        self.fetch(self.client.show(name))
     }
 
-    /// Asks for a change, and prints the warnings about it.
-    pub(super) fn change<T: Serialize>(
-        &mut self,
-        method: &Method,
-        path: &str,
-        document: &T,
-    ) -> Result<Value, CodedError> {
-        let changed = self.client.change(method, path, Some(document))?;
-        Ok(self.warned(changed))
+    /// Sends a write, prints its warnings, and returns the response as JSON.
+    pub(super) fn change<T>(&self, call: Call<Written<T>>) -> Result<Value, CodedError> {
+        let changed = call.parse_as::<Document<Written<Value>>>().wait()?;
+        self.warn(&changed.warnings);
+        Ok(changed.raw().clone())
     }
 
-    /// Prints the warnings about a change.
-    pub(super) fn warned(&self, changed: Value) -> Value {
-        let warnings = changed.get("warnings").and_then(Value::as_array);
-        for text in warnings.into_iter().flatten().filter_map(Value::as_str) {
+    pub(super) fn warn(&self, warnings: &[String]) {
+        for text in warnings {
             self.output.say(&format!("warning: {text}"));
         }
-        changed
     }
 
-    /// Reads how far something is that was begun. That goes on while there is no leader, or while the daemon is
-    /// started anew, so for a while neither is an error; `interrupted` is called before the first is told.
-    pub(super) fn look_again<T: DeserializeOwned>(
-        &mut self,
-        path: &str,
+    /// The object after a write. The response lacks it if the responding node has not applied the write yet.
+    pub(super) fn object<T: Resource>(
+        &self,
+        written: &Written<Value>,
+    ) -> Result<Document<T>, CodedError> {
+        match &written.object {
+            Some(object) => Ok(parse(object.clone())?),
+            None => self.fetch(self.client.show::<T>(&written.id).document()),
+        }
+    }
+
+    /// Reads the progress of an operation. The operation continues during an election or a daemon restart, so for a while
+    /// neither is an error; `interrupted` is called before the first one is reported.
+    pub(super) fn poll<T: DeserializeOwned>(
+        &self,
+        call: &Call<T>,
         interrupted: impl FnOnce(),
     ) -> Result<T, CodedError> {
         let deadline = Instant::now() + LONGEST_INTERRUPTION;
         let mut interrupted = Some(interrupted);
         loop {
-            let error = match self.fetch(path) {
+            let error = match self.fetch(call.clone()) {
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };
-            if !passes(&error) || Instant::now() >= deadline {
+            if !is_transient(&error) || Instant::now() >= deadline {
                 return Err(error);
             }
             if let Some(interrupted) = interrupted.take() {
@@ -209,38 +226,13 @@ impl Session {
         }
     }
 
-    /// Shows an object.
+    /// Fetches and prints a document.
     pub(super) fn show<T: DeserializeOwned>(
-        &mut self,
-        path: &str,
+        &self,
+        call: Call<T>,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), CodedError> {
-        let path = self.reading(path);
-        let document = self.client.get(&path)?;
-        self.write(document, text)
-    }
-
-    /// Shows a list.
-    pub(super) fn list<T: DeserializeOwned>(
-        &mut self,
-        path: &str,
-        columns: &[&'static str],
-        row: impl Fn(&T) -> Vec<String>,
-    ) -> Result<(), CodedError> {
-        let path = self.reading(path);
-        let mut page: Page<Value> = self.client.list(&path)?;
-        by_name::sort(&mut page.items);
-        if !self.output.is_for_people() {
-            return self.print(&page);
-        }
-        let mut table = Table::new(columns);
-        for item in page.items {
-            table.row(row(&read(item)?));
-        }
-        if page.stale {
-            self.output.say("this list may be out of date");
-        }
-        print(&table.to_string())
+        self.write(self.fetch(call.raw())?, text)
     }
 
     /// Writes a document for programs.
@@ -255,7 +247,7 @@ impl Session {
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), CodedError> {
         match self.output.is_for_people() {
-            true => print(&text(&read(document)?)),
+            true => print(&text(&parse(document)?)),
             false => self.print(&document),
         }
     }

@@ -3,19 +3,17 @@
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode, Stdio};
-use std::sync::Arc;
 use std::thread;
 
 use clap::Args;
-use godwit_dashboard::{Connect, Dashboard};
-use godwit_proto::api::ClusterStatus;
+use godwit_client::{Client, Endpoint};
+use godwit_dashboard::Dashboard;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::json;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-use super::client::Endpoint;
 use super::session::{Reach, Session};
 
 /// Open the web dashboard to view and manage the cluster
@@ -41,12 +39,11 @@ impl Ui {
 
     fn serve(&self, session: &mut Session) -> Result<(), CodedError> {
         // A wrong address or identity is told here, and not on an empty page.
-        let cluster: ClusterStatus = session.fetch("/v1/cluster")?;
-        let connect = leading_to(vec![self.reach.endpoint()?]);
+        let cluster = session.fetch(session.client.cluster_status())?;
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| failed(&error))?;
         runtime.block_on(async {
-            let dashboard = Dashboard::bind(self.port.unwrap_or(0), connect).await?;
+            let dashboard = Dashboard::bind(self.port.unwrap_or(0), self.reach.client()?).await?;
             let address = dashboard.address();
             let text = format!(
                 "The dashboard for cluster {} is at\n  {address}\nThe link works in one browser only. Press Ctrl-C to stop.",
@@ -67,24 +64,6 @@ fn failed(error: &io::Error) -> CodedError {
     CodedError::from_error(ErrorCode::Other, error)
 }
 
-/// Leads to the first node that answers.
-fn leading_to(endpoints: Vec<Endpoint>) -> Connect {
-    let endpoints = Arc::new(endpoints);
-    Box::new(move || {
-        let endpoints = endpoints.clone();
-        Box::pin(async move {
-            let mut failure = None;
-            for endpoint in endpoints.iter() {
-                match endpoint.open().await {
-                    Ok(stream) => return Ok(stream),
-                    Err(error) => failure = Some(error),
-                }
-            }
-            Err(failure.expect("there is a node to ask"))
-        })
-    })
-}
-
 /// A dashboard that a thread of its own serves until this is dropped.
 pub(super) struct Background {
     pub(super) address: String,
@@ -97,7 +76,7 @@ impl Background {
     pub(super) fn start(nodes: Vec<Endpoint>) -> Result<Self, CodedError> {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| failed(&error))?;
-        let dashboard = runtime.block_on(Dashboard::bind(0, leading_to(nodes)))?;
+        let dashboard = runtime.block_on(Dashboard::bind(0, Client::any_of(nodes)))?;
         let (stop, stopped) = watch::channel(false);
         let started = Self {
             address: dashboard.address().to_owned(),

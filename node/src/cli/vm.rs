@@ -16,13 +16,13 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use godwit_client::{Channel, Document, parse};
 use godwit_proto::api::{
-    ClusterStatus, Explanation, Guest, GuestState, GuestUsage, Intent, Processor, StartGuest,
-    VerdictKind, Written,
+    Explanation, Guest, GuestState, GuestUsage, Intent, Node, Processor, StartGuest, VerdictKind,
+    Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
-use hyper::Method;
 use serde_json::Value;
 
 use self::create::Create;
@@ -34,9 +34,10 @@ use self::screen::Screen;
 use self::set::Set;
 use self::ssh::Ssh;
 use self::stop::Stop;
-use super::client::{read, segment};
 use super::cluster_status::without_kvm;
-use super::find::{Kind, Purpose};
+use super::console;
+use super::find::Purpose;
+use super::resource::{self, Listed};
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::table::{Facts, Table};
 use super::text::{age, labels, names, sign};
@@ -120,15 +121,9 @@ pub(super) struct Name {
 }
 
 impl Name {
-    /// The guest that is meant, if this is the beginning of its id or name.
-    pub(super) fn find(&self, session: &mut Session, purpose: Purpose) -> Result<Self, CodedError> {
-        let name = session.find(Kind::Guest, &self.name, purpose)?;
-        Ok(Self { name })
-    }
-
-    /// The API path of the guest, followed by `rest`.
-    pub(super) fn path(&self, rest: &str) -> String {
-        format!("/v1/guests/{}{rest}", segment(&self.name))
+    /// The name or ID of the VM that is meant, which may have been given as a prefix.
+    pub(super) fn find(&self, session: &Session, purpose: Purpose) -> Result<String, CodedError> {
+        session.find::<Guest>(&self.name, purpose)
     }
 }
 
@@ -139,7 +134,7 @@ impl Vm {
             Command::List { node, label } => list(session, node.as_deref(), label.as_deref()),
             Command::Show(guest) => {
                 let guest = guest.find(session, Purpose::Use)?;
-                session.show(&guest.path(""), facts)
+                session.show(session.client.show(&guest), facts)
             }
             Command::Start {
                 guest,
@@ -147,15 +142,11 @@ impl Vm {
                 force,
                 wait,
             } => {
-                let node = session.find_given(Kind::Node, node.as_deref())?;
+                let node = session.find_given::<Node>(node.as_deref())?;
                 let request = StartGuest { node };
-                let path = if *force {
-                    "/start?force=true"
-                } else {
-                    "/start"
-                };
-                let path = guest.find(session, Purpose::Use)?.path(path);
-                let started = read(session.change(&Method::POST, &path, &request)?)?;
+                let guest = guest.find(session, Purpose::Use)?;
+                let start = session.client.start_guest(&guest, &request).force(*force);
+                let started = parse(session.change(start)?)?;
                 tell_started(session, &started, *wait)
             }
             Command::Stop(stop) => stop.run(session),
@@ -163,10 +154,12 @@ impl Vm {
             Command::Eject(eject) => eject.run(session),
             Command::Delete(delete) => delete.run(session),
             Command::Console { guest, r#virtio } => {
-                let which = if *r#virtio { "virtio" } else { "serial" };
+                let channel = match r#virtio {
+                    true => Channel::Virtio,
+                    false => Channel::Serial,
+                };
                 let guest = guest.find(session, Purpose::Use)?;
-                let path = guest.path(&format!("/console?which={which}"));
-                session.client.console(&path)
+                console::attach(&session.client, &guest, channel)
             }
             Command::Screen(screen) => screen.run(session, &self.reach),
             Command::Ssh(ssh) => ssh.run(session, &self.reach),
@@ -175,48 +168,44 @@ impl Vm {
             Command::Forecast(forecast) => forecast.run(session),
             Command::Explain(guest) => {
                 let guest = guest.find(session, Purpose::Use)?;
-                session.show(&guest.path("/explain"), explained)
+                session.show(session.client.explain_guest(&guest), explained)
             }
         })
     }
 }
 
 fn list(session: &mut Session, node: Option<&str>, label: Option<&str>) -> Result<(), CodedError> {
-    let node = session.find_given(Kind::Node, node)?;
-    let mut query = Vec::new();
-    for (name, value) in [("node", node.as_deref()), ("label", label)] {
-        if let Some(value) = value {
-            query.push(format!("{name}={}", segment(value)));
-        }
-    }
-    let path = match query.is_empty() {
-        true => "/v1/guests".to_owned(),
-        false => format!("/v1/guests?{}", query.join("&")),
-    };
-    let columns = [
+    let node = session.find_given::<Node>(node)?;
+    let guests = session.client.list::<Guest>().on_node(node.as_deref());
+    resource::list(session, guests.with_labels(label))?;
+    tell_of_slow_nodes(session);
+    Ok(())
+}
+
+impl Listed for Guest {
+    const COLUMNS: &[&str] = &[
         "NAME", "STATE", "NODE", "VCPUS", "MEMORY", "FAILOVER", "AGE", "ADDRESS", "MAC",
     ];
-    session.list(&path, &columns, |guest: &Guest| {
-        let nics = guest.networks.iter();
+
+    fn row(&self) -> Vec<String> {
+        let nics = self.networks.iter();
         let addresses: Vec<_> = nics
             .clone()
             .filter_map(|nic| nic.address.as_deref())
             .collect();
         let macs: Vec<_> = nics.map(|nic| nic.mac.as_str()).collect();
         vec![
-            guest.name.clone(),
-            state(guest),
-            place(guest),
-            guest.vcpus.to_string(),
-            bytes(guest.memory_bytes),
-            failover(guest),
-            age(guest.created),
+            self.name.clone(),
+            state(self),
+            place(self),
+            self.vcpus.to_string(),
+            bytes(self.memory_bytes),
+            failover(self),
+            age(self.created),
             addresses.join(","),
             macs.join(","),
         ]
-    })?;
-    tell_of_slow_nodes(session);
-    Ok(())
+    }
 }
 
 /// Says on stderr where guests are slow for want of KVM.
@@ -224,7 +213,7 @@ fn tell_of_slow_nodes(session: &mut Session) {
     if !session.output.is_for_people() {
         return;
     }
-    let status: Result<ClusterStatus, _> = session.fetch("/v1/cluster");
+    let status = session.fetch(session.client.cluster_status());
     if let Some(nodes) = status.ok().as_ref().and_then(without_kvm) {
         session.output.say(&format!("without KVM: {nodes}"));
     }
@@ -267,13 +256,19 @@ fn failover(guest: &Guest) -> String {
 
 fn facts(guest: &Guest) -> String {
     let failure = guest.failure.clone().map(CodedError::from);
+    let slot = |slot: Option<u8>| slot.map_or_else(String::new, |slot| format!(", slot {slot}"));
     let disks = guest.disks.iter().map(|disk| {
         let mode = match (disk.cdrom, disk.read_only) {
             (true, _) => ", CD-ROM",
             (false, true) => ", read-only",
             (false, false) => "",
         };
-        format!("{}: volume {}{mode}", disk.id, disk.volume.name)
+        format!(
+            "{}: volume {}{mode}{}",
+            disk.id,
+            disk.volume.name,
+            slot(disk.slot)
+        )
     });
     let cards = guest.networks.iter();
     let cards = cards.map(|card| {
@@ -281,7 +276,12 @@ fn facts(guest: &Guest) -> String {
             Some(address) => format!("{address}, {}", card.mac),
             None => card.mac.clone(),
         };
-        format!("{}: network {}, {address}", card.id, card.network.name)
+        format!(
+            "{}: network {}, {address}{}",
+            card.id,
+            card.network.name,
+            slot(card.slot)
+        )
     });
     let boot = &guest.boot;
     let firmware = guest.firmware.as_deref();
@@ -393,7 +393,7 @@ pub(super) fn tell_started(
         _ => true,
     };
     let guest = match wait.is_detached() {
-        true => read_guest(session, started)?,
+        true => session.object::<Guest>(started)?,
         false => wait_for(session, &started.id, wait.limit(LONGEST), None, is_settled)?,
     };
     if let Some(failure) = &guest.failure {
@@ -416,17 +416,6 @@ fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     error
 }
 
-/// The guest as it is after a change.
-pub(super) fn read_guest(
-    session: &mut Session,
-    written: &Written<Value>,
-) -> Result<Guest, CodedError> {
-    match &written.object {
-        Some(guest) => read(guest.clone()),
-        None => session.fetch(&format!("/v1/guests/{}", segment(&written.id))),
-    }
-}
-
 /// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.
 fn wait_for(
     session: &mut Session,
@@ -434,16 +423,16 @@ fn wait_for(
     patience: Duration,
     hint: Option<&str>,
     mut wanted: impl FnMut(&Guest) -> bool,
-) -> Result<Guest, CodedError> {
+) -> Result<Document<Guest>, CodedError> {
     let (began, mut told) = (Instant::now(), false);
     let how = format!(
         "`godwit vm show {id}` shows the progress, and `godwit vm stop --force {id}` \
          forces the VM off"
     );
     let _words = tell_on_interrupt(session.output, how);
+    let show = session.client.show::<Guest>(id).document();
     loop {
-        let path = format!("/v1/guests/{}", segment(id));
-        let guest: Guest = session.look_again(&path, || {})?;
+        let guest = session.poll(&show, || {})?;
         if wanted(&guest) {
             return Ok(guest);
         }

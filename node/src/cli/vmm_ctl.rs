@@ -106,7 +106,9 @@ impl VmmCtl {
             }
             Request::Create(guest) => {
                 guest.check_disks()?;
-                client.create(&guest.spec())
+                let mut spec = guest.spec();
+                guest.assign_slots(&mut spec)?;
+                client.create(&spec)
             }
             Request::Restore { dir, options } => {
                 options.check_disks()?;

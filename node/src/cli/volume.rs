@@ -6,19 +6,19 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use godwit_client::parse;
 use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
-    ClusterStatus, CreateVolume, Named, Page, Pool, PoolKind, Volume, Written,
+    self, ClusterStatus, CreateVolume, Named, Node, Pool, PoolKind, Volume, Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 use serde_json::Value;
 
-use super::client::{read, segment};
 use super::confirm::Confirm;
-use super::find::{Kind, Purpose};
+use super::find::Purpose;
 use super::image::Image;
-use super::resources::pool_for;
+use super::pool::pool_for;
+use super::resource::{Listed, list};
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::text::age;
 use super::waiting::{Wait, tell_on_interrupt};
@@ -105,28 +105,28 @@ impl VolumeArgs {
                 let request = CreateVolume {
                     name: name.clone(),
                     pool: pool.id.clone(),
-                    node: session.find_given(Kind::Node, node.as_deref())?,
+                    node: session.find_given::<Node>(node.as_deref())?,
                     size_bytes: size.map_or(0, |size| size.0),
-                    image: session.find_given(Kind::Image, image.as_deref())?,
+                    image: session.find_given::<api::Image>(image.as_deref())?,
                     seed: None,
                     content_follows: from.is_some(),
                 };
                 if image.is_some() {
-                    session.client.wait_for_answers(LONGEST_COPY);
+                    session.client = session.client.with_timeout(LONGEST_COPY);
                 }
                 match from {
                     Some(from) => import(session, request, &pool, from),
                     None => create(session, request, &pool),
                 }
             }
-            VolumeCommand::List => list(session),
+            VolumeCommand::List => list(session, session.client.list::<Volume>()),
             VolumeCommand::Delete {
                 volume,
                 keep_image,
                 wait,
                 confirm,
             } => {
-                let volume = session.find(Kind::Volume, volume, Purpose::End)?;
+                let volume = session.find::<Volume>(volume, Purpose::End)?;
                 confirm.ask(&match keep_image {
                     true => format!("Delete volume {volume} but keep its image file?"),
                     false => format!("Delete volume {volume} and all its data?"),
@@ -137,36 +137,38 @@ impl VolumeArgs {
     }
 }
 
-fn list(session: &mut Session) -> Result<(), CodedError> {
-    let columns = ["NAME", "POOL", "NODE", "SIZE", "VM", "AGE"];
-    let name = |named: &Option<Named>| {
-        let name = named.as_ref().map(|named| named.name.clone());
-        name.unwrap_or_default()
-    };
-    let output = session.output;
-    session.list("/v1/volumes", &columns, |volume: &Volume| {
-        if let Some(doubt) = &volume.in_doubt {
-            output.say(&format!("warning: {}", doubt.message));
-        }
+impl Listed for Volume {
+    const COLUMNS: &[&str] = &["NAME", "POOL", "NODE", "SIZE", "VM", "AGE"];
+
+    fn row(&self) -> Vec<String> {
+        let name = |named: &Option<Named>| {
+            let name = named.as_ref().map(|named| named.name.clone());
+            name.unwrap_or_default()
+        };
         vec![
-            volume.name.clone(),
-            volume.pool.name.clone(),
-            name(&volume.node),
-            bytes(volume.size_bytes),
-            match volume.deleting {
+            self.name.clone(),
+            self.pool.name.clone(),
+            name(&self.node),
+            bytes(self.size_bytes),
+            match self.deleting {
                 true => "(being deleted)".into(),
-                false => name(&volume.attached),
+                false => name(&self.attached),
             },
-            age(volume.created),
+            age(self.created),
         ]
-    })
+    }
+
+    fn rows(volumes: &[Self], session: &Session) -> Vec<Vec<String>> {
+        for doubt in volumes.iter().filter_map(|volume| volume.in_doubt.as_ref()) {
+            session.output.say(&format!("warning: {}", doubt.message));
+        }
+        volumes.iter().map(Self::row).collect()
+    }
 }
 
 /// Warns of each volume whose newest copy may be on `node`, which is about to be removed by force.
 pub(super) fn warn_of_newer_copies(session: &mut Session, node: &str) -> Result<(), CodedError> {
-    let volumes: Page<Value> = session.client.list("/v1/volumes")?;
-    for volume in volumes.items {
-        let volume: Volume = read(volume)?;
+    for volume in session.client.list::<Volume>().wait()?.items {
         let holder = volume.in_doubt.map(|doubt| doubt.node);
         if let Some(holder) = holder.filter(|holder| holder.name == node || holder.id == node) {
             session.output.say(&format!(
@@ -182,10 +184,10 @@ pub(super) fn warn_of_newer_copies(session: &mut Session, node: &str) -> Result<
 /// Creates a volume, on the node that answers if the pool is local and no node is named.
 fn create(session: &mut Session, mut request: CreateVolume, pool: &Pool) -> Result<(), CodedError> {
     if pool.kind == PoolKind::Local && request.node.is_none() {
-        let status: ClusterStatus = session.fetch("/v1/cluster")?;
+        let status = session.fetch(session.client.cluster_status())?;
         request.node = Some(status.node.id);
     }
-    let made: Written<Value> = read(session.change(&Method::POST, "/v1/volumes", &request)?)?;
+    let made: Written<Value> = parse(session.change(session.client.create(&request))?)?;
     let node = made.object.as_ref();
     let node = node.and_then(|volume| volume["node"]["name"].as_str());
     let place = node.map_or_else(String::new, |node| format!(" on node {node}"));
@@ -221,8 +223,7 @@ fn import(
     let (name, shows) = (request.name.clone(), session.output.shows_progress());
     // Checked before the copy, which can take long.
     check_volume_name(&name)?;
-    let same: Result<Volume, _> = session.fetch(&format!("/v1/volumes/{}", segment(&name)));
-    if let Ok(taken) = same {
+    if let Ok(taken) = session.get::<Volume>(&name) {
         let text = format!("the name {name:?} is already used by volume {}", taken.id);
         return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix("choose another name"));
     }
@@ -245,19 +246,22 @@ fn import(
     }
     let image = copied?;
     request.size_bytes = image.size();
-    let made = match session.change(&Method::POST, "/v1/volumes", &request) {
+    let made = match session.change(session.client.create(&request)) {
         // The daemon of an earlier release rejects the field.
         Err(error) if error.to_string().contains("content_follows") => {
             request.content_follows = false;
-            session.change(&Method::POST, "/v1/volumes", &request)
+            session.change(session.client.create(&request))
         }
         made => made,
     };
-    let made: Written<Value> = read(made?)?;
+    let made: Written<Value> = parse(made?)?;
     if let Err(error) = image.become_volume(&made.id) {
         // The volume is deleted, because no guest may use it without its image.
-        let path = format!("/v1/volumes/{}?keep_image=true", segment(&made.id));
-        let _ = session.client.change::<()>(&Method::DELETE, &path, None);
+        let _ = session
+            .client
+            .delete::<Volume>(&made.id)
+            .keep_image(true)
+            .wait();
         return Err(error);
     }
     let line = format!("created volume {name} from {}", from.display());
@@ -266,12 +270,12 @@ fn import(
 
 /// The cluster according to the node of this machine.
 fn status_here(session: &mut Session) -> Result<ClusterStatus, CodedError> {
-    if !session.client.is_on_this_machine() {
+    if !session.client.is_local() {
         let text = "an image can be copied only on a cluster node";
         let fix = "run this command on a node, without --api";
         return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
     }
-    session.fetch("/v1/cluster")
+    session.fetch(session.client.cluster_status())
 }
 
 fn delete(
@@ -280,9 +284,8 @@ fn delete(
     keep_image: bool,
     wait: Wait,
 ) -> Result<(), CodedError> {
-    let how = if keep_image { "?keep_image=true" } else { "" };
-    let path = format!("/v1/volumes/{}{how}", segment(name));
-    let deleted: Written<Value> = session.client.write::<()>(&Method::DELETE, &path, None)?;
+    let delete = session.client.delete::<Volume>(name).keep_image(keep_image);
+    let deleted: Written<Value> = delete.parse_as().wait()?;
     if keep_image {
         let line = format!("deleted volume {name}; kept its image file {}", deleted.id);
         return session.done(&deleted, &line);
@@ -296,8 +299,7 @@ fn delete(
 
 /// Deletes a volume, and waits until its image is gone.
 pub(super) fn erase(session: &mut Session, id: &str, name: &str) -> Result<(), CodedError> {
-    let path = format!("/v1/volumes/{}", segment(id));
-    session.client.change::<()>(&Method::DELETE, &path, None)?;
+    session.client.delete::<Volume>(id).wait()?;
     await_removal(session, id, name, LONGEST)
 }
 
@@ -308,13 +310,13 @@ fn await_removal(
     name: &str,
     longest: Duration,
 ) -> Result<(), CodedError> {
-    let path = format!("/v1/volumes/{}", segment(id));
+    let volume = session.client.show::<Volume>(id);
     let how =
         "`godwit volume list` shows the volume until it is gone; the deletion cannot be undone";
     let _words = tell_on_interrupt(session.output, how);
     let (began, mut told) = (Instant::now(), false);
     loop {
-        let left: Volume = match session.look_again(&path, || {}) {
+        let left = match session.poll(&volume, || {}) {
             Ok(left) => left,
             Err(error) if error.code() == ErrorCode::NotFound => return Ok(()),
             Err(error) => return Err(error),

@@ -2,6 +2,7 @@
 //! signals and waits.
 
 pub mod address;
+pub mod atomic_file;
 pub mod encoding;
 pub mod firmware;
 pub mod interrupt;

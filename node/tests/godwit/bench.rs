@@ -1,5 +1,6 @@
 //! Measuring two hosts, which are one here.
 
+use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::receive;
@@ -9,6 +10,7 @@ const SMALL: [&str; 6] = ["--memory", "64M", "--dirty", "8M", "--rate", "1000"];
 
 #[test]
 fn test_guests_are_moved_as_often_as_asked_and_measured() {
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let (target, to, token) = receive(dir, "token", &["--bench", "--patience", "5"]);

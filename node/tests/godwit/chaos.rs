@@ -9,11 +9,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use godwit_lab::{Lab, Options};
+use godwit_proto::api::{Guest, GuestState, Intent, Migration, Resource, StartGuest, Volume};
+use godwit_testkit::{Load, claim};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::demo::{Left, processes_in};
-use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, names, say_skipped, whole_machine};
+use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, names, say_skipped};
 
 const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos-tests/scenarios");
 /// Longer than a run waits for one step, so that it can say which one failed.
@@ -65,16 +67,16 @@ fn only_lab(dir: &Path) -> PathBuf {
 
 #[test]
 fn every_scenario_passes_and_leaves_nothing_behind() {
-    let _alone = whole_machine();
+    claim(Load::TWO_CORES);
     let mut files = names(Path::new(SCENARIOS));
     files.retain(|name| name != "long");
-    // Two at a time: most of a scenario is waiting for leases to expire.
-    for pair in files.chunks(2) {
+    // Three at a time: most of a scenario is waiting for leases to expire.
+    for batch in files.chunks(3) {
         let dir = tempfile::tempdir().unwrap();
         let _left = Left(dir.path());
         let run = |file| start(dir.path(), &["replay", &format!("{SCENARIOS}/{file}")]);
-        let runs: Vec<_> = pair.iter().map(run).collect();
-        for (file, run) in pair.iter().zip(runs) {
+        let runs: Vec<_> = batch.iter().map(run).collect();
+        for (file, run) in batch.iter().zip(runs) {
             let ended = run.end_within(WHOLE_RUN);
             assert_eq!(ended.code, Some(0), "{file}: {}", ended.stderr);
             if ended.stderr.contains("skipped: ") {
@@ -109,7 +111,7 @@ fn a_user_without_access_to_kvm_gets_the_emulator() {
     );
     let scenario = "version 1\nnodes 2\ncreate web disk=local\nwait-writes web\n";
     fs::write(dir.path().join("test.chaos"), scenario).unwrap();
-    let _alone = whole_machine();
+    claim(Load::BUSY);
     let mut command = Command::new(program);
     command.args([
         "chaos",
@@ -128,7 +130,7 @@ fn a_user_without_access_to_kvm_gets_the_emulator() {
 
 #[test]
 fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
-    let _alone = whole_machine();
+    claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let _left = Left(dir.path());
     // The run waits in `wait-writes` until this test has damaged the volume and starts the VM.
@@ -141,15 +143,16 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
     let lab = only_lab(dir.path());
     // With root, the nodes' directories are mounted only in the run's namespace.
     let socket = format!("/proc/{}/root{}/a/api.sock", run.pid(), lab.display());
-    let api = godwit_lab::api::Api::new(Path::new(&socket));
-    let volumes = || api.get("/v1/volumes?stale=true").unwrap();
-    let volume = lab
-        .join("shared-pool")
-        .join(volumes()["items"][0]["id"].as_str().unwrap());
+    let api = godwit_lab::api(Path::new(&socket));
+    let volumes = api.list::<Volume>().stale(true).wait().unwrap();
+    let volume = lab.join("shared-pool").join(&volumes.items[0].id);
     let volume = fs::File::options().write(true).open(volume).unwrap();
     volume.write_all_at(&vec![0; 1 << 20], 0).unwrap();
     until("the VM starts", || {
-        api.post("/v1/guests/web/start", &json!({})).is_ok() || run.said().contains("violation")
+        api.start_guest("web", &StartGuest::default())
+            .wait()
+            .is_ok()
+            || run.said().contains("violation")
     });
     let ended = run.end_within(WHOLE_RUN);
     assert_eq!(ended.code, Some(1), "{}", ended.stderr);
@@ -166,7 +169,7 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
 
 #[test]
 fn a_run_that_is_interrupted_or_killed_leaves_nothing_behind() {
-    let _alone = whole_machine();
+    claim(Load::BUSY);
     for signal in [Signal::INT, Signal::KILL] {
         let dir = tempfile::tempdir().unwrap();
         let _left = Left(dir.path());
@@ -223,9 +226,14 @@ fn bad_input_is_rejected_before_anything_starts() {
     );
 }
 
+fn list<T: Resource>(lab: &Lab) -> Vec<T> {
+    let list = |lab: &Lab| Ok(Some(lab.api(0).list().wait()?.items));
+    lab.until(T::COLLECTION, list).unwrap()
+}
+
 #[test]
 fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
-    let _alone = whole_machine();
+    claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let mut lab = Lab::new(Options::new(GODWIT, "own", &["a", "b"])).unwrap();
     lab.form().unwrap();
@@ -249,11 +257,9 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     ] {
         until(line, || matches!(ask(line).0, Some(0 | 61)));
     }
-    let list = |path| {
-        lab.until(path, |lab| Ok(Some(lab.api(0).list(path)?)))
-            .unwrap()
-    };
-    until("web runs", || list("/v1/guests")[0]["state"] == "running");
+    until("web runs", || {
+        list::<Guest>(&lab)[0].state == GuestState::Running
+    });
     let plan = report(&ask(&format!("{chaos} --dry-run")).1);
     assert!(plan["steps"].to_string().contains("migrate web"), "{plan}");
     let (code, sick) = ask(&format!("{chaos} --probe false"));
@@ -261,7 +267,7 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
         code == Some(2) && sick.stderr.contains("before any fault"),
         "{sick:?}"
     );
-    assert!(list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
+    assert!(list::<Migration>(&lab).is_empty() && list::<Volume>(&lab).is_empty());
 
     assert_eq!(ask(&format!("{chaos} --node b")).0, Some(2));
 
@@ -269,15 +275,18 @@ fn an_existing_cluster_is_tested_only_when_allowed_and_is_left_as_it_was() {
     let (code, ended) = ask(&format!("{chaos} --probe true{freeze}"));
     assert_eq!(code, Some(0), "{}", ended.stderr);
     assert_eq!(report(&ended)["faults"]["freeze-daemon"] == 1, may_trace());
-    assert!(!list("/v1/migrations").is_empty() && list("/v1/volumes").is_empty());
-    let vms = list("/v1/guests");
-    assert!(vms.len() == 1 && vms[0]["intent"] == "running", "{vms:?}");
+    assert!(!list::<Migration>(&lab).is_empty() && list::<Volume>(&lab).is_empty());
+    let vms = list::<Guest>(&lab);
+    assert!(
+        vms.len() == 1 && vms[0].intent == Intent::Running,
+        "{vms:?}"
+    );
     assert_eq!(
         godwit(dir.path(), &["chaos", "run", "--dry-run"]).code,
         Some(2)
     );
 
-    let other = if vms[0]["node"]["name"] == "a" {
+    let other = if vms[0].node.as_ref().unwrap().name == "a" {
         "b"
     } else {
         "a"
@@ -306,5 +315,5 @@ fn a_frozen_daemon_continues_when_the_process_that_holds_it_is_killed() {
     kill_process(Pid::from_raw(holder.pid()).unwrap(), Signal::KILL).unwrap();
     assert_eq!(holder.end().code, None);
     assert!(!is_frozen());
-    until("it responds", || lab.api(0).get("/v1/cluster").is_ok());
+    until("it responds", || lab.api(0).cluster_status().wait().is_ok());
 }

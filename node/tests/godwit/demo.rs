@@ -4,16 +4,17 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use godwit_testkit::{Load, claim};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{PATIENCE, Running, godwit, whole_machine};
+use crate::support::{PATIENCE, Running, godwit};
 
 /// Longer than the demo waits for one of its steps, so that it can tell which.
 const WHOLE_DEMO: Duration = Duration::from_secs(240);
 
 #[test]
 fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
-    let _alone = whole_machine();
+    claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab");
     let _left = Left(&lab);
@@ -91,7 +92,7 @@ impl Drop for Left<'_> {
 
 #[test]
 fn a_demo_that_is_interrupted_cleans_up() {
-    let _alone = whole_machine();
+    claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let lab = dir.path().join("lab");
     let left = Left(&lab);

@@ -4,7 +4,9 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{GODWIT, names, say_skipped, whole_machine};
+use godwit_testkit::{Load, claim};
+
+use crate::support::{GODWIT, free_port, names, say_skipped};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/examples");
 /// Seconds after which an example is asked to end. It cleans up then, too.
@@ -54,24 +56,10 @@ fn run(example: &str, port: &str) -> Ended {
     ended
 }
 
-/// Holds a port at the three addresses that the nodes of an example have.
-fn free_port() -> (String, [UdpSocket; 3]) {
-    loop {
-        let first = UdpSocket::bind("127.0.0.1:0").unwrap();
-        let port = first.local_addr().unwrap().port();
-        let second = UdpSocket::bind(("127.0.0.2", port));
-        let third = UdpSocket::bind(("127.0.0.3", port));
-        if let (Ok(second), Ok(third)) = (second, third) {
-            return (port.to_string(), [first, second, third]);
-        }
-    }
-}
-
 #[test]
 fn the_example_of_a_cluster_moves_a_guest_and_drains_a_node() {
-    let _alone = whole_machine();
-    let (port, held) = free_port();
-    drop(held);
+    claim(Load::cluster(3));
+    let port = free_port().to_string();
     run("cluster.sh", &port).showed(&[
         "VM web is running on node alpha",
         "VM web is running on node bravo",
@@ -84,7 +72,8 @@ fn the_example_of_a_cluster_moves_a_guest_and_drains_a_node() {
 
 #[test]
 fn an_example_that_fails_tells_why_and_leaves_nothing_behind() {
-    let (port, _held) = free_port();
+    let port = free_port().to_string();
+    let _held = [1, 2, 3].map(|host| UdpSocket::bind(format!("127.0.0.{host}:{port}")).unwrap());
     let ended = run("cluster.sh", &port);
     assert_ne!(ended.code, Some(0), "{}", ended.stdout);
     let reason = format!("cannot listen on 127.0.0.1:{port}");
@@ -96,7 +85,7 @@ fn the_example_of_the_api_makes_watches_and_stops_a_guest() {
     if Command::new("curl").arg("--version").output().is_err() {
         return say_skipped("there is no curl");
     }
-    let _alone = whole_machine();
+    claim(Load::cluster(3));
     run("api.sh", "").showed(&[
         r#""name":"web""#,
         r#""state":"running""#,

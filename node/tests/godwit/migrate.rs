@@ -2,10 +2,13 @@
 
 use godwit_guest::guest_process::client::{Client, ClientError, Moved};
 use godwit_proto::codes::ErrorCode;
+use godwit_proto::record::RecordReader;
+use godwit_proto::state::pci::PciDeviceState;
 use rustix::process::{Pid, Signal};
 
 use crate::moving::{
-    CHECK, assert_healthy, migrate, move_slowly, receive, report, request, run, with_disk,
+    CHECK, SMALL_CHECK, assert_healthy, migrate, move_slowly, receive, report, request, run,
+    wait_for, with_disk,
 };
 use crate::support::{Running, field, godwit, names};
 
@@ -85,6 +88,38 @@ fn a_guest_goes_round_in_circles_unharmed() {
 }
 
 #[test]
+fn a_vm_with_a_gap_in_its_slots_migrates() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    std::fs::write(dir.join("disk"), vec![0; 2 << 20]).unwrap();
+    let rejected = godwit(dir, &["run", "--disk", "disk,slot=0"]);
+    let invalid = i32::from(ErrorCode::ConfigInvalid.exit_code());
+    assert_eq!(rejected.code, Some(invalid), "{}", rejected.stderr);
+
+    let run = "run --socket a.sock --memory 64M --disk disk,slot=9 --cmdline";
+    let mut args: Vec<_> = run.split(' ').collect();
+    args.push("every=50 blk=size:1M,flush:7");
+    let mut source = Running::start(dir, &args);
+    wait_for(&dir.join("a.sock"));
+    let before = report(&mut source, "blk writes=", "writes");
+    let (mut target, to, token) = receive(dir, "token", &["--socket", "b.sock"]);
+    let moved = migrate(dir, "a.sock", &to, &token);
+    assert_eq!(moved.code, Some(0), "{}", moved.stderr);
+    for _ in 0..3 {
+        let line = target.line("blk writes=");
+        assert_eq!(field(&line, "lost") + field(&line, "errors"), 0, "{line}");
+    }
+    assert!(report(&mut target, "blk writes=", "writes") > before);
+
+    let mut client = Client::connect(&dir.join("b.sock")).unwrap();
+    client.pause().unwrap();
+    let state = client.save().unwrap();
+    let saved: Vec<PciDeviceState> = RecordReader::new(&state).unwrap().many().unwrap();
+    let slots: Vec<_> = saved.iter().map(|device| device.slot).collect();
+    assert_eq!(slots, [1, 9]);
+}
+
+#[test]
 fn a_disk_goes_with_its_guest_and_no_write_is_lost_or_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
@@ -117,7 +152,7 @@ fn a_disk_goes_with_its_guest_and_no_write_is_lost_or_repeated() {
 fn a_target_that_cannot_have_the_guest_leaves_it_where_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = with_disk(dir, "a.sock", CHECK);
+    let mut source = with_disk(dir, "a.sock", SMALL_CHECK);
     let (target, to, token) = receive(dir, "token", &["--disk", "disk0=missing"]);
     let refused = migrate(dir, "a.sock", &to, &token);
     assert_eq!(
@@ -142,7 +177,7 @@ fn a_target_that_cannot_have_the_guest_leaves_it_where_it_is() {
 fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = with_disk(dir, "a.sock", CHECK);
+    let mut source = with_disk(dir, "a.sock", SMALL_CHECK);
     assert_healthy(&mut source);
     // The target is to use a copy, which a third guest uses already: it learns that when the guest is
     // to run, after the source has given it up.
@@ -171,7 +206,7 @@ fn a_guest_whose_disk_another_takes_at_the_last_moment_goes_on_at_the_source() {
 fn a_wrong_token_moves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
+    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (_other, _, of_another) = receive(dir, "other", &[]);
     let (mut target, to, token) = receive(dir, "token", &[]);
     for wrong in [of_another.as_str(), "nonsense", ""] {
@@ -193,7 +228,7 @@ fn a_wrong_token_moves_nothing() {
 fn nobody_at_the_target_is_noticed_and_the_guest_stays() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
+    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (target, to, token) = receive(dir, "token", &[]);
     drop(target);
     let failed = migrate(dir, "a.sock", &to, &token);

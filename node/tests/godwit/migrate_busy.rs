@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use godwit_testkit::{Load, claim};
+
 use crate::migrate_modes::{has_post_copy, migrate, phases};
 use crate::moving::{assert_healthy, receive, wait_for};
 use crate::reach::{in_own_namespaces, shell};
@@ -99,9 +101,8 @@ fn flood(to: &str, shared: &Shared) {
 
 #[test]
 fn disk_network_and_memory_are_right_while_memory_follows() {
-    if !in_own_namespaces("migrate_busy::disk_network_and_memory_are_right_while_memory_follows")
-        || !has_post_copy()
-    {
+    claim(Load::BUSY);
+    if !in_own_namespaces() || !has_post_copy() {
         return;
     }
     shell(

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use godwit_migration::fault::{Fault, OnError, Side, Step};
 use godwit_proto::codes::ErrorCode;
+use godwit_testkit::{Load, claim};
 use tempfile::TempDir;
 
 use crate::moving::{receive, wait_for};
@@ -23,6 +24,9 @@ use crate::support::{PATIENCE, Running, field, godwit, say_skipped};
 const LANES: usize = 12;
 /// Small, so that a move is short.
 const GUEST: &str = "heartbeat=20 every=200 check=2M,rate:2000,verify:20000";
+/// Lets a dozen guests idle cheaply. Not for post-copy, where a guest must touch pages before they arrive.
+const SLOW_TICK: &str = "tick=10000";
+const PRE_COPY: &[&str] = &["--mode", "pre-copy"];
 /// Long enough to be more than the noise of a loaded machine, shorter than any limit of a peer.
 const DELAY: &str = "delay:300ms";
 
@@ -153,14 +157,13 @@ impl Case {
 fn cases(plain: bool, faults: &[&str]) -> Vec<Case> {
     let mut cases = Vec::new();
     for &step in Step::ALL {
-        let pre_copy: &[&str] = &["--mode", "pre-copy"];
         let post_copy: &[&str] = &["--mode", "post-copy"];
         let (after, too_late, cause, how) = match taken(step) {
             // A target that is ready waits for the source's word, whatever its user wants.
-            Taken::Before => (false, step == Step::SendReady, None, pre_copy),
-            Taken::After => (true, true, None, pre_copy),
-            Taken::Unwinding(cause) => (false, false, Some(cause), pre_copy),
-            Taken::UnwindingAfter(cause) => (true, false, Some(cause), pre_copy),
+            Taken::Before => (false, step == Step::SendReady, None, PRE_COPY),
+            Taken::After => (true, true, None, PRE_COPY),
+            Taken::Unwinding(cause) => (false, false, Some(cause), PRE_COPY),
+            Taken::UnwindingAfter(cause) => (true, false, Some(cause), PRE_COPY),
             Taken::Compared => (false, false, None, &["--verify"][..]),
             Taken::BeforeItFollows => (false, false, None, post_copy),
             Taken::Following(_) => (true, true, None, post_copy),
@@ -169,7 +172,7 @@ fn cases(plain: bool, faults: &[&str]) -> Vec<Case> {
             Taken::Outrun => (false, false, None, &["--bandwidth", "500K"][..]),
             Taken::Elsewhere => continue,
         };
-        if (how == pre_copy) != plain {
+        if (how == PRE_COPY) != plain {
             continue;
         }
         for fault in faults {
@@ -258,7 +261,11 @@ impl Beats {
 }
 
 impl Guest {
-    fn start(name: &str) -> Self {
+    fn start(name: &str, case: &Case) -> Self {
+        let cmdline = match case.how == PRE_COPY {
+            true => format!("{GUEST} {SLOW_TICK}"),
+            false => GUEST.into(),
+        };
         let dir = tempfile::tempdir().unwrap();
         let socket = format!("{name}.sock");
         let words = [
@@ -269,7 +276,7 @@ impl Guest {
             "--memory",
             "16M",
             "--cmdline",
-            GUEST,
+            &cmdline,
         ];
         let process = Running::start(dir.path(), &words);
         wait_for(&dir.path().join(&socket));
@@ -300,7 +307,7 @@ impl Lane {
         let name = self.made.to_string();
         let mut guest = match self.guest.take() {
             Some(guest) => guest,
-            None => Guest::start(&name),
+            None => Guest::start(&name, case),
         };
         let inject = case.injections(Side::Target);
         let at = format!("{name}t");
@@ -497,6 +504,7 @@ impl Lane {
 
 /// Runs `cases` on several lanes; the slowest first.
 fn run(mut cases: Vec<Case>) {
+    claim(Load::CROWD);
     cases.sort_by_key(|case| {
         let waits = matches!(case.fault, Fault::Cut(_) | Fault::Kill);
         (!(waits && case.after), !waits)

@@ -10,7 +10,7 @@ use godwit_proto::process::Request;
 use serde_json::Value;
 
 use crate::migrate_modes::has_post_copy;
-use crate::moving::{CHECK, assert_healthy, receive, report, request, run, with_disk};
+use crate::moving::{CHECK, SMALL_CHECK, assert_healthy, receive, report, request, run, with_disk};
 use crate::support::{Ended, PATIENCE, godwit};
 
 fn migrate(dir: &Path, to: &str, token: &str, more: &[&str]) -> Ended {
@@ -153,8 +153,8 @@ fn a_forecast_tells_that_memory_will_have_to_follow_the_guest() {
 fn a_token_that_was_used_for_a_forecast_is_good_for_that_guest_only() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
-    let mut other = run(dir, "b.sock", "1", CHECK);
+    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
+    let mut other = run(dir, "b.sock", "1", SMALL_CHECK);
     let (mut target, to, token) = receive(dir, "token", &[]);
     document(&migrate(dir, &to, &token, &["--forecast=1"]));
     for more in [&[][..], &["--forecast=1"]] {
@@ -214,7 +214,7 @@ fn a_target_that_cannot_take_the_guest_says_so_to_a_forecast() {
 fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
+    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     for more in ["--forecast=0", "--forecast=3601"] {
         let refused = migrate(dir, "127.0.0.1:1", "godwit1_AAAA", &[more]);
         assert_eq!(refused.code, Some(2), "{}", refused.stderr);

@@ -7,8 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::ErrorCode;
+use godwit_testkit::{Load, claim};
 
-use crate::moving::{CHECK, assert_healthy, migrate, receive, receive_by, report, run, wait_for};
+use crate::moving::{
+    SMALL_CHECK, assert_healthy, migrate, receive, receive_by, report, run, wait_for,
+};
 use crate::support::{Ended, GODWIT, PATIENCE, Running, godwit, say_skipped};
 
 fn assert_code(ended: &Ended, code: ErrorCode) {
@@ -18,6 +21,7 @@ fn assert_code(ended: &Ended, code: ErrorCode) {
 
 /// A guest that takes faults.
 fn chaotic(dir: &Path, cmdline: &str) -> Running {
+    claim(Load::VM);
     let words = ["run", "--chaos", "--socket", "a.sock", "--memory", "64M"];
     let guest = Running::start(dir, &[&words[..], &["--cmdline", cmdline]].concat());
     wait_for(&dir.join("a.sock"));
@@ -71,7 +75,7 @@ fn what_lacks_room_or_memory_says_so_at_both_ends_and_the_retry_succeeds() {
 fn a_process_takes_faults_only_if_it_was_started_for_them() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
+    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     let (target, to, token) = receive(dir, "token", &[]);
     let fault = ["--inject", "source:pause-guest=kill"];
     assert_code(
@@ -150,6 +154,7 @@ fn steady_rate(guest: &mut Running) -> u64 {
 
 #[test]
 fn a_target_that_may_not_map_the_guest_refuses_it() {
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let words = [
@@ -159,7 +164,7 @@ fn a_target_that_may_not_map_the_guest_refuses_it() {
         "--memory",
         "4G",
         "--cmdline",
-        CHECK,
+        SMALL_CHECK,
     ];
     let mut source = Running::start(dir, &words);
     wait_for(&dir.join("a.sock"));
@@ -258,7 +263,7 @@ fn a_target_without_enough_memory_refuses_or_is_killed_and_the_guest_stays() {
 fn a_target_whose_disk_for_the_consoles_output_is_full_runs_the_guest_all_the_same() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let mut source = run(dir, "a.sock", "1", CHECK);
+    let mut source = run(dir, "a.sock", "1", SMALL_CHECK);
     assert_healthy(&mut source);
     // The kernel answers each write to it that the device is full.
     let more = ["--serial", "file:/dev/full", "--socket", "b.sock"];

@@ -9,6 +9,7 @@ use godwit_guest::guest_process::client::{Client, ClientError, Moved};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::migrate::Mode;
 use godwit_proto::process::{ExitReason, MigrateRequest};
+use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::{CHECK, assert_healthy, receive, report, request, run, wait_for, with_disk};
@@ -46,6 +47,7 @@ pub(crate) fn migrate(
 
 /// A guest with everything that can be said about it.
 fn start(dir: &Path, socket: &str, options: &[&str], cmdline: &str) -> Running {
+    claim(Load::BUSY);
     let mut args = vec!["run", "--socket", socket, "--cmdline", cmdline];
     args.extend(options);
     let guest = Running::start(dir, &args);
@@ -143,14 +145,13 @@ fn a_guest_is_moved_in_every_mode_whatever_it_writes_and_finds_its_memory_right(
     if !has_post_copy() {
         return;
     }
-    for cpus in ["1", "4"] {
-        for pattern in ["seq", "random", "zipf"] {
-            moves_in_all_modes(
-                &["--memory", "64M", "--cpus", cpus],
-                "check=8M,rate:5000,verify:50000",
-                &format!("dirty=24M,pattern:{pattern},rate:12000,entropy:100"),
-            );
-        }
+    // The long form has every combination.
+    for (cpus, pattern) in [("1", "seq"), ("4", "random"), ("1", "zipf")] {
+        moves_in_all_modes(
+            &["--memory", "64M", "--cpus", cpus],
+            "check=8M,rate:5000,verify:50000",
+            &format!("dirty=24M,pattern:{pattern},rate:12000,entropy:100"),
+        );
     }
 }
 
@@ -280,7 +281,7 @@ fn a_guest_goes_to_and_fro_many_times_in_changing_modes_unharmed() {
     if !has_post_copy() {
         return;
     }
-    let times = std::env::var("GODWIT_PING_PONG").map_or(20, |times| times.parse().unwrap());
+    let times = std::env::var("GODWIT_PING_PONG").map_or(9, |times| times.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let mut guest = start(

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use godwit_proto::codes::ErrorCode;
+use godwit_testkit::{Load, claim};
 use godwit_vmm::cpu::{Baseline, CpuProfile, HostCpu};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
@@ -22,6 +23,7 @@ fn kvm() -> Option<Hypervisor> {
 }
 
 fn run_on_kvm(dir: &Path, profile: &str, cpus: &str) -> Running {
+    claim(Load::VM);
     let options = ["run", "--processor", "kvm", "--socket", "0.sock"];
     let guest = ["--memory", "32M", "--cpus", cpus, "--cmdline", CHECK];
     let profile = ["--cpu-profile", profile];

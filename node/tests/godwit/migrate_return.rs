@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::retained_memory;
+use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::{assert_healthy, receive, run, wait_for};
@@ -95,8 +96,8 @@ fn a_guest_whose_memory_is_not_kept_any_more_goes_back_whole() {
     let (mut there, first) = go(dir, "here.sock", "there.sock");
     await_keeper(&first);
     forget(&first);
+    await_no_keeper(&first);
     assert_healthy(&mut there);
-    std::thread::sleep(Duration::from_millis(100));
     let (mut back, second) = go(dir, "there.sock", "back.sock");
     assert_healthy(&mut back);
     assert!(bytes(&second) > 0.5 * bytes(&first));
@@ -106,28 +107,33 @@ fn a_guest_whose_memory_is_not_kept_any_more_goes_back_whole() {
     assert_eq!(back.end().code, Some(0));
 }
 
-/// Kills the process that keeps what was left by the migration of `receipt`, and waits until it is gone.
-fn kill_keeper(receipt: &Value) {
+/// The ids of the processes that keep what was left by the migration of `receipt`.
+fn keepers(receipt: &Value) -> Vec<String> {
     let left_by = receipt["migration"].as_str().unwrap();
-    let is_keeper = |pid: &str| {
+    let is_keeper = |pid: &String| {
         let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let words = String::from_utf8_lossy(&words).into_owned();
         words.contains("keep-memory") && words.contains(left_by)
     };
-    let find = || {
-        let entries = fs::read_dir("/proc").unwrap();
-        let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-        names.filter(|name| is_keeper(name)).collect::<Vec<_>>()
-    };
-    let keepers = find();
-    assert_eq!(keepers.len(), 1, "keepers of {left_by}: {keepers:?}");
-    let killed = Command::new("kill").args(["-KILL", &keepers[0]]).status();
-    assert!(killed.unwrap().success());
+    let entries = fs::read_dir("/proc").unwrap();
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    names.filter(is_keeper).collect()
+}
+
+fn await_no_keeper(receipt: &Value) {
     let deadline = Instant::now() + PATIENCE;
-    while !find().is_empty() {
-        assert!(Instant::now() < deadline, "the keeper does not end");
+    while !keepers(receipt).is_empty() {
+        assert!(Instant::now() < deadline, "the keeper does not exit");
         thread::sleep(Duration::from_millis(5));
     }
+}
+
+fn kill_keeper(receipt: &Value) {
+    let keepers = keepers(receipt);
+    assert_eq!(keepers.len(), 1, "{keepers:?}");
+    let killed = Command::new("kill").args(["-KILL", &keepers[0]]).status();
+    assert!(killed.unwrap().success());
+    await_no_keeper(receipt);
 }
 
 #[test]
@@ -162,6 +168,7 @@ fn a_keeper_that_dies_while_it_hands_memory_over_costs_the_guest_only_the_short_
 
 #[test]
 fn memory_that_is_not_kept_as_asked_is_told_to_who_asked() {
+    claim(Load::VM);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let words = [

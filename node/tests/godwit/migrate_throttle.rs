@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::client::Client;
 use godwit_proto::migrate::{Mode, Terms};
+use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
 use crate::moving::{receive, report, request, wait_for};
@@ -12,6 +13,7 @@ use crate::support::{PATIENCE, Running, field};
 /// Starts a guest whose second vCPU writes more than the link takes, moves it until it is slowed by 95 %,
 /// and returns the median of the gaps that its first vCPU, which writes next to nothing, sees in its clock.
 fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
+    claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let cmdline = "heartbeat=300 every=100 dirty=2M,cpu:1,rate:5000,entropy:100";

@@ -7,11 +7,14 @@ use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::client::{Client, ClientError, Moved};
 use godwit_proto::process::MigrateRequest;
+use godwit_testkit::{Load, claim};
 
 use crate::support::{Ended, GODWIT, PATIENCE, Running, field, godwit};
 
 /// A guest that finds every wrong page and register.
 pub(crate) const CHECK: &str = "heartbeat=20 every=50 check=48M,rate:20000,verify:100000 regs";
+/// The same with little memory, for tests in which the length of a migration does not matter.
+pub(crate) const SMALL_CHECK: &str = "heartbeat=20 every=50 check=4M,rate:1000,verify:20000 regs";
 
 /// The number `key` of the next line that begins with `start` and has it.
 pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
@@ -25,6 +28,7 @@ pub(crate) fn report(guest: &mut Running, start: &str, key: &str) -> u64 {
 
 /// A guest of 128 MiB that can be moved.
 pub(crate) fn run(dir: &Path, socket: &str, cpus: &str, cmdline: &str) -> Running {
+    claim(Load::VM);
     let guest = Running::start(
         dir,
         &[
@@ -106,6 +110,7 @@ pub(crate) fn assert_healthy(guest: &mut Running) {
 
 /// A guest of 64 MiB with the disk `disk`.
 pub(crate) fn with_disk(dir: &Path, socket: &str, cmdline: &str) -> Running {
+    claim(Load::VM);
     std::fs::File::create(dir.join("disk"))
         .unwrap()
         .set_len(64 << 20)

@@ -47,6 +47,7 @@ fn spec() -> GuestSpec {
         nets: Vec::new(),
         rng: false,
         console: None,
+        slots: Default::default(),
     }
 }
 

@@ -34,6 +34,7 @@ fn spec() -> GuestSpec {
         nets: Vec::new(),
         rng: true,
         console: None,
+        slots: Default::default(),
     }
 }
 

@@ -5,45 +5,25 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use godwit_testkit::{Load, claim, in_own_process_under};
+
 use crate::support::{PATIENCE, Running, field, godwit, say_skipped};
 
-/// Set in the process that has namespaces of its own.
-const INSIDE: &str = "GODWIT_TEST_IN_OWN_NAMESPACES";
 const MAC: &str = "02:00:00:00:00:66";
 
-/// Runs the test of that name again with a network and mounts of its own, unless that is where it is.
-/// Whether the caller is to go on.
-pub(crate) fn in_own_namespaces(test: &str) -> bool {
-    if std::env::var_os(INSIDE).is_some() {
-        return true;
-    }
+/// Runs the calling test again in new network and mount namespaces. Returns whether the caller is in them.
+pub(crate) fn in_own_namespaces() -> bool {
+    let probe = "ip link set lo up && test -w /dev/net/tun";
     let allowed = Command::new("unshare")
-        .args([
-            "-nm",
-            "sh",
-            "-c",
-            "ip link set lo up && test -w /dev/net/tun",
-        ])
+        .args(["-nm", "sh", "-c", probe])
         .status();
     if !allowed.is_ok_and(|status| status.success()) {
-        say_skipped("no permission for KVM, for taps or for namespaces");
+        say_skipped("needs root, `unshare`, `ip` and /dev/net/tun");
         return false;
     }
-    let ended = Command::new("unshare")
-        .arg("-nm")
-        .arg(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture", "--include-ignored"])
-        .env(INSIDE, "1")
-        .output()
-        .unwrap();
-    let said = String::from_utf8_lossy(&ended.stdout).into_owned();
-    let errors = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.success(), "{said}\n{errors}");
-    assert!(
-        said.contains("1 passed"),
-        "no test is called {test}: {said}"
-    );
-    false
+    // The new process has no share in the budget of this one.
+    claim(Load::cluster(3));
+    in_own_process_under(&["unshare", "-nm"])
 }
 
 pub(crate) fn shell(script: &str) -> String {
@@ -105,9 +85,7 @@ fn echo(socket: &UdpSocket, text: &str) {
 
 #[test]
 fn a_moved_guest_is_reached_where_it_is_and_the_receipt_tells_when_it_was_heard() {
-    let name =
-        "reach::a_moved_guest_is_reached_where_it_is_and_the_receipt_tells_when_it_was_heard";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     shell(

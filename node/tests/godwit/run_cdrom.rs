@@ -6,6 +6,8 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_testkit::{Load, claim};
+
 use crate::support::{PATIENCE, Running, say_skipped};
 
 /// Of the packages memtest86+ and ovmf.
@@ -102,6 +104,7 @@ fn a_system_on_a_cd_is_seen_and_typed_at() {
         "--screen=0",
         "--no-reboot",
     ];
+    claim(Load::BUSY);
     let mut guest = Running::start(dir.path(), &args);
     guest.line("BdsDxe: starting");
     let said = guest.said();

@@ -4,9 +4,12 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
+
+use godwit_lab::ReservedPort;
+pub use godwit_testkit::say_skipped;
 
 /// Longer than anything here takes, even on a loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -16,17 +19,18 @@ pub const GODWIT: &str = env!("CARGO_BIN_EXE_godwit");
 /// What users are told where VMs run in the emulator; there the other lines are looked at alone.
 pub const NOTICE: &str = "godwit: VMs run in the emulator";
 
-/// Says that a test is skipped, past the test runner's capture of output.
-pub fn say_skipped(why: &str) {
-    let thread = std::thread::current();
-    let test = thread.name().unwrap_or_default();
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");
+/// A port that stays reserved until this process exits.
+pub fn free_port() -> u16 {
+    static RESERVED: Mutex<Vec<ReservedPort>> = Mutex::new(Vec::new());
+    let port = ReservedPort::new().unwrap();
+    let number = port.address().port();
+    RESERVED.lock().unwrap().push(port);
+    number
 }
 
-/// Held by a test whose guests take all of a small machine. Beside it, another cluster may lose its leader.
-pub fn whole_machine() -> MutexGuard<'static, ()> {
-    static TAKEN: Mutex<()> = Mutex::new(());
-    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
+/// As [`free_port`], as an address on loopback.
+pub fn free_address() -> String {
+    format!("127.0.0.1:{}", free_port())
 }
 
 /// How a program ended.

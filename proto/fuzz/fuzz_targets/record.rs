@@ -3,8 +3,7 @@
 
 #![no_main]
 
-use godwit_proto::record::{HEADER_BYTES, Kind, RawRecord};
-use godwit_proto::state::check_payload;
+use godwit_proto::record::{HEADER_BYTES, Kind, RawRecord, check_payload};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {

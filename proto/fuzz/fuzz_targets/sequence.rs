@@ -2,8 +2,7 @@
 
 #![no_main]
 
-use godwit_proto::record::RecordReader;
-use godwit_proto::state::check_payload;
+use godwit_proto::record::{RecordReader, check_payload};
 use libfuzzer_sys::fuzz_target;
 
 fn read(bytes: &[u8]) {

@@ -260,6 +260,33 @@ impl From<Strategy> for cluster::Strategy {
     }
 }
 
+impl Settings {
+    /// The document for stored settings, whose CPU baseline is `baseline`.
+    #[must_use]
+    pub fn new(settings: &cluster::Settings, baseline: Option<&cluster::CpuBaseline>) -> Self {
+        Self {
+            name: settings.meta.name.clone(),
+            revision: settings.meta.revision.get(),
+            overcommit: Overcommit {
+                cpu_permille: settings.overcommit.cpu_permille,
+                memory_permille: settings.overcommit.memory_permille,
+            },
+            strategy: settings.strategy.into(),
+            migrations_per_node: settings.migrations_per_node,
+            migrations_per_cluster: settings.migrations_per_cluster,
+            lease: Lease {
+                duration_ms: settings.lease.duration_ms,
+                renew_ms: settings.lease.renew_ms,
+            },
+            keep_room_for_node_loss: settings.reserve_failover_capacity,
+            cpu_baseline: baseline.map(|baseline| CpuBaseline {
+                vendor: baseline.features.vendor.clone(),
+                features: baseline.features.features.clone(),
+            }),
+        }
+    }
+}
+
 impl Configure {
     /// The settings with the requested changes.
     #[must_use]
@@ -285,6 +312,7 @@ impl Configure {
                     duration_ms: lease.duration_ms,
                     renew_ms: lease.renew_ms,
                 }),
+            reserve_failover_capacity: self.keep_room_for_node_loss,
         }
     }
 }

@@ -98,23 +98,9 @@ pub enum WatchLine {
 
 impl From<ObjectRef> for ObjectName {
     fn from(object: ObjectRef) -> Self {
-        let (kind, id) = match object {
-            ObjectRef::Settings => ("settings", None),
-            ObjectRef::Node(id) => ("node", Some(id.to_string())),
-            ObjectRef::Guest(id) => ("guest", Some(id.to_string())),
-            ObjectRef::Migration(id) => ("migration", Some(id.to_string())),
-            ObjectRef::Pool(id) => ("pool", Some(id.to_string())),
-            ObjectRef::Volume(id) => ("volume", Some(id.to_string())),
-            ObjectRef::Network(id) => ("network", Some(id.to_string())),
-            ObjectRef::Rule(id) => ("rule", Some(id.to_string())),
-            ObjectRef::Lease(id) => ("lease", Some(id.to_string())),
-            ObjectRef::Operation(id) => ("operation", Some(id.to_string())),
-            ObjectRef::Baseline(id) => ("baseline", Some(id.to_string())),
-            ObjectRef::Image(id) => ("image", Some(id.to_string())),
-        };
         Self {
-            kind: kind.into(),
-            id,
+            kind: object.kind().into(),
+            id: object.id(),
         }
     }
 }

@@ -6,7 +6,6 @@ use super::{Failure, LabelMap, Named, Processor, Time, yes};
 #[cfg(feature = "schema")]
 use crate::cluster::limits;
 use crate::cluster::{CpuChoice, CpuLevel, FailoverPolicy, ObservedState, RunIntent};
-use crate::firmware::Firmware;
 use crate::guest;
 use crate::migrate::Terms;
 
@@ -41,10 +40,10 @@ pub struct CreateGuest {
     /// absolute path of a file that exists on every node. If set, `boot` must be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<String>,
-    /// The disks, in PCI slot order.
+    /// The disks. Those without a `slot` get the lowest free PCI slots, in this order.
     #[serde(default)]
     pub disks: Vec<NewDisk>,
-    /// The NICs, in PCI slot order.
+    /// The NICs. Those without a `slot` get the lowest free PCI slots after the disks are placed, in this order.
     #[serde(default)]
     pub networks: Vec<NewNetworkCard>,
     /// Whether the VM has a virtio entropy device.
@@ -62,6 +61,44 @@ pub struct CreateGuest {
     /// The node to start the VM on, by name or ID. If omitted, the scheduler chooses one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+}
+
+impl CreateGuest {
+    /// A request with the API's defaults, which starts the built-in test guest.
+    #[must_use]
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            labels: LabelMap::new(),
+            vcpus: one(),
+            memory_bytes: default_memory_bytes(),
+            huge_pages: HugePages::default(),
+            cpu: Cpu::default(),
+            boot: Boot::default(),
+            firmware: None,
+            disks: Vec::new(),
+            networks: Vec::new(),
+            rng: true,
+            node_selector: LabelMap::new(),
+            failover: Failover::default(),
+            start: true,
+            node: None,
+        }
+    }
+}
+
+impl NewDisk {
+    /// A writable disk on a volume.
+    #[must_use]
+    pub fn new(volume: impl Into<String>) -> Self {
+        Self {
+            volume: volume.into(),
+            id: None,
+            read_only: false,
+            cdrom: false,
+            slot: None,
+        }
+    }
 }
 
 const fn one() -> u32 {
@@ -89,6 +126,9 @@ pub struct NewDisk {
     /// can be ejected with `POST /v1/guests/{guest}/eject`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cdrom: bool,
+    /// The PCI slot: 1 to 31, or 1 to 30 with firmware. Any slot other than the default requires feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<u8>,
 }
 
 /// A NIC for a new VM.
@@ -105,6 +145,9 @@ pub struct NewNetworkCard {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<super::schema::Mac>"))]
     pub mac: Option<String>,
+    /// The PCI slot: 1 to 31, or 1 to 30 with firmware. Any slot other than the default requires feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<u8>,
 }
 
 /// The type of host pages that back guest memory.
@@ -362,6 +405,9 @@ pub struct Disk {
     /// Whether the disk is a CD-ROM.
     #[serde(default)]
     pub cdrom: bool,
+    /// The PCI slot. Absent for the UEFI variables disk, which the guest does not see.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<u8>,
 }
 
 impl Disk {
@@ -390,6 +436,9 @@ pub struct NetworkCard {
     /// The IP address, if the cluster assigns it (NAT networks only).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// The PCI slot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slot: Option<u8>,
 }
 
 /// A VM's migration in progress.
@@ -551,7 +600,6 @@ impl From<guest::BootSpec> for Boot {
         Self {
             kernel: match boot.kernel {
                 guest::Kernel::BuiltIn => None,
-                kernel if Firmware::of_cluster(&kernel).is_some() => None,
                 guest::Kernel::File(path)
                 | guest::Kernel::Firmware(path)
                 | guest::Kernel::CloudHv(path) => Some(path),
@@ -584,6 +632,7 @@ mod tests {
         assert_eq!((guest.vcpus, guest.memory_bytes), (1, 512 << 20));
         assert!(guest.start && guest.rng && guest.node.is_none());
         assert_eq!(guest.failover, Failover::Never);
+        assert_eq!(guest, CreateGuest::new("a"));
         let text = serde_json::to_string(&guest).unwrap();
         assert_eq!(serde_json::from_str::<CreateGuest>(&text).unwrap(), guest);
     }

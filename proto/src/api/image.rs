@@ -53,9 +53,6 @@ pub enum Startup {
 }
 
 impl Startup {
-    /// The key of an image's label with this.
-    pub const LABEL: &str = "startup";
-
     /// The name, as in JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {

@@ -21,6 +21,7 @@
 //! | `schema` | schemas of single values, with the feature `schema` |
 
 mod cluster;
+mod collection;
 mod drain;
 mod error;
 mod event;
@@ -49,6 +50,7 @@ pub use cluster::{
     Admitted, ClusterStatus, Configure, Counts, CpuBaseline, Lease, OFFERS, Overcommit, Settings,
     Standing, Strategy, Voter,
 };
+pub use collection::{CreateRequest, Resource};
 pub use drain::{
     DrainPlan, DrainStep, MoveForecast, Restore, ReturnState, Returning, StartDrain, StartRestore,
     Survival,
@@ -68,9 +70,7 @@ pub use node::{
 pub use operation::{Blocker, Departure, Operation, OperationState};
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
-pub use resource::{
-    CreateNetwork, CreatePool, CreateVolume, Network, Pool, PoolKind, Volume, VolumeDoubt,
-};
+pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use stall::{Stall, StallReason};
 pub use time::Time;

@@ -55,7 +55,8 @@ pub struct Written<T> {
     /// The object ID.
     pub id: String,
     /// The object after the change.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    // No `default`: an absent `Option` is `None` anyway, and serde would require `T: Default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub object: Option<T>,
     /// Warnings that the change may not work as intended, one sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

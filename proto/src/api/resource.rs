@@ -100,6 +100,22 @@ pub struct CreateVolume {
     pub content_follows: bool,
 }
 
+impl CreateVolume {
+    /// A request for an empty volume. A local pool also needs `node`.
+    #[must_use]
+    pub fn new(name: impl Into<String>, pool: impl Into<String>, size_bytes: u64) -> Self {
+        Self {
+            name: name.into(),
+            pool: pool.into(),
+            node: None,
+            size_bytes,
+            image: None,
+            seed: None,
+            content_follows: false,
+        }
+    }
+}
+
 /// A volume: a raw disk image in a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

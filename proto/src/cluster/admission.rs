@@ -8,8 +8,7 @@ use crate::record::Kind;
 
 /// A machine that was admitted and has not joined yet. It may have a certificate of the cluster.
 ///
-/// Always written as an optional record: in log entries next to a command, in snapshots next to the objects. Builds
-/// that do not know the record skip it and read the rest.
+/// In a snapshot it is an optional record, which release `0126b1b` skips.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct AdmittedMachine {
     /// The id in its certificate.

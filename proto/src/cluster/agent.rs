@@ -11,6 +11,9 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{CpuFeatures, CpuLevel, LeaseProfile, ObservedState, RunIntent, Window};
+use crate::device::Slots;
+use crate::field::{self, Required};
+use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
 use crate::id::{Epoch, Generation, GuestId, Incarnation, MigrationId, NodeId, Revision, VolumeId};
 use crate::record;
@@ -47,7 +50,7 @@ pub struct HeartbeatAnswer {
     /// is ready to run the guest as soon as it is handed over.
     pub informed: Vec<MigrationId>,
 }
-record!(HeartbeatAnswer, Kind::HeartbeatAnswer, version = 1);
+record!(HeartbeatAnswer, Kind::HeartbeatAnswer, version = 1; converted);
 
 /// The answer to a request to renew a lease.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,12 +162,18 @@ pub struct GuestMachine {
     pub cpu: MachineCpu,
     /// The kernel, its initial RAM disk and its command line.
     pub boot: BootSpec,
-    /// Its disks, in the order of their PCI slots.
+    /// The UEFI firmware. If it is set, `boot` is ignored.
+    #[rkyv(with = Required<{ field::name("machine.firmware") }, 3>)]
+    pub firmware: Option<Firmware>,
+    /// Its disks.
     pub disks: Vec<MachineDisk>,
-    /// Its network devices, in the order of their PCI slots.
+    /// Its network devices.
     pub nets: Vec<MachineNet>,
     /// Whether the guest has a virtio entropy device.
     pub rng: bool,
+    /// The template's PCI slots. The node assigns those of the devices that it adds.
+    #[rkyv(with = Required<{ field::name("machine.devices") }, 3>)]
+    pub slots: Slots,
 }
 
 /// The processor that a guest sees.

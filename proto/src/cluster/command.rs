@@ -6,24 +6,70 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::released::SideRecords;
 use super::version_1::NodeCpuV1;
 use super::{
-    AdmittedMachine, Blocker, Capacity, DrainPlan, FailoverPolicy, GuestTemplate, ImageCommand,
-    Labels, LeaseProfile, MigrationReason, NodeCpu, ObservedState, Overcommit, PoolKind,
-    RoomForNodeLoss, RuleKind, Strategy, Strength, VolumeContent,
+    AdmittedMachine, Blocker, Capacity, Desired, DrainPlan, FailoverPolicy, GuestNote,
+    GuestOptions, GuestTemplate, ImageCommand, Labels, MigrationReason, NodeCpu, ObservedState,
+    PoolKind, RuleKind, Strength, VolumeContent,
 };
 use crate::codes::CodedError;
+use crate::field::{self, Newest, Required};
 use crate::id::{
     Epoch, Generation, GuestId, Incarnation, MigrationId, NetworkId, NodeId, OperationId, PoolId,
     Revision, RuleId, VolumeId,
 };
 use crate::migrate::Terms;
 use crate::record;
-use crate::record::{Kind, Record, RecordError};
+use crate::record::{Kind, RawRecord, Record, RecordError, RecordWriter};
 
-/// A command that changes the cluster's state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Command {
+/// Defines [`Command`], with one variant for each kind of record that is a command.
+macro_rules! families {
+    ($($(#[$doc:meta])* $name:ident($type:ty),)*) => {
+        /// A command that changes the cluster's state.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum Command {
+            $($(#[$doc])* $name($type),)*
+        }
+
+        impl Command {
+            pub(super) fn push_to(&self, writer: &mut RecordWriter) -> Result<(), RecordError> {
+                match self {
+                    $(Self::$name(command) => writer.push(command),)*
+                }
+            }
+
+            /// `None` if the record is not a command.
+            pub(super) fn from_record(record: &RawRecord<'_>) -> Result<Option<Self>, RecordError> {
+                $(if record.kind == <$type>::KIND {
+                    return record.decode().map(Self::$name).map(Some);
+                })*
+                Ok(None)
+            }
+
+            /// Encodes the command alone, for the digest of a request. The bytes are the same in every version and at every
+            /// feature level.
+            ///
+            /// # Errors
+            /// As [`Record::encode`].
+            pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
+                match SideRecords::split(self.clone()).0 {
+                    $(Self::$name(command) => command.encode(),)*
+                }
+            }
+
+            /// The required field with the highest level that the command sets, and that the released formats cannot express.
+            #[must_use]
+            pub fn newest_field(&self) -> Option<Newest> {
+                match SideRecords::split(self.clone()).0 {
+                    $(Self::$name(command) => crate::payload::encode(&command).ok()?.1,)*
+                }
+            }
+        }
+    };
+}
+
+families! {
     /// Commands about members.
     Node(NodeCommand),
     /// Commands about guests.
@@ -38,76 +84,33 @@ pub enum Command {
     Image(ImageCommand),
     /// Raises the cluster's feature level.
     RaiseLevel(super::RaiseLevel),
-    /// A member has admitted a machine. Written as a repeated report of that member, which changes nothing, with the
-    /// machine in an optional record next to it: builds that do not know admitted machines apply the report alone and
-    /// reach the same revision.
-    Admit {
-        /// The current report of the member.
-        by: Box<NodeReport>,
-        /// The machine.
-        machine: AdmittedMachine,
-    },
-    /// A command about a drain, with the plan in an optional record next to it: builds that do not know plans apply the
-    /// command alone and reach the same revision.
-    Planned {
-        /// [`NodeCommand::Drain`] begins a drain by the plan, [`ClusterCommand::ReportBlockers`] replaces its plan, and
-        /// [`NodeCommand::Uncordon`] brings the guests back. Nothing else may have a plan.
-        command: Box<Command>,
-        /// The plan.
-        plan: Box<DrainPlan>,
-    },
-    /// A command with a decision about the room for the loss of a node, in an optional record next to it.
-    WithRoom {
-        /// [`ClusterCommand::Configure`], which sets whether the room is kept, or a command that the leader may refuse
-        /// because of that room ([`Command::takes_room`]).
-        command: Box<Command>,
-        /// The decision.
-        room: RoomForNodeLoss,
-    },
-    /// The creation of a volume, with what it contains in an optional record next to it.
-    WithContent {
-        /// [`ResourceCommand::CreateVolume`].
-        command: Box<Command>,
-        /// What the volume contains.
-        content: VolumeContent,
-    },
-    /// A [`GuestCommand::Report`] that raises an event, whose message is in an optional record next to it.
-    Noted {
-        /// The report.
-        report: GuestReport,
-        /// The event.
-        note: super::GuestNote,
-    },
 }
 
 impl Command {
-    /// Encodes the command alone; equal commands give equal bytes.
-    ///
-    /// # Errors
-    /// As [`Record::encode`].
-    pub fn encode(&self) -> Result<Vec<u8>, RecordError> {
+    /// The same command, allowed to use the capacity that is reserved for failover, if it has that option.
+    #[must_use]
+    pub fn forced(mut self) -> Self {
+        if let Some(use_reserve) = self.use_reserve_mut() {
+            *use_reserve = true;
+        }
+        self
+    }
+
+    pub(super) const fn use_reserve_mut(&mut self) -> Option<&mut bool> {
         match self {
-            Self::Node(command) => command.encode(),
-            Self::Guest(command) => command.encode(),
-            Self::Migration(command) => command.encode(),
-            Self::Resource(command) => command.encode(),
-            Self::Cluster(command) => command.encode(),
-            Self::Image(command) => command.encode(),
-            Self::RaiseLevel(command) => command.encode(),
-            Self::Noted { report, .. } => GuestCommand::Report(report.clone()).encode(),
-            Self::Admit { by, .. } => said_anew(by).encode(),
-            Self::Planned { command, .. }
-            | Self::WithRoom { command, .. }
-            | Self::WithContent { command, .. } => command.encode(),
+            Self::Node(
+                NodeCommand::Cordon { use_reserve, .. } | NodeCommand::Drain { use_reserve, .. },
+            )
+            | Self::Guest(GuestCommand::Start { use_reserve, .. }) => Some(use_reserve),
+            _ => None,
         }
     }
 
-    /// The same command, to be carried out even if it leaves too little room for the loss of a node.
-    #[must_use]
-    pub fn forced(self) -> Self {
-        Self::WithRoom {
-            command: Box::new(self),
-            room: RoomForNodeLoss { kept: false },
+    pub(super) const fn plan_mut(&mut self) -> Option<&mut Option<Box<DrainPlan>>> {
+        match self {
+            Self::Node(NodeCommand::Drain { plan, .. } | NodeCommand::Uncordon { plan, .. })
+            | Self::Cluster(ClusterCommand::ReportBlockers { plan, .. }) => Some(plan),
+            _ => None,
         }
     }
 
@@ -125,17 +128,8 @@ impl Command {
                     | GuestCommand::Update { .. }
                     | GuestCommand::SetPolicy { .. }
             ),
-            Self::Planned { command, .. } | Self::WithRoom { command, .. } => command.takes_room(),
             _ => false,
         }
-    }
-}
-
-/// The command that builds without [`Command::Admit`] read in its place.
-pub(super) fn said_anew(by: &NodeReport) -> NodeCommand {
-    NodeCommand::Join {
-        report: Box::new(by.clone()),
-        lower_baseline: false,
     }
 }
 
@@ -179,11 +173,17 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         node: NodeId,
         /// The reason, for people.
         reason: String,
+        /// Whether the capacity that is reserved for failover (N+1) may be used.
+        #[rkyv(with = Required<{ field::name("cordon.reserve") }, 3>)]
+        use_reserve: bool,
     },
     /// Allow guests on the node again; ends a drain.
     Uncordon {
         /// The node.
         node: NodeId,
+        /// The VMs that migrate back to the node.
+        #[rkyv(with = Required<{ field::name("uncordon.plan") }, 3>)]
+        plan: Option<Box<DrainPlan>>,
     },
     /// Migrate all guests away from the node.
     Drain {
@@ -191,6 +191,12 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         node: NodeId,
         /// The id of the new operation.
         operation: OperationId,
+        /// Where the VMs go; without a plan, each is placed when its turn comes.
+        #[rkyv(with = Required<{ field::name("drain.plan") }, 3>)]
+        plan: Option<Box<DrainPlan>>,
+        /// Whether the capacity that is reserved for failover (N+1) may be used.
+        #[rkyv(with = Required<{ field::name("drain.reserve") }, 3>)]
+        use_reserve: bool,
     },
     /// Remove a node.
     Remove {
@@ -252,6 +258,8 @@ pub enum GuestCommand {
         failover: FailoverPolicy,
         /// The revision that the author read.
         expected: Option<Revision>,
+        /// The new options.
+        options: GuestOptions,
     },
     /// Start the guest on a node. The scheduler has chosen the node, and the state machine checks
     /// it again.
@@ -262,6 +270,9 @@ pub enum GuestCommand {
         node: NodeId,
         /// The revision that the author read.
         expected: Option<Revision>,
+        /// Whether the capacity that is reserved for failover (N+1) may be used.
+        #[rkyv(with = Required<{ field::name("start.reserve") }, 3>)]
+        use_reserve: bool,
     },
     /// Stop the guest. The owner keeps it until the owner reports that it has stopped.
     Stop {
@@ -287,7 +298,7 @@ pub enum GuestCommand {
         expected: Option<Revision>,
     },
 }
-record!(GuestCommand, Kind::GuestCommand, version = 1);
+record!(GuestCommand, Kind::GuestCommand, version = 1; converted);
 
 /// A guest to be created.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -302,6 +313,8 @@ pub struct NewGuest {
     pub template: GuestTemplate,
     /// What happens when its node is lost.
     pub failover: FailoverPolicy,
+    /// Its options.
+    pub options: GuestOptions,
 }
 
 /// A report about a guest from its owner.
@@ -317,6 +330,9 @@ pub struct GuestReport {
     pub state: ObservedState,
     /// The generation that is in effect.
     pub generation: Generation,
+    /// An event to raise.
+    #[rkyv(with = Required<{ field::name("report.note") }, 3>)]
+    pub note: Option<GuestNote>,
 }
 
 /// Commands about migrations.
@@ -474,6 +490,9 @@ pub enum ResourceCommand {
         node: Option<NodeId>,
         /// Its size in bytes.
         size_bytes: u64,
+        /// Whether it has data.
+        #[rkyv(with = Required<{ field::name("create.content") }, 3>)]
+        content: Option<VolumeContent>,
     },
     /// Have a node that can access the volume delete its image, then remove the volume from the
     /// cluster's state. No guest may use it.
@@ -558,6 +577,9 @@ pub enum ClusterCommand {
         operation: OperationId,
         /// The first few blockers.
         blockers: Vec<Blocker>,
+        /// The new plan of the drain, if it has changed.
+        #[rkyv(with = Required<{ field::name("blockers.plan") }, 3>)]
+        plan: Option<Box<DrainPlan>>,
     },
     /// A leader was elected. Its reign begins at the revision of this command, and the previous
     /// reign ends.
@@ -565,22 +587,17 @@ pub enum ClusterCommand {
         /// The leader.
         node: NodeId,
     },
+    /// A member has admitted a host, which may now join.
+    Admit {
+        /// The current report of the member, which is applied too.
+        by: Box<NodeReport>,
+        /// The host.
+        machine: AdmittedMachine,
+    },
+    /// Revoke the admission of a host that has not joined. Requires feature level 3.
+    Revoke {
+        /// The ID in the host's certificate.
+        node: NodeId,
+    },
 }
 record!(ClusterCommand, Kind::ClusterCommand, version = 1);
-
-/// The settings that can be changed.
-#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
-pub struct Desired {
-    /// Name of the cluster.
-    pub name: String,
-    /// The overcommit of processors and memory.
-    pub overcommit: Overcommit,
-    /// How to choose among the nodes that can take a guest.
-    pub strategy: Strategy,
-    /// The most migrations at once in which a node takes part.
-    pub migrations_per_node: u32,
-    /// The most migrations at once in the cluster.
-    pub migrations_per_cluster: u32,
-    /// How long newly granted leases last.
-    pub lease: LeaseProfile,
-}

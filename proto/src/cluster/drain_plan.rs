@@ -9,8 +9,8 @@ use crate::record::Kind;
 
 /// The plan that a drain follows, and later the way back.
 ///
-/// Always written as an optional record: in log entries next to the command that it belongs to, in snapshots next to the
-/// objects. Builds that do not know the record skip it: they place each guest when its turn comes, and bring none back.
+/// In a snapshot it is an optional record. A version that does not know it places each VM when its turn comes, and brings
+/// none back.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct DrainPlan {
     /// The node that is drained, or was.

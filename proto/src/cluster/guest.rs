@@ -1,9 +1,14 @@
 //! Guests, as the control plane stores them.
 
+use std::borrow::Cow;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{CpuLevel, Labels, Meta, Ownership};
+use super::{CpuLevel, GuestOptions, Labels, Meta, Ownership, PublishedPort};
 use crate::codes::CodedError;
+use crate::device::Slots;
+use crate::field::{self, Required};
+use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
 use crate::id::{BaselineId, Generation, GuestId, NetworkId, NodeId, Timestamp, VolumeId};
 use crate::record;
@@ -32,8 +37,25 @@ pub struct Guest {
     pub ownership: Ownership,
     /// The last report of its owner.
     pub observed: Observed,
+    /// Its options. They are not in `meta.labels`.
+    pub options: GuestOptions,
 }
-record!(Guest, Kind::Guest, version = 1);
+record!(Guest, Kind::Guest, version = 1; converted);
+
+impl Guest {
+    /// The labels that users and selectors see, which include the options.
+    #[must_use]
+    pub fn labels(&self) -> Cow<'_, Labels> {
+        self.options.with_labels(&self.meta.labels)
+    }
+
+    /// The published ports, including those whose label is not spelled canonically.
+    pub fn published_ports(&self) -> impl Iterator<Item = PublishedPort> {
+        let labels = self.meta.labels.iter();
+        let spelled = labels.filter_map(|(key, value)| PublishedPort::from_label(key, value));
+        self.options.ports.iter().copied().chain(spelled)
+    }
+}
 
 /// The configuration of a guest, independent of the node.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -49,14 +71,20 @@ pub struct GuestTemplate {
     /// The kernel, its initial RAM disk and its command line. Paths are the same on every node that
     /// the guest may run on.
     pub boot: BootSpec,
-    /// Its disks, in the order of their PCI slots.
+    /// The UEFI firmware. If it is set, `boot` is ignored.
+    #[rkyv(with = Required<{ field::name("vm.firmware") }, 3>)]
+    pub firmware: Option<Firmware>,
+    /// Its disks.
     pub volumes: Vec<VolumeAttachment>,
-    /// Its network devices, in the order of their PCI slots.
+    /// Its network devices.
     pub networks: Vec<NetworkAttachment>,
     /// Whether the guest has a virtio entropy device.
     pub rng: bool,
     /// Labels that a node must have to run the guest.
     pub node_selector: Labels,
+    /// The PCI slots of the devices. Read them with [`GuestTemplate::devices`].
+    #[rkyv(with = Required<{ field::name("vm.devices") }, 3>)]
+    pub slots: Slots,
 }
 
 /// The processor that a guest sees.

@@ -6,8 +6,6 @@ use crate::record;
 use crate::record::Kind;
 
 /// The message of an event that accompanies a [`GuestReport`](super::GuestReport).
-///
-/// Always written as an optional record. Releases that do not know it apply the report alone, and reach the same revision.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct GuestNote {
     /// The message.

@@ -7,6 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Meta;
 use crate::api::Startup;
+use crate::field::{self, Required};
 use crate::id::{ImageId, NodeId};
 use crate::record;
 use crate::record::Kind;
@@ -24,8 +25,11 @@ pub struct Image {
     pub digest: [u8; 32],
     /// The node that it was imported at, which is asked for it first. The node may have left since.
     pub home: NodeId,
+    /// How VMs boot from it, if it is known not to support direct kernel boot.
+    #[rkyv(with = Required<{ field::name("image.startup") }, 3>)]
+    pub startup: Option<Startup>,
 }
-record!(Image, Kind::Image, version = 1);
+record!(Image, Kind::Image, version = 1; converted);
 
 /// Commands about disk images.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]

@@ -8,6 +8,7 @@
 //!
 //! | module | holds |
 //! |---|---|
+//! | `object` | the definition of each kind of object, and references to objects |
 //! | `meta` | name, labels, revision and generation of an object |
 //! | `node`, `cpu` | members: their resources, pools, networks and CPU features |
 //! | `admission` | machines that were admitted and may become members |
@@ -21,7 +22,8 @@
 //! | `settings` | settings of the whole cluster |
 //! | `feature_level` | which records the members can read |
 //! | `guest_note` | an event that a node raises about a VM |
-//! | `node_loss` | whether room for the loss of a node is kept |
+//! | `guest_options` | a VM's published ports and image name |
+//! | `released` | the formats below feature level 3 |
 //! | `agent` | messages between a node and the leader; a node's ledger |
 //! | `command`, `entry` | commands, and their entries in the log |
 //! | `response` | the result of an entry |
@@ -32,9 +34,7 @@
 //! sizes.
 //!
 //! # Versions
-//! An object, or a family of commands, is one record and so has one version. [`mod@crate::record`]
-//! describes how to change one: every build reads versions V and V-1, so members can be upgraded
-//! one by one.
+//! An object, or a family of commands, is one record. [`crate::field`] describes how it gains a field.
 
 mod admission;
 mod agent;
@@ -46,16 +46,17 @@ mod event;
 mod feature_level;
 mod guest;
 mod guest_note;
+mod guest_options;
 mod image;
 mod lease;
 pub mod limits;
 mod meta;
 mod migration;
 mod node;
-mod node_loss;
 mod object;
 mod operation;
 mod ownership;
+mod released;
 mod resource;
 mod response;
 mod rule;
@@ -69,8 +70,8 @@ pub use agent::{
     MachineCpu, MachineDisk, MachineNet, Move, Pledge, Role,
 };
 pub use command::{
-    AbortCause, ClusterCommand, Command, Desired, GuestCommand, GuestReport, MigrationCommand,
-    NewGuest, NodeCommand, NodeReport, ResourceCommand,
+    AbortCause, ClusterCommand, Command, GuestCommand, GuestReport, MigrationCommand, NewGuest,
+    NodeCommand, NodeReport, ResourceCommand,
 };
 pub use cpu::{CpuBaseline, CpuFeatures, CpuLevel, NodeCpu, NodeProcessor, XsaveComponent};
 pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove};
@@ -82,17 +83,18 @@ pub use guest::{
     RunIntent, VolumeAttachment,
 };
 pub use guest_note::GuestNote;
+pub use guest_options::{GuestOptions, Protocol, PublishedPort};
 pub use image::{Image, ImageCommand};
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason};
 pub use node::{Capacity, Node, NodeState, Scheduling};
-pub use node_loss::RoomForNodeLoss;
 pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState};
 pub use ownership::{Handoff, Owner, Ownership, Window};
-pub use resource::{Network, Pool, PoolKind, Volume, VolumeContent};
+pub use released::{Released, RoomForNodeLoss};
+pub use resource::*;
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
-pub use settings::{Overcommit, Settings, Strategy};
+pub use settings::{Desired, Overcommit, Settings, Strategy};
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};

@@ -1,20 +1,60 @@
-//! Objects of any kind, and references to them.
+//! The kinds of objects: one definition of each, and references to objects of any kind.
 
-use std::fmt;
+use std::borrow::Cow;
+use std::fmt::{self, Debug, Display};
+use std::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{
-    CpuBaseline, Event, Guest, Image, Lease, Migration, Network, Node, Operation, PlacementRule,
-    Pool, Settings, Volume,
+    FeatureLevel, Guest, Image, Labels, Meta, Migration, Network, Node, Operation, PlacementRule,
+    Pool, Released, ResourceCommand, Volume, limits,
 };
+use crate::api::{self, Resource};
 use crate::id::{
     BaselineId, GuestId, ImageId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RuleId,
     VolumeId,
 };
-use crate::record::{Kind, RawRecord, RecordError, RecordWriter};
+use crate::record::Record;
 
-/// A reference to an object.
+/// The definition of a kind of object that users address by name or ID. Its table in the cluster's state, its part of a
+/// snapshot, its lookup and its names in events and errors follow from it.
+pub trait Object: Record + Clone + Debug + Send + Sync + 'static {
+    /// The type of its ID.
+    type Id: Copy + Ord + Debug + Display + FromStr + Send + Sync + 'static;
+    /// Its document in the API, which also names the kind.
+    type Document: Resource;
+
+    /// Its variant of [`ObjectRef`].
+    const REFERENCE: fn(Self::Id) -> ObjectRef;
+    /// The kind in messages, in the plural: `VMs`.
+    const PLURAL: &str;
+    /// The most objects of this kind in a cluster.
+    const MAX: usize;
+    /// The feature level that its commands need, and the feature's name in the error. `None` only for the kinds of the
+    /// first release: a member cannot read past a command that it does not know.
+    const REQUIRES: Option<(FeatureLevel, &str)>;
+    /// Whether a name identifies one object. Otherwise it selects the latest object with that name.
+    const UNIQUE_NAMES: bool = true;
+
+    /// Its ID.
+    fn id(&self) -> Self::Id;
+
+    /// Its name, labels and age.
+    fn meta(&self) -> &Meta;
+
+    /// The labels by which lists select it.
+    fn labels(&self) -> Cow<'_, Labels> {
+        Cow::Borrowed(&self.meta().labels)
+    }
+
+    /// The object as it is written to a snapshot at `level`. Only [`Released`] types differ.
+    fn stored(&self, _level: FeatureLevel) -> Cow<'_, Self> {
+        Cow::Borrowed(self)
+    }
+}
+
+/// A reference to an object. It is stored, so a new variant goes last and holds only an ID.
 #[derive(
     Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash,
 )]
@@ -45,87 +85,273 @@ pub enum ObjectRef {
     Image(ImageId),
 }
 
-impl fmt::Display for ObjectRef {
+impl ObjectRef {
+    /// The object's kind in the API: `guest`.
+    #[must_use]
+    pub fn kind(self) -> &'static str {
+        self.parts().0
+    }
+
+    /// The object's ID as text; `None` for the settings.
+    #[must_use]
+    pub fn id(self) -> Option<String> {
+        self.parts().2
+    }
+
+    /// The object's ID, if the object is a `T`.
+    #[must_use]
+    pub fn id_of<T: Object>(self) -> Option<T::Id> {
+        let id = self.id()?.parse().ok()?;
+        (T::REFERENCE(id) == self).then_some(id)
+    }
+
+    /// The kind in the API, the kind in messages, and the ID.
+    fn parts(self) -> (&'static str, &'static str, Option<String>) {
+        fn of<T: Object>(id: T::Id) -> (&'static str, &'static str, Option<String>) {
+            (T::Document::KIND, T::Document::NOUN, Some(id.to_string()))
+        }
+        match self {
+            Self::Settings => ("settings", "settings", None),
+            Self::Lease(id) => ("lease", "lease of node", Some(id.to_string())),
+            Self::Baseline(id) => ("baseline", "CPU baseline", Some(id.to_string())),
+            Self::Node(id) => of::<Node>(id),
+            Self::Guest(id) => of::<Guest>(id),
+            Self::Migration(id) => of::<Migration>(id),
+            Self::Pool(id) => of::<Pool>(id),
+            Self::Volume(id) => of::<Volume>(id),
+            Self::Network(id) => of::<Network>(id),
+            Self::Rule(id) => of::<PlacementRule>(id),
+            Self::Operation(id) => of::<Operation>(id),
+            Self::Image(id) => of::<Image>(id),
+        }
+    }
+}
+
+impl Display for ObjectRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Settings => f.write_str("settings"),
-            Self::Node(id) => write!(f, "node {id}"),
-            Self::Guest(id) => write!(f, "VM {id}"),
-            Self::Migration(id) => write!(f, "migration {id}"),
-            Self::Pool(id) => write!(f, "pool {id}"),
-            Self::Volume(id) => write!(f, "volume {id}"),
-            Self::Network(id) => write!(f, "network {id}"),
-            Self::Rule(id) => write!(f, "placement rule {id}"),
-            Self::Lease(id) => write!(f, "lease of node {id}"),
-            Self::Operation(id) => write!(f, "operation {id}"),
-            Self::Baseline(id) => write!(f, "CPU baseline {id}"),
-            Self::Image(id) => write!(f, "image {id}"),
+        match self.parts() {
+            (_, noun, Some(id)) => write!(f, "{noun} {id}"),
+            (_, noun, None) => f.write_str(noun),
         }
     }
 }
 
-/// An object of any kind, as in a snapshot or in a message to a watcher.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each holds what its name says")]
-pub enum Object {
-    Settings(Settings),
-    Node(Node),
-    Guest(Guest),
-    Migration(Migration),
-    Pool(Pool),
-    Volume(Volume),
-    Network(Network),
-    Rule(PlacementRule),
-    Lease(Lease),
-    Operation(Operation),
-    Baseline(CpuBaseline),
-    Event(Event),
-    Image(Image),
-}
-
-impl Object {
-    /// Appends the object's record to a sequence.
-    ///
-    /// # Errors
-    /// As [`RecordWriter::push`].
-    pub fn push_to(&self, writer: &mut RecordWriter) -> Result<(), RecordError> {
+impl ResourceCommand {
+    /// [`Object::REQUIRES`] of the kind that the command changes.
+    #[must_use]
+    pub const fn requires(&self) -> Option<(FeatureLevel, &'static str)> {
         match self {
-            Self::Settings(object) => writer.push(object),
-            Self::Node(object) => writer.push(object),
-            Self::Guest(object) => writer.push(object),
-            Self::Migration(object) => writer.push(object),
-            Self::Pool(object) => writer.push(object),
-            Self::Volume(object) => writer.push(object),
-            Self::Network(object) => writer.push(object),
-            Self::Rule(object) => writer.push(object),
-            Self::Lease(object) => writer.push(object),
-            Self::Operation(object) => writer.push(object),
-            Self::Baseline(object) => writer.push(object),
-            Self::Event(object) => writer.push(object),
-            Self::Image(object) => writer.push(object),
+            Self::CreatePool { .. } | Self::DeletePool { .. } => Pool::REQUIRES,
+            Self::CreateVolume { .. } | Self::EraseVolume { .. } | Self::DeleteVolume { .. } => {
+                Volume::REQUIRES
+            }
+            Self::CreateNetwork { .. } | Self::DeleteNetwork { .. } => Network::REQUIRES,
+            Self::CreateRule { .. } | Self::DeleteRule { .. } => PlacementRule::REQUIRES,
         }
     }
+}
 
-    /// Decodes the object in `record`; `None` if the record is not an object.
-    ///
-    /// # Errors
-    /// The reason why the record is invalid.
-    pub fn from_record(record: &RawRecord<'_>) -> Result<Option<Self>, RecordError> {
-        Ok(Some(match record.kind {
-            Kind::Settings => Self::Settings(record.decode()?),
-            Kind::Node => Self::Node(record.decode()?),
-            Kind::Guest => Self::Guest(record.decode()?),
-            Kind::Migration => Self::Migration(record.decode()?),
-            Kind::Pool => Self::Pool(record.decode()?),
-            Kind::Volume => Self::Volume(record.decode()?),
-            Kind::Network => Self::Network(record.decode()?),
-            Kind::PlacementRule => Self::Rule(record.decode()?),
-            Kind::Lease => Self::Lease(record.decode()?),
-            Kind::Operation => Self::Operation(record.decode()?),
-            Kind::CpuBaseline => Self::Baseline(record.decode()?),
-            Kind::Event => Self::Event(record.decode()?),
-            Kind::Image => Self::Image(record.decode()?),
-            _ => return Ok(None),
-        }))
+impl Object for Node {
+    type Id = NodeId;
+    type Document = api::Node;
+    const REFERENCE: fn(NodeId) -> ObjectRef = ObjectRef::Node;
+    const PLURAL: &str = "nodes";
+    const MAX: usize = limits::MAX_NODES;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+
+    fn id(&self) -> NodeId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Guest {
+    type Id = GuestId;
+    type Document = api::Guest;
+    const REFERENCE: fn(GuestId) -> ObjectRef = ObjectRef::Guest;
+    const PLURAL: &str = "VMs";
+    const MAX: usize = limits::MAX_GUESTS;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+
+    fn id(&self) -> GuestId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    fn stored(&self, level: FeatureLevel) -> Cow<'_, Self> {
+        self.at_level(level)
+    }
+
+    fn labels(&self) -> Cow<'_, Labels> {
+        Guest::labels(self)
+    }
+}
+
+impl Object for Migration {
+    type Id = MigrationId;
+    type Document = api::Migration;
+    const REFERENCE: fn(MigrationId) -> ObjectRef = ObjectRef::Migration;
+    const PLURAL: &str = "migrations";
+    const MAX: usize = limits::MAX_GUESTS + limits::MAX_FINISHED_MIGRATIONS;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+    const UNIQUE_NAMES: bool = false;
+
+    fn id(&self) -> MigrationId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Pool {
+    type Id = PoolId;
+    type Document = api::Pool;
+    const REFERENCE: fn(PoolId) -> ObjectRef = ObjectRef::Pool;
+    const PLURAL: &str = "pools";
+    const MAX: usize = limits::MAX_POOLS;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+
+    fn id(&self) -> PoolId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Volume {
+    type Id = VolumeId;
+    type Document = api::Volume;
+    const REFERENCE: fn(VolumeId) -> ObjectRef = ObjectRef::Volume;
+    const PLURAL: &str = "volumes";
+    const MAX: usize = limits::MAX_VOLUMES;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+
+    fn id(&self) -> VolumeId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    fn stored(&self, level: FeatureLevel) -> Cow<'_, Self> {
+        self.at_level(level)
+    }
+}
+
+impl Object for Network {
+    type Id = NetworkId;
+    type Document = api::Network;
+    const REFERENCE: fn(NetworkId) -> ObjectRef = ObjectRef::Network;
+    const PLURAL: &str = "networks";
+    const MAX: usize = limits::MAX_NETWORKS;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+
+    fn id(&self) -> NetworkId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for PlacementRule {
+    type Id = RuleId;
+    type Document = api::Rule;
+    const REFERENCE: fn(RuleId) -> ObjectRef = ObjectRef::Rule;
+    const PLURAL: &str = "placement rules";
+    const MAX: usize = limits::MAX_RULES;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+
+    fn id(&self) -> RuleId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Operation {
+    type Id = OperationId;
+    type Document = api::Operation;
+    const REFERENCE: fn(OperationId) -> ObjectRef = ObjectRef::Operation;
+    const PLURAL: &str = "operations";
+    const MAX: usize = limits::MAX_RUNNING_OPERATIONS + limits::MAX_FINISHED_OPERATIONS;
+    const REQUIRES: Option<(FeatureLevel, &str)> = None;
+    const UNIQUE_NAMES: bool = false;
+
+    fn id(&self) -> OperationId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Image {
+    type Id = ImageId;
+    type Document = api::Image;
+    const REFERENCE: fn(ImageId) -> ObjectRef = ObjectRef::Image;
+    const PLURAL: &str = "images";
+    const MAX: usize = limits::MAX_IMAGES;
+    const REQUIRES: Option<(FeatureLevel, &str)> =
+        Some((FeatureLevel::IMAGES, "managing disk images"));
+
+    fn id(&self) -> ImageId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+
+    fn stored(&self, level: FeatureLevel) -> Cow<'_, Self> {
+        self.at_level(level)
+    }
+
+    /// Includes `startup`, by which `249b1025` selects images.
+    fn labels(&self) -> Cow<'_, Labels> {
+        Cow::Owned(self.at_level(FeatureLevel::IMAGES).into_owned().meta.labels)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reference_yields_an_id_only_for_its_own_kind() {
+        let id = NodeId::from_bytes([7; 16]);
+        assert_eq!(ObjectRef::Node(id).id_of::<Node>(), Some(id));
+        assert_eq!(ObjectRef::Node(id).id_of::<Guest>(), None);
+        assert_eq!(ObjectRef::Lease(id).id_of::<Node>(), None);
+        assert_eq!(ObjectRef::Settings.id_of::<Node>(), None);
+    }
+
+    #[test]
+    fn a_reference_has_one_name_in_the_api_and_one_in_messages() {
+        let id = RuleId::from_bytes([7; 16]);
+        let rule = ObjectRef::Rule(id);
+        assert_eq!((rule.kind(), rule.id()), ("rule", Some(id.to_string())));
+        assert_eq!(rule.to_string(), format!("placement rule {id}"));
+        assert_eq!(ObjectRef::Settings.to_string(), "settings");
+    }
+
+    #[test]
+    fn no_variant_enlarges_a_stored_reference() {
+        assert_eq!(size_of::<ArchivedObjectRef>(), 17);
     }
 }

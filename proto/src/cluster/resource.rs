@@ -3,6 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Meta;
+use crate::field::{self, Optional};
 use crate::id::{GuestId, NetworkId, NodeId, PoolId, VolumeId};
 use crate::record;
 use crate::record::Kind;
@@ -55,13 +56,13 @@ pub struct Volume {
     /// Whether its image is being deleted. No guest can use the volume any more, and it is removed
     /// from the state when the image is gone.
     pub erasing: bool,
+    /// Whether it has data; `None` if that is unknown, because a released version has stored the volume.
+    #[rkyv(with = Optional<{ field::name("volume.content") }>)]
+    pub content: Option<VolumeContent>,
 }
-record!(Volume, Kind::Volume, version = 1);
+record!(Volume, Kind::Volume, version = 1; converted);
 
-/// What a new volume contains.
-///
-/// Always written as an optional record next to [`CreateVolume`](super::ResourceCommand::CreateVolume). Releases that
-/// do not know it skip it.
+/// What a volume contains.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeContent {
     /// Whether it has no data, so that its file is created at the first start of a VM.

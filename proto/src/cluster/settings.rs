@@ -3,6 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{LeaseProfile, Meta};
+use crate::field::{self, Required};
 use crate::id::BaselineId;
 use crate::record;
 use crate::record::Kind;
@@ -25,8 +26,67 @@ pub struct Settings {
     /// The CPU features of guests that ask for the cluster's processor; `None` until the first
     /// member joins.
     pub baseline: Option<BaselineId>,
+    /// Whether the leader rejects changes that would leave too little failover capacity (N+1).
+    #[rkyv(with = Required<{ field::name("settings.reserve") }, 3>)]
+    pub reserve_failover_capacity: bool,
 }
 record!(Settings, Kind::Settings, version = 1);
+
+/// New settings. An added setting is `None` to keep its value, so only a command that changes it needs its feature level.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Desired {
+    /// Name of the cluster.
+    pub name: String,
+    /// See [`Settings::overcommit`].
+    pub overcommit: Overcommit,
+    /// See [`Settings::strategy`].
+    pub strategy: Strategy,
+    /// See [`Settings::migrations_per_node`].
+    pub migrations_per_node: u32,
+    /// See [`Settings::migrations_per_cluster`].
+    pub migrations_per_cluster: u32,
+    /// See [`Settings::lease`].
+    pub lease: LeaseProfile,
+    /// See [`Settings::reserve_failover_capacity`].
+    #[rkyv(with = Required<{ field::name("desired.reserve") }, 3>)]
+    pub reserve_failover_capacity: Option<bool>,
+}
+
+impl Settings {
+    /// The command's argument that changes nothing.
+    #[must_use]
+    pub fn unchanged(&self) -> Desired {
+        Desired {
+            name: self.meta.name.clone(),
+            overcommit: self.overcommit,
+            strategy: self.strategy,
+            migrations_per_node: self.migrations_per_node,
+            migrations_per_cluster: self.migrations_per_cluster,
+            lease: self.lease,
+            reserve_failover_capacity: None,
+        }
+    }
+
+    /// These settings after a change.
+    #[must_use]
+    pub fn with(&self, desired: &Desired) -> Self {
+        Self {
+            meta: Meta {
+                name: desired.name.clone(),
+                ..self.meta.clone()
+            },
+            overcommit: desired.overcommit,
+            strategy: desired.strategy,
+            migrations_per_node: desired.migrations_per_node,
+            migrations_per_cluster: desired.migrations_per_cluster,
+            lease: desired.lease,
+            baseline: self.baseline,
+            reserve_failover_capacity: desired
+                .reserve_failover_capacity
+                .unwrap_or(self.reserve_failover_capacity),
+        }
+    }
+}
 
 /// How much may be promised to guests relative to what a node has, in thousandths: 1000 is no
 /// overcommit.
@@ -63,6 +123,7 @@ impl Default for Settings {
             migrations_per_cluster: 64,
             lease: LeaseProfile::DEFAULT,
             baseline: None,
+            reserve_failover_capacity: false,
         }
     }
 }

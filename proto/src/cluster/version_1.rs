@@ -124,9 +124,27 @@ impl<Cpu> NodeCommand<Cpu> {
                 labels,
                 expected,
             },
-            Self::Cordon { node, reason } => NodeCommand::Cordon { node, reason },
-            Self::Uncordon { node } => NodeCommand::Uncordon { node },
-            Self::Drain { node, operation } => NodeCommand::Drain { node, operation },
+            Self::Cordon {
+                node,
+                reason,
+                use_reserve,
+            } => NodeCommand::Cordon {
+                node,
+                reason,
+                use_reserve,
+            },
+            Self::Uncordon { node, plan } => NodeCommand::Uncordon { node, plan },
+            Self::Drain {
+                node,
+                operation,
+                plan,
+                use_reserve,
+            } => NodeCommand::Drain {
+                node,
+                operation,
+                plan,
+                use_reserve,
+            },
             Self::Remove { node, force } => NodeCommand::Remove { node, force },
         })
     }

@@ -2,6 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::device::Device;
 use crate::id::{Epoch, GuestId, MigrationId};
 use crate::state::vcpu::CpuidEntry;
 
@@ -61,6 +62,16 @@ pub struct OfferedDevice {
     pub device_type: u32,
     /// Its id from the spec.
     pub id: String,
+}
+
+impl From<&Device> for OfferedDevice {
+    fn from(device: &Device) -> Self {
+        Self {
+            slot: device.slot,
+            device_type: device.kind.virtio_type(),
+            id: device.id.clone(),
+        }
+    }
 }
 
 /// The migration mode.

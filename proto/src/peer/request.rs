@@ -6,6 +6,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::PeerResponse;
 use crate::api::Seed;
 use crate::cluster::FeatureLevel;
+use crate::field::{self, Optional};
 use crate::id::{GuestId, ImageId, MigrationId, NodeId, PoolId, VolumeId};
 use crate::process::ConsoleKind;
 
@@ -140,28 +141,11 @@ pub struct JoinRequest {
     pub secret: [u8; 16],
     /// The machine's public key: an uncompressed point of P-256, 65 bytes.
     pub public_key: Vec<u8>,
-    /// The host's version and feature level: see [`JoinRequest::this_version`].
+    /// The host's version.
     pub program: String,
     /// The name for the node.
     pub name: String,
-}
-
-impl JoinRequest {
-    /// The value of [`JoinRequest::program`]. The feature level is SemVer build metadata, which every version accepts.
-    #[must_use]
-    pub fn this_version() -> String {
-        format!(
-            "{}+level.{}",
-            env!("CARGO_PKG_VERSION"),
-            FeatureLevel::SUPPORTED
-        )
-    }
-
-    /// The highest feature level that the host may support.
-    #[must_use]
-    pub fn supported_level(&self) -> FeatureLevel {
-        let level = self.program.rsplit_once("+level.");
-        let level = level.and_then(|(_, level)| level.parse().ok());
-        level.map_or(FeatureLevel::IMAGES, FeatureLevel)
-    }
+    /// The highest feature level that the host supports. Released versions do not report one.
+    #[rkyv(with = Optional<{ field::name("join.level") }>)]
+    pub level: Option<FeatureLevel>,
 }

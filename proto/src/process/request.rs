@@ -123,6 +123,20 @@ pub enum Request {
     /// for memory first, then [`Response::Snapshot`](super::Response::Snapshot). The client must make the files
     /// durable.
     SnapshotInto,
+    /// [`Request::Create`] for a VM whose PCI slots are not implied. A process of `0126b1b` or `249b1025` rejects this
+    /// request, whereas it would ignore the slots in the other.
+    CreateWithSlots(GuestSpec),
+}
+
+impl Request {
+    /// The request that builds this VM, in the oldest form that preserves all of `spec`.
+    #[must_use]
+    pub const fn create(spec: GuestSpec) -> Self {
+        match spec.slots.is_implied() {
+            true => Self::Create(spec),
+            false => Self::CreateWithSlots(spec),
+        }
+    }
 }
 
 /// How to wait for a guest that migrates here.

@@ -96,7 +96,15 @@ pub enum RecordError {
         kind: Kind,
         /// The reason.
         #[source]
-        source: rkyv::rancor::Error,
+        source: crate::PayloadError,
+    },
+    /// A newer version has set a field that must not be skipped.
+    #[error("record {kind} has the field `{name}`, which this version of Godwit does not know")]
+    UnknownField {
+        /// The record.
+        kind: Kind,
+        /// The field.
+        name: crate::field::Name,
     },
     /// Another record was expected.
     #[error("expected record {wanted}, found {found:#06x}")]
@@ -172,6 +180,7 @@ impl RecordError {
         match self {
             Self::NewerVersion { .. }
             | Self::UnknownMandatory { .. }
+            | Self::UnknownField { .. }
             | Self::FeatureLevel { .. } => true,
             Self::SequenceVersion { found, supported } => found > supported,
             _ => false,

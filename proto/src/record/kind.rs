@@ -1,14 +1,17 @@
-//! The numbers of record kinds.
+//! The list of record kinds: the name, number and type of each.
 
 use std::fmt;
 
+use super::{RawRecord, RecordError};
+use crate::{cluster, guest, raft, state};
+
 macro_rules! kinds {
-    ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
+    ($($(#[$doc:meta])* $name:ident = $number:literal $(=> $type:ty)?,)*) => {
         /// The kind of a record. Once a number is in a release, it is never given to another kind.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u16)]
         pub enum Kind {
-            $($(#[$doc])* $name = $number,)*
+            $($(#[$doc])* $(#[doc = concat!("[`", stringify!($type), "`].")])? $name = $number,)*
         }
 
         impl Kind {
@@ -30,142 +33,95 @@ macro_rules! kinds {
                 self as u16
             }
         }
+
+        /// Decodes the payload of a record of any kind and drops it, to find out whether this version can read it.
+        ///
+        /// # Errors
+        /// The error of the record.
+        pub fn check_payload(record: &RawRecord<'_>) -> Result<(), RecordError> {
+            match record.kind {
+                $($(Kind::$name => record.decode::<$type>().map(drop),)?)*
+                // `RecordReader::new` consumes the end record of a sequence.
+                Kind::End => Err(RecordError::Unused { kind: Kind::End }),
+                // The number is reserved, but no version writes such a record yet.
+                reserved => Err(RecordError::UnknownMandatory {
+                    kind: reserved.number(),
+                    version: record.version,
+                }),
+            }
+        }
     };
 }
 
 kinds! {
     /// Ends a sequence: [`super::RecordWriter::finish`].
     End = 0x0001,
-    /// [`crate::guest::GuestSpec`].
-    GuestSpec = 0x0002,
-    /// [`crate::state::memory::MemoryLayout`].
-    MemoryLayout = 0x0010,
-    /// [`crate::state::memory::SnapshotMemory`].
-    SnapshotMemory = 0x0011,
-    /// [`crate::state::vcpu::VcpuState`].
-    Vcpu = 0x0020,
-    /// [`crate::state::irqchip::IrqchipState`].
-    Irqchip = 0x0021,
-    /// [`crate::state::clock::ClockState`].
-    Clock = 0x0022,
-    /// [`crate::state::serial::SerialState`].
-    Serial = 0x0030,
-    /// [`crate::state::power::GedState`].
-    Ged = 0x0031,
-    /// [`crate::state::firmware::FirmwarePortsState`].
-    FirmwarePorts = 0x0032,
-    /// [`crate::state::screen::ScreenState`].
-    Screen = 0x0033,
-    /// [`crate::state::firmware::VariableFlashState`].
-    VariableFlash = 0x0034,
-    /// [`crate::state::pci::PciRootState`].
-    PciRoot = 0x0040,
-    /// [`crate::state::pci::PciDeviceState`].
-    PciDevice = 0x0041,
-    /// [`crate::state::block::BlockState`].
-    VirtioBlock = 0x0051,
-    /// [`crate::state::net::NetState`].
-    VirtioNet = 0x0052,
+    GuestSpec = 0x0002 => guest::GuestSpec,
+    MemoryLayout = 0x0010 => state::memory::MemoryLayout,
+    SnapshotMemory = 0x0011 => state::memory::SnapshotMemory,
+    Vcpu = 0x0020 => state::vcpu::VcpuState,
+    Irqchip = 0x0021 => state::irqchip::IrqchipState,
+    Clock = 0x0022 => state::clock::ClockState,
+    Serial = 0x0030 => state::serial::SerialState,
+    Ged = 0x0031 => state::power::GedState,
+    FirmwarePorts = 0x0032 => state::firmware::FirmwarePortsState,
+    Screen = 0x0033 => state::screen::ScreenState,
+    VariableFlash = 0x0034 => state::firmware::VariableFlashState,
+    PciRoot = 0x0040 => state::pci::PciRootState,
+    PciDevice = 0x0041 => state::pci::PciDeviceState,
+    VirtioBlock = 0x0051 => state::block::BlockState,
+    VirtioNet = 0x0052 => state::net::NetState,
     /// The device-specific state of a virtio entropy device.
     VirtioRng = 0x0053,
-    /// [`crate::state::console::ConsoleState`].
-    VirtioConsole = 0x0054,
-    /// [`crate::state::input::InputState`].
-    VirtioInput = 0x0055,
-    /// [`crate::state::cdrom::CdromState`].
-    VirtioScsi = 0x0056,
-    /// [`crate::cluster::EntryHeader`].
-    ClusterEntry = 0x0100,
-    /// [`crate::cluster::NodeCommand`].
-    NodeCommand = 0x0101,
-    /// [`crate::cluster::GuestCommand`].
-    GuestCommand = 0x0102,
-    /// [`crate::cluster::MigrationCommand`].
-    MigrationCommand = 0x0103,
-    /// [`crate::cluster::ResourceCommand`].
-    ResourceCommand = 0x0104,
-    /// [`crate::cluster::ClusterCommand`].
-    ClusterCommand = 0x0105,
-    /// [`crate::cluster::ImageCommand`].
-    ImageCommand = 0x0106,
-    /// [`crate::cluster::RaiseLevel`].
-    RaiseLevel = 0x0107,
-    /// [`crate::cluster::Response`].
-    ClusterResponse = 0x010f,
-    /// [`crate::cluster::Node`].
-    Node = 0x0110,
-    /// [`crate::cluster::Guest`].
-    Guest = 0x0111,
-    /// [`crate::cluster::Migration`].
-    Migration = 0x0112,
-    /// [`crate::cluster::Pool`].
-    Pool = 0x0113,
-    /// [`crate::cluster::Volume`].
-    Volume = 0x0114,
-    /// [`crate::cluster::Network`].
-    Network = 0x0115,
-    /// [`crate::cluster::PlacementRule`].
-    PlacementRule = 0x0116,
-    /// [`crate::cluster::Lease`].
-    Lease = 0x0117,
-    /// [`crate::cluster::Operation`].
-    Operation = 0x0118,
-    /// [`crate::cluster::Event`].
-    Event = 0x0119,
-    /// [`crate::cluster::CpuBaseline`].
-    CpuBaseline = 0x011a,
-    /// [`crate::cluster::Settings`].
-    Settings = 0x011b,
-    /// [`crate::cluster::StateHeader`].
-    ClusterState = 0x011c,
-    /// [`crate::cluster::DoneRequest`].
-    DoneRequest = 0x011d,
-    /// [`crate::cluster::Change`].
-    Change = 0x011e,
-    /// [`crate::cluster::FormerNode`].
-    FormerNode = 0x011f,
-    /// [`crate::cluster::DiskLease`].
-    DiskLease = 0x0120,
-    /// [`crate::cluster::DiskRequest`].
-    DiskRequest = 0x0121,
-    /// [`crate::cluster::AdmittedMachine`].
-    AdmittedMachine = 0x0122,
-    /// [`crate::cluster::Image`].
-    Image = 0x0123,
-    /// [`crate::cluster::DrainPlan`].
-    DrainPlan = 0x0124,
-    /// [`crate::cluster::RoomForNodeLoss`].
-    RoomForNodeLoss = 0x0125,
-    /// [`crate::cluster::VolumeContent`].
-    VolumeContent = 0x0128,
-    /// [`crate::cluster::GuestNote`].
-    GuestNote = 0x012c,
-    /// [`crate::cluster::CommittedLevel`].
-    CommittedLevel = 0x012d,
-    /// [`crate::cluster::ProposerLevel`].
-    ProposerLevel = 0x012e,
-    /// [`crate::cluster::Heartbeat`].
-    Heartbeat = 0x0130,
-    /// [`crate::cluster::HeartbeatAnswer`].
-    HeartbeatAnswer = 0x0131,
-    /// [`crate::cluster::Ledger`].
-    Ledger = 0x0132,
-    /// [`crate::raft::StoreIdentity`].
-    RaftIdentity = 0x0140,
-    /// [`crate::raft::Vote`].
-    RaftVote = 0x0141,
-    /// [`crate::raft::LogEntry`].
-    RaftLogEntry = 0x0142,
-    /// [`crate::raft::Marks`].
-    RaftMarks = 0x0143,
-    /// [`crate::raft::SnapshotHead`].
-    RaftSnapshot = 0x0144,
-    /// [`crate::raft::LogFiles`].
-    RaftLogFiles = 0x0145,
-    /// [`crate::raft::RaftRequest`].
-    RaftRequest = 0x0148,
-    /// [`crate::raft::RaftReply`].
-    RaftReply = 0x0149,
+    VirtioConsole = 0x0054 => state::console::ConsoleState,
+    VirtioInput = 0x0055 => state::input::InputState,
+    VirtioScsi = 0x0056 => state::cdrom::CdromState,
+    ClusterEntry = 0x0100 => cluster::EntryHeader,
+    NodeCommand = 0x0101 => cluster::NodeCommand,
+    GuestCommand = 0x0102 => cluster::GuestCommand,
+    MigrationCommand = 0x0103 => cluster::MigrationCommand,
+    ResourceCommand = 0x0104 => cluster::ResourceCommand,
+    ClusterCommand = 0x0105 => cluster::ClusterCommand,
+    ImageCommand = 0x0106 => cluster::ImageCommand,
+    RaiseLevel = 0x0107 => cluster::RaiseLevel,
+    ClusterResponse = 0x010f => cluster::Response,
+    Node = 0x0110 => cluster::Node,
+    Guest = 0x0111 => cluster::Guest,
+    Migration = 0x0112 => cluster::Migration,
+    Pool = 0x0113 => cluster::Pool,
+    Volume = 0x0114 => cluster::Volume,
+    Network = 0x0115 => cluster::Network,
+    PlacementRule = 0x0116 => cluster::PlacementRule,
+    Lease = 0x0117 => cluster::Lease,
+    Operation = 0x0118 => cluster::Operation,
+    Event = 0x0119 => cluster::Event,
+    CpuBaseline = 0x011a => cluster::CpuBaseline,
+    Settings = 0x011b => cluster::Settings,
+    ClusterState = 0x011c => cluster::StateHeader,
+    DoneRequest = 0x011d => cluster::DoneRequest,
+    Change = 0x011e => cluster::Change,
+    FormerNode = 0x011f => cluster::FormerNode,
+    DiskLease = 0x0120 => cluster::DiskLease,
+    DiskRequest = 0x0121 => cluster::DiskRequest,
+    AdmittedMachine = 0x0122 => cluster::AdmittedMachine,
+    Image = 0x0123 => cluster::Image,
+    DrainPlan = 0x0124 => cluster::DrainPlan,
+    RoomForNodeLoss = 0x0125 => cluster::RoomForNodeLoss,
+    VolumeContent = 0x0128 => cluster::VolumeContent,
+    GuestNote = 0x012c => cluster::GuestNote,
+    CommittedLevel = 0x012d => cluster::CommittedLevel,
+    ProposerLevel = 0x012e => cluster::ProposerLevel,
+    Heartbeat = 0x0130 => cluster::Heartbeat,
+    HeartbeatAnswer = 0x0131 => cluster::HeartbeatAnswer,
+    Ledger = 0x0132 => cluster::Ledger,
+    RaftIdentity = 0x0140 => raft::StoreIdentity,
+    RaftVote = 0x0141 => raft::Vote,
+    RaftLogEntry = 0x0142 => raft::LogEntry,
+    RaftMarks = 0x0143 => raft::Marks,
+    RaftSnapshot = 0x0144 => raft::SnapshotHead,
+    RaftLogFiles = 0x0145 => raft::LogFiles,
+    RaftRequest = 0x0148 => raft::RaftRequest,
+    RaftReply = 0x0149 => raft::RaftReply,
 }
 
 impl fmt::Display for Kind {

@@ -20,14 +20,14 @@
 //! # Ok::<(), godwit_proto::record::RecordError>(())
 //! ```
 //!
-//! # Versions
-//! Every build reads versions V and V-1 of a record, so that a release can restore a guest that the
-//! previous one saved. It writes V, or V-1 if that can hold the value ([`Previous`]), so that the
-//! members of a cluster can be upgraded one by one; an older build refuses all other records and names
-//! them. To change a type: keep the old one under another name (`TicksV1`), write `impl From<TicksV1>
-//! for Ticks` and `impl Previous<TicksV1> for Ticks`, then `record!(Ticks, Kind::Ged, version = 2,
-//! previous = TicksV1)`, and keep the golden file of version 1. A newer *optional* record counts as
-//! unknown.
+//! # Changing a record
+//! Add a field with an attribute from [`crate::field`]; the version stays the same. A new enum variant goes last, and must
+//! not be larger than the largest one, because that would change the layout (box it).
+//!
+//! Any other change needs a new version. A reader knows versions V and V-1, and writes V-1 if that can hold the value
+//! ([`Previous`]). Keep the old type under another name (`TicksV1`), implement `From<TicksV1>` and `Previous<TicksV1>` for
+//! `Ticks`, write `record!(Ticks, Kind::Ged, version = 2, previous = TicksV1)`, and keep the golden file of version 1. A newer
+//! *optional* record counts as unknown.
 //!
 //! # Mandatory and optional
 //! A record is mandatory unless it was written by [`RecordWriter::push_optional`]. An unknown
@@ -46,7 +46,7 @@ mod writer;
 
 pub use error::RecordError;
 pub use header::{HEADER_BYTES, MAX_PAYLOAD_BYTES};
-pub use kind::Kind;
+pub use kind::{Kind, check_payload};
 pub use reader::{RawRecord, RecordReader};
 pub use writer::RecordWriter;
 
@@ -54,6 +54,10 @@ use header::RecordHeader;
 
 /// The most records in a sequence.
 pub const MAX_RECORDS: usize = 4096;
+
+/// Set in the version of a record that has a [required field](crate::field::Required). Releases that know no added fields
+/// then reject the record as too new.
+pub const HAS_REQUIRED_FIELDS: u16 = 1 << 15;
 
 /// The first bytes of a sequence: `GODWIT`, then the version of the sequence format, little-endian.
 const SEQUENCE_MAGIC: &[u8; 6] = b"GODWIT";
@@ -110,7 +114,7 @@ pub trait Record: Sized {
         if !rest.is_empty() {
             return Err(RecordError::TrailingBytes { count: rest.len() });
         }
-        Self::from_payload(header.version, payload)
+        Self::from_payload(header.version & !HAS_REQUIRED_FIELDS, payload)
     }
 }
 
@@ -125,10 +129,11 @@ pub trait Previous<Before>: From<Before> {
 
 /// Makes a type with the rkyv derives a [`Record`](crate::record::Record):
 /// `record!(Type, Kind::X, version = 1)`, later with `previous = TypeOfVersionBefore`, which must
-/// convert by [`Previous`](crate::record::Previous). See the [module documentation](mod@crate::record).
+/// convert by [`Previous`](crate::record::Previous), or with `; converted` for a [`Released`](crate::cluster::Released)
+/// type. See the [module documentation](mod@crate::record).
 #[macro_export]
 macro_rules! record {
-    ($type:ty, $kind:expr, version = $version:literal $(, previous = $previous:ty)?) => {
+    ($type:ty, $kind:expr, version = $version:literal $(, previous = $previous:ty)? $(; $converted:ident)?) => {
         impl $crate::record::Record for $type {
             const KIND: $crate::record::Kind = $kind;
             const VERSION: u16 = $version;
@@ -136,12 +141,10 @@ macro_rules! record {
             fn to_payload(&self) -> Result<(u16, Vec<u8>), $crate::record::RecordError> {
                 $(
                     if let Some(before) = $crate::record::Previous::<$previous>::previous(self) {
-                        let payload = $crate::record::support::to_payload(Self::KIND, &before)?;
-                        return Ok(($version - 1, payload));
+                        return $crate::record::support::to_payload(Self::KIND, $version - 1, &before);
                     }
                 )?
-                let payload = $crate::record::support::to_payload(Self::KIND, self)?;
-                Ok(($version, payload))
+                $crate::record::support::to_payload(Self::KIND, $version, self)
             }
 
             fn from_payload(
@@ -149,7 +152,8 @@ macro_rules! record {
                 payload: &[u8],
             ) -> Result<Self, $crate::record::RecordError> {
                 match version {
-                    $version => $crate::record::support::from_payload(Self::KIND, payload),
+                    $version => $crate::record::support::from_payload(Self::KIND, payload)
+                        $(.map($crate::record::support::$converted))?,
                     $(
                         found if found == $version - 1 => {
                             $crate::record::support::from_payload::<$previous>(Self::KIND, payload)
@@ -170,27 +174,31 @@ macro_rules! record {
 /// Support for the expansion of [`record!`](crate::record!); not for direct use.
 #[doc(hidden)]
 pub mod support {
-    use super::{Kind, RecordError};
-    use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
-    use rkyv::bytecheck::CheckBytes;
-    use rkyv::rancor;
-    use rkyv::ser::allocator::ArenaHandle;
-    use rkyv::{Archive, Deserialize, Serialize};
+    use super::{HAS_REQUIRED_FIELDS, Kind, RecordError};
+    use crate::payload::{self, Decode, Encode, PayloadError};
 
-    pub fn to_payload<T>(kind: Kind, value: &T) -> Result<Vec<u8>, RecordError>
-    where
-        T: for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, rancor::Error>>,
-    {
-        crate::payload::to_bytes(value).map_err(|source| RecordError::Payload { kind, source })
+    pub fn to_payload(
+        kind: Kind,
+        version: u16,
+        value: &impl Encode,
+    ) -> Result<(u16, Vec<u8>), RecordError> {
+        match payload::encode(value) {
+            Ok((bytes, None)) => Ok((version, bytes)),
+            Ok((bytes, Some(_))) => Ok((version | HAS_REQUIRED_FIELDS, bytes)),
+            Err(source) => Err(RecordError::Payload { kind, source }),
+        }
     }
 
-    pub fn from_payload<T>(kind: Kind, payload: &[u8]) -> Result<T, RecordError>
-    where
-        T: Archive,
-        T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>>
-            + Deserialize<T, HighDeserializer<rancor::Error>>,
-    {
-        crate::payload::from_bytes(payload).map_err(|source| RecordError::Payload { kind, source })
+    pub fn converted<T: crate::cluster::Released>(mut value: T) -> T {
+        value.upgrade();
+        value
+    }
+
+    pub fn from_payload<T: Decode>(kind: Kind, payload: &[u8]) -> Result<T, RecordError> {
+        payload::decode(payload).map_err(|source| match source {
+            PayloadError::UnknownField { name } => RecordError::UnknownField { kind, name },
+            source => RecordError::Payload { kind, source },
+        })
     }
 }
 

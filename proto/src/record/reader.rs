@@ -2,7 +2,8 @@
 
 use super::writer::end_payload;
 use super::{
-    Kind, MAX_RECORDS, Record, RecordError, RecordHeader, SEQUENCE_MAGIC, SEQUENCE_VERSION,
+    HAS_REQUIRED_FIELDS, Kind, MAX_RECORDS, Record, RecordError, RecordHeader, SEQUENCE_MAGIC,
+    SEQUENCE_VERSION,
 };
 
 /// A record of a known kind with a valid checksum, whose payload is not decoded yet.
@@ -31,7 +32,7 @@ impl RawRecord<'_> {
                 wanted: R::KIND,
             });
         }
-        R::from_payload(self.version, self.payload)
+        R::from_payload(self.version & !HAS_REQUIRED_FIELDS, self.payload)
     }
 }
 
@@ -125,8 +126,10 @@ impl<'a> RecordReader<'a> {
     pub fn many<R: Record>(&mut self) -> Result<Vec<R>, RecordError> {
         self.records
             .extract_if(.., |record| record.kind == R::KIND)
-            .filter(|record| record.mandatory || record.version <= R::VERSION)
-            .map(|record| record.decode())
+            .filter_map(|record| match record.decode() {
+                Err(error) if !record.mandatory && error.is_from_newer_build() => None,
+                decoded => Some(decoded),
+            })
             .collect()
     }
 

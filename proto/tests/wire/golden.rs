@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use godwit_proto::record::{Kind, RawRecord, RecordError};
-use godwit_proto::state::check_payload;
+use godwit_proto::record::{Kind, RawRecord, RecordError, check_payload};
 
 use crate::samples;
 

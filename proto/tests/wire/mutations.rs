@@ -5,8 +5,7 @@
 use godwit_proto::frame::{FrameDecoder, FrameKind};
 use godwit_proto::migrate::{FromSource, FromTarget};
 use godwit_proto::process::{RESPONSE_LIMITS, Request, Response};
-use godwit_proto::record::{HEADER_BYTES, Kind, RawRecord, RecordReader};
-use godwit_proto::state::check_payload;
+use godwit_proto::record::{HEADER_BYTES, Kind, RawRecord, RecordReader, check_payload};
 
 use crate::samples;
 

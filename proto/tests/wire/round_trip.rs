@@ -109,6 +109,7 @@ fn guest_spec() -> impl Strategy<Value = GuestSpec> {
                 nets,
                 rng,
                 console,
+                slots: Default::default(),
             }
         })
 }

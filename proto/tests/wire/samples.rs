@@ -54,7 +54,7 @@ pub(crate) fn all() -> Vec<Sample> {
     samples.extend(responses().into_iter().map(response));
     samples.extend(migrate::samples());
     samples.extend(peer::samples());
-    samples.push(cluster::entry());
+    samples.extend(cluster::entries());
     samples
 }
 
@@ -208,6 +208,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Forecast { .. } => "forecast",
         Request::TakeTaps { .. } => "take-taps",
         Request::SnapshotInto => "snapshot-into",
+        Request::CreateWithSlots(_) => "create-with-slots",
     }
 }
 
@@ -307,6 +308,7 @@ pub(crate) fn requests() -> Vec<Request> {
             }],
         },
         Request::SnapshotInto,
+        Request::create(guest_spec_with_slots()),
     ]
 }
 
@@ -448,7 +450,14 @@ pub(crate) fn guest_spec() -> GuestSpec {
         }],
         rng: true,
         console: Some(SerialSpec::Socket("/run/godwit/web-1.console".into())),
+        slots: Default::default(),
     }
+}
+
+fn guest_spec_with_slots() -> GuestSpec {
+    let mut spec = guest_spec();
+    spec.slots = spec.device_set().request(&[(&spec.nets[0].id, 9)]).unwrap();
+    spec
 }
 
 fn minimal_guest_spec() -> GuestSpec {
@@ -470,6 +479,7 @@ fn minimal_guest_spec() -> GuestSpec {
         nets: vec![],
         rng: false,
         console: None,
+        slots: Default::default(),
     }
 }
 

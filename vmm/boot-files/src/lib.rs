@@ -10,6 +10,7 @@ mod disk;
 mod error;
 mod ext;
 mod fat;
+pub mod gpt;
 mod grub;
 mod kernel;
 mod partitions;

@@ -1,7 +1,8 @@
 //! Partition tables: GPT (UEFI 2.10, section 5.3) and MBR with extended partitions.
 
 use crate::BootFilesError;
-use crate::disk::{Region, le16, le32, le64};
+use crate::disk::{Region, le16, le32};
+use crate::gpt::{Header, partition_sectors};
 
 /// A partition, or the whole disk if it has no table.
 pub(crate) struct Partition<'a> {
@@ -10,9 +11,7 @@ pub(crate) struct Partition<'a> {
     pub(crate) region: Region<'a>,
 }
 
-/// As many as every tool makes room for.
-const MOST_ENTRIES: u32 = 128;
-/// Linux stops there too.
+/// Linux has the same limit.
 const MOST_LOGICAL: u32 = 60;
 
 const SIGNATURE_OFFSET: usize = 510;
@@ -55,23 +54,18 @@ fn gpt<'a>(
     if disk.size() < sector * 2 {
         return Ok(());
     }
-    let header: [u8; 92] = disk.read_array(PLACE, sector)?;
-    if !header.starts_with(b"EFI PART") {
+    let Some(header) = Header::parse(&disk.read_array(PLACE, sector)?) else {
         return Ok(());
-    }
-    let table = le64(&header, 72).saturating_mul(sector);
-    let entry_size = le32(&header, 84);
-    if !(128..=4096).contains(&entry_size) {
+    };
+    if !header.has_valid_entry_size() {
         let what = "invalid entry size";
         return Err(BootFilesError::Damaged { place: PLACE, what });
     }
-    for index in 0..le32(&header, 80).min(MOST_ENTRIES) {
-        let offset = table.saturating_add(u64::from(index) * u64::from(entry_size));
-        let entry: [u8; 48] = disk.read_array(PLACE, offset)?;
-        let (first, last) = (le64(&entry, 32), le64(&entry, 40));
-        if entry[..16] == [0; 16] || last < first {
+    for (index, offset) in header.entry_offsets(sector).enumerate() {
+        let sectors = partition_sectors(&disk.read_array(PLACE, offset)?);
+        let Some((first, last)) = sectors.filter(|(first, last)| first <= last) else {
             continue;
-        }
+        };
         let size = (last - first).saturating_add(1).saturating_mul(sector);
         if let Some(region) = disk.part(first.saturating_mul(sector), size) {
             let name = format!("hd0,gpt{}", index + 1);

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use godwit_proto::device::DeviceKind;
 use godwit_proto::process::{DeviceStats, NamedCounter};
 use godwit_proto::state::irqchip::IrqchipState;
 use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
@@ -470,14 +471,14 @@ struct Access<'a> {
     mtus: &'a BTreeMap<String, u16>,
 }
 
-/// Fills the PCI slots: disks, network cards, entropy, console, pointer, in this order from slot 1 on.
+/// Builds each device of the list and puts it in its slot.
 fn add_devices(
     config: &GuestConfig,
     access: &Access<'_>,
     pci: &Arc<PciRoot>,
     ram: &GuestRam,
     interrupts: &Interrupts,
-    console: Option<Console>,
+    mut console: Option<Console>,
     mut taps: Taps,
 ) -> Result<Counters, GuestError> {
     let mut counters = Counters {
@@ -485,53 +486,51 @@ fn add_devices(
         nets: Vec::new(),
         tablet: None,
     };
-    let mut devices: Vec<Box<dyn VirtioDevice>> = Vec::new();
-    for disk in &config.disks {
-        let mut block = open_disk(disk, access)?;
-        block.fence_by(access.fence.clone());
-        counters.disks.push(DiskHandle {
-            id: disk.id.clone(),
-            counters: Some(block.counters()),
-            claim: block.claim(),
-            content: block.content(),
-        });
-        devices.push(match disk.is_cdrom {
-            true => Box::new(Cdrom::new(block)),
-            false => Box::new(block),
-        });
-    }
-    for net in &config.nets {
-        let net = NetConfig {
-            mtu: access.mtus.get(&net.id).copied(),
-            ..net.clone()
+    let failed = |device| move |source| GuestError::Device { device, source };
+    for listed in config.devices.iter() {
+        let (slot, id) = (listed.slot, &listed.id);
+        let device: Box<dyn VirtioDevice> = match listed.kind {
+            DeviceKind::Disk | DeviceKind::Cdrom => {
+                let disk = config.disks.iter().find(|disk| disk.id == *id);
+                let disk = disk.expect("each listed disk has a backend");
+                let mut block = open_disk(disk, access)?;
+                block.fence_by(access.fence.clone());
+                counters.disks.push(DiskHandle {
+                    id: id.clone(),
+                    counters: Some(block.counters()),
+                    claim: block.claim(),
+                    content: block.content(),
+                });
+                match disk.is_cdrom {
+                    true => Box::new(Cdrom::new(block)),
+                    false => Box::new(block),
+                }
+            }
+            DeviceKind::Nic => {
+                let net = config.nets.iter().find(|net| net.id == *id);
+                let net = NetConfig {
+                    mtu: access.mtus.get(id).copied(),
+                    ..net.expect("each listed NIC has a backend").clone()
+                };
+                let nic = match &mut taps {
+                    Taps::Named => Net::open(&net)?,
+                    Taps::Made(taps) => Net::plugged(&net, take(taps, id))?,
+                    Taps::Inherited(taps) => Net::adopt(&net, take(taps, id))?,
+                };
+                counters.nets.push((id.clone(), nic.handle()));
+                Box::new(nic)
+            }
+            DeviceKind::Rng => Box::new(Rng::open().map_err(failed("entropy device"))?),
+            DeviceKind::Console => match console.take() {
+                Some(console) => Box::new(console),
+                None => continue,
+            },
+            DeviceKind::Pointer => {
+                let tablet = Tablet::new().map_err(failed("pointer"))?;
+                counters.tablet = Some(tablet.handle());
+                Box::new(tablet)
+            }
         };
-        let card = match &mut taps {
-            Taps::Named => Net::open(&net)?,
-            Taps::Made(taps) => Net::plugged(&net, take(taps, &net.id))?,
-            Taps::Inherited(taps) => Net::adopt(&net, take(taps, &net.id))?,
-        };
-        counters.nets.push((net.id.clone(), card.handle()));
-        devices.push(Box::new(card));
-    }
-    if config.rng {
-        let rng = Rng::open().map_err(|source| GuestError::Device {
-            device: "entropy device",
-            source,
-        })?;
-        devices.push(Box::new(rng));
-    }
-    if let Some(console) = console {
-        devices.push(Box::new(console));
-    }
-    if ram.platform() == Platform::Q35 {
-        let tablet = Tablet::new().map_err(|source| GuestError::Device {
-            device: "pointer",
-            source,
-        })?;
-        counters.tablet = Some(tablet.handle());
-        devices.push(Box::new(tablet));
-    }
-    for (slot, device) in (1..).zip(devices) {
         let memory = ram.memory().clone();
         let function = VirtioPciDevice::new(
             slot,

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
     use crate::kvm::Hypervisor;
     use crate::memory::layout::Platform;
-    use crate::skip::skipped;
+    use godwit_testkit::skipped;
 
     #[test]
     fn fast_strings_are_enabled_at_power_on_and_after_a_reset() {

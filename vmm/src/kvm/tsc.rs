@@ -222,7 +222,7 @@ mod tests {
     use super::*;
     use crate::kvm::{Hypervisor, Kicker};
     use crate::memory::layout::Platform;
-    use crate::skip::skipped;
+    use godwit_testkit::skipped;
 
     const CLOCK_NS: u64 = 5_000_000_000;
     const SAVED_TSC: u64 = 1 << 50;

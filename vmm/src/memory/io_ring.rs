@@ -342,7 +342,7 @@ mod tests {
         match IoRing::new(4, memory.clone(), file) {
             Ok(ring) => Some((ring, memory)),
             Err(error) => {
-                crate::skip::skipped!("this kernel gives no io_uring: {error}");
+                godwit_testkit::skipped!("this kernel gives no io_uring: {error}");
                 None
             }
         }
@@ -463,7 +463,7 @@ mod tests {
         };
         let disabled: io::Result<IoUring> = IoUring::builder().setup_r_disabled().build(1);
         if let Err(error) = disabled {
-            crate::skip::skipped!("this kernel does not restrict io_uring: {error}");
+            godwit_testkit::skipped!("this kernel does not restrict io_uring: {error}");
             return;
         }
         let mut answer = |entry: &squeue::Entry| {

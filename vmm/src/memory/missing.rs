@@ -237,7 +237,7 @@ mod tests {
     fn memory_is_filled_in_as_well_by_a_userfaultfd_of_the_system_call() {
         let uffd = match open_by_call() {
             Ok(uffd) => uffd,
-            Err(error) => return crate::skip::skipped!("no userfaultfd: {error}"),
+            Err(error) => return godwit_testkit::skipped!("no userfaultfd: {error}"),
         };
         let ram = Arc::new(GuestRam::allocate(16 << 20, HugePages::None).unwrap());
         let memory = MissingMemory::over(uffd, ram.clone()).unwrap();

@@ -13,19 +13,6 @@ use godwit_vmm::guest::{
 };
 use godwit_vmm::opened::OpenedFiles;
 
-/// Reports a skipped test, past the test runner's capture of output.
-#[allow(unused_macros)] // not every test file skips tests itself
-macro_rules! skipped {
-    ($($why:tt)*) => {{
-        use std::io::Write;
-        let thread = std::thread::current();
-        let test = thread.name().unwrap_or_default();
-        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {}", format_args!($($why)*));
-    }};
-}
-#[allow(unused_imports)]
-pub(crate) use skipped;
-
 /// Longer than any step of these tests takes, even on a loaded machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -49,6 +36,7 @@ pub fn spec(cmdline: &str) -> GuestSpec {
         nets: Vec::new(),
         rng: false,
         console: None,
+        slots: Default::default(),
     }
 }
 

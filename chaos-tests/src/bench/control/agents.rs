@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_proto::api::CreateGuest;
 use rustix::process::Pid;
 
 use super::nodes::{Leases, Nodes};
@@ -136,7 +137,7 @@ fn place(
     placed: &mut Placed,
 ) -> Result<(), BenchError> {
     let at = nodes.wait("a leader is elected", Nodes::leader)?;
-    let mut http = nodes.http(at).map_err(system("query the leader"))?;
+    let client = nodes.client(at);
     let daemon = leader(nodes)?;
     let mut asked = Vec::new();
     for _ in 0..rounds {
@@ -146,17 +147,12 @@ fn place(
             thread::sleep(due.saturating_duration_since(Instant::now()));
             let name = format!("guest-{}", asked.len());
             let node = asked.len() * 7919 % count;
-            let body = format!(r#"{{"name":"{name}","node":"agent-{node}"}}"#);
+            let guest = CreateGuest {
+                node: Some(format!("agent-{node}")),
+                ..CreateGuest::new(&name)
+            };
             let at = Instant::now();
-            let answer = http.ask("POST", "/v1/guests", &body);
-            let (status, said) = answer.map_err(system("place a VM"))?;
-            if !(200..300).contains(&status) {
-                return Err(BenchError::NotSeen {
-                    program: "POST /v1/guests".into(),
-                    expected: "success".into(),
-                    said: String::from_utf8_lossy(&said).into_owned(),
-                });
-            }
+            client.create(&guest).idempotency_key(None).wait()?;
             asked.push((name, at));
         }
         let spent = (busy(daemon)? - before).as_secs_f64();

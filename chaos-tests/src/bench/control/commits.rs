@@ -108,6 +108,7 @@ pub(super) fn cordon() -> Command {
     Command::Node(NodeCommand::Cordon {
         node: NODE,
         reason: "r".repeat(VALUE_BYTES),
+        use_reserve: false,
     })
 }
 
@@ -120,7 +121,9 @@ pub(super) fn encode(command: Command) -> Vec<u8> {
         },
         command,
     };
-    entry.encode().expect("a short entry")
+    entry
+        .encode(godwit_proto::cluster::FeatureLevel::SUPPORTED)
+        .expect("a short entry")
 }
 
 /// Admits the node that requests are about.

@@ -4,10 +4,12 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_client::Call;
+use godwit_proto::api::{Cordon, Node};
+
 use super::disk;
 use super::nodes::{Leases, Nodes};
 use super::process::{busy, resident_mib};
-use super::system;
 use crate::bench::{Aim, Bench, BenchError, Row, Samples, godwit, rounds};
 
 /// For how long nothing happens.
@@ -59,15 +61,16 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
 
 fn api(bench: &Bench, nodes: &Nodes) -> Result<Vec<Row>, BenchError> {
     let (mut reads, mut writes, mut sync) = (Samples::new(), Samples::new(), Samples::new());
+    let client = nodes.client(0);
     let (reads_each, writes_each) = (bench.repeats(500, 2000), bench.repeats(100, 400));
     rounds(bench.repeats(3, 5), Duration::from_secs(240), || {
         let disk = disk::sync(nodes.folder(), 200)?;
         sync.extend(disk.median().map(|us| 5.0 * us / 1e3));
-        let read = timed(nodes, reads_each, |_| ["GET", "/v1/nodes", ""])?;
+        let read = timed(reads_each, |_| client.list::<Node>())?;
         reads.extend(read.quantile(0.99));
-        let write = timed(nodes, writes_each, |turn| match turn % 2 {
-            0 => ["POST", "/v1/nodes/node-2/cordon", "{}"],
-            _ => ["POST", "/v1/nodes/node-2/uncordon", ""],
+        let write = timed(writes_each, |turn| match turn % 2 {
+            0 => client.cordon_node("node-2", &Cordon::default()),
+            _ => client.uncordon_node("node-2"),
         })?;
         writes.extend(write.quantile(0.99));
         Ok(())
@@ -88,37 +91,22 @@ fn api(bench: &Bench, nodes: &Nodes) -> Result<Vec<Row>, BenchError> {
 }
 
 /// Milliseconds of `count` requests, one after the other.
-fn timed(
-    nodes: &Nodes,
-    count: usize,
-    request: impl Fn(usize) -> [&'static str; 3],
-) -> Result<Samples, BenchError> {
-    let mut http = nodes.http(0).map_err(system("connect to the API"))?;
+fn timed<T>(count: usize, request: impl Fn(usize) -> Call<T>) -> Result<Samples, BenchError> {
     let mut times = Samples::new();
     for turn in 0..count {
-        let [method, path, body] = request(turn);
+        // An idempotency key would add its record to each commit.
+        let call = request(turn).idempotency_key(None).raw();
         let begin = Instant::now();
-        let (status, answer) = http
-            .ask(method, path, body)
-            .map_err(system("query the API"))?;
+        call.wait()?;
         times.push_ms(begin.elapsed());
-        if !(200..300).contains(&status) {
-            return Err(BenchError::NotSeen {
-                program: format!("{method} {path}"),
-                expected: "2xx".into(),
-                said: format!("{status} {}", String::from_utf8_lossy(&answer)),
-            });
-        }
     }
     Ok(times)
 }
 
 fn until_ready(nodes: &Nodes, index: usize, begin: Instant) -> Result<Duration, BenchError> {
+    let readiness = nodes.client(index).readiness();
     while begin.elapsed() < LONG {
-        let ready = nodes
-            .http(index)
-            .and_then(|mut http| http.ask("GET", "/readyz", ""));
-        if matches!(ready, Ok((200, _))) {
+        if readiness.wait().is_ok_and(|node| node.ready) {
             return Ok(begin.elapsed());
         }
         thread::sleep(POLL);

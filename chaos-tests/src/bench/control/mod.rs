@@ -14,7 +14,6 @@ mod disk;
 mod etcd;
 mod failover;
 mod grpc;
-pub(super) mod http;
 mod load;
 pub(super) mod nodes;
 mod outage;

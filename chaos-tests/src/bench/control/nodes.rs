@@ -7,11 +7,11 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_client::{Client, Endpoint};
 use godwit_lab::{Lab, Options};
 use rustix::process::Pid;
 use serde_json::Value;
 
-use super::http::Http;
 use super::system;
 use crate::bench::BenchError;
 
@@ -71,9 +71,9 @@ impl Nodes {
         self.lab.socket(index)
     }
 
-    /// A connection to the API of a node.
-    pub(in crate::bench) fn http(&self, index: usize) -> io::Result<Http> {
-        Http::connect(&self.socket(index))
+    /// A client of a node's API, which keeps its connection.
+    pub(in crate::bench) fn client(&self, index: usize) -> Client {
+        Client::new(Endpoint::socket(self.socket(index)))
     }
 
     /// The process of a daemon.

@@ -211,7 +211,7 @@ impl Simulated {
             },
             command: Command::Node(join),
         };
-        let entry = entry.encode_proposal();
+        let entry = entry.encode_proposal(godwit_proto::cluster::FeatureLevel::SUPPORTED);
         let entry = entry.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
         let request = PeerRequest::Propose(entry);
         let mut last = CodedError::new(ErrorCode::NoQuorum, "no leader");

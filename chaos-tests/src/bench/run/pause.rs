@@ -171,6 +171,7 @@ fn spec(cmdline: &str) -> GuestSpec {
         nets: Vec::new(),
         rng: true,
         console: None,
+        slots: Default::default(),
     }
 }
 

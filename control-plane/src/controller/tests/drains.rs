@@ -27,7 +27,12 @@ impl Drained {
         let guests: Vec<GuestId> = guests.collect();
         assert!(guests.len() > 4, "{}", guests.len());
         let operation = OPERATION;
-        world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+        world.apply(Command::Node(NodeCommand::Drain {
+            node,
+            operation,
+            plan: None,
+            use_reserve: false,
+        }));
         Self {
             world,
             node,
@@ -112,10 +117,16 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
         world.apply(Command::Node(NodeCommand::Cordon {
             node: other,
             reason: "é".repeat(limits::MAX_TEXT_BYTES / 2),
+            use_reserve: false,
         }));
     }
     let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+    world.apply(Command::Node(NodeCommand::Drain {
+        node,
+        operation,
+        plan: None,
+        use_reserve: false,
+    }));
     world.pass(8, &[]);
     let state = &world.workload.state;
     let blockers = &state.operation(OPERATION).unwrap().blockers;
@@ -131,7 +142,12 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
     let error = CodedError::new(ErrorCode::FeatureLevel, "a node is too old");
     world.controller.set_volume_blocker(Some(error.clone()));
     let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+    world.apply(Command::Node(NodeCommand::Drain {
+        node,
+        operation,
+        plan: None,
+        use_reserve: false,
+    }));
     world.pass(8, &[]);
     let state = &world.workload.state;
     let migrating: Vec<_> = state.migrations().map(|one| one.guest).collect();

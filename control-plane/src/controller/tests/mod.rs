@@ -282,7 +282,7 @@ fn a_guest_that_fails_again_and_again_is_started_less_and_less_often() {
     assert!(waits.is_sorted(), "{waits:?}");
     assert!(waits[0] <= 1 && waits[4] >= 8, "{waits:?}");
     let node = world.owner(guest);
-    let later = Command::Node(NodeCommand::Uncordon { node });
+    let later = Command::Node(NodeCommand::Uncordon { node, plan: None });
     world.workload.apply_after(10_000, later).unwrap();
     world.crash(guest);
     assert!(world.pass(1, &[]).iter().any(is_start), "it had run well");
@@ -304,7 +304,12 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
     let mut world = World::new(6, 18);
     let node = world.owner(world.guests()[0]);
     let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+    world.apply(Command::Node(NodeCommand::Drain {
+        node,
+        operation,
+        plan: None,
+        use_reserve: false,
+    }));
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
         let commands = world.pass(1, &[]);
@@ -347,7 +352,12 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
     let mut world = World::new(6, 18);
     let node = world.owner(world.guests()[0]);
     let operation = OPERATION;
-    world.apply(Command::Node(NodeCommand::Drain { node, operation }));
+    world.apply(Command::Node(NodeCommand::Drain {
+        node,
+        operation,
+        plan: None,
+        use_reserve: false,
+    }));
     world.settle();
     let moving = |world: &World| -> Vec<(GuestId, MigrationId)> {
         let running = world.workload.state.migrations();
@@ -442,6 +452,7 @@ fn a_node_is_told_what_to_do_when_that_changes_and_not_again() {
     world.apply(Command::Node(NodeCommand::Cordon {
         node: other,
         reason: String::new(),
+        use_reserve: false,
     }));
     assert_eq!(world.heartbeat(node, told.revision).desired, None);
     let outdated = |world: &World| {
@@ -474,6 +485,7 @@ fn a_guest_with_a_shared_disk_has_its_lease_there_whatever_its_policy_is() {
         labels: godwit_proto::cluster::Labels::none(),
         failover: godwit_proto::cluster::FailoverPolicy::Never,
         expected: None,
+        options: Default::default(),
     }));
     assert_eq!(pool(&world), first);
 }

@@ -35,14 +35,12 @@ fn begin(workload: &mut Workload, node: NodeId, planned: &Evacuation) {
         parallel: None,
         moves: moves.collect(),
     };
-    let drain = Command::Node(NodeCommand::Drain {
+    let begin = Command::Node(NodeCommand::Drain {
         node,
         operation: DRAIN,
+        plan: Some(Box::new(plan)),
+        use_reserve: false,
     });
-    let begin = Command::Planned {
-        command: Box::new(drain),
-        plan: Box::new(plan),
-    };
     workload.apply(begin).unwrap();
 }
 
@@ -75,11 +73,9 @@ fn change_plan(workload: &mut Workload, plan: DrainPlan) {
     let report = ClusterCommand::ReportBlockers {
         operation: DRAIN,
         blockers: Vec::new(),
+        plan: Some(Box::new(plan)),
     };
-    let change = Command::Planned {
-        command: Box::new(Command::Cluster(report)),
-        plan: Box::new(plan),
-    };
+    let change = Command::Cluster(report);
     workload.apply(change).unwrap();
 }
 
@@ -180,10 +176,7 @@ proptest! {
         workload.report(gone, ObservedState::Stopped).unwrap();
         let plan = call_home(&workload.state, node, Terms::default()).unwrap();
         prop_assert_eq!(plan.moves.len(), went.len() - 1);
-        let uncordon = Command::Planned {
-            command: Box::new(Command::Node(NodeCommand::Uncordon { node })),
-            plan: Box::new(plan.clone()),
-        };
+        let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: Some(Box::new(plan.clone())) });
         workload.apply(uncordon).unwrap();
         let mut number = 500;
         loop {
@@ -216,6 +209,7 @@ fn a_guest_that_its_planned_node_refuses_gets_another_with_the_reason() {
     let cordon = NodeCommand::Cordon {
         node: refusing,
         reason: "a disk smells".into(),
+        use_reserve: false,
     };
     workload.apply(Command::Node(cordon)).unwrap();
     let went = drain_all(&mut workload, node);
@@ -238,10 +232,10 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     let restored = crate::state::tests::restored(&workload.state);
     assert_eq!(restored.drain_plan(node), workload.state.drain_plan(node));
     let plan = call_home(&workload.state, node, Terms::default()).unwrap();
-    let uncordon = Command::Planned {
-        command: Box::new(Command::Node(NodeCommand::Uncordon { node })),
-        plan: Box::new(plan),
-    };
+    let uncordon = Command::Node(NodeCommand::Uncordon {
+        node,
+        plan: Some(Box::new(plan)),
+    });
     workload.apply(uncordon).unwrap();
     assert_eq!(
         workload.state.node(node).unwrap().scheduling,
@@ -251,6 +245,7 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     let cordon = NodeCommand::Cordon {
         node,
         reason: String::new(),
+        use_reserve: false,
     };
     workload.apply(Command::Node(cordon)).unwrap();
     assert!(workload.state.drain_plan(node).is_none());

@@ -2,7 +2,6 @@
 
 use godwit_proto::cluster::{
     ClusterCommand, Command, Desired, FailoverPolicy, GuestCommand, MigrationCommand, NodeCommand,
-    RoomForNodeLoss,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
@@ -18,23 +17,12 @@ use crate::workload::{Size, Workload};
 
 /// The command that sets whether the room is kept.
 fn keep_room(state: &State, kept: bool) -> Command {
-    let now = state.settings();
     let settings = Desired {
-        name: now.meta.name.clone(),
-        overcommit: now.overcommit,
-        strategy: now.strategy,
-        migrations_per_node: now.migrations_per_node,
-        migrations_per_cluster: now.migrations_per_cluster,
-        lease: now.lease,
+        reserve_failover_capacity: Some(kept),
+        ..state.settings().unchanged()
     };
-    let configure = ClusterCommand::Configure {
-        settings,
-        expected: None,
-    };
-    Command::WithRoom {
-        command: Box::new(Command::Cluster(configure)),
-        room: RoomForNodeLoss { kept },
-    }
+    let expected = None;
+    Command::Cluster(ClusterCommand::Configure { settings, expected })
 }
 
 /// A cluster of three nodes with 16 GiB each that keeps the room.
@@ -84,6 +72,7 @@ impl Trio {
             guest,
             node: self.nodes[node],
             expected: None,
+            use_reserve: false,
         })
     }
 
@@ -91,6 +80,7 @@ impl Trio {
         Command::Node(NodeCommand::Cordon {
             node: self.nodes[node],
             reason: String::new(),
+            use_reserve: false,
         })
     }
 
@@ -105,6 +95,8 @@ impl Trio {
         Command::Node(NodeCommand::Drain {
             node: self.nodes[node],
             operation: OperationId::from_bytes([9; 16]),
+            plan: None,
+            use_reserve: false,
         })
     }
 
@@ -112,7 +104,11 @@ impl Trio {
     fn refused(&self, command: &Command) -> CodedError {
         let refused = check_room(self.state(), command).unwrap_err();
         assert_eq!(refused.code(), ErrorCode::NoRoomForNodeLoss);
-        check_room(self.state(), &command.clone().forced()).unwrap();
+        let forced = command.clone().forced();
+        // Only some commands have that option.
+        if forced != *command {
+            check_room(self.state(), &forced).unwrap();
+        }
         refused
     }
 
@@ -169,6 +165,7 @@ fn a_guest_without_failover_takes_room_and_needs_none() {
             labels: guest.meta.labels.clone(),
             failover,
             expected: None,
+            options: Default::default(),
         })
     };
     let restart = FailoverPolicy::Restart { priority: 1 };
@@ -224,6 +221,7 @@ fn a_cluster_that_lacks_the_room_allows_what_makes_it_no_worse() {
     };
     let uncordon = NodeCommand::Uncordon {
         node: trio.nodes[1],
+        plan: None,
     };
     for command in [Command::Guest(stop), Command::Node(uncordon)] {
         trio.accepted(&command);
@@ -288,10 +286,11 @@ fn the_setting_is_part_of_a_snapshot_and_of_no_older_one() {
     let restored = crate::state::tests::restored(trio.state());
     assert!(restored.keeps_room_for_node_loss());
     // Other settings leave it as it is.
-    let Command::WithRoom { command, .. } = keep_room(trio.state(), false) else {
-        unreachable!("it is one with a decision")
-    };
-    trio.apply(*command);
+    let (settings, expected) = (trio.state().settings().unchanged(), None);
+    trio.apply(Command::Cluster(ClusterCommand::Configure {
+        settings,
+        expected,
+    }));
     assert!(trio.state().keeps_room_for_node_loss());
     trio.apply(keep_room(trio.state(), false));
     let restored = crate::state::tests::restored(trio.state());
@@ -315,6 +314,7 @@ fn next_start(workload: &mut Workload) -> Option<Command> {
         guest,
         node,
         expected: None,
+        use_reserve: false,
     }))
 }
 

@@ -404,7 +404,10 @@ pub(super) fn is_applied(committed: &Committed) -> bool {
 /// An entry that the state machine refuses.
 pub(super) fn refused_entry() -> Entry {
     Entry {
-        command: Command::Node(NodeCommand::Uncordon { node: node(77) }),
+        command: Command::Node(NodeCommand::Uncordon {
+            node: node(77),
+            plan: None,
+        }),
         ..entry(u64::MAX)
     }
 }

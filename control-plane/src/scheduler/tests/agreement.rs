@@ -26,12 +26,10 @@ pub(super) fn cluster(seed: u64) -> Workload {
     let strategy = random.one_of(&[Strategy::Pack, Strategy::Spread, Strategy::Balanced]);
     let settings = workload.state.settings().clone();
     let settings = Desired {
-        name: settings.meta.name,
-        overcommit: settings.overcommit,
         strategy,
         migrations_per_node: 1,
         migrations_per_cluster: 1000,
-        lease: settings.lease,
+        ..settings.unchanged()
     };
     workload
         .apply(Command::Cluster(ClusterCommand::Configure {
@@ -49,10 +47,13 @@ pub(super) fn cluster(seed: u64) -> Workload {
             0 => NodeCommand::Cordon {
                 node,
                 reason: "test".into(),
+                use_reserve: false,
             },
             1 => NodeCommand::Drain {
                 node,
                 operation: OperationId::from_bytes(*node.as_bytes()),
+                plan: None,
+                use_reserve: false,
             },
             2 => NodeCommand::LapseLease {
                 node,

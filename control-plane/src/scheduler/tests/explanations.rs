@@ -42,6 +42,7 @@ fn a_node_with_everything_against_it_says_all_of_it() {
     world.apply(Command::Node(NodeCommand::Cordon {
         node,
         reason: "new disks".into(),
+        use_reserve: false,
     }));
     world.rule(
         "apart",
@@ -57,6 +58,7 @@ fn a_node_with_everything_against_it_says_all_of_it() {
         pool: PoolId::from_bytes([0; 16]),
         node: None,
         size_bytes: 512,
+        content: None,
     }));
     let mut new = world.new_guest("big", &[("service", "web")]);
     new.template.memory_bytes = 2 << 30;
@@ -132,6 +134,7 @@ fn what_would_make_it_fit_is_the_smallest_change() {
     world.apply(Command::Node(NodeCommand::Cordon {
         node: a,
         reason: String::new(),
+        use_reserve: false,
     }));
     let explanation = world.explain_new(&new);
     assert_eq!(
@@ -148,11 +151,15 @@ fn following_a_remedy_makes_the_guest_fit() {
     world.apply(Command::Node(NodeCommand::Cordon {
         node: a,
         reason: String::new(),
+        use_reserve: false,
     }));
     let new = world.new_guest("web-1", &[]);
     let explanation = world.explain_new(&new);
     assert_eq!(explanation.remedies, ["uncordon node a"]);
-    world.apply(Command::Node(NodeCommand::Uncordon { node: a }));
+    world.apply(Command::Node(NodeCommand::Uncordon {
+        node: a,
+        plan: None,
+    }));
     assert_eq!(world.explain_new(&new).chosen, Some(a));
 }
 
@@ -205,6 +212,7 @@ fn where_a_guest_failed_it_is_started_only_when_nothing_else_takes_it() {
             guest,
             node: nodes[node],
             expected: None,
+            use_reserve: false,
         }));
         for runs in runs {
             world.workload.report(guest, state(*runs)).unwrap();

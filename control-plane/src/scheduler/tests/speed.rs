@@ -38,12 +38,8 @@ fn decisions_a_second_with_5000_nodes_and_100000_guests() {
     for strategy in [Strategy::Spread, Strategy::Pack, Strategy::Balanced] {
         let settings = workload.state.settings();
         let settings = Desired {
-            name: settings.meta.name.clone(),
-            overcommit: settings.overcommit,
             strategy,
-            migrations_per_node: settings.migrations_per_node,
-            migrations_per_cluster: settings.migrations_per_cluster,
-            lease: settings.lease,
+            ..settings.unchanged()
         };
         let configure = ClusterCommand::Configure {
             settings,

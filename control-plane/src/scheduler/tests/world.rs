@@ -88,6 +88,7 @@ impl World {
             guest,
             node,
             expected: None,
+            use_reserve: false,
         }));
         self.workload.report(guest, ObservedState::Running).unwrap();
         guest

@@ -1,7 +1,8 @@
 //! Tests machines that were admitted but have not joined.
 
 use godwit_proto::cluster::{
-    AdmittedMachine, Applied, Command, Entry, EntryHeader, NodeCommand, StateHeader, limits,
+    AdmittedMachine, Applied, ClusterCommand, Command, Entry, EntryHeader, FeatureLevel,
+    NodeCommand, RaiseLevel, StateHeader, limits,
 };
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{NodeId, Timestamp};
@@ -113,6 +114,47 @@ fn a_machine_that_is_removed_before_it_joins_never_does() {
 }
 
 #[test]
+fn from_level_3_an_admission_is_revoked_without_a_stand_in() {
+    let mut workload = workload(2);
+    let [revoked, joining] = [7, 8].map(|number| workload.node(number));
+    let state = &mut workload.state;
+    admit(state, 1, revoked.id);
+    admit(state, 1, joining.id);
+    assert_eq!(state.removal(revoked.id, false), remove(revoked.id));
+    let raise = RaiseLevel {
+        level: FeatureLevel::COMMITTED,
+        supporters: state.nodes().map(|node| node.id).collect(),
+    };
+    apply(state, 2, Command::RaiseLevel(raise)).unwrap();
+    let [revoke, too_late] = [revoked.id, joining.id].map(|id| state.removal(id, false));
+    let join = |report| {
+        Command::Node(NodeCommand::Join {
+            report: Box::new(report),
+            lower_baseline: true,
+        })
+    };
+
+    apply(state, 3, revoke.clone()).unwrap();
+    assert_eq!((state.nodes().len(), state.admitted().len()), (2, 1));
+    let state = &mut restored(state);
+    assert_eq!(apply(state, 4, join(revoked)), Err(Refusal::NeverJoined));
+    assert_eq!(
+        apply(state, 4, revoke).unwrap_err().code(),
+        ErrorCode::NotFound
+    );
+
+    // A host that joins first is a member, and the API decides again.
+    let id = joining.id;
+    apply(state, 5, join(joining)).unwrap();
+    assert_eq!(
+        apply(state, 6, too_late).unwrap_err().code(),
+        ErrorCode::Conflict
+    );
+    assert_eq!(state.removal(id, false), remove(id));
+    assert_eq!(invariants::check(state), []);
+}
+
+#[test]
 fn a_machine_has_a_day_to_join() {
     let mut state = workload(2).state;
     let [early, late] = [8, 9].map(|number| NodeId::from_bytes([number; 16]));
@@ -146,10 +188,12 @@ fn no_more_machines_are_noted_than_there_may_be() {
 /// machine.
 fn as_before(command: Command) -> Command {
     match command {
-        Command::Admit { by: report, .. } => Command::Node(NodeCommand::Join {
-            report,
-            lower_baseline: false,
-        }),
+        Command::Cluster(ClusterCommand::Admit { by: report, .. }) => {
+            Command::Node(NodeCommand::Join {
+                report,
+                lower_baseline: false,
+            })
+        }
         command => command,
     }
 }

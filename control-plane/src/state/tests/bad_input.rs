@@ -3,7 +3,7 @@
 
 use godwit_proto::cluster::{
     Capacity, ClusterCommand, Command, Desired, GuestCommand, LeaseProfile, NodeCommand,
-    Overcommit, ResourceCommand, Strategy, Strength, limits,
+    Overcommit, ResourceCommand, Settings, Strategy, Strength, limits,
 };
 use godwit_proto::cluster::{Labels, RuleKind, Scope};
 use godwit_proto::codes::ErrorCode;
@@ -172,6 +172,7 @@ fn settings_that_could_not_work_are_refused() {
         migrations_per_node: 1,
         migrations_per_cluster: 1,
         lease: LeaseProfile::FAST,
+        ..Settings::default().unchanged()
     };
     let configure = |settings| {
         Command::Cluster(ClusterCommand::Configure {
@@ -248,6 +249,7 @@ fn a_running_guest_is_neither_changed_nor_deleted_nor_started_twice() {
             guest,
             node,
             expected,
+            use_reserve: false,
         },
     ] {
         let refusal = refused(&mut workload, Command::Guest(command));

@@ -149,12 +149,16 @@ fn a_guest_keeps_what_it_was_promised_when_the_baseline_falls() {
     let cordon = NodeCommand::Cordon {
         node: first,
         reason: String::new(),
+        use_reserve: false,
     };
     workload.apply(Command::Node(cordon)).unwrap();
     let mut scheduler = Scheduler::new();
     assert_eq!(workload.start(&mut scheduler, early), None);
     assert!(workload.start(&mut scheduler, late).is_some());
-    let uncordon = NodeCommand::Uncordon { node: first };
+    let uncordon = NodeCommand::Uncordon {
+        node: first,
+        plan: None,
+    };
     workload.apply(Command::Node(uncordon)).unwrap();
     assert_eq!(workload.start(&mut scheduler, early), Some(first));
 }

@@ -32,7 +32,15 @@ fn node_command(workload: &mut Workload, command: NodeCommand) -> Result<(), Ref
 
 fn drain(workload: &mut Workload, node: NodeId) -> Result<(), Refusal> {
     let operation = DRAIN;
-    node_command(workload, NodeCommand::Drain { node, operation })
+    node_command(
+        workload,
+        NodeCommand::Drain {
+            node,
+            operation,
+            plan: None,
+            use_reserve: false,
+        },
+    )
 }
 
 #[test]
@@ -80,7 +88,7 @@ fn a_drain_is_paused_resumed_and_given_up() {
     apply(ClusterCommand::AbortOperation { operation, reason }).unwrap();
     let late = apply(ClusterCommand::ResumeOperation { operation });
     assert_eq!(late, Err(Refusal::OperationEnded));
-    node_command(&mut workload, NodeCommand::Uncordon { node }).unwrap();
+    node_command(&mut workload, NodeCommand::Uncordon { node, plan: None }).unwrap();
     let scheduling = &workload.state.node(node).unwrap().scheduling;
     assert_eq!(*scheduling, Scheduling::Enabled);
 }
@@ -104,6 +112,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
             pool,
             node,
             size_bytes: 4096,
+            content: None,
         })
     };
     let nameless = workload.apply(create(None)).unwrap_err();
@@ -155,6 +164,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
         guest: new.id,
         node: other,
         expected: None,
+        use_reserve: false,
     };
     let refused = workload.apply(Command::Guest(start)).unwrap_err();
     assert!(matches!(refused, Refusal::DoesNotFit { .. }));

@@ -65,7 +65,7 @@ fn an_image_keeps_what_starts_guests_from_it() {
     workload.apply(set()).unwrap();
     let copy = restored(&workload.state);
     let image = copy.image_named("freebsd-14.3").unwrap();
-    assert_eq!(image.meta.labels.value(Startup::LABEL), Some("firmware"));
+    assert_eq!(image.startup, Some(Startup::Firmware));
 }
 
 #[test]

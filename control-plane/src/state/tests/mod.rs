@@ -10,6 +10,7 @@ pub(crate) mod ownership;
 mod random;
 mod requests;
 mod restore;
+mod slots;
 
 use super::{Restore, State};
 

@@ -36,6 +36,7 @@ impl World {
             pool: POOL,
             node: Some(world.nodes[0]),
             size_bytes: 4096,
+            content: None,
         });
         let mut new = world.workload.guest();
         new.template.volumes.truncate(1);

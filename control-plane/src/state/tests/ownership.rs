@@ -97,6 +97,7 @@ impl World {
             guest: self.guest,
             node,
             expected: None,
+            use_reserve: false,
         })
     }
 
@@ -111,6 +112,7 @@ impl World {
             epoch: Epoch::new(epoch),
             state: ObservedState::Running,
             generation: Generation::new(1),
+            note: None,
         }))
     }
 
@@ -392,6 +394,7 @@ fn a_guest_whose_owner_never_learned_that_it_needs_a_lease_is_not_taken() {
         labels: Labels::none(),
         failover,
         expected: None,
+        options: Default::default(),
     };
     world.guest_command(policy(FailoverPolicy::Never)).unwrap();
     let restart = FailoverPolicy::Restart { priority: 1 };

@@ -161,11 +161,14 @@ impl Commands {
             14 => NodeCommand::Cordon {
                 node,
                 reason: "test".into(),
+                use_reserve: false,
             },
-            15 | 16 => NodeCommand::Uncordon { node },
+            15 | 16 => NodeCommand::Uncordon { node, plan: None },
             17 | 18 => NodeCommand::Drain {
                 node,
                 operation: OperationId::from_bytes(self.id()),
+                plan: None,
+                use_reserve: false,
             },
             _ => NodeCommand::Remove {
                 node,
@@ -194,6 +197,7 @@ impl Commands {
                     _ => FailoverPolicy::Restart { priority: 3 },
                 },
                 expected: None,
+                options: Default::default(),
             },
             3 => GuestCommand::Stop {
                 guest,
@@ -216,6 +220,7 @@ impl Commands {
                 guest,
                 node,
                 expected: None,
+                use_reserve: false,
             },
             10..13 => {
                 let lost = state.guests().find(|guest| {
@@ -249,6 +254,7 @@ impl Commands {
                         Some(guest) => guest.meta.generation,
                         None => Generation::new(1),
                     },
+                    note: None,
                 })
             }
         }
@@ -464,7 +470,7 @@ proptest! {
         let mut replayed = first.clone();
         for entry in &entries {
             // Encode and decode the entry, as a log does.
-            let entry = Entry::decode(&entry.encode().unwrap()).unwrap();
+            let entry = Entry::decode(&entry.encode(godwit_proto::cluster::FeatureLevel::SUPPORTED).unwrap()).unwrap();
             replayed.apply(&entry);
         }
         prop_assert!(replayed.snapshot().unwrap() == bytes);

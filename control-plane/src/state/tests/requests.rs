@@ -104,6 +104,7 @@ fn a_watcher_learns_of_each_change_and_reads_the_object_as_it_is() {
     let cordon = NodeCommand::Cordon {
         node,
         reason: "x".into(),
+        use_reserve: false,
     };
     workload.apply(Command::Node(cordon)).unwrap();
     let Watch::Changes { changes, next } = workload.state.changes_since(seen, 100) else {

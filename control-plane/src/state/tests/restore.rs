@@ -1,8 +1,8 @@
 //! Tests snapshots: a valid one restores the same state, anything else is refused.
 
-use godwit_proto::cluster::{Command, NodeCommand, Object, Settings, StateHeader};
+use godwit_proto::cluster::{Command, NodeCommand, Settings, StateHeader};
 use godwit_proto::id::{BaselineId, Revision, Timestamp};
-use godwit_proto::record::RecordWriter;
+use godwit_proto::record::{Kind, RecordReader, RecordWriter};
 
 use super::restored;
 use crate::invariants;
@@ -38,6 +38,7 @@ fn a_state_comes_back_from_its_snapshot_and_goes_on_alike() {
         Command::Node(NodeCommand::Cordon {
             node,
             reason: "x".into(),
+            use_reserve: false,
         })
     };
     assert_eq!(workload.apply(cordon()), twin.apply(cordon()));
@@ -46,6 +47,38 @@ fn a_state_comes_back_from_its_snapshot_and_goes_on_alike() {
         workload.state.snapshot().unwrap().len() > 2,
         "more than one chunk"
     );
+}
+
+#[test]
+fn a_snapshot_has_its_records_in_the_released_order() {
+    let mut kinds = Vec::new();
+    for chunk in workload().state.snapshot().unwrap() {
+        let reader = RecordReader::new(&chunk).unwrap();
+        kinds.extend(reader.remaining().iter().map(|record| record.kind));
+    }
+    kinds.dedup();
+    let released = [
+        Kind::ClusterState,
+        Kind::Settings,
+        Kind::CpuBaseline,
+        Kind::Pool,
+        Kind::Network,
+        Kind::Node,
+        Kind::Lease,
+        Kind::Volume,
+        Kind::Image,
+        Kind::PlacementRule,
+        Kind::Guest,
+        Kind::Migration,
+        Kind::Operation,
+        Kind::Event,
+        Kind::FormerNode,
+        Kind::Change,
+        Kind::DoneRequest,
+    ];
+    let position = |kind| released.iter().position(|known| known == kind);
+    assert!(kinds.iter().filter_map(position).is_sorted(), "{kinds:?}");
+    assert!(kinds.contains(&Kind::PlacementRule), "{kinds:?}");
 }
 
 #[test]
@@ -79,7 +112,7 @@ fn a_damaged_chunk_is_refused_wherever_it_is_damaged() {
 
 #[test]
 fn a_snapshot_whose_numbers_or_references_cannot_be_is_refused() {
-    let made = |revision: u64, objects: &[Object]| {
+    let made = |revision: u64, objects: &[&dyn Fn(&mut RecordWriter)]| {
         let mut writer = RecordWriter::new();
         let header = StateHeader {
             revision: Revision::new(revision),
@@ -91,22 +124,21 @@ fn a_snapshot_whose_numbers_or_references_cannot_be_is_refused() {
         };
         writer.push(&header).unwrap();
         for object in objects {
-            object.push_to(&mut writer).unwrap();
+            object(&mut writer);
         }
         restore(&[writer.finish().unwrap()])
     };
-    let settings = Object::Settings(Settings::default());
-    assert!(made(1, std::slice::from_ref(&settings)).is_ok());
-    assert!(made(u64::MAX, std::slice::from_ref(&settings)).is_err());
-    assert!(made(1, &[settings.clone(), settings.clone()]).is_err());
+    let settings = |writer: &mut RecordWriter| writer.push(&Settings::default()).unwrap();
+    assert!(made(1, &[&settings]).is_ok());
+    assert!(made(u64::MAX, &[&settings]).is_err());
+    assert!(made(1, &[&settings, &settings]).is_err());
     assert!(made(1, &[]).is_err());
     let workload = workload();
-    let running = workload.state.guests().next().unwrap().clone();
-    let homeless = made(1, &[settings.clone(), Object::Guest(running)]);
+    let running = workload.state.guests().next().unwrap();
+    let running = |writer: &mut RecordWriter| writer.push(running).unwrap();
+    let homeless = made(1, &[&settings, &running]);
     assert!(matches!(homeless, Err(RestoreError::Inconsistent { .. })));
-    let node = workload.state.nodes().next().unwrap().clone();
-    assert!(
-        made(1, &[settings, Object::Node(node)]).is_err(),
-        "a node has a lease"
-    );
+    let node = workload.state.nodes().next().unwrap();
+    let node = |writer: &mut RecordWriter| writer.push(node).unwrap();
+    assert!(made(1, &[&settings, &node]).is_err(), "a node has a lease");
 }

@@ -69,7 +69,7 @@ fn command(term: u64, index: u64) -> Command {
         },
         command: StateCommand::Cluster(ClusterCommand::RaiseBaseline),
     };
-    Command::new(entry).unwrap()
+    Command::new(&entry, godwit_proto::cluster::FeatureLevel::SUPPORTED).unwrap()
 }
 
 fn membership(index: u64) -> StoredMembership {

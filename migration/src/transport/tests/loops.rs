@@ -1,7 +1,6 @@
 //! The loops of connections for bulk, and the port that they share at a target (MIG-97).
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -91,7 +90,7 @@ async fn bulk_does_not_need_the_listeners_thread_at_any_address_of_a_wildcard() 
     ] {
         let (wildcard, at): (SocketAddr, _) = (wildcard.parse().unwrap(), at.parse().unwrap());
         if wildcard.is_ipv6() && std::net::UdpSocket::bind("[::1]:0").is_err() {
-            return drop(writeln!(std::io::stderr(), "SKIPPED: there is no IPv6"));
+            return godwit_testkit::skipped!("there is no IPv6");
         }
         let tuning = Tuning {
             dead_after: PATIENCE,

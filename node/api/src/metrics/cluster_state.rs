@@ -15,7 +15,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
 use crate::cluster::Cluster;
-use crate::survival::KnownSurvival;
+use crate::node_loss::KnownSurvival;
 
 /// Metrics that are read from the cluster's state when they are requested.
 pub(super) struct ClusterState {

@@ -13,7 +13,7 @@ use super::schemas::Schemas;
 /// The description of a route.
 pub(in super::super) struct About {
     /// The name of the operation, by which programs made from the document call it.
-    pub(super) id: &'static str,
+    pub(super) id: String,
     /// What it does, in a sentence.
     pub(super) summary: &'static str,
     /// What else there is to know.
@@ -75,36 +75,36 @@ const OLD: (&str, &str) = (STALE, "`true` if the data may be stale.");
 /// A route that answers with a document of this type and status.
 pub(in super::super) fn answers<T: JsonSchema>(
     status: u16,
-    id: &'static str,
+    id: &str,
     summary: &'static str,
 ) -> About {
     About::new(id, summary).answers::<T>(status, "The request succeeded.")
 }
 
 /// A route that answers with a part of a list.
-pub(in super::super) fn lists<T: JsonSchema>(id: &'static str, summary: &'static str) -> About {
+pub(in super::super) fn lists<T: JsonSchema>(id: &str, summary: &'static str) -> About {
     answers::<Page<T>>(200, id, summary).tells_age().reads()
 }
 
 /// A route that answers with an object.
-pub(in super::super) fn shows<T: JsonSchema>(id: &'static str, summary: &'static str) -> About {
+pub(in super::super) fn shows<T: JsonSchema>(id: &str, summary: &'static str) -> About {
     answers::<Read<T>>(200, id, summary).tells_age().reads()
 }
 
 /// A route that creates an object.
-pub(in super::super) fn creates<T: JsonSchema>(id: &'static str, summary: &'static str) -> About {
+pub(in super::super) fn creates<T: JsonSchema>(id: &str, summary: &'static str) -> About {
     commits::<T>(201, id, summary).fails(&[ErrorCode::AlreadyExists, ErrorCode::LimitReached])
 }
 
 /// A route that changes an object, which the answer has.
-pub(in super::super) fn changes<T: JsonSchema>(id: &'static str, summary: &'static str) -> About {
+pub(in super::super) fn changes<T: JsonSchema>(id: &str, summary: &'static str) -> About {
     commits::<T>(200, id, summary)
 }
 
 /// A route that commits a change, and answers with this status if it is applied.
 pub(in super::super) fn commits<T: JsonSchema>(
     status: u16,
-    id: &'static str,
+    id: &str,
     summary: &'static str,
 ) -> About {
     let later = "The change is committed. If `object` is absent, this node has not applied it yet.";
@@ -119,9 +119,9 @@ pub(in super::super) fn commits<T: JsonSchema>(
 }
 
 impl About {
-    pub(in super::super) fn new(id: &'static str, summary: &'static str) -> Self {
+    pub(in super::super) fn new(id: &str, summary: &'static str) -> Self {
         Self {
-            id,
+            id: id.into(),
             summary,
             description: "",
             answers: Vec::new(),

@@ -28,7 +28,9 @@ pub(super) fn of(operations: &[Operation]) -> Value {
     let failure = schemas.of_answer::<Failure>();
     let mut paths = Map::new();
     for operation in operations {
-        let path = paths.entry(operation.path).or_insert_with(|| json!({}));
+        let path = paths
+            .entry(operation.path.as_str())
+            .or_insert_with(|| json!({}));
         path[operation.method] = operation.to_json(&mut schemas, &failure);
     }
     let mut document = json!({
@@ -60,7 +62,7 @@ impl Operation {
         let about = &self.about;
         let mut request = Request::default();
         (self.takes)(&mut request, schemas);
-        let mut parameters: Vec<Value> = names_in(self.path).map(name).collect();
+        let mut parameters: Vec<Value> = names_in(&self.path).map(name).collect();
         let query = request.parameters.into_iter();
         parameters.extend(query.filter(|one| about.without.is_none_or(|name| one["name"] != name)));
         parameters.extend(about.headers.iter().map(|(name, value)| {
@@ -75,7 +77,7 @@ impl Operation {
         responses.extend(failures(&request.errors, failure));
         let mut operation = json!({
             "operationId": about.id,
-            "tags": [tag(self.path)],
+            "tags": [tag(&self.path)],
             "summary": about.summary,
             "responses": responses,
         });

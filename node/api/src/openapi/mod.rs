@@ -23,12 +23,13 @@ use axum::handler::Handler;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::{MethodRouter, delete, get, patch, post, put};
+use godwit_proto::codes::ErrorCode;
 
 pub(super) use self::about::{About, answers, changes, commits, creates, lists, shows};
 pub(super) use self::reports::{Forecast, Progress, Receipt};
 use self::request::{Request, Takes};
 use self::schemas::Schemas;
-use super::answer::raw_json;
+use super::response::raw_json;
 use super::service::Api;
 
 /// A table of routes: the router, and what the document says of it.
@@ -41,7 +42,7 @@ pub(super) struct Routes {
 /// A method of a path.
 struct Operation {
     method: &'static str,
-    path: &'static str,
+    path: String,
     takes: fn(&mut Request, &mut Schemas),
     about: About,
 }
@@ -50,7 +51,7 @@ macro_rules! methods {
     ($($method:ident)*) => {
         $(
             /// Adds a route with this method.
-            pub(super) fn $method<H, T, A>(self, path: &'static str, route: H, about: About) -> Self
+            pub(super) fn $method<H, T, A>(self, path: &str, route: H, about: About) -> Self
             where
                 H: Handler<T, Api> + Takes<A>,
                 T: 'static,
@@ -67,7 +68,7 @@ impl Routes {
     fn add(
         mut self,
         method: &'static str,
-        path: &'static str,
+        path: &str,
         route: MethodRouter<Api>,
         takes: fn(&mut Request, &mut Schemas),
         about: About,
@@ -75,10 +76,28 @@ impl Routes {
         self.router = self.router.route(path, route);
         self.operations.push(Operation {
             method,
-            path,
+            path: path.into(),
             takes,
             about,
         });
+        self
+    }
+
+    /// As [`About::note`], for the route that was added last.
+    pub(super) fn note(self, description: &'static str) -> Self {
+        self.describe_last(|about| about.note(description))
+    }
+
+    /// As [`About::fails`], for the route that was added last.
+    pub(super) fn fails(self, codes: &[ErrorCode]) -> Self {
+        self.describe_last(|about| about.fails(codes))
+    }
+
+    fn describe_last(mut self, describe: impl FnOnce(About) -> About) -> Self {
+        if let Some(mut last) = self.operations.pop() {
+            last.about = describe(last.about);
+            self.operations.push(last);
+        }
         self
     }
 

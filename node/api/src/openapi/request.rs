@@ -61,6 +61,7 @@ takes!(A B C D);
 takes!(A B C D E);
 takes!(A B C D E G H);
 
+impl Argument for Api {}
 impl Argument for Of<Api> {}
 impl Argument for Connection {}
 impl Argument for axum::extract::Request {}

@@ -9,15 +9,15 @@ use godwit_control_plane::state::State;
 use godwit_proto::api::{
     ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, Voter,
 };
-use godwit_proto::cluster::{Applied, ClusterCommand, Command, RoomForNodeLoss};
+use godwit_proto::cluster::{Applied, ClusterCommand, Command};
 use godwit_proto::id::{NodeId, Revision};
 
-use super::super::answer::{as_of, json};
 use super::super::error::ApiError;
 use super::super::extract::{Json, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
+use super::super::node_loss::KnownSurvival;
+use super::super::response::{as_of, json};
 use super::super::service::{Api, Decision, ReadQuery};
-use super::super::survival::KnownSurvival;
 use super::super::view::{self, named_node};
 
 /// Begins to take this node out of the cluster, which continues by itself. Responds with the node's
@@ -125,15 +125,8 @@ pub(in super::super) async fn configure(
                 None => Some(settings.meta.revision),
             },
         };
-        let configure = Command::Cluster(configure);
         Ok(Decision {
-            command: match request.keep_room_for_node_loss {
-                None => configure,
-                Some(kept) => Command::WithRoom {
-                    command: Box::new(configure),
-                    room: RoomForNodeLoss { kept },
-                },
-            },
+            command: Command::Cluster(configure),
             again: request.revision.is_none(),
         })
     });

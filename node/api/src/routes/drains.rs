@@ -9,15 +9,16 @@ use godwit_control_plane::controller::needs_space;
 use godwit_control_plane::plan::{Evacuation, call_home, evacuate};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{StartDrain, StartRestore};
+use godwit_proto::api::{self, StartDrain, StartRestore};
 use godwit_proto::cluster::{
-    Applied, ClusterCommand, Command, DrainPlan, DrainWay, NodeCommand, ObjectRef, OperationState,
-    PlannedMove,
+    ClusterCommand, Command, DrainPlan, DrainWay, NodeCommand, ObjectRef, Operation,
+    OperationState, PlannedMove,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 use xxhash_rust::xxh3::Xxh3Default;
 
+use super::super::collection::Collection;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
@@ -25,6 +26,12 @@ use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, space, view};
 use super::migrations::check_terms;
 use godwit_system::random;
+
+impl Collection for Operation {
+    fn view(&self, state: &State) -> api::Operation {
+        view::operation(state, self)
+    }
+}
 
 pub(in super::super) async fn plan(
     Of(api): Of<Api>,
@@ -107,27 +114,19 @@ pub(in super::super) async fn begin(
             parallel: request.parallel,
             moves: moves.collect(),
         };
-        let drain = Command::Node(NodeCommand::Drain { node, operation });
-        Ok(Decision::again(query.apply(planned_as(drain, plan))))
+        let drain = NodeCommand::Drain {
+            node,
+            operation,
+            plan: Some(Box::new(plan)),
+            use_reserve: query.force,
+        };
+        Ok(Decision::again(Command::Node(drain)))
     };
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
     // If the request is repeated, this is the operation of the first time.
-    Ok(operation_written(&api, StatusCode::ACCEPTED, applied).await)
-}
-
-fn planned_as(command: Command, plan: DrainPlan) -> Command {
-    Command::Planned {
-        command: Box::new(command),
-        plan: Box::new(plan),
-    }
-}
-
-async fn operation_written(api: &Api, status: StatusCode, applied: Applied) -> Response {
-    let view = |state: &State| match applied.object {
-        ObjectRef::Operation(id) => state.operation(id).map(|one| view::operation(state, one)),
-        _ => None,
-    };
-    api.written(status, applied, view).await
+    Ok(api
+        .written_object::<Operation>(StatusCode::ACCEPTED, applied)
+        .await)
 }
 
 pub(in super::super) async fn pause(
@@ -174,7 +173,7 @@ async fn change_operation(
     change: impl Fn(OperationId) -> ClusterCommand,
 ) -> Result<Response, ApiError> {
     let decide = |state: &State| {
-        let operation = find::operation(state, name)?;
+        let operation = state.resolve::<Operation>(name)?;
         if operation.state.is_finished() {
             let how = match operation.state {
                 OperationState::Done { .. } => "has already completed",
@@ -186,7 +185,9 @@ async fn change_operation(
         Ok(Decision::again(Command::Cluster(change(operation.id))))
     };
     let applied = api.commit(&requester.request(&verb), 0, decide).await?;
-    Ok(operation_written(api, StatusCode::OK, applied).await)
+    Ok(api
+        .written_object::<Operation>(StatusCode::OK, applied)
+        .await)
 }
 
 pub(in super::super) async fn restore(
@@ -206,8 +207,11 @@ pub(in super::super) async fn restore(
                 error.with_fix("to allow VMs on the node again, run `godwit node uncordon`")
             );
         };
-        let uncordon = Command::Node(NodeCommand::Uncordon { node: node.id });
-        Ok(Decision::again(planned_as(uncordon, plan)))
+        let uncordon = Command::Node(NodeCommand::Uncordon {
+            node: node.id,
+            plan: Some(Box::new(plan)),
+        });
+        Ok(Decision::again(uncordon))
     };
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
     let space = space::measure(&api, needs_space).await;
@@ -234,7 +238,7 @@ pub(in super::super) async fn returns(
     .await
 }
 
-fn returning(state: &State, space: &Space, node: NodeId) -> Option<godwit_proto::api::Restore> {
+fn returning(state: &State, space: &Space, node: NodeId) -> Option<api::Restore> {
     let plan = state.drain_plan(node)?;
     (plan.way == DrainWay::Home).then(|| view::returns(state, space, plan))
 }

@@ -9,12 +9,12 @@ use godwit_proto::id::Revision;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::super::answer::{as_of, json};
 use super::super::connection::Connection;
 use super::super::error::ApiError;
 use super::super::extract::Query;
 use super::super::find;
 use super::super::lines::respond;
+use super::super::response::{as_of, json};
 use super::super::service::Api;
 use super::super::watch::Watch;
 

@@ -7,13 +7,16 @@ use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, Space, explain};
 use godwit_control_plane::state::{State, check_new_guest};
 use godwit_control_plane::{advice, grace};
-use godwit_proto::api::{CreateGuest, LabelMap, SetPolicy, SetSize, StartGuest, labels};
-use godwit_proto::cluster::{Applied, Command, GuestCommand, ObjectRef, RunIntent};
+use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, SetSize, StartGuest, labels};
+use godwit_proto::cluster::{
+    Applied, Command, FeatureLevel, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::super::collection::{Collection, Deletable};
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
@@ -25,6 +28,21 @@ use godwit_system::random;
 /// The numbers of the commands of a request that creates a guest.
 const CREATE: u8 = 0;
 const START: u8 = 1;
+
+impl Collection for Guest {
+    fn view(&self, state: &State) -> api::Guest {
+        view::guest(state, self)
+    }
+}
+
+impl Deletable for Guest {
+    fn delete_command(&self) -> Command {
+        Command::Guest(GuestCommand::Delete {
+            guest: self.id,
+            expected: Some(self.meta.revision),
+        })
+    }
+}
 
 pub(in super::super) async fn list(
     Of(api): Of<Api>,
@@ -147,6 +165,7 @@ async fn start_guest(
             guest: guest.id,
             node: placing::node(state, guest, Purpose::Start, node)?,
             expected: Some(guest.meta.revision),
+            use_reserve: false,
         };
         Ok(Decision {
             command: query.apply(Command::Guest(start)),
@@ -177,7 +196,6 @@ pub(in super::super) async fn stop(
     Query(query): Query<StopQuery>,
     _: NoBody,
 ) -> Result<Response, ApiError> {
-    let stop = |guest, expected| GuestCommand::Stop { guest, expected };
     let mut asked = requester.request(&());
     if let Some(seconds) = query.grace {
         if query.force {
@@ -185,9 +203,16 @@ pub(in super::super) async fn stop(
         }
         asked.actor = grace::note_requested(&asked.actor, grace::parse(&seconds.to_string())?);
     }
-    let stopped = change(&api, &asked, &name, stop).await;
+    let stop = |state: &State| {
+        let guest = find::guest(state, &name)?;
+        Ok(Decision::again(Command::Guest(GuestCommand::Stop {
+            guest: guest.id,
+            expected: Some(guest.meta.revision),
+        })))
+    };
+    let stopped = api.commit(&asked, 0, stop).await;
     if !query.force {
-        return Ok(written(&api, StatusCode::OK, stopped?).await);
+        return Ok(api.written_object::<Guest>(StatusCode::OK, stopped?).await);
     }
     let guest = api.look(|state| {
         let guest = find::guest(state, &name)?;
@@ -214,7 +239,7 @@ pub(in super::super) async fn stop(
             )
         })?;
     }
-    Ok(written(&api, StatusCode::OK, applied).await)
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
 pub(in super::super) async fn set_policy(
@@ -228,12 +253,14 @@ pub(in super::super) async fn set_policy(
     let decide = |state: &State| {
         let guest = find::guest(state, &name)?;
         let read = request.revision.map(Revision::new);
+        let (labels, options) = match &request.labels {
+            Some(wanted) => GuestOptions::split(labels(wanted)),
+            None => (guest.meta.labels.clone(), guest.options.clone()),
+        };
         let command = GuestCommand::SetPolicy {
             guest: guest.id,
-            labels: match &request.labels {
-                Some(wanted) => labels(wanted),
-                None => guest.meta.labels.clone(),
-            },
+            labels,
+            options,
             failover: request.failover.map_or(guest.failover, Into::into),
             // Fields that the request leaves out stay as they were read just now.
             expected: read.or(Some(guest.meta.revision)),
@@ -272,7 +299,7 @@ pub(in super::super) async fn set_size(
         })
     };
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    Ok(written(&api, StatusCode::OK, applied).await)
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
 pub(in super::super) async fn eject(
@@ -290,6 +317,14 @@ pub(in super::super) async fn eject(
             let text = format!("VM {} has no CD-ROM", guest.meta.name);
             return Err(CodedError::new(ErrorCode::WrongState, text));
         }
+        // Older nodes cannot read slots, so with them the remaining devices move up. So do those of a VM that has too
+        // many devices to have slots.
+        if state.feature_level() >= FeatureLevel::COMMITTED {
+            let before = guest.template.devices().unwrap_or_default();
+            let slots = template.device_set().keep(&before);
+            template.slots =
+                slots.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+        }
         Ok(Decision::again(Command::Guest(GuestCommand::Update {
             guest: guest.id,
             template,
@@ -297,53 +332,13 @@ pub(in super::super) async fn eject(
         })))
     };
     let applied = api.commit(&requester.request(&()), 0, decide).await?;
-    Ok(written(&api, StatusCode::OK, applied).await)
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
-pub(in super::super) async fn delete(
-    Of(api): Of<Api>,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    let delete = |guest, expected| GuestCommand::Delete { guest, expected };
-    let applied = change(&api, &requester.request(&()), &name, delete).await?;
-    Ok(written(&api, StatusCode::OK, applied).await)
-}
-
-async fn change(
-    api: &Api,
-    asked: &ChangeRequest,
-    name: &str,
-    command: impl Fn(GuestId, Option<Revision>) -> GuestCommand,
-) -> Result<Applied, CodedError> {
-    api.commit(asked, 0, |state| {
-        let guest = find::guest(state, name)?;
-        let command = command(guest.id, Some(guest.meta.revision));
-        Ok(Decision::again(Command::Guest(command)))
-    })
-    .await
-}
-
-async fn written(api: &Api, status: StatusCode, applied: Applied) -> Response {
-    let view = |state: &State| match applied.object {
-        ObjectRef::Guest(id) => state.guest(id).map(|guest| view::guest(state, guest)),
-        _ => None,
-    };
-    api.written(status, applied, view).await
-}
-
-/// The same, with warnings about the guest.
+/// Responds to a committed change, with warnings about the VM.
 async fn written_with_advice(api: &Api, status: StatusCode, applied: Applied) -> Response {
-    let view = |state: &State| match applied.object {
-        ObjectRef::Guest(id) => {
-            let guest = state.guest(id)?;
-            Some((view::guest(state, guest), advice::of_guest(state, guest)))
-        }
-        _ => None,
-    };
-    api.written_with_warnings(status, applied, view).await
+    api.written_object_with(status, applied, advice::of_guest)
+        .await
 }
 
 pub(in super::super) async fn explain_guest(

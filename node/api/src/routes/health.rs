@@ -6,7 +6,7 @@ use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::super::answer::json;
+use super::super::response::json;
 use super::super::service::Api;
 
 /// The liveness of the daemon.

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
-use axum::extract::State as Of;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
 use godwit_control_plane::state::{State, check_image_name};
 use godwit_proto::api;
-use godwit_proto::cluster::{Applied, Command, ImageCommand, ObjectRef};
+use godwit_proto::cluster::{Applied, Command, Image, ImageCommand, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::ImageId;
 use http_body_util::BodyExt;
@@ -17,15 +16,16 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::super::collection::{Collection, Deletable};
 use super::super::connection::Connection;
 use super::super::error::ApiError;
-use super::super::extract::{Name, NoBody, NoQuery, Query};
+use super::super::extract::Query;
 use super::super::idempotency::Requester;
 use super::super::images::has_created;
-use super::super::list::ListQuery;
-use super::super::service::{Api, Decision, ReadQuery};
+use super::super::openapi::{Routes, creates};
+use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
-use super::super::{find, view};
+use super::super::view;
 use godwit_system::random;
 
 /// The type of the body of an import. Browsers let no web page send it without permission.
@@ -35,49 +35,40 @@ const QUEUED: usize = 16;
 /// How long the rest of a refused body is read, so that the client gets to read the refusal.
 const FAREWELL: Duration = Duration::from_secs(5);
 
-pub(in super::super) async fn list(
-    Of(api): Of<Api>,
-    Query(query): Query<ListQuery>,
-) -> Result<Response, ApiError> {
-    query.without_node()?;
-    api.list(&query, |state, part| {
-        Ok(part.take(state.images(), |one| view::image(state, one)))
-    })
-    .await
+impl Collection for Image {
+    fn view(&self, state: &State) -> api::Image {
+        view::image(state, self)
+    }
 }
 
-pub(in super::super) async fn show(
-    Of(api): Of<Api>,
-    Query(query): Query<ReadQuery>,
-    Name(name): Name,
-) -> Result<Response, ApiError> {
-    api.show(query, |state| {
-        find::image(state, &name).map(|one| view::image(state, one))
-    })
-    .await
+impl Deletable for Image {
+    fn delete_command(&self) -> Command {
+        Command::Image(ImageCommand::Delete { id: self.id })
+    }
 }
 
-pub(in super::super) async fn delete(
-    Of(api): Of<Api>,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    let asked = requester.request(&());
-    let applied = api.commit(&asked, 0, |state| {
-        let id = find::image(state, &name)?.id;
-        Ok(Decision::again(Command::Image(ImageCommand::Delete { id })))
-    });
-    let applied = applied.await?;
-    let response = api.written(StatusCode::OK, applied, |state| image(state, applied));
-    Ok(response.await)
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .list_objects::<Image>("Lists disk images.")
+        .show_object::<Image>("Shows a disk image.")
+        .delete_object::<Image>("Deletes a disk image.")
+        .note("Volumes created from the image are not affected.")
+        .post(
+            "/v1/images",
+            import,
+            creates::<api::Image>("importImage", "Imports a raw disk image."),
+        )
+        .note(
+            "The body is a raw disk image of `size_bytes` bytes. The request does not time out as \
+             long as the client keeps sending data.",
+        )
+        .fails(&[ErrorCode::Busy, ErrorCode::Disk, ErrorCode::FeatureLevel])
 }
 
 /// Query parameters for importing an image.
 #[derive(Clone, Debug, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(in super::super) struct Import {
+struct Import {
     /// The image name.
     name: String,
     /// The length of the request body, in bytes.
@@ -88,8 +79,8 @@ pub(in super::super) struct Import {
 }
 
 /// Takes the raw content of an image as the body of the request.
-pub(in super::super) async fn import(
-    Of(api): Of<Api>,
+async fn import(
+    api: Api,
     connection: Connection,
     time: TimeLimit,
     requester: Requester,
@@ -238,14 +229,6 @@ async fn pass_on(
 }
 
 async fn written(api: &Api, applied: Applied, warnings: Vec<String>) -> Response {
-    let view = |state: &State| Some((image(state, applied)?, warnings));
-    api.written_with_warnings(StatusCode::CREATED, applied, view)
+    api.written_object_with(StatusCode::CREATED, applied, |_, _: &Image| warnings)
         .await
-}
-
-fn image(state: &State, applied: Applied) -> Option<api::Image> {
-    match applied.object {
-        ObjectRef::Image(id) => Some(view::image(state, state.image(id)?)),
-        _ => None,
-    }
 }

@@ -5,8 +5,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_migration::options::Options;
-use godwit_proto::api::MigrateGuest;
-use godwit_proto::cluster::{Command, Guest, MigrationCommand, MigrationReason, ObjectRef, Owner};
+use godwit_proto::api::{self, MigrateGuest};
+use godwit_proto::cluster::{Command, Guest, Migration, MigrationCommand, MigrationReason, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 use godwit_proto::migrate::Terms;
@@ -15,38 +15,26 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::super::answer::{json, raw_json};
+use super::super::collection::Collection;
 use super::super::connection::Connection;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::lines::respond;
-use super::super::list::ListQuery;
 use super::super::progress::ProgressWatch;
+use super::super::response::{json, raw_json};
 use super::super::service::{Api, Decision, ReadQuery};
 use super::super::{find, openapi, placing, space, view};
 use godwit_system::random;
 
-pub(in super::super) async fn list(
-    Of(api): Of<Api>,
-    Query(query): Query<ListQuery>,
-) -> Result<Response, ApiError> {
-    query.without_node()?;
-    api.list(&query, |state, part| {
-        Ok(part.take(state.migrations(), |one| view::migration(state, one)))
-    })
-    .await
-}
+impl Collection for Migration {
+    fn view(&self, state: &State) -> api::Migration {
+        view::migration(state, self)
+    }
 
-pub(in super::super) async fn show(
-    Of(api): Of<Api>,
-    Query(query): Query<ReadQuery>,
-    Name(name): Name,
-) -> Result<Response, ApiError> {
-    api.show(query, |state| {
-        find::migration(state, &name).map(|one| view::migration(state, one))
-    })
-    .await
+    fn find<'a>(state: &'a State, name: &str) -> Result<&'a Self, CodedError> {
+        find::migration(state, name)
+    }
 }
 
 /// Refuses terms that the source would refuse, before a migration is recorded or a node cordoned.
@@ -86,11 +74,9 @@ pub(in super::super) async fn begin(
     });
     let applied = applied.await?;
     drop(turn);
-    let view = |state: &State| match applied.object {
-        ObjectRef::Migration(id) => state.migration(id).map(|one| view::migration(state, one)),
-        _ => None,
-    };
-    Ok(api.written(StatusCode::CREATED, applied, view).await)
+    Ok(api
+        .written_object::<Migration>(StatusCode::CREATED, applied)
+        .await)
 }
 
 /// Checked first, so that a guest that cannot move is reported as such, not as a reason of every
@@ -135,7 +121,7 @@ pub(in super::super) async fn cancel(
 #[schemars(rename = "MigrationProgress")]
 pub(in super::super) struct Progress {
     /// The migration.
-    migration: godwit_proto::api::Migration,
+    migration: api::Migration,
     /// The progress reported by the source. `null` if there is none, for example after the migration has finished.
     #[schemars(with = "Option<openapi::Progress>")]
     progress: Option<Box<RawValue>>,

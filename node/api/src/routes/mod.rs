@@ -9,7 +9,14 @@ pub(super) mod health;
 pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod nodes;
-pub(super) mod operations;
-pub(super) mod resources;
-pub(super) mod rules;
+mod resources;
+mod rules;
 pub(super) mod usage;
+
+use super::openapi::Routes;
+
+/// Adds the kinds of resources whose files describe their own routes.
+pub(super) fn of_resources(routes: Routes) -> Routes {
+    let kinds = [images::routes, resources::routes, rules::routes];
+    kinds.into_iter().fold(routes, |routes, add| add(routes))
+}

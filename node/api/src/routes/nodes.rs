@@ -4,29 +4,24 @@ use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{Cordon, ReplaceLabels, labels};
-use godwit_proto::cluster::{Command, NodeCommand, ObjectRef};
+use godwit_proto::api::{self, Cordon, ReplaceLabels, labels};
+use godwit_proto::cluster::{Command, Node, NodeCommand};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::Revision;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::super::collection::Collection;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
-use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, view};
 
-pub(in super::super) async fn list(
-    Of(api): Of<Api>,
-    Query(query): Query<ListQuery>,
-) -> Result<Response, ApiError> {
-    query.without_node()?;
-    api.list(&query, |state, part| {
-        Ok(part.take(state.nodes(), |node| view::node(state, node)))
-    })
-    .await
+impl Collection for Node {
+    fn view(&self, state: &State) -> api::Node {
+        view::node(state, self)
+    }
 }
 
 pub(in super::super) async fn show(
@@ -57,6 +52,7 @@ pub(in super::super) async fn cordon(
         let cordon = NodeCommand::Cordon {
             node: find::node(state, &name)?.id,
             reason: request.reason.clone(),
+            use_reserve: false,
         };
         Ok(Decision::again(query.apply(Command::Node(cordon))))
     })
@@ -73,6 +69,7 @@ pub(in super::super) async fn uncordon(
     change(&api, &requester.request(&()), |state| {
         let uncordon = NodeCommand::Uncordon {
             node: find::node(state, &name)?.id,
+            plan: None,
         };
         Ok(Decision::again(Command::Node(uncordon)))
     })
@@ -96,11 +93,8 @@ pub(in super::super) async fn remove(
     _: NoBody,
 ) -> Result<Response, ApiError> {
     change(&api, &requester.request(&query.force), |state| {
-        let remove = NodeCommand::Remove {
-            node: find::node_or_admitted(state, &name)?,
-            force: query.force,
-        };
-        Ok(Decision::again(Command::Node(remove)))
+        let node = find::node_or_admitted(state, &name)?;
+        Ok(Decision::again(state.removal(node, query.force)))
     })
     .await
 }
@@ -129,9 +123,5 @@ async fn change(
     decide: impl Fn(&State) -> Result<Decision, CodedError>,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, decide).await?;
-    let view = |state: &State| match applied.object {
-        ObjectRef::Node(id) => state.node(id).map(|node| view::node(state, node)),
-        _ => None,
-    };
-    Ok(api.written(StatusCode::OK, applied, view).await)
+    Ok(api.written_object::<Node>(StatusCode::OK, applied).await)
 }

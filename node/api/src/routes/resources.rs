@@ -1,96 +1,125 @@
-//! Pools, volumes, networks: create, show, delete.
+//! Pools, volumes, networks: create, list, show, delete.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_network::BRIDGE;
-use godwit_proto::api::{CreateNetwork, CreatePool, CreateVolume, PoolKind};
-use godwit_proto::cluster::{Applied, Command, ObjectRef, Pool, ResourceCommand, VolumeContent};
-use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::api::{self, CreateNetwork, CreatePool, CreateVolume, PoolKind};
+use godwit_proto::cluster::{
+    Command, Network, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
+};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{
+    self, ConfigInvalid, Disk, InUse, NodeNotReady, NotFound, PeerProtocol,
+};
 use godwit_proto::id::{NetworkId, PoolId, VolumeId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::super::collection::{Collection, Deletable};
 use super::super::content::Content;
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
-use super::super::list::ListQuery;
-use super::super::service::{Api, Decision, ReadQuery};
+use super::super::openapi::{Routes, changes, creates};
+use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
-use super::super::{find, placing, room, view};
+use super::super::{find, placing, pool_space, view};
 use godwit_system::random;
 
 /// The name of the pool and of the network that a new cluster has.
 const GIVEN: &str = "default";
 
-/// Routes to list and show a kind of resource, and to delete it with `$delete`.
-macro_rules! resource {
-    ($kind:ident, $all:ident, $reference:path $(, $delete:ident)?) => {
-        pub(in super::super) mod $kind {
-            use super::*;
-
-            pub(in super::super::super) async fn list(
-                Of(api): Of<Api>,
-                Query(query): Query<ListQuery>,
-            ) -> Result<Response, ApiError> {
-                query.without_node()?;
-                api.list(&query, |state, part| {
-                    Ok(part.take(state.$all(), |one| view::$kind(state, one)))
-                })
-                .await
-            }
-
-            pub(in super::super::super) async fn show(
-                Of(api): Of<Api>,
-                Query(query): Query<ReadQuery>,
-                Name(name): Name,
-            ) -> Result<Response, ApiError> {
-                api.show(query, |state| {
-                    find::$kind(state, &name).map(|one| view::$kind(state, one))
-                })
-                .await
-            }
-
-            $(pub(in super::super::super) async fn delete(
-                Of(api): Of<Api>,
-                Name(name): Name,
-                requester: Requester,
-                _: NoQuery,
-                _: NoBody,
-            ) -> Result<Response, ApiError> {
-                let asked = requester.request(&());
-                let applied = api.commit(&asked, 0, |state| {
-                    let id = find::$kind(state, &name)?.id;
-                    let delete = ResourceCommand::$delete { id };
-                    Ok(Decision::again(Command::Resource(delete)))
-                });
-                let applied = applied.await?;
-                Ok(written(&api, StatusCode::OK, applied).await)
-            })?
-
-            pub(super) async fn written(
-                api: &Api,
-                status: StatusCode,
-                applied: Applied,
-            ) -> Response {
-                let view = |state: &State| match applied.object {
-                    $reference(id) => state.$kind(id).map(|one| view::$kind(state, one)),
-                    _ => None,
-                };
-                api.written(status, applied, view).await
-            }
-        }
-    };
+impl Collection for Pool {
+    fn view(&self, state: &State) -> api::Pool {
+        view::pool(state, self)
+    }
 }
 
-resource!(pool, pools, ObjectRef::Pool, DeletePool);
-resource!(volume, volumes, ObjectRef::Volume);
-resource!(network, networks, ObjectRef::Network, DeleteNetwork);
+impl Deletable for Pool {
+    fn delete_command(&self) -> Command {
+        Command::Resource(ResourceCommand::DeletePool { id: self.id })
+    }
+}
 
-pub(in super::super) async fn create_pool(
-    Of(api): Of<Api>,
+impl Collection for Volume {
+    fn view(&self, state: &State) -> api::Volume {
+        view::volume(state, self)
+    }
+}
+
+impl Collection for Network {
+    fn view(&self, state: &State) -> api::Network {
+        view::network(state, self)
+    }
+}
+
+impl Deletable for Network {
+    fn delete_command(&self) -> Command {
+        Command::Resource(ResourceCommand::DeleteNetwork { id: self.id })
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .list_objects::<Pool>("Lists pools.")
+        .show_object::<Pool>("Shows a pool.")
+        .delete_object::<Pool>("Deletes a pool that has no volumes.")
+        .fails(&[InUse])
+        .post(
+            "/v1/pools",
+            create_pool,
+            creates::<api::Pool>("createPool", "Creates a pool from an existing directory."),
+        )
+        .note("Nodes that can access the directory are added to the pool's `nodes`.")
+        .list_objects::<Volume>("Lists volumes.")
+        .show_object::<Volume>("Shows a volume.")
+        .delete(
+            "/v1/volumes/{volume}",
+            delete_volume,
+            changes::<api::Volume>("deleteVolume", "Deletes a volume and its image file."),
+        )
+        .note(
+            "The volume is `deleting` until a node has removed the image file. With \
+             `keep_image=true`, the volume is removed from the cluster immediately, and the file \
+             stays in the pool.",
+        )
+        .fails(&[InUse])
+        .post(
+            "/v1/volumes",
+            create_volume,
+            creates::<api::Volume>(
+                "createVolume",
+                "Creates a volume, empty or from a disk image.",
+            ),
+        )
+        .note(
+            "With `image` or `seed`, the response is sent after the volume's content has been \
+             written.",
+        )
+        .fails(&[NotFound, NodeNotReady, Disk, ConfigInvalid, PeerProtocol])
+        .list_objects::<Network>("Lists networks.")
+        .note("A network's `nodes` lists the nodes that have it.")
+        .show_object::<Network>("Shows a network and the nodes that have it.")
+        .delete_object::<Network>("Deletes a network that no VM uses.")
+        .note("The bridges are not removed.")
+        .fails(&[InUse])
+        .post(
+            "/v1/networks",
+            create_network,
+            creates::<api::Network>(
+                "createNetwork",
+                "Creates a network from a bridge on the nodes.",
+            ),
+        )
+        .note(
+            "Each node reports whether it has the bridge, and the network's `nodes` lists those \
+             that do. VMs on the network run only on those nodes.",
+        )
+}
+
+async fn create_pool(
+    api: Api,
     requester: Requester,
     _: NoQuery,
     Json(request): Json<CreatePool>,
@@ -108,7 +137,7 @@ pub(in super::super) async fn create_pool(
         }
     }
     make_way(&api, &asked, |state| {
-        let given = find::pool(state, GIVEN).ok()?;
+        let given = state.resolve::<Pool>(GIVEN).ok()?;
         let is_asked = request.name == GIVEN && request.path != Pool::IN_DATA_DIR;
         let is_used = state.volumes().any(|volume| volume.pool == given.id);
         let is_given = given.path == Pool::IN_DATA_DIR && !is_used;
@@ -136,7 +165,9 @@ pub(in super::super) async fn create_pool(
             error.with_fix("delete the pool and create it again")
         })?;
     }
-    Ok(pool::written(&api, StatusCode::CREATED, applied).await)
+    Ok(api
+        .written_object::<Pool>(StatusCode::CREATED, applied)
+        .await)
 }
 
 /// Deletes the pool or network that a new cluster was given, if `unused` finds that it gives way to the one that is asked
@@ -177,8 +208,8 @@ fn check_own_pool(state: &State, kind: PoolKind) -> Result<(), CodedError> {
     }
 }
 
-pub(in super::super) async fn create_volume(
-    Of(api): Of<Api>,
+async fn create_volume(
+    api: Api,
     time: TimeLimit,
     requester: Requester,
     _: NoQuery,
@@ -191,7 +222,7 @@ pub(in super::super) async fn create_volume(
         false => Content::of(&api, id, &mut request).await?,
         true => None,
     };
-    let warnings = room::check(&api, &request).await;
+    let warnings = pool_space::check(&api, &request).await;
     let warnings = match is_done {
         false => warnings?,
         // It was made when this was asked for first.
@@ -205,45 +236,39 @@ pub(in super::super) async fn create_volume(
     let applied = api.commit(&asked, 0, |state| {
         let node = request.node.as_deref();
         let node = node.map(|name| find::node(state, name).map(|node| node.id));
+        let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
         let create = ResourceCommand::CreateVolume {
             id,
             name: request.name.clone(),
-            pool: find::pool(state, &request.pool)?.id,
+            pool: state.resolve::<Pool>(&request.pool)?.id,
             node: node.transpose()?,
             size_bytes: request.size_bytes,
-        };
-        let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
-        Ok(Decision::again(Command::WithContent {
-            command: Box::new(Command::Resource(create)),
-            content: VolumeContent {
+            content: Some(VolumeContent {
                 is_blank: !has_data,
-            },
-        }))
+            }),
+        };
+        Ok(Decision::again(Command::Resource(create)))
     });
     let applied = applied.await;
     if let Some(content) = &content {
         content.settle(&api, &applied).await;
     }
     let applied = applied?;
-    let view = |state: &State| match applied.object {
-        ObjectRef::Volume(id) => Some((view::volume(state, state.volume(id)?), warnings)),
-        _ => None,
-    };
-    let response = api.written_with_warnings(StatusCode::CREATED, applied, view);
+    let response = api.written_object_with(StatusCode::CREATED, applied, |_, _: &Volume| warnings);
     Ok(response.await)
 }
 
 /// Query parameters for deleting a volume.
 #[derive(Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(in super::super) struct DeleteVolume {
+struct DeleteVolume {
     /// Keep the volume's image file in the pool.
     #[serde(default)]
     keep_image: bool,
 }
 
-pub(in super::super) async fn delete_volume(
-    Of(api): Of<Api>,
+async fn delete_volume(
+    api: Api,
     Name(name): Name,
     requester: Requester,
     Query(how): Query<DeleteVolume>,
@@ -251,18 +276,20 @@ pub(in super::super) async fn delete_volume(
 ) -> Result<Response, ApiError> {
     let asked = requester.request(&how);
     let applied = api.commit(&asked, 0, |state| {
-        let id = find::volume(state, &name)?.id;
+        let id = state.resolve::<Volume>(&name)?.id;
         let delete = match how.keep_image {
             true => ResourceCommand::DeleteVolume { id },
             false => ResourceCommand::EraseVolume { id },
         };
         Ok(Decision::again(Command::Resource(delete)))
     });
-    Ok(volume::written(&api, StatusCode::OK, applied.await?).await)
+    Ok(api
+        .written_object::<Volume>(StatusCode::OK, applied.await?)
+        .await)
 }
 
-pub(in super::super) async fn create_network(
-    Of(api): Of<Api>,
+async fn create_network(
+    api: Api,
     requester: Requester,
     _: NoQuery,
     Json(request): Json<CreateNetwork>,
@@ -270,7 +297,7 @@ pub(in super::super) async fn create_network(
     let id = NetworkId::from_bytes(random::id()?);
     let asked = requester.request(&request);
     make_way(&api, &asked, |state| {
-        let given = find::network(state, GIVEN).ok()?;
+        let given = state.resolve::<Network>(GIVEN).ok()?;
         let is_asked = request.name == GIVEN && request.bridge != BRIDGE;
         let mut cards = state.guests().flat_map(|guest| &guest.template.networks);
         let is_used = cards.any(|card| card.network == given.id);
@@ -286,5 +313,7 @@ pub(in super::super) async fn create_network(
         };
         Ok(Decision::again(Command::Resource(create)))
     });
-    Ok(network::written(&api, StatusCode::CREATED, applied.await?).await)
+    Ok(api
+        .written_object::<Network>(StatusCode::CREATED, applied.await?)
+        .await)
 }

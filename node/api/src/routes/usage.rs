@@ -6,11 +6,11 @@ use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::super::answer::raw_json;
 use super::super::connection::Connection;
 use super::super::error::ApiError;
 use super::super::extract::Query;
 use super::super::lines::respond;
+use super::super::response::raw_json;
 use super::super::service::Api;
 use super::super::usage::{UsageWatch, latest};
 

@@ -168,6 +168,7 @@ impl Fake {
                 epoch,
                 state,
                 generation: guest.meta.generation,
+                note: None,
             }
         };
         self.apply(Command::Guest(GuestCommand::Report(report)))
@@ -239,6 +240,7 @@ impl Fake {
                     labels: [("left", left.to_string())].into_iter().collect::<Labels>(),
                     failover: guest.failover,
                     expected: None,
+                    options: Default::default(),
                 }
             };
             self.apply(Command::Guest(policy)).unwrap();
@@ -262,7 +264,12 @@ fn apply(
         command,
     };
     // Encoded and decoded as in a log.
-    let entry = Entry::decode(&entry.encode().unwrap()).unwrap();
+    let entry = Entry::decode(
+        &entry
+            .encode(godwit_proto::cluster::FeatureLevel::SUPPORTED)
+            .unwrap(),
+    )
+    .unwrap();
     state.apply(&entry).into_result()
 }
 
@@ -521,6 +528,7 @@ impl Cluster for Fake {
                     epoch,
                     state: ObservedState::Stopped,
                     generation: guest.meta.generation,
+                    note: None,
                 })
             })
         };

@@ -159,6 +159,7 @@ async fn a_guest_that_fits_nowhere_is_not_made_and_every_node_says_why() {
     let cordon = NodeCommand::Cordon {
         node: node_id(0),
         reason: "broken fan".into(),
+        use_reserve: false,
     };
     world.fake.apply(Command::Node(cordon)).unwrap();
     let request = json!({"name": "big", "memory_bytes": 16_u64 << 30});

@@ -1,5 +1,6 @@
 //! Pools, volumes, networks, placement rules.
 
+use godwit_control_plane::state::Restore;
 use serde_json::{Value, json};
 
 use super::World;
@@ -45,6 +46,20 @@ async fn every_kind_of_resource_is_made_listed_shown_and_deleted() {
         assert_eq!(world.get(&by_id).await.ok(), shown);
         let page = world.get(&format!("/v1/{path}")).await.ok();
         assert!(page["items"].as_array().unwrap().contains(&shown));
+        let kind = path.strip_suffix('s').unwrap();
+        let events = format!("/v1/events?object={kind}/{name}");
+        let events = world.get(&events).await.ok();
+        assert_eq!(events["items"][0]["event"], "created");
+        assert_eq!(
+            events["items"][0]["object"],
+            json!({"kind": kind, "id": made["id"]})
+        );
+        let mut restore = Restore::new();
+        for chunk in world.fake.state().snapshot().unwrap() {
+            restore.push(&chunk).unwrap();
+        }
+        *world.fake.state() = restore.finish().unwrap();
+        assert_eq!(world.get(&one).await.ok(), shown, "after a restore");
         let forget = match path {
             "volumes" => format!("{one}?keep_image=true"),
             _ => one.clone(),

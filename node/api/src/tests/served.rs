@@ -275,8 +275,9 @@ async fn a_watcher_that_reads_nothing_costs_a_bounded_amount_and_is_let_go() {
                 NodeCommand::Cordon {
                     node,
                     reason: "x".repeat(900),
+                    use_reserve: false,
                 },
-                NodeCommand::Uncordon { node },
+                NodeCommand::Uncordon { node, plan: None },
             ] {
                 world.fake.apply(Command::Node(command)).unwrap();
                 told += 900;

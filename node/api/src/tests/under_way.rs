@@ -166,6 +166,7 @@ async fn what_cannot_be_migrated_says_why() {
     let cordon = NodeCommand::Cordon {
         node: node_id(1),
         reason: "fan".into(),
+        use_reserve: false,
     };
     world.fake.apply(Command::Node(cordon)).unwrap();
     let nowhere = world
@@ -233,6 +234,8 @@ async fn operations_are_shown() {
     let drain = NodeCommand::Drain {
         node: node_id(0),
         operation: OperationId::from_bytes([7; 16]),
+        plan: None,
+        use_reserve: false,
     };
     world.fake.apply(Command::Node(drain)).unwrap();
     let page = world.get("/v1/operations").await.ok();

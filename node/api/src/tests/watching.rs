@@ -211,8 +211,9 @@ async fn a_watcher_falls_behind_the_events_that_are_remembered() {
             NodeCommand::Cordon {
                 node,
                 reason: String::new(),
+                use_reserve: false,
             },
-            NodeCommand::Uncordon { node },
+            NodeCommand::Uncordon { node, plan: None },
         ] {
             world.fake.apply(Command::Node(command)).unwrap();
         }

@@ -8,7 +8,6 @@ use godwit_network::Range;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
 use godwit_proto::cluster::{Guest, ObservedState, Owner, VolumeAttachment, Window};
-use godwit_proto::firmware::Firmware;
 
 use super::placed::Placements;
 use super::{named_network, named_node, named_volume};
@@ -51,11 +50,15 @@ fn view(
             (Some(handoff.source), Some(handoff.epoch), Some(moving))
         }
     };
+    // A VM with too many devices cannot start, and has no slots.
+    let devices = template.devices().unwrap_or_default();
+    let slot = |id: &str| devices.disk_or_nic(id).map(|device| device.slot);
     let disks = template.volumes.iter().map(|disk| api::Disk {
         id: disk.id.clone(),
         volume: named_volume(state, disk.volume),
         read_only: disk.read_only,
         cdrom: is_cdrom(disk),
+        slot: slot(&disk.id),
     });
     let networks = template.networks.iter().map(|card| api::NetworkCard {
         id: card.id.clone(),
@@ -66,11 +69,12 @@ fn view(
             .filter(|network| network.bridge == godwit_network::BRIDGE)
             .and_then(|_| godwit_network::address(Range::DEFAULT, card.mac))
             .map(|address| address.to_string()),
+        slot: slot(&card.id),
     });
     api::Guest {
         id: guest.id.to_string(),
         name: guest.meta.name.clone(),
-        labels: label_map(&guest.meta.labels),
+        labels: label_map(&guest.labels()),
         revision: guest.meta.revision.get(),
         generation: guest.meta.generation.get(),
         created: guest.meta.created.into(),
@@ -107,7 +111,7 @@ fn view(
         huge_pages: template.huge_pages.into(),
         cpu: template.cpu.into(),
         boot: template.boot.clone().into(),
-        firmware: Firmware::of_cluster(&template.boot.kernel).map(|firmware| firmware.to_string()),
+        firmware: template.firmware.as_ref().map(ToString::to_string),
         disks: disks.collect(),
         networks: networks.collect(),
         rng: template.rng,

@@ -46,11 +46,7 @@ pub(in super::super) fn image(state: &State, image: &Image) -> api::Image {
         size_bytes: image.size_bytes,
         sha256: image.digest.map(|byte| format!("{byte:02x}")).concat(),
         home: named_node(state, image.home),
-        startup: image
-            .meta
-            .labels
-            .value(api::Startup::LABEL)
-            .and_then(api::Startup::named),
+        startup: image.startup,
     }
 }
 

@@ -6,6 +6,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use godwit_proto::migrate::Mode;
+
 pub use parse::{ParseError, parse_duration};
 
 /// The version of the file format.
@@ -87,7 +89,7 @@ pub(crate) enum DiskKind {
 pub(crate) struct Migrate {
     pub(crate) vm: String,
     pub(crate) to: Option<NodeRef>,
-    pub(crate) mode: Option<&'static str>,
+    pub(crate) mode: Option<Mode>,
     pub(crate) bandwidth: Option<u64>,
     pub(crate) downtime_limit: Option<Duration>,
     pub(crate) timeout: Option<Duration>,

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use godwit_lab::links::Link;
+use godwit_proto::migrate::Mode;
 use godwit_system::size::Size;
 
 use super::{
@@ -206,7 +207,11 @@ impl Known<'_> {
             ("shared", DiskKind::Shared),
             ("none", DiskKind::None),
         ];
-        let modes = ["pre-copy", "post-copy", "hybrid"].map(|mode| (mode, mode));
+        let modes = [
+            ("pre-copy", Mode::PreCopy),
+            ("post-copy", Mode::PostCopy),
+            ("hybrid", Mode::Hybrid),
+        ];
         Ok(match args.verb {
             "create" => Operation::Create {
                 vm: new_name(args.subject("a name")?)?,

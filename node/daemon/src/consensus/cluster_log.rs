@@ -8,7 +8,7 @@ use godwit_control_plane::raft::{ProposeError, ReadError, Replica, SLOW_DISK};
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     Applied, Command, Entry, EntryHeader, FeatureLevel, Heartbeat, HeartbeatAnswer, LeaseAnswer,
-    NodeCommand, Response,
+    NodeCommand, Released, Response,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, RequestId};
@@ -141,7 +141,9 @@ impl ClusterLog {
         let invalid = |error: &dyn std::error::Error| {
             CodedError::from_error(ErrorCode::RequestInvalid, error)
         };
-        let bytes = entry.encode_proposal().map_err(|error| invalid(&error))?;
+        let bytes = entry
+            .encode_proposal(self.with_state(State::feature_level))
+            .map_err(|error| invalid(&error))?;
         let deadline = Instant::now() + ANSWER_TIME;
         let request = PeerRequest::Propose(bytes);
         let here = || self.commit_here(entry.clone());
@@ -293,10 +295,12 @@ impl ClusterLog {
 
     pub(crate) fn answer_heartbeat(&self, heartbeat: &Heartbeat) -> PeerResponse {
         match self.leadership.heard(heartbeat) {
-            Some(answer) => match sequence(&answer) {
-                Ok(bytes) => PeerResponse::Heartbeat(bytes),
-                Err(error) => PeerResponse::Error(error),
-            },
+            Some(answer) => {
+                match sequence(&*answer.at_level(self.with_state(State::feature_level))) {
+                    Ok(bytes) => PeerResponse::Heartbeat(bytes),
+                    Err(error) => PeerResponse::Error(error),
+                }
+            }
             None => {
                 let role = self.replica.role();
                 let leader = role.borrow().leader.as_ref().map(peer);

@@ -198,14 +198,11 @@ impl Leadership {
             }
             let settings = Desired {
                 name: new.name.clone(),
-                overcommit: settings.overcommit,
-                strategy: settings.strategy,
-                migrations_per_node: settings.migrations_per_node,
-                migrations_per_cluster: settings.migrations_per_cluster,
                 lease: match new.fast_leases {
                     true => LeaseProfile::FAST,
                     false => LeaseProfile::DEFAULT,
                 },
+                ..settings.unchanged()
             };
             let configure = ClusterCommand::Configure {
                 settings,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use godwit_control_plane::feature_level::check_new_node;
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{AdmittedMachine, Command, Entry, EntryHeader, NodeCommand, limits};
+use godwit_proto::cluster::{AdmittedMachine, Entry, EntryHeader, FeatureLevel, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerResponse};
@@ -15,7 +15,7 @@ use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerResponse};
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::clock::now_millis;
-use crate::membership::ca_key::KeyHolder;
+use crate::membership::ca_key::CaKey;
 use crate::membership::report::Reporter;
 use godwit_peers::identity::{Credentials, IdentityError, IssuedTokens};
 
@@ -32,7 +32,7 @@ pub(crate) struct Admission {
     config: Arc<NodeConfig>,
     /// The certificate of the cluster's authority.
     certificate: Vec<u8>,
-    key: Arc<KeyHolder>,
+    key: Arc<CaKey>,
     tokens: IssuedTokens,
     log: Arc<ClusterLog>,
     reporter: Arc<Reporter>,
@@ -42,7 +42,7 @@ impl Admission {
     pub(crate) fn new(
         credentials: &Credentials,
         config: Arc<NodeConfig>,
-        key: Arc<KeyHolder>,
+        key: Arc<CaKey>,
         tokens: IssuedTokens,
         log: Arc<ClusterLog>,
         reporter: Arc<Reporter>,
@@ -71,8 +71,9 @@ impl Admission {
         let coded = |error: IdentityError| error.coded();
         // Nothing is written for a machine without a token, and no token is used up while the log cannot be written.
         let node = self.tokens.look_up(secret).map_err(coded)?;
-        self.log
-            .with_state(|state| check_new_node(state, request.supported_level()))?;
+        self.log.with_state(|state| {
+            check_new_node(state, request.level.unwrap_or(FeatureLevel::IMAGES))
+        })?;
         self.note(node, &request.name).await?;
         self.tokens.redeem(secret).map_err(coded)?;
         let certificate = authority.admit(node, &request.public_key).map_err(coded)?;
@@ -148,7 +149,7 @@ impl Admission {
                     actor: ACTOR.into(),
                     request: None,
                 },
-                command: Command::Node(NodeCommand::Remove { node, force: false }),
+                command: self.log.with_state(|state| state.removal(node, false)),
             };
             match self.log.commit_here(removal).await {
                 PeerResponse::Proposed(_) => {

@@ -28,7 +28,7 @@ const AGAIN: Duration = Duration::from_secs(2);
 const GIVE_TIME: Duration = Duration::from_secs(5);
 
 /// The authority, if its key is on this node, and the other nodes that have the key.
-pub(crate) struct KeyHolder {
+pub(crate) struct CaKey {
     me: NodeId,
     /// The directory of the node's identity.
     dir: PathBuf,
@@ -41,7 +41,7 @@ pub(crate) struct KeyHolder {
     holders: Mutex<BTreeSet<NodeId>>,
 }
 
-impl KeyHolder {
+impl CaKey {
     /// `dir` is the directory of the node's identity.
     pub(crate) fn new(
         dir: PathBuf,

@@ -20,7 +20,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 
 use crate::consensus::cluster_log::ClusterLog;
-use crate::membership::ca_key::KeyHolder;
+use crate::membership::ca_key::CaKey;
 use crate::membership::record::MembershipRecord;
 use crate::membership::status::Membership;
 use godwit_system::random;
@@ -52,7 +52,7 @@ pub(crate) struct Leaving {
     replica: Replica,
     log: Arc<ClusterLog>,
     membership: Arc<Membership>,
-    key: Arc<KeyHolder>,
+    key: Arc<CaKey>,
 }
 
 impl Leaving {
@@ -63,7 +63,7 @@ impl Leaving {
         replica: Replica,
         log: Arc<ClusterLog>,
         membership: Arc<Membership>,
-        key: Arc<KeyHolder>,
+        key: Arc<CaKey>,
     ) -> Arc<Self> {
         Arc::new(Self {
             me,
@@ -117,6 +117,8 @@ impl Leaving {
         let drain = NodeCommand::Drain {
             node: self.me,
             operation: OperationId::from_bytes(random::id()?),
+            plan: None,
+            use_reserve: false,
         };
         self.log
             .propose_as_node(Command::Node(drain))

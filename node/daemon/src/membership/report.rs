@@ -15,7 +15,7 @@ use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::resources;
 use crate::membership::status::Membership;
-use crate::network::nat_activation::Presence;
+use crate::network::nat_activation::NatActivation;
 use crate::storage::pools::Pools;
 use crate::vms::processes::net;
 
@@ -33,8 +33,8 @@ pub(crate) struct Reporter {
     log: Arc<ClusterLog>,
     membership: Arc<Membership>,
     pools: Arc<Pools>,
-    presence: Arc<Presence>,
-    troubles: Troubles,
+    nat_activation: Arc<NatActivation>,
+    errors: ErrorLog,
 }
 
 impl Reporter {
@@ -45,7 +45,7 @@ impl Reporter {
         log: Arc<ClusterLog>,
         membership: Arc<Membership>,
         pools: Arc<Pools>,
-        presence: Arc<Presence>,
+        nat_activation: Arc<NatActivation>,
     ) -> Arc<Self> {
         Arc::new(Self {
             me,
@@ -54,8 +54,8 @@ impl Reporter {
             log,
             membership,
             pools,
-            presence,
-            troubles: Troubles::default(),
+            nat_activation,
+            errors: ErrorLog::default(),
         })
     }
 
@@ -66,7 +66,7 @@ impl Reporter {
             let report = match self.report().await {
                 Ok(report) => report,
                 Err(error) => {
-                    self.troubles.tell(&error);
+                    self.errors.tell(&error);
                     continue;
                 }
             };
@@ -141,7 +141,7 @@ impl Reporter {
         let reached = reached.filter(|(_, bridge)| {
             may && match bridge.as_str() {
                 // The bridge comes with the first guest that needs it.
-                BRIDGE => self.presence.is_possible(),
+                BRIDGE => self.nat_activation.is_possible(),
                 bridge => net::has_bridge(bridge),
             }
         });
@@ -153,10 +153,10 @@ impl Reporter {
             certificate: self.fingerprint,
             capacity: resources::capacity()?,
             cpu: self
-                .troubles
+                .errors
                 .or_known(resources::cpu(self.config.processor), cpu)?,
             failure_domain: self.config.failure_domain.clone(),
-            pools: self.pools.look(),
+            pools: self.pools.probe(),
             networks: reached.map(|(id, _)| id).collect(),
         })
     }
@@ -172,9 +172,9 @@ fn with_firmware(labels: &Labels) -> Labels {
 
 /// The reason why the last report is incomplete or missing, and when that was logged.
 #[derive(Default)]
-struct Troubles(Mutex<Option<(CodedError, Instant)>>);
+struct ErrorLog(Mutex<Option<(CodedError, Instant)>>);
 
-impl Troubles {
+impl ErrorLog {
     /// Returns the CPU features that were found, or those that the cluster knows if the processor cannot be used now,
     /// for example because `/dev/kvm` has lost its permissions. Changes of the other resources are reported meanwhile.
     fn or_known(
@@ -217,14 +217,14 @@ mod tests {
             services: 0,
         };
         let cpu = Workload::new(size, 1).node(1).cpu;
-        let troubles = Troubles::default();
+        let errors = ErrorLog::default();
         let error = || CodedError::new(ErrorCode::KvmUnavailable, "permission denied");
-        let unknown = troubles.or_known(Err(error()), None);
+        let unknown = errors.or_known(Err(error()), None);
         assert_eq!(unknown, Err(error()), "a new node does not join like that");
-        let known = troubles.or_known(Err(error()), Some(cpu.clone()));
+        let known = errors.or_known(Err(error()), Some(cpu.clone()));
         assert_eq!(known, Ok(cpu));
-        assert!(!troubles.tell(&error()), "it was logged a moment ago");
+        assert!(!errors.tell(&error()), "it was logged a moment ago");
         let other = CodedError::new(ErrorCode::KvmUnavailable, "no such device");
-        assert!(troubles.tell(&other));
+        assert!(errors.tell(&other));
     }
 }

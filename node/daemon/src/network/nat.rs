@@ -1,7 +1,7 @@
 //! The NAT network of the cluster, as far as this node has a part in it: each node makes the same bridge and answers its
 //! own guests, so a guest that moves keeps its address and its gateway.
 //!
-//! A node has the bridge only while it has a use for it. [`Presence`] is how a guest that comes waits for it.
+//! A node has the bridge only while it has a use for it. [`NatActivation`] is how a guest that comes waits for it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,7 +13,6 @@ use godwit_control_plane::state::State;
 use godwit_network::mesh::{Mesh, Port};
 use godwit_network::{
     BRIDGE, Config, Lease, Leases, NatNetwork, NetworkError, Publish, Range, Servers, address,
-    published,
 };
 use godwit_proto::cluster::{Guest, Network, Owner};
 use godwit_proto::codes::CodedError;
@@ -21,7 +20,7 @@ use godwit_proto::id::{ClusterId, NodeId};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
-use crate::network::nat_activation::Presence;
+use crate::network::nat_activation::NatActivation;
 use crate::vms::processes::net;
 
 /// How often to look whether the node needs the network.
@@ -41,7 +40,7 @@ pub(crate) async fn run(
     cluster: ClusterId,
     replica: Replica,
     mesh: Arc<Mesh>,
-    presence: Arc<Presence>,
+    presence: Arc<NatActivation>,
 ) {
     let mut nat = Nat {
         config: Config::new(cluster.to_string()),
@@ -111,7 +110,7 @@ struct Nat {
     config: Config,
     leases: Arc<GuestLeases>,
     mesh: Arc<Mesh>,
-    presence: Arc<Presence>,
+    presence: Arc<NatActivation>,
     /// The network as it was found last, if it is up.
     network: Option<Arc<NatNetwork>>,
     servers: Option<Servers>,
@@ -291,14 +290,12 @@ fn ports(state: &State, here: &BTreeSet<NodeId>) -> Vec<Publish> {
     };
     let ports = state.guests().filter(is_here).flat_map(|guest| {
         let address = addresses(state, guest).first().map(|(_, address)| *address);
-        let labels = guest.meta.labels.iter();
-        let ports = labels.filter_map(|(key, value)| published(key, value));
-        let ports = ports.filter_map(move |(protocol, host_port, guest_port)| {
+        let ports = guest.published_ports().filter_map(move |port| {
             Some(Publish {
-                protocol,
-                host_port,
+                protocol: port.protocol,
+                host_port: port.host_port,
                 guest: address?.into(),
-                guest_port,
+                guest_port: port.guest_port,
             })
         });
         ports.collect::<Vec<_>>()

@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(15);
 
 /// Shared by the keeper of the network and those who need it.
 #[derive(Default)]
-pub(crate) struct Presence {
+pub(crate) struct NatActivation {
     known: Mutex<Known>,
     changed: Condvar,
     called: Notify,
@@ -30,33 +30,37 @@ struct Known {
 }
 
 /// Keeps the network on this node until the taps are made.
-pub(crate) struct Stay(Option<Arc<Presence>>);
+pub(crate) struct NatGuard(Option<Arc<NatActivation>>);
 
-impl Drop for Stay {
+impl Drop for NatGuard {
     fn drop(&mut self) {
-        if let Some(presence) = &self.0 {
-            presence.known().awaited -= 1;
+        if let Some(nat) = &self.0 {
+            nat.known().awaited -= 1;
         }
     }
 }
 
-impl Presence {
+impl NatActivation {
     /// Waits until the network is there, if one of `nets` is on it. This blocks the thread for up to [`PATIENCE`].
     ///
     /// # Errors
     /// Why this node does not have the network.
-    pub(crate) fn wait_for(self: &Arc<Self>, nets: &[MachineNet]) -> Result<Stay, CodedError> {
+    pub(crate) fn wait_for(self: &Arc<Self>, nets: &[MachineNet]) -> Result<NatGuard, CodedError> {
         self.wait(nets, PATIENCE)
     }
 
-    fn wait(self: &Arc<Self>, nets: &[MachineNet], within: Duration) -> Result<Stay, CodedError> {
+    fn wait(
+        self: &Arc<Self>,
+        nets: &[MachineNet],
+        within: Duration,
+    ) -> Result<NatGuard, CodedError> {
         if !nets.iter().any(|net| net.bridge == BRIDGE) {
-            return Ok(Stay(None));
+            return Ok(NatGuard(None));
         }
         let mut known = self.known();
         known.awaited += 1;
         // Gives up its place when the wait is in vain.
-        let stay = Stay(Some(self.clone()));
+        let guard = NatGuard(Some(self.clone()));
         self.called.notify_one();
         let waited = self
             .changed
@@ -65,7 +69,7 @@ impl Presence {
         let (is_here, trouble) = (known.is_here, known.trouble.clone());
         drop(known);
         match is_here {
-            true => Ok(stay),
+            true => Ok(guard),
             false => Err(trouble.unwrap_or_else(|| {
                 let text = "timed out waiting for the NAT network to come up on this node";
                 CodedError::new(ErrorCode::Tap, text)
@@ -141,28 +145,28 @@ mod tests {
 
     #[test]
     fn a_guest_waits_for_the_network_and_keeps_it_until_its_tap_is_made() {
-        let presence = Arc::new(Presence::default());
-        assert!(presence.wait(&net("br0"), SOON).is_ok());
-        assert!(presence.wait(&net(BRIDGE), SOON).is_err());
-        assert!(!presence.is_awaited() && !presence.is_possible());
+        let nat = Arc::new(NatActivation::default());
+        assert!(nat.wait(&net("br0"), SOON).is_ok());
+        assert!(nat.wait(&net(BRIDGE), SOON).is_err());
+        assert!(!nat.is_awaited() && !nat.is_possible());
         let reason = CodedError::new(ErrorCode::Tap, "no nft");
-        presence.cannot_come(reason.clone());
-        let refused = presence.wait(&net(BRIDGE), SOON).err();
+        nat.cannot_come(reason.clone());
+        let refused = nat.wait(&net(BRIDGE), SOON).err();
         assert_eq!(refused, Some(reason));
 
         let waiting = std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| presence.wait(&net(BRIDGE), PATIENCE));
-            while !presence.is_awaited() {
+            let waiting = scope.spawn(|| nat.wait(&net(BRIDGE), PATIENCE));
+            while !nat.is_awaited() {
                 std::thread::yield_now();
             }
-            presence.came();
+            nat.came();
             waiting.join().unwrap()
         });
-        let stay = waiting.unwrap();
-        assert!(!presence.goes() && presence.is_here());
-        drop(stay);
-        assert!(presence.goes() && !presence.is_here());
-        assert!(presence.is_possible());
-        assert!(presence.wait(&net(BRIDGE), SOON).is_err());
+        let guard = waiting.unwrap();
+        assert!(!nat.goes() && nat.is_here());
+        drop(guard);
+        assert!(nat.goes() && !nat.is_here());
+        assert!(nat.is_possible());
+        assert!(nat.wait(&net(BRIDGE), SOON).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Implements for a node what the API needs of the cluster.
+//! Implements the API's cluster operations for a node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 
-use crate::metrics::{OfGuests, OfHost};
+use crate::metrics::{HostCollector, VmCollector};
 use crate::node::Node;
 use godwit_api::{BoxFuture, Cluster, ClusterStatus, Stream};
 
@@ -21,9 +21,9 @@ use godwit_api::{BoxFuture, Cluster, ClusterStatus, Stream};
 const SILENCE: Duration = Duration::from_secs(1);
 
 /// A node, as the API's [`Cluster`].
-pub(crate) struct Port(pub(crate) Arc<Node>);
+pub(crate) struct ApiBackend(pub(crate) Arc<Node>);
 
-impl Port {
+impl ApiBackend {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self(node)
     }
@@ -43,7 +43,7 @@ impl Port {
     }
 }
 
-impl Cluster for Port {
+impl Cluster for ApiBackend {
     fn propose(
         &self,
         command: Command,
@@ -78,7 +78,7 @@ impl Cluster for Port {
             node: self.0.id,
             name: self.0.name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            data_dir: self.0.pools.data_dir().display().to_string(),
+            data_dir: self.0.storage.data_dir().display().to_string(),
             leader: role.leader.as_ref().map(|leader| leader.id),
             term: role.term,
             voters: voters.collect(),
@@ -100,7 +100,7 @@ impl Cluster for Port {
         &self,
         migration: MigrationId,
     ) -> BoxFuture<'_, Result<Option<String>, CodedError>> {
-        Box::pin(self.0.guest_requests.progress(migration))
+        Box::pin(self.0.vm_requests.progress(migration))
     }
 
     fn readings(
@@ -108,17 +108,17 @@ impl Cluster for Port {
         migration: MigrationId,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
         Box::pin(async move {
-            let stream = self.0.guest_requests.readings(migration).await?;
+            let stream = self.0.vm_requests.readings(migration).await?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
 
     fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>> {
-        Box::pin(self.0.guest_requests.cancel(migration))
+        Box::pin(self.0.vm_requests.cancel(migration))
     }
 
     fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {
-        Box::pin(self.0.guest_requests.end(guest))
+        Box::pin(self.0.vm_requests.end(guest))
     }
 
     fn forecast(
@@ -126,22 +126,23 @@ impl Cluster for Port {
         guest: GuestId,
         target: NodeId,
     ) -> BoxFuture<'_, Result<String, CodedError>> {
-        Box::pin(self.0.guest_requests.forecast(guest, target))
+        Box::pin(self.0.vm_requests.forecast(guest, target))
     }
 
     fn guest_usage(&self, guest: GuestId) -> BoxFuture<'_, Option<GuestUsage>> {
-        Box::pin(self.0.guest_requests.guest_usage(guest))
+        Box::pin(self.0.vm_requests.guest_usage(guest))
     }
 
     fn host_usage(&self, node: NodeId) -> BoxFuture<'_, Option<HostUsage>> {
-        Box::pin(self.0.guest_requests.host_usage(node))
+        Box::pin(self.0.vm_requests.host_usage(node))
     }
 
     fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {
-        let pools = self.0.pools.clone();
+        let storage = self.0.storage.clone();
+        let resolve = move || storage.resolve_allowed_path(&path, ErrorCode::RequestInvalid);
         Box::pin(async move {
             // The path may lead to a network file system, which can block.
-            let found = tokio::task::spawn_blocking(move || pools.allows(&path)).await;
+            let found = tokio::task::spawn_blocking(move || resolve().map(drop)).await;
             found.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
         })
     }
@@ -151,10 +152,13 @@ impl Cluster for Port {
         directory: String,
         pool: Option<PoolId>,
     ) -> BoxFuture<'_, Result<(), CodedError>> {
-        let pools = self.0.pools.clone();
+        let (storage, replica) = (self.0.storage.clone(), self.0.replica.clone());
+        let exists = move |id| replica.with_state(|state| state.pool(id).is_some());
         Box::pin(async move {
             // A network file system can block.
-            let marked = tokio::task::spawn_blocking(move || pools.mark(&directory, pool));
+            let marked = tokio::task::spawn_blocking(move || {
+                storage.mark_shared_pool(&directory, pool, exists)
+            });
             let marked = marked.await;
             marked.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
         })
@@ -166,7 +170,7 @@ impl Cluster for Port {
         which: ConsoleKind,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
         Box::pin(async move {
-            let stream = self.0.guest_requests.console(guest, which).await?;
+            let stream = self.0.vm_requests.console(guest, which).await?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
@@ -177,15 +181,16 @@ impl Cluster for Port {
         port: u16,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
         Box::pin(async move {
-            let stream = self.0.guest_requests.connect(guest, port).await?;
+            let stream = self.0.vm_requests.connect(guest, port).await?;
             Ok(Box::new(stream) as Box<dyn Stream>)
         })
     }
 
     fn register_metrics(&self, registry: &mut Registry) {
-        registry.register_collector(Box::new(OfGuests(self.0.guest_answers.clone())));
-        registry.register_collector(Box::new(OfHost {
-            agent: self.0.answers.agent.clone(),
+        registry.register_collector(Box::new(VmCollector(self.0.vm_handlers.clone())));
+        registry.register_collector(Box::new(HostCollector {
+            agent: self.0.peer_rpc.agent.clone(),
+            data_dir: self.0.storage.data_dir().into(),
             pools: self.0.pools.clone(),
             replica: self.0.replica.clone(),
         }));

@@ -28,13 +28,11 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
     let leader = |what: &str| Err(refuse(format!("only the leader can {what}")));
     match command {
         Command::Node(NodeCommand::Join { report, .. }) => itself(report.id, "join"),
-        Command::Admit { by, .. } => itself(by.id, "admit a host"),
+        Command::Cluster(ClusterCommand::Admit { by, .. }) => itself(by.id, "admit a host"),
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
-        Command::Guest(GuestCommand::Report(report)) | Command::Noted { report, .. } => {
-            itself(report.node, "report")
-        }
+        Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
         Command::Guest(GuestCommand::FailOver { .. }) => leader("fail over a VM"),
         Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
             end(target(*migration), "report a migration as ready")
@@ -58,9 +56,6 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             }
             AbortCause::NotOpened => Ok(()),
         },
-        Command::Planned { command, .. }
-        | Command::WithRoom { command, .. }
-        | Command::WithContent { command, .. } => check(from, command, state),
         Command::Cluster(ClusterCommand::Lead { .. } | ClusterCommand::ReportBlockers { .. }) => {
             leader("issue leader commands")
         }
@@ -98,6 +93,7 @@ mod tests {
                 epoch: Epoch::new(1),
                 state: ObservedState::Running,
                 generation: Generation::new(1),
+                note: None,
             }))
         };
         check(node(1), &report(node(1)), &state).unwrap();
@@ -127,6 +123,7 @@ mod tests {
         let cordon = NodeCommand::Cordon {
             node: node(2),
             reason: String::new(),
+            use_reserve: false,
         };
         check(node(1), &Command::Node(cordon), &state).unwrap();
     }

@@ -19,34 +19,34 @@ use godwit_proto::record::RecordReader;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::membership::admission::Admission;
-use crate::membership::ca_key::KeyHolder;
+use crate::membership::ca_key::CaKey;
 use crate::network::mesh::Links;
 use crate::rpc::authorize;
 use crate::rpc::peer::peer;
 use crate::rpc::peer_clocks::PeerClocks;
-use crate::rpc::peer_trust::{Vouching, no_member};
-use crate::rpc::vm_handlers::GuestAnswers;
+use crate::rpc::peer_trust::{PeerTrust, no_member};
+use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::images::Images;
 use crate::vms::agent::AgentLoop;
 use godwit_peers::peers::{BoxFuture, Handler, Reply};
 
 /// Passes each request to the part of the node that answers it, if the peer may ask.
-pub(crate) struct Answers {
+pub(crate) struct PeerRpc {
     pub(crate) me: NodeId,
     pub(crate) replica: Replica,
     pub(crate) log: Arc<ClusterLog>,
-    pub(crate) vouching: Vouching,
+    pub(crate) trust: PeerTrust,
     pub(crate) clocks: PeerClocks,
     pub(crate) agent: Arc<AgentLoop>,
-    pub(crate) guests: Arc<GuestAnswers>,
-    pub(crate) key: Arc<KeyHolder>,
+    pub(crate) guests: Arc<VmHandlers>,
+    pub(crate) key: Arc<CaKey>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) images: Arc<Images>,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) links: Arc<Links>,
 }
 
-impl Answers {
+impl PeerRpc {
     async fn answer(&self, from: NodeId, request: PeerRequest) -> Reply {
         match request {
             PeerRequest::Raft(bytes) => match self.replica.handle(from, &bytes).await {
@@ -66,7 +66,7 @@ impl Answers {
             PeerRequest::Propose(bytes) => self.answer_propose(from, &bytes).await,
             PeerRequest::ReadRevision => match self.log.read_revision().await {
                 // The state is the latest one now, so its list of members is up to date.
-                PeerResponse::Revision(_) if !self.vouching.counts(from) => {
+                PeerResponse::Revision(_) if !self.trust.counts(from) => {
                     PeerResponse::Error(no_member(from))
                 }
                 answer => answer,
@@ -86,7 +86,7 @@ impl Answers {
                     }
                 }
             }
-            PeerRequest::Wake => match self.vouching.may_lead(from) {
+            PeerRequest::Wake => match self.trust.may_lead(from) {
                 true => {
                     self.agent.wake();
                     PeerResponse::Done
@@ -102,21 +102,21 @@ impl Answers {
             | PeerRequest::GuestUsage { .. }
             | PeerRequest::NodeUsage
             | PeerRequest::Console { .. }
-            | PeerRequest::Connect { .. }) => match self.vouching.vouch(from).await {
+            | PeerRequest::Connect { .. }) => match self.trust.check_member(from).await {
                 Ok(()) => return self.guests.answer(request).await,
                 Err(error) => PeerResponse::Error(error),
             },
             request @ (PeerRequest::ReadImage { .. }
             | PeerRequest::MakeVolume(_)
-            | PeerRequest::SettleVolume { .. }) => match self.vouching.vouch(from).await {
+            | PeerRequest::SettleVolume { .. }) => match self.trust.check_member(from).await {
                 Ok(()) => return self.images.answer(request).await,
                 Err(error) => PeerResponse::Error(error),
             },
-            PeerRequest::TakeFrames => match self.vouching.vouch(from).await {
+            PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 Ok(()) => return Reply::Stream(self.links.receive(self.mesh.clone(), from)),
                 Err(error) => PeerResponse::Error(error),
             },
-            PeerRequest::KeepAuthorityKey(key) => match self.vouching.may_give_the_key(from).await {
+            PeerRequest::KeepAuthorityKey(key) => match self.trust.may_give_the_key(from).await {
                 Ok(()) => match self.key.take(&key) {
                     Ok(()) => PeerResponse::Done,
                     Err(error) => PeerResponse::Error(error.coded()),
@@ -146,7 +146,7 @@ impl Answers {
             return PeerResponse::NotLeader(leader.filter(|leader| leader.id != self.me));
         }
         let joins = matches!(&entry.command, Command::Node(NodeCommand::Join { .. }));
-        if !joins && let Err(error) = self.vouching.vouch(from).await {
+        if !joins && let Err(error) = self.trust.check_member(from).await {
             return PeerResponse::Error(error);
         }
         self.clocks.check(from, entry.header.now);
@@ -158,7 +158,7 @@ impl Answers {
     }
 }
 
-impl Handler for Answers {
+impl Handler for PeerRpc {
     fn handle(
         self: Arc<Self>,
         from: Option<NodeId>,
@@ -181,6 +181,6 @@ impl Handler for Answers {
     }
 
     fn knows(&self, peer: NodeId) -> bool {
-        self.vouching.knows(peer)
+        self.trust.knows(peer)
     }
 }

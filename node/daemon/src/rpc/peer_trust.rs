@@ -17,14 +17,14 @@ use crate::consensus::cluster_log::ClusterLog;
 const MAX_DOUBTS: usize = 8;
 
 /// Knows the members of the cluster.
-pub(crate) struct Vouching {
+pub(crate) struct PeerTrust {
     replica: Replica,
     log: Arc<ClusterLog>,
     /// Permits for looking up unknown peers in the latest state.
     doubts: Semaphore,
 }
 
-impl Vouching {
+impl PeerTrust {
     pub(crate) fn new(replica: Replica, log: Arc<ClusterLog>) -> Self {
         Self {
             replica,
@@ -61,7 +61,7 @@ impl Vouching {
     pub(crate) async fn may_give_the_key(&self, peer: NodeId) -> Result<(), CodedError> {
         match self.was_removed(peer) {
             true => Ok(()),
-            false => self.vouch(peer).await,
+            false => self.check_member(peer).await,
         }
     }
 
@@ -69,7 +69,7 @@ impl Vouching {
     ///
     /// # Errors
     /// The peer is not a member, or the latest state cannot be read.
-    pub(crate) async fn vouch(&self, peer: NodeId) -> Result<(), CodedError> {
+    pub(crate) async fn check_member(&self, peer: NodeId) -> Result<(), CodedError> {
         if self.counts(peer) {
             return Ok(());
         }

@@ -22,7 +22,6 @@ use crate::host::clock::now_millis;
 use crate::host::resources;
 use crate::network::nat;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
-use crate::storage::pool_space::SpaceMeter;
 use crate::storage::pools::Pools;
 use crate::vms::migrations;
 use crate::vms::processes::usage::Usage;
@@ -35,15 +34,14 @@ const PREPARE_TIME: Duration = Duration::from_secs(10);
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 
 /// Knows the guests of this node.
-pub(crate) struct GuestAnswers {
+pub(crate) struct VmHandlers {
     guests: Arc<Guests>,
     pools: Arc<Pools>,
-    space: SpaceMeter,
     replica: Replica,
     peers: Peers,
 }
 
-impl GuestAnswers {
+impl VmHandlers {
     pub(crate) fn new(
         guests: Arc<Guests>,
         pools: Arc<Pools>,
@@ -52,7 +50,6 @@ impl GuestAnswers {
     ) -> Arc<Self> {
         Arc::new(Self {
             guests,
-            space: SpaceMeter::new(replica.clone(), pools.clone()),
             pools,
             replica,
             peers,
@@ -158,12 +155,12 @@ impl GuestAnswers {
     }
 
     async fn host_usage(&self) -> Option<HostUsage> {
-        let space = self.space.measure().await;
+        let space = self.pools.measure().await;
         let used = self.guests.usage().into_iter();
         Some(HostUsage {
             node: NodeUsage {
                 jail_lacks: self.guests.jail_lacks(),
-                pools: self.pools.rooms(),
+                pools: self.pools.capacities(),
                 unexplained_files: self.pools.unexplained(),
                 version: Some(env!("CARGO_PKG_VERSION").into()),
                 feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),

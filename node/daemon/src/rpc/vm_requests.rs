@@ -24,7 +24,7 @@ use godwit_proto::process::ConsoleKind;
 use serde::de::DeserializeOwned;
 
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
-use crate::rpc::vm_handlers::{GuestAnswers, no_guest, no_migration};
+use crate::rpc::vm_handlers::{VmHandlers, no_guest, no_migration};
 use godwit_peers::peers::{Duplex, Peers, Reply};
 
 /// How long a node may take to answer from memory.
@@ -35,16 +35,16 @@ const FORECAST_TIME: Duration = Duration::from_secs(40);
 const USAGE_TIME: Duration = Duration::from_millis(500);
 
 /// Asks nodes about their guests.
-pub(crate) struct GuestRequests {
+pub(crate) struct VmRequests {
     me: NodeId,
     replica: Replica,
     peers: Peers,
     /// Answers for this node.
-    own: Arc<GuestAnswers>,
+    own: Arc<VmHandlers>,
 }
 
-impl GuestRequests {
-    pub(crate) fn new(me: NodeId, replica: Replica, peers: Peers, own: Arc<GuestAnswers>) -> Self {
+impl VmRequests {
+    pub(crate) fn new(me: NodeId, replica: Replica, peers: Peers, own: Arc<VmHandlers>) -> Self {
         Self {
             me,
             replica,

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::consensus::leader::Leadership;
-use crate::rpc::vm_requests::GuestRequests;
+use crate::rpc::vm_requests::VmRequests;
 
 /// The pause between two checks of the migrations to this node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -39,11 +39,11 @@ const CLEANUP_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct SpaceGuard {
     me: NodeId,
     log: Arc<ClusterLog>,
-    requests: Arc<GuestRequests>,
+    requests: Arc<VmRequests>,
 }
 
 impl SpaceGuard {
-    pub(crate) fn new(me: NodeId, log: Arc<ClusterLog>, requests: Arc<GuestRequests>) -> Arc<Self> {
+    pub(crate) fn new(me: NodeId, log: Arc<ClusterLog>, requests: Arc<VmRequests>) -> Arc<Self> {
         Arc::new(Self { me, log, requests })
     }
 

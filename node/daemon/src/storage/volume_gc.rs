@@ -1,8 +1,7 @@
-//! Removes the images of deleted volumes that this node reaches.
+//! Erases the files of deleted volumes that this node can access.
 //!
 //! An id is never given to another volume, so a node whose state is outdated removes nothing that is in use.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,21 +9,20 @@ use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, LeaseState, Node as Member, ResourceCommand, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Revision, VolumeId};
+use godwit_storage::Storage;
 
 use crate::consensus::cluster_log::ClusterLog;
-use crate::storage::directory::Directory;
-use crate::storage::volumes::Volumes;
 
-/// How often to check for images to remove.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// How often to check for volumes to erase.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failed removal.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Removes images as long as the daemon runs.
-pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, files: Arc<Volumes>) {
+/// Erases volumes as long as the daemon runs.
+pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) {
     let mut looked = Revision::new(0);
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let found = log.with_state(|state| {
             let revision = state.revision();
             (revision > looked).then(|| (revision, to_erase(state, me)))
@@ -34,26 +32,27 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, files: Arc<Volumes>) {
         };
         looked = revision;
         for (volume, has_file) in volumes {
-            if let Err(error) = erase(&log, &files, volume, has_file).await {
+            if let Err(error) = erase(&log, &storage, volume, has_file).await {
                 tracing::warn!(%error, %volume, "cannot remove the disk image of a deleted volume; retrying");
                 looked = Revision::new(0);
             }
         }
         if looked != revision {
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
 async fn erase(
-    log: &ClusterLog,
-    files: &Arc<Volumes>,
+    log: &Arc<ClusterLog>,
+    storage: &Arc<Storage>,
     volume: VolumeId,
     has_file: bool,
 ) -> Result<(), CodedError> {
     if has_file {
-        let files = files.clone();
-        let removed = tokio::task::spawn_blocking(move || files.erase(volume)).await;
+        let (storage, log) = (storage.clone(), log.clone());
+        let removed =
+            tokio::task::spawn_blocking(move || storage.erase_volume(&*log, volume)).await;
         removed.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))??;
     }
     let forget = ResourceCommand::DeleteVolume { id: volume };
@@ -81,13 +80,4 @@ fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, bool)> {
         (eraser == me).then_some((volume.id, has_file))
     });
     own.collect()
-}
-
-pub(crate) fn remove(pool: &Directory, volume: VolumeId) -> io::Result<()> {
-    match pool.remove(&volume.to_string()) {
-        // No guest ever used the volume, or the image was removed before.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-        Ok(()) => pool.sync(),
-    }
 }

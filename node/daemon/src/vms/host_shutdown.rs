@@ -184,13 +184,7 @@ fn uncordon_command(state: &State, node: NodeId, drained: bool) -> Option<Comman
             reason == CORDON_REASON || drained && DRAIN_REASONS.contains(&reason.as_str())
         }
     };
-    let uncordon = Command::Node(NodeCommand::Uncordon { node });
     let plan = call_home(state, node, Terms::default()).filter(|_| drained);
-    is_from_shutdown.then(|| match plan {
-        Some(plan) => Command::Planned {
-            command: Box::new(uncordon),
-            plan: Box::new(plan),
-        },
-        None => uncordon,
-    })
+    let plan = plan.map(Box::new);
+    is_from_shutdown.then_some(Command::Node(NodeCommand::Uncordon { node, plan }))
 }

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use godwit_proto::cluster::Ledger;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::record::{RecordReader, RecordWriter};
-
-use crate::storage::directory::replace_in;
+use godwit_system::atomic_file::replace_in;
 
 /// The file of the ledger. It is replaced as a whole, and is on disk before the agent acts on it.
 pub(crate) struct LedgerFile(PathBuf);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use godwit_control_plane::stall;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, Guest, GuestNote, GuestReport, ObservedState,
+    Command, FailoverPolicy, Guest, GuestCommand, GuestNote, GuestReport, ObservedState,
 };
 use godwit_proto::id::{GuestId, NodeId};
 use tokio::time::{Instant, sleep};
@@ -53,10 +53,10 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, guests: Arc<Guests>) {
             if raised.get(&guest).is_some_and(|(last, _)| *last == note) {
                 continue;
             }
-            let command = Command::Noted {
-                report,
-                note: note.clone(),
-            };
+            let command = Command::Guest(GuestCommand::Report(GuestReport {
+                note: Some(note.clone()),
+                ..report
+            }));
             match log.propose_as_node(command).await {
                 Ok(_) => drop(raised.insert(guest, (note, Instant::now()))),
                 Err(error) => tracing::debug!(%error, "cannot raise an event; trying again"),
@@ -93,6 +93,7 @@ fn unrecorded(state: &State, me: NodeId, statuses: &[Status]) -> Vec<(GuestRepor
             epoch: status.epoch,
             state: observed,
             generation: guest.observed.generation,
+            note: None,
         };
         Some((report, note))
     });

@@ -190,7 +190,7 @@ fn an_ipv6_connection_goes_on_at_a_host_without_a_way_out() {
         return;
     };
     if !has_ipv6() {
-        return drop(writeln!(std::io::stderr(), "SKIPPED: needs IPv6"));
+        return godwit_testkit::skipped!("needs IPv6");
     }
     let web = world.guest(5, 0);
     echo(&world.outside, (OUTSIDE6, 7));

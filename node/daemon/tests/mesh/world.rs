@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -145,10 +144,7 @@ impl World {
         let has = |program: &str, flag| Command::new(program).arg(flag).output().is_ok();
         let may = rustix::process::geteuid().is_root() && File::open("/dev/net/tun").is_ok();
         if !may || !has("ip", "-V") || !has("nft", "-v") {
-            drop(writeln!(
-                std::io::stderr(),
-                "SKIPPED: needs root, /dev/net/tun, ip and nft"
-            ));
+            godwit_testkit::skipped!("needs root, /dev/net/tun, ip and nft");
             return None;
         }
         let outside = Namespace::new("outside");

@@ -200,6 +200,7 @@ mod tests {
             nets: Vec::new(),
             rng: false,
             console: None,
+            slots: Default::default(),
         };
         let moves = vec![MigrationId::from_bytes([7; 16])];
         let described = Described { spec, moves };

@@ -167,7 +167,7 @@ impl Client {
     /// # Errors
     /// As [`Client::request`].
     pub fn create(&mut self, spec: &GuestSpec) -> Result<(), ClientError> {
-        self.done("create", &Request::Create(spec.clone()))
+        self.done("create", &Request::create(spec.clone()))
     }
 
     /// Builds a guest from a snapshot.

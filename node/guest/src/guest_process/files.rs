@@ -74,6 +74,7 @@ mod tests {
             nets: Vec::new(),
             rng: false,
             console: Some(SerialSpec::File(path("console.log"))),
+            slots: Default::default(),
         }
     }
 

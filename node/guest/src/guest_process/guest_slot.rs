@@ -286,7 +286,7 @@ impl GuestSlot {
     /// [`Request::SnapshotInto`] are not served here, because they need the client's stream.
     pub fn serve(self: &Arc<Self>, request: Request) -> Response {
         let served = match request {
-            Request::Create(spec) => self.create(&spec),
+            Request::Create(spec) | Request::CreateWithSlots(spec) => self.create(&spec),
             Request::Restore {
                 dir,
                 lazy,

@@ -8,6 +8,7 @@
 use std::mem::discriminant;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::device::DeviceKind;
 use godwit_proto::guest::{BootSpec, GuestSpec, Kernel, NetSpec};
 use godwit_proto::id::MigrationId;
 
@@ -49,6 +50,8 @@ impl Described {
                 kernel: self.kernel(&offered.boot.kernel),
                 ..self.spec.boot.clone()
             },
+            // The VM keeps its machine type, which decides whether there is a pointer. `fit` validates the list.
+            slots: offered.slots.clone(),
             ..self.spec.clone()
         })
     }
@@ -81,6 +84,11 @@ impl Described {
             });
             seen.collect::<Vec<_>>()
         };
+        let slots = |spec: &GuestSpec| {
+            let mut devices = spec.slots.stored().to_vec();
+            devices.retain(|device| device.kind != DeviceKind::Pointer);
+            devices
+        };
         let kernel = self.kernel(&offered.boot.kernel);
         let same_kernel = discriminant(&kernel) == discriminant(&offered.boot.kernel);
         let parts = [
@@ -103,6 +111,7 @@ impl Described {
                 "console",
                 own.console.is_some() == offered.console.is_some(),
             ),
+            ("PCI slots", slots(own) == slots(offered)),
         ];
         let differing = parts.into_iter().filter(|(_, alike)| !alike);
         differing.map(|(name, _)| name).collect()
@@ -146,6 +155,7 @@ mod tests {
             }],
             rng: true,
             console: None,
+            slots: Default::default(),
         }
     }
 
@@ -185,15 +195,19 @@ mod tests {
             described.spec.boot.kernel = kinds[here]("/here/code.fd".into());
             let mut offered = spec("/there");
             offered.boot.kernel = kinds[there]("/there/code.fd".into());
+            for spec in [&mut described.spec, &mut offered] {
+                spec.slots = spec.device_set().request(&[("lan", 9)]).unwrap();
+            }
             let built = described.of(&offered).unwrap();
             assert_eq!(built.boot.kernel, kinds[there]("/here/code.fd".into()));
+            assert_eq!(built.devices().unwrap(), offered.devices().unwrap());
         }
     }
 
     #[test]
     fn a_guest_that_is_another_is_refused_by_what_differs() {
         type Change = fn(&mut GuestSpec);
-        let changes: [(&str, Change); 9] = [
+        let changes: [(&str, Change); 10] = [
             ("name", |spec| spec.name = "db".into()),
             ("vcpus", |spec| spec.vcpus = 3),
             ("memory", |spec| spec.memory.size_bytes = 1 << 20),
@@ -202,6 +216,9 @@ mod tests {
             ("disks", |spec| spec.disks[0].read_only = false),
             ("disks", |spec| spec.disks.push(spec.disks[0].clone())),
             ("NICs", |spec| spec.nets[0].mac = None),
+            ("PCI slots", |spec| {
+                spec.slots = spec.device_set().request(&[("lan", 9)]).unwrap();
+            }),
             ("console", |spec| {
                 spec.console = Some(SerialSpec::File("/etc/passwd".into()));
             }),

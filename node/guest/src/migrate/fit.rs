@@ -58,7 +58,7 @@ fn check_cpu(offer: &Offer, processor: ProcessorChoice) -> Result<(), CodedError
 
 /// Checks that this build gives the guest the devices that it has at its source.
 fn check_devices(offer: &Offer, spec: &GuestSpec) -> Result<(), CodedError> {
-    let here = devices(spec);
+    let here = devices(spec)?;
     if offer.devices == here {
         return Ok(());
     }
@@ -82,32 +82,12 @@ fn check_devices(offer: &Offer, spec: &GuestSpec) -> Result<(), CodedError> {
         .with_fix("use the same version of godwit on both hosts"))
 }
 
-/// The devices of `spec` in the order of their slots, with their virtio types.
-pub(super) fn devices(spec: &GuestSpec) -> Vec<OfferedDevice> {
-    // virtio 1.2, section 5.
-    let [net_type, block_type, console_type, rng_type] = [1, 2, 3, 4];
-    let [scsi_type, input_type] = [8, 18];
-    let disks = spec.visible_disks();
-    let disks = disks.map(|disk| match spec.is_cdrom(disk) {
-        true => (scsi_type, disk.id.clone()),
-        false => (block_type, disk.id.clone()),
-    });
-    let nets = spec.nets.iter().map(|net| (net_type, net.id.clone()));
-    let rng = spec.rng.then(|| (rng_type, "rng".to_owned()));
-    let console = spec
-        .console
-        .is_some()
-        .then(|| (console_type, "console".to_owned()));
-    let has_pointer = spec.boot.kernel.has_screen();
-    let pointer = has_pointer.then(|| (input_type, "pointer".to_owned()));
-    (1..)
-        .zip(disks.chain(nets).chain(rng).chain(console).chain(pointer))
-        .map(|(slot, (device_type, id))| OfferedDevice {
-            slot,
-            device_type,
-            id,
-        })
-        .collect()
+/// The devices of `spec`, as an offer lists them.
+pub(super) fn devices(spec: &GuestSpec) -> Result<Vec<OfferedDevice>, CodedError> {
+    match spec.devices() {
+        Ok(devices) => Ok(devices.iter().map(Into::into).collect()),
+        Err(error) => Err(CodedError::from_error(ErrorCode::ConfigInvalid, &error)),
+    }
 }
 
 /// Checks that there is room for all of the guest's memory. None of it is in use yet, and without
@@ -227,6 +207,7 @@ mod tests {
             nets: Vec::new(),
             rng: false,
             console: None,
+            slots: Default::default(),
         }
     }
 

@@ -285,10 +285,7 @@ mod tests {
             .arg("::user-data")
             .output();
         let Ok(said) = said else {
-            // The test harness hides `eprintln!`.
-            let text = b"SKIPPED: mtools is not installed\n";
-            let _ = std::io::Write::write_all(&mut std::io::stderr(), text);
-            return;
+            return godwit_testkit::skipped!("mtools is not installed");
         };
         let text = String::from_utf8_lossy(&said.stdout);
         assert!(

@@ -11,7 +11,6 @@ mod mutation;
 mod refused;
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -59,8 +58,7 @@ impl Images {
             .current_dir(self.dir.path())
             .stdout(Stdio::null());
         let Ok(status) = command.status() else {
-            // The test harness hides `eprintln!`.
-            let _ = writeln!(std::io::stderr(), "SKIPPED: {program} is not installed");
+            godwit_testkit::skipped!("{program} is not installed");
             return false;
         };
         assert!(status.success(), "{program} {arguments:?}");

@@ -1,4 +1,4 @@
-//! Mutated headers, boot catalogs, partition tables and archives. `refused.rs` covers qcow2 headers.
+//! Mutated headers, boot catalogs, partition tables, archives and compressed streams. `refused.rs` covers qcow2 headers.
 
 use std::fs;
 use std::io::Write;
@@ -124,6 +124,50 @@ fn mutated_images_are_read_within_the_limits() {
                 assert!(disk.starts_with(&bytes[..announced as usize]));
             }
         }
+        true
+    });
+}
+
+/// [`gpt`] with text in its partition, so that the compressed forms have entropy-coded literals as well as matches.
+fn disk_with_text() -> Vec<u8> {
+    let text = (0..100).flat_map(|n: u32| format!("{} ", n * n).into_bytes());
+    let mut disk = gpt();
+    for (byte, character) in disk[34 * 512..].iter_mut().zip(text) {
+        *byte = character;
+    }
+    disk
+}
+
+/// [`disk_with_text`] through `xz -0 | base64`, because `lzma-rust2` is built without its encoder.
+const XZ: &str = "\
+    /Td6WFoAAATm1rRGAgAhAQwAAACPmEGc4E//AXVdAABv/fyg84QTxzFqZwyhFck4wa/daFgEFY4M/sInre09v+jjEw6fOjNV\
+    zaZALc1pS9jdFA2tRuCEymiLT8mPW1hDjveDUvPpNna+Gbtryw5mF1tsvrD2VF0bKrMMXxPPJXzTHPwcpnt8REg+YLuP1h4k\
+    0UMm3afjf/6spQlMnJPKVpoB9n7R15Uag8OR1uf6M37ym4kNmhscybXwoHrg3FraLL699qsAjGRz/lJ53XhLG5JMKd7KxbTC\
+    c33owYJ33MikFxfOxv78u2srLOJ6E2EBejL2SSDkt3Ok+Yyp0C/uzZxYfBYftHu+Ah+brgVTVVkJAZR7BI7ooveTDVoOnnli\
+    42JzCgFumIqVMEj5II7q3ifxJfdKh7ws3G4xYoEDiddP08LoWZAkfCIt2p2PNgx/e9CgYvaAYovN0RqJ6ibDYPZMPZoXUXCM\
+    hc33IOMhB9ddZJ9QYFqiepB1CGmtcg/XXyV2oGBTBXzHvL+Oyeo2yARHnuAAAAAAsdEXQSWmvn0AAZEDgKABAPGx9X+xxGf7\
+    AgAAAAAEWVo=";
+
+#[test]
+fn mutated_xz_zstd_and_bzip2_yield_the_original_disk_or_an_error() {
+    let original = disk_with_text();
+    let xz = data_encoding::BASE64.decode(XZ.as_bytes()).unwrap();
+    let mut zstd = zstd::Encoder::new(Vec::new(), 3).unwrap();
+    zstd.include_checksum(true).unwrap();
+    zstd.write_all(&original).unwrap();
+    let mut bzip2 = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());
+    bzip2.write_all(&original).unwrap();
+    let samples = [xz, zstd.finish().unwrap(), bzip2.finish().unwrap()];
+    let dir = tempfile::tempdir().unwrap();
+    mutation::run(&samples, 600, |bytes| {
+        let file = tempfile::NamedTempFile::new_in(dir.path()).unwrap();
+        file.as_file().write_all(bytes).unwrap();
+        let info = inspect(&Source::open(file.path()).unwrap());
+        let (Ok(info), Ok(disk)) = (info, convert(file.path(), LIMIT_BYTES)) else {
+            return false;
+        };
+        // A file whose magic number is damaged is a raw disk. Otherwise, every sample has a checksum.
+        assert!(info.packed.is_empty() || disk == original, "{info:?}");
         true
     });
 }

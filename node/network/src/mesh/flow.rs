@@ -2,12 +2,14 @@
 
 use std::net::IpAddr;
 
+use etherparse::IpNumber;
+
 use super::frame::Packet;
 
 /// A connection as its guest sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Flow {
-    protocol: u8,
+    protocol: IpNumber,
     guest: (IpAddr, u16),
     other: (IpAddr, u16),
 }

@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 
+use etherparse::IpNumber;
 use godwit_proto::id::NodeId;
 
 use super::flow::Flow;
-use super::frame::{self, Content, Frame, ICMP, ICMPV6, Mac, Packet, readdress};
+use super::frame::{self, Content, Frame, Mac, Packet, readdress};
 use crate::addresses::Range;
 use crate::nat::host_mac;
 
@@ -205,8 +206,8 @@ impl Places {
     pub(crate) fn outgoing(&self, bytes: &mut [u8]) -> Outgoing {
         let found = Frame::parse(bytes).and_then(|frame| match frame.content {
             Content::Packet(packet) => self.send(&frame, packet, bytes),
-            Content::Question { sender, target } => self.answer(&frame, sender, target),
-            Content::RouterQuestion => {
+            Content::Solicitation { sender, target } => self.answer(&frame, sender, target),
+            Content::RouterSolicitation => {
                 let is_here = self.has_here(frame.source);
                 is_here.then_some(Outgoing::Advertise(frame.source))
             }
@@ -282,11 +283,11 @@ impl Places {
         let frame = Frame::parse(bytes)?;
         let packet = match frame.content {
             Content::Packet(packet) => packet,
-            Content::Question {
+            Content::Solicitation {
                 sender: sender @ IpAddr::V6(_),
                 ..
             } => return self.asked(from, &frame, sender),
-            Content::Question { .. } | Content::RouterQuestion => return None,
+            Content::Solicitation { .. } | Content::RouterSolicitation => return None,
         };
         let host = host_mac(*self.nodes.get(&from)?);
         let is_host = frame.source == host;
@@ -310,7 +311,7 @@ impl Places {
             if is_host && source != Some(self.nodes[&from]) {
                 // What belongs to the guest's connections by way of a node where it was.
                 guest.homes.contains(&from).then_some(())?;
-                let is_notice = matches!(packet.protocol, ICMP | ICMPV6)
+                let is_notice = matches!(packet.protocol, IpNumber::ICMP | IpNumber::IPV6_ICMP)
                     && source == Some(self.range.gateway());
                 (is_notice || self.range.is_outside(packet.source)).then_some(())?;
                 began_there = Flow::to(packet);
@@ -370,7 +371,7 @@ fn is_or_was_at(guest: &Placed, node: NodeId) -> bool {
 pub(crate) mod tests {
     use std::net::Ipv6Addr;
 
-    use super::super::frame::tests::{about, ask, tcp};
+    use super::super::frame::tests::{about, ask, icmpv6, tcp};
     use super::*;
     use crate::addresses::{self, address, first6, mac};
 
@@ -623,7 +624,7 @@ pub(crate) mod tests {
         let ((five, _), (six, at6)) = (card(5), card(6));
         let message = |kind: u8, card| {
             let message = [kind, 0, 0, 0, 0, 0, 0, 0];
-            frame::icmpv6((five, card), ipv6(at6), ipv6(OUTSIDE.0), &message)
+            icmpv6((five, card), ipv6(at6), ipv6(OUTSIDE.0), &message)
         };
         let outgoing = |kind, card| here.outgoing(&mut message(kind, card));
         assert_eq!(outgoing(133, six), Outgoing::Advertise(six));

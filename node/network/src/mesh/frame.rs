@@ -1,37 +1,33 @@
-//! What an Ethernet frame says, as far as the mesh has to know it. Every byte may come from a guest or from another node.
+//! The parts of an Ethernet frame that the mesh needs. Every byte may come from a guest or from another node.
+//!
+//! Headers are parsed one at a time, without allocation. The whole-packet parsers of `etherparse` would also skip VLAN tags
+//! and fragment headers and check length fields, which would change what the mesh forwards.
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use etherparse::icmpv6::{
+    NdpOptionType, NeighborAdvertisementHeader, NeighborAdvertisementPayloadSlice,
+    NeighborSolicitationPayloadSlice, TYPE_NEIGHBOR_ADVERTISEMENT, TYPE_NEIGHBOR_SOLICITATION,
+    TYPE_REDIRECT_MESSAGE, TYPE_ROUTER_ADVERTISEMENT, TYPE_ROUTER_SOLICITATION,
+};
+use etherparse::ip_number::{IPV6_DEST_OPTIONS, IPV6_FRAG, IPV6_HOP_BY_HOP, IPV6_ICMP, IPV6_ROUTE};
+use etherparse::{
+    ArpEthIpv4Packet, ArpOperation, ArpPacketSlice, EtherType, Ethernet2Header, Icmpv6Header,
+    Icmpv6Type, IpNumber, Ipv4Header, Ipv4HeaderSlice, Ipv6Header, Ipv6RawExtHeaderSlice,
+    PacketBuilder,
+};
+
 pub(crate) type Mac = [u8; 6];
 
-/// The bytes before each frame of a tap: a virtio-net header without the number of buffers (virtio 1.2, section 5.1.6).
-/// With it a frame may be larger than the MTU, and whoever passes it on at last cuts it up.
+/// The length of the virtio-net header before each frame of a tap, without `num_buffers` (virtio 1.2, section 5.1.6). With
+/// it, a frame may exceed the MTU, and the last hop segments it.
 pub(crate) const HEADER: usize = 10;
-const ETHERNET: usize = 14;
-
-const ETHERTYPE_IPV4: u16 = 0x0800;
-const ETHERTYPE_ARP: u16 = 0x0806;
-const ETHERTYPE_IPV6: u16 = 0x86dd;
-/// For local experiments (IEEE 802, section 9.2.3): no program of a host or a guest listens to it.
-const ETHERTYPE_LOCAL: u16 = 0x88b5;
-pub(crate) const ICMP: u8 = 1;
-pub(crate) const ICMPV6: u8 = 58;
-/// The protocol of parts of an IPv6 packet.
-const PART: u8 = 44;
-/// Messages of ICMPv6 between neighbours (RFC 4861, section 4).
-const ROUTER_SOLICITATION: u8 = 133;
-const ROUTER_ADVERTISEMENT: u8 = 134;
-const SOLICITATION: u8 = 135;
-const ADVERTISEMENT: u8 = 136;
-const REDIRECT: u8 = 137;
-/// An answer to a question, which replaces what is known.
-const SOLICITED_AND_OVERRIDE: [u8; 4] = [0x60, 0, 0, 0];
-/// Those who receive messages between neighbours ignore them if a router has passed them on.
+/// For local experiments (IEEE 802, section 9.2.3), so that hosts and guests ignore the frame.
+const ETHERTYPE_LOCAL: EtherType = EtherType(0x88b5);
+/// Receivers ignore NDP messages with any other hop limit (RFC 4861, section 7.1).
 const HOP_LIMIT: u8 = 255;
-/// The most headers between that of IPv6 and the content. Nobody needs more than a few.
+/// Bounds the work per IPv6 packet. Real packets have only a few extension headers.
 const MAX_EXTENSIONS: usize = 8;
-#[cfg(test)]
-pub(crate) const TCP: u8 = 6;
 
 /// A frame's addresses and content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,13 +40,12 @@ pub(crate) struct Frame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
     Packet(Packet),
-    /// Somebody asks for the hardware address of `target` (RFC 826; RFC 4861, section 4.3).
-    Question {
+    /// An ARP request or a neighbor solicitation for the MAC address of `target` (RFC 826; RFC 4861, section 4.3).
+    Solicitation {
         sender: IpAddr,
         target: IpAddr,
     },
-    /// Somebody asks for an IPv6 router.
-    RouterQuestion,
+    RouterSolicitation,
 }
 
 /// An IP packet.
@@ -58,181 +53,171 @@ pub(crate) enum Content {
 pub(crate) struct Packet {
     pub(crate) source: IpAddr,
     pub(crate) destination: IpAddr,
-    pub(crate) protocol: u8,
-    /// The ports of source and destination, if this packet has them.
+    pub(crate) protocol: IpNumber,
+    /// The source and destination ports, if this packet has them.
     pub(crate) ports: Option<(u16, u16)>,
-    /// The address that the sender says to have, so that others send to its card.
+    /// The target of a neighbor advertisement: the address that the sender claims for its NIC.
     pub(crate) claimed: Option<IpAddr>,
 }
 
 impl Frame {
-    /// Reads a frame with its virtio-net header; `None` if it has no part in the mesh.
+    /// Parses a frame with its virtio-net header; `None` if the mesh never forwards it.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
-        let frame = bytes.get(HEADER..)?;
-        let destination = frame.first_chunk()?;
-        let source = frame.get(6..)?.first_chunk()?;
-        let payload = frame.get(ETHERNET..)?;
-        let content = match u16_at(frame, 12)? {
-            ETHERTYPE_IPV4 => Content::Packet(Packet::parse(payload)?),
-            ETHERTYPE_ARP => question(payload)?,
-            ETHERTYPE_IPV6 => ipv6(payload)?,
+        let (header, payload) = Ethernet2Header::from_slice(bytes.get(HEADER..)?).ok()?;
+        let content = match header.ether_type {
+            EtherType::IPV4 => parse_ipv4(payload)?,
+            EtherType::ARP => parse_arp(payload)?,
+            EtherType::IPV6 => parse_ipv6(payload)?,
             _ => return None,
         };
         Some(Self {
-            destination: *destination,
-            source: *source,
+            destination: header.destination,
+            source: header.source,
             content,
         })
     }
 }
 
-impl Packet {
-    fn parse(bytes: &[u8]) -> Option<Self> {
-        let first = *bytes.first()?;
-        let length = usize::from(first & 0xf) * 4;
-        if first >> 4 != 4 || length < 20 {
-            return None;
-        }
-        let protocol = *bytes.get(9)?;
-        let is_first_part = u16_at(bytes, 6)? & 0x1fff == 0;
-        let ports = || Some((u16_at(bytes, length)?, u16_at(bytes, length + 2)?));
-        Some(Self {
-            source: address_at(bytes, 12)?,
-            destination: address_at(bytes, 16)?,
-            protocol,
-            ports: if is_first_part { ports() } else { None },
-            claimed: None,
-        })
-    }
+fn parse_ipv4(bytes: &[u8]) -> Option<Content> {
+    // The mesh reads no options, and leaves it to the receiver to reject truncated ones.
+    let mut padded = [0; Ipv4Header::MAX_LEN];
+    padded[..Ipv4Header::MIN_LEN].copy_from_slice(bytes.get(..Ipv4Header::MIN_LEN)?);
+    let header = Ipv4HeaderSlice::from_slice(&padded).ok()?;
+    let is_first_fragment = header.fragments_offset().value() == 0;
+    let payload = bytes.get(header.slice().len()..);
+    Some(Content::Packet(Packet {
+        source: header.source_addr().into(),
+        destination: header.destination_addr().into(),
+        protocol: header.protocol(),
+        ports: payload.filter(|_| is_first_fragment).and_then(ports),
+        claimed: None,
+    }))
 }
 
-fn ipv6(bytes: &[u8]) -> Option<Content> {
-    (*bytes.first()? >> 4 == 6).then_some(())?;
-    let (source, destination) = (address6_at(bytes, 8)?, address6_at(bytes, 24)?);
-    let (protocol, content) = content6(*bytes.get(6)?, bytes.get(40..)?)?;
+fn parse_ipv6(bytes: &[u8]) -> Option<Content> {
+    let (header, rest) = Ipv6Header::from_slice(bytes).ok()?;
+    let (protocol, payload) = skip_extensions(header.next_header, rest)?;
     let mut claimed = None;
-    if protocol == ICMPV6 {
-        match content.first() {
-            Some(&ROUTER_SOLICITATION) => return Some(Content::RouterQuestion),
-            Some(&SOLICITATION) => {
-                let (sender, target) = (source, address6_at(content, 8)?);
-                return Some(Content::Question { sender, target });
+    if protocol == IPV6_ICMP {
+        let body = payload.get(Icmpv6Header::MIN_LEN..).unwrap_or_default();
+        // `Icmpv6Type` would call these messages unknown if their code is not 0, and they would escape the checks.
+        match payload.first().copied() {
+            Some(TYPE_ROUTER_SOLICITATION) => return Some(Content::RouterSolicitation),
+            Some(TYPE_NEIGHBOR_SOLICITATION) => {
+                let body = NeighborSolicitationPayloadSlice::from_slice(body).ok()?;
+                let (sender, target) = (header.source.into(), body.target_address().into());
+                return Some(Content::Solicitation { sender, target });
             }
-            Some(&ADVERTISEMENT) => claimed = Some(address6_at(content, 8)?),
-            // Each host is the router of its own guests, and nobody else is.
-            Some(&(ROUTER_ADVERTISEMENT | REDIRECT)) => return None,
+            Some(TYPE_NEIGHBOR_ADVERTISEMENT) => {
+                let body = NeighborAdvertisementPayloadSlice::from_slice(body).ok()?;
+                claimed = Some(body.target_address().into());
+            }
+            // A VM's only router is its own host.
+            Some(TYPE_ROUTER_ADVERTISEMENT | TYPE_REDIRECT_MESSAGE) => return None,
             _ => {}
         }
     }
-    let ports = || Some((u16_at(content, 0)?, u16_at(content, 2)?));
     Some(Content::Packet(Packet {
-        source,
-        destination,
+        source: header.source.into(),
+        destination: header.destination.into(),
         protocol,
-        ports: if protocol == PART { None } else { ports() },
+        ports: ports(payload).filter(|_| protocol != IPV6_FRAG),
         claimed,
     }))
 }
 
-/// The protocol and the bytes after the headers that any packet may have (RFC 8200, section 4). Hosts look for messages
-/// between neighbours behind them too, but not in the parts of a packet that was cut up (RFC 6980).
-fn content6(mut protocol: u8, mut bytes: &[u8]) -> Option<(u8, &[u8])> {
+/// The protocol and payload after the extension headers (RFC 8200, section 4). Hosts accept NDP messages behind these too,
+/// but not in fragments (RFC 6980).
+fn skip_extensions(mut protocol: IpNumber, mut bytes: &[u8]) -> Option<(IpNumber, &[u8])> {
     for _ in 0..MAX_EXTENSIONS {
-        // Options for each hop, a route, and options for the destination.
-        if !matches!(protocol, 0 | 43 | 60) {
+        if !matches!(protocol, IPV6_HOP_BY_HOP | IPV6_ROUTE | IPV6_DEST_OPTIONS) {
             return Some((protocol, bytes));
         }
-        protocol = *bytes.first()?;
-        bytes = bytes.get((usize::from(*bytes.get(1)?) + 1) * 8..)?;
+        let header = Ipv6RawExtHeaderSlice::from_slice(bytes).ok()?;
+        protocol = header.next_header();
+        bytes = bytes.get(header.slice().len()..)?;
     }
     None
 }
 
-fn question(bytes: &[u8]) -> Option<Content> {
-    // Ethernet, IPv4, and the lengths of their addresses; a request.
-    let is_question = bytes.get(..8)? == [0, 1, 8, 0, 6, 4, 0, 1];
-    is_question.then_some(())?;
-    Some(Content::Question {
-        sender: address_at(bytes, 14)?,
-        target: address_at(bytes, 24)?,
+/// Every protocol with ports begins with them, so the rest of its header need not be parsed.
+fn ports(payload: &[u8]) -> Option<(u16, u16)> {
+    let [a, b, c, d] = *payload.first_chunk()?;
+    Some((u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])))
+}
+
+fn parse_arp(bytes: &[u8]) -> Option<Content> {
+    let packet = ArpPacketSlice::from_slice(bytes).ok()?.to_packet();
+    let packet = packet.try_eth_ipv4().ok()?;
+    (packet.operation == ArpOperation::REQUEST).then(|| Content::Solicitation {
+        sender: packet.sender_ipv4.into(),
+        target: packet.target_ipv4.into(),
     })
 }
 
-/// The answer that `target` is at `mac`, for who asked. The bridge learns from it where that is.
-pub(crate) fn answer(
-    question: &Frame,
-    sender: IpAddr,
-    target: IpAddr,
-    mac: Mac,
-) -> Option<Vec<u8>> {
+/// The ARP reply or neighbor advertisement that `target` is at `mac`. The bridge also learns the port of `mac` from it.
+pub(crate) fn answer(request: &Frame, sender: IpAddr, target: IpAddr, mac: Mac) -> Option<Vec<u8>> {
     match (sender, target) {
         (IpAddr::V4(sender), IpAddr::V4(target)) => {
-            let mut bytes = ethernet(question.source, mac, ETHERTYPE_ARP);
-            bytes.extend([0, 1, 8, 0, 6, 4, 0, 2]);
-            bytes.extend(mac);
-            bytes.extend(target.octets());
-            bytes.extend(question.source);
-            bytes.extend(sender.octets());
+            let reply = ArpEthIpv4Packet {
+                operation: ArpOperation::REPLY,
+                sender_mac: mac,
+                sender_ipv4: target.octets(),
+                target_mac: request.source,
+                target_ipv4: sender.octets(),
+            };
+            let mut bytes = ethernet(request.source, mac, EtherType::ARP);
+            bytes.extend(reply.to_bytes());
             Some(bytes)
         }
         (IpAddr::V6(sender), IpAddr::V6(target)) => {
-            let mut message = vec![ADVERTISEMENT, 0, 0, 0];
-            message.extend(SOLICITED_AND_OVERRIDE);
-            message.extend(target.octets());
-            // The hardware address of the target.
-            message.extend([2, 1]);
-            message.extend(mac);
-            Some(icmpv6((question.source, mac), target, sender, &message))
+            let kind = Icmpv6Type::NeighborAdvertisement(NeighborAdvertisementHeader {
+                router: false,
+                solicited: true,
+                r#override: true,
+            });
+            let option = [NdpOptionType::TARGET_LINK_LAYER_ADDRESS.0, 1];
+            let body = [&target.octets()[..], &option, &mac].concat();
+            Some(ndp((request.source, mac), target, sender, kind, &body))
         }
         _ => None,
     }
 }
 
-/// A message of ICMPv6 between neighbours. Its checksum is filled in.
-pub(crate) fn icmpv6(
+/// A frame with an NDP message.
+pub(crate) fn ndp(
     (destination, source): (Mac, Mac),
     from: Ipv6Addr,
     to: Ipv6Addr,
-    message: &[u8],
+    kind: Icmpv6Type,
+    body: &[u8],
 ) -> Vec<u8> {
-    let length = message.len() as u16;
-    let mut bytes = ethernet(destination, source, ETHERTYPE_IPV6);
-    bytes.extend([0x60, 0, 0, 0]);
-    bytes.extend(length.to_be_bytes());
-    bytes.extend([ICMPV6, HOP_LIMIT]);
-    bytes.extend(from.octets());
-    bytes.extend(to.octets());
-    let content = bytes.len();
-    bytes.extend(message);
-    // The checksum is over the addresses, the length and the protocol too (RFC 8200, section 8.1).
-    let words = bytes[content - 32..].chunks(2).map(|word| {
-        let [high, low] = [word[0], word.get(1).copied().unwrap_or(0)];
-        u32::from(u16::from_be_bytes([high, low]))
-    });
-    let mut sum = words.sum::<u32>() + u32::from(length) + u32::from(ICMPV6);
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    bytes[content + 2..content + 4].copy_from_slice(&(!(sum as u16)).to_be_bytes());
+    let mut bytes = vec![0; HEADER];
+    PacketBuilder::ethernet2(source, destination)
+        .ipv6(from.octets(), to.octets(), HOP_LIMIT)
+        .icmpv6(kind)
+        .write_to_vec(&mut bytes, body)
+        .expect("every caller's body has a fixed size far below 64 KiB");
     bytes
 }
 
-/// A frame with nothing in it, by which the bridge learns that `source` is at the port where it comes from.
+/// An empty frame, from which the bridge learns that `source` is behind the port that the frame arrives on.
 pub(crate) fn lesson(destination: Mac, source: Mac) -> Vec<u8> {
     let mut bytes = ethernet(destination, source, ETHERTYPE_LOCAL);
     bytes.resize(HEADER + 60, 0);
     bytes
 }
 
-fn ethernet(destination: Mac, source: Mac, kind: u16) -> Vec<u8> {
-    let mut bytes = vec![0; HEADER];
-    bytes.extend(destination);
-    bytes.extend(source);
-    bytes.extend(kind.to_be_bytes());
-    bytes
+fn ethernet(destination: Mac, source: Mac, ether_type: EtherType) -> Vec<u8> {
+    let header = Ethernet2Header {
+        source,
+        destination,
+        ether_type,
+    };
+    [&[0; HEADER][..], &header.to_bytes()].concat()
 }
 
-/// Writes other hardware addresses into a frame that was parsed.
+/// Replaces the MAC addresses of a frame that was parsed.
 pub(crate) fn readdress(bytes: &mut [u8], destination: Mac, source: Mac) {
     if let Some(addresses) = bytes.get_mut(HEADER..HEADER + 12) {
         addresses[..6].copy_from_slice(&destination);
@@ -240,26 +225,28 @@ pub(crate) fn readdress(bytes: &mut [u8], destination: Mac, source: Mac) {
     }
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
-}
-
-fn address_at(bytes: &[u8], at: usize) -> Option<IpAddr> {
-    Some(IpAddr::from(*bytes.get(at..)?.first_chunk::<4>()?))
-}
-
-fn address6_at(bytes: &[u8], at: usize) -> Option<IpAddr> {
-    Some(IpAddr::from(*bytes.get(at..)?.first_chunk::<16>()?))
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use std::net::Ipv4Addr;
 
+    use etherparse::ip_number::TCP;
+
     use super::*;
 
+    const ETHERNET: usize = Ethernet2Header::LEN;
     const ONE: Mac = [2, 0, 0, 0, 0, 1];
     const TWO: Mac = [2, 0, 0, 0, 0, 2];
+
+    /// A frame with any ICMPv6 message. The checksum is filled in.
+    pub(crate) fn icmpv6(
+        macs: (Mac, Mac),
+        from: Ipv6Addr,
+        to: Ipv6Addr,
+        message: &[u8],
+    ) -> Vec<u8> {
+        let (header, body) = Icmpv6Header::from_slice(message).unwrap();
+        ndp(macs, from, to, header.icmp_type, body)
+    }
 
     /// A TCP packet in a frame.
     pub(crate) fn tcp(
@@ -269,14 +256,14 @@ pub(crate) mod tests {
     ) -> Vec<u8> {
         let mut bytes = match (from.0, to.0) {
             (IpAddr::V4(from), IpAddr::V4(to)) => {
-                let mut bytes = ethernet(destination, source, ETHERTYPE_IPV4);
-                bytes.extend([0x45, 0, 0, 40, 0, 0, 0, 0, 64, TCP, 0, 0]);
+                let mut bytes = ethernet(destination, source, EtherType::IPV4);
+                bytes.extend([0x45, 0, 0, 40, 0, 0, 0, 0, 64, TCP.0, 0, 0]);
                 bytes.extend([from.octets(), to.octets()].concat());
                 bytes
             }
             (IpAddr::V6(from), IpAddr::V6(to)) => {
-                let mut bytes = ethernet(destination, source, ETHERTYPE_IPV6);
-                bytes.extend([0x60, 0, 0, 0, 0, 20, TCP, 64]);
+                let mut bytes = ethernet(destination, source, EtherType::IPV6);
+                bytes.extend([0x60, 0, 0, 0, 0, 20, TCP.0, 64]);
                 bytes.extend([from.octets(), to.octets()].concat());
                 bytes
             }
@@ -295,7 +282,11 @@ pub(crate) mod tests {
         asks: bool,
         target: Ipv6Addr,
     ) -> Vec<u8> {
-        let kind = if asks { SOLICITATION } else { ADVERTISEMENT };
+        let kind = if asks {
+            TYPE_NEIGHBOR_SOLICITATION
+        } else {
+            TYPE_NEIGHBOR_ADVERTISEMENT
+        };
         let message = [&[kind, 0, 0, 0, 0, 0, 0, 0][..], &target.octets()].concat();
         icmpv6(addresses, from, to, &message)
     }
@@ -304,7 +295,7 @@ pub(crate) mod tests {
         let (IpAddr::V4(sender), IpAddr::V4(target)) = (sender, target) else {
             panic!("IPv6 asks otherwise");
         };
-        let mut bytes = ethernet([0xff; 6], source, ETHERTYPE_ARP);
+        let mut bytes = ethernet([0xff; 6], source, EtherType::ARP);
         bytes.extend([0, 1, 8, 0, 6, 4, 0, 1]);
         bytes.extend(source);
         bytes.extend(sender.octets());
@@ -374,16 +365,16 @@ pub(crate) mod tests {
         let message = |kind: u8| icmpv6((ONE, TWO), FROM6, TO6, &[&[kind][..], &[7; 23]].concat());
         let target = IpAddr::from([7; 16]);
         for (kind, expected) in [
-            (ROUTER_SOLICITATION, Some(Content::RouterQuestion)),
-            (ROUTER_ADVERTISEMENT, None),
+            (TYPE_ROUTER_SOLICITATION, Some(Content::RouterSolicitation)),
+            (TYPE_ROUTER_ADVERTISEMENT, None),
             (
-                SOLICITATION,
-                Some(Content::Question {
+                TYPE_NEIGHBOR_SOLICITATION,
+                Some(Content::Solicitation {
                     sender: FROM6.into(),
                     target,
                 }),
             ),
-            (REDIRECT, None),
+            (TYPE_REDIRECT_MESSAGE, None),
         ] {
             for frame in [message(kind), behind(&behind(&message(kind), 60), 0)] {
                 assert_eq!(content(&frame), expected, "{kind}");
@@ -393,17 +384,58 @@ pub(crate) mod tests {
             Some(Content::Packet(packet)) => packet.claimed,
             _ => None,
         };
-        assert_eq!(claimed(&behind(&message(ADVERTISEMENT), 60)), Some(target));
+        assert_eq!(
+            claimed(&behind(&message(TYPE_NEIGHBOR_ADVERTISEMENT), 60)),
+            Some(target)
+        );
         assert_eq!(claimed(&message(128)), None);
-        let endless = (0..=MAX_EXTENSIONS).fold(message(ADVERTISEMENT), |m, _| behind(&m, 60));
+        let endless =
+            (0..=MAX_EXTENSIONS).fold(message(TYPE_NEIGHBOR_ADVERTISEMENT), |m, _| behind(&m, 60));
         assert_eq!(content(&endless), None);
+    }
+
+    /// Stricter or more lenient parsers would treat each of these differently.
+    #[test]
+    fn only_the_fields_that_the_mesh_needs_are_checked() {
+        let changed = |frame: &[u8], at: usize, value: u8| {
+            let mut frame = frame.to_vec();
+            frame[HEADER + ETHERNET + at] = value;
+            content(&frame)
+        };
+        let good = tcp((ONE, TWO), (FROM, 1000), (TO, 80));
+        // A wrong total length, truncated options, a header below the minimum, and the wrong version.
+        assert_eq!(changed(&good, 2, 0xff), content(&good));
+        let truncated = changed(&good, 0, 0x4f);
+        assert!(matches!(
+            truncated,
+            Some(Content::Packet(Packet { ports: None, .. }))
+        ));
+        assert_eq!(changed(&good, 0, 0x44), None);
+        assert_eq!(changed(&good, 0, 0x65), None);
+
+        let mut tagged = good.clone();
+        tagged.splice(HEADER + 12..HEADER + 12, [0x81, 0, 0, 1]);
+        assert_eq!(content(&tagged), None);
+        // An ARP reply.
+        assert_eq!(changed(&ask(ONE, FROM, TO), 7, 2), None);
+
+        // A nonzero code does not hide an NDP message.
+        let advertisement = about((ONE, TWO), (FROM6, TO6), false, TO6);
+        assert!(matches!(
+            changed(&advertisement, 41, 1),
+            Some(Content::Packet(packet)) if packet.claimed == Some(TO6.into())
+        ));
+        assert_eq!(content(&advertisement[..advertisement.len() - 1]), None);
     }
 
     #[test]
     fn later_parts_of_a_packet_have_no_ports() {
         let mut part = tcp((ONE, TWO), (FROM, 1), (TO, 2));
         part[HEADER + ETHERNET + 7] = 1;
-        let part6 = behind(&tcp((ONE, TWO), (FROM6.into(), 1), (TO6.into(), 2)), PART);
+        let part6 = behind(
+            &tcp((ONE, TWO), (FROM6.into(), 1), (TO6.into(), 2)),
+            IPV6_FRAG.0,
+        );
         for part in [part, part6] {
             let Some(Content::Packet(packet)) = content(&part) else {
                 panic!("no packet");
@@ -417,7 +449,7 @@ pub(crate) mod tests {
         let target = IpAddr::from([10, 86, 0, 6]);
         let question = Frame::parse(&ask(ONE, FROM, target)).unwrap();
         let sender = FROM;
-        assert_eq!(question.content, Content::Question { sender, target });
+        assert_eq!(question.content, Content::Solicitation { sender, target });
         let told = answer(&question, sender, target, TWO).unwrap();
         assert_eq!(told[HEADER..HEADER + 12], [ONE, TWO].concat());
         assert_eq!(told.len(), HEADER + ETHERNET + 28);
@@ -432,7 +464,7 @@ pub(crate) mod tests {
         // With the checksum in it, the sum is that of nothing.
         let summed = told[HEADER + ETHERNET + 8..].chunks(2);
         let words = summed.map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
-        let sum = words.sum::<u32>() + 32 + u32::from(ICMPV6);
+        let sum = words.sum::<u32>() + 32 + u32::from(IPV6_ICMP.0);
         assert_eq!((sum & 0xffff) + (sum >> 16), 0xffff);
         assert_eq!(answer(&question, FROM, TO6.into(), TWO), None);
     }

@@ -36,7 +36,7 @@ use flow::Flow;
 pub(crate) use forwarding::HOME;
 use forwarding::{Outgoing, is_multicast6};
 pub use forwarding::{Placed, Places};
-pub(crate) use frame::icmpv6;
+pub(crate) use frame::ndp;
 use frame::{Frame, Mac, lesson};
 
 /// The longest frame with its header: an IP packet has up to 64 KiB.

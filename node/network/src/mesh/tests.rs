@@ -7,9 +7,9 @@ use godwit_proto::id::NodeId;
 
 use super::forwarding::Outgoing;
 use super::forwarding::tests::{OUTSIDE, both, card, host, id, ipv6, places};
-use super::frame::tests::{about, ask, behind};
+use super::frame::tests::{about, ask, behind, icmpv6};
 use super::frame::{Content, Frame, HEADER, Mac};
-use super::{Carrier, Mesh, icmpv6, lock};
+use super::{Carrier, Mesh, lock};
 use crate::addresses::{Range, prefix6};
 use crate::mutation;
 use crate::nat::host_mac;
@@ -41,8 +41,8 @@ fn uses_only_addresses_of(frame: &Frame, vm: Ipv4Addr) -> bool {
         Content::Packet(packet) => {
             is_allowed(packet.source) && packet.claimed.is_none_or(is_allowed)
         }
-        Content::Question { sender, .. } => is_allowed(sender),
-        Content::RouterQuestion => false,
+        Content::Solicitation { sender, .. } => is_allowed(sender),
+        Content::RouterSolicitation => false,
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -21,12 +20,9 @@ pub(crate) const GUEST: u16 = 5;
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
 
-static NEXT: AtomicU32 = AtomicU32::new(0);
+pub(crate) use godwit_testkit::say_skipped;
 
-/// Reports a skipped test. Writes to stderr directly, because the test harness hides `eprintln!`.
-pub(crate) fn say_skipped(why: &str) {
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {why}");
-}
+static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// A network namespace.
 pub(crate) struct Namespace {

@@ -6,8 +6,8 @@
 //! single kind of request. Every message, stream and wait is bounded, and a peer that is not known to be
 //! a member has one small stream at a time.
 
+mod connection_limit;
 mod dialer;
-mod places;
 mod server;
 #[cfg(test)]
 mod tests;

@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy_bidirectional_with_si
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::connection_limit::{Bounds, ConnectionLimit};
 use super::dialer::PeerConnections;
-use super::places::{Bounds, Places};
 use super::tls::{peer_of, widen};
 use super::wire;
 
@@ -119,8 +119,8 @@ impl Drop for PeerServer {
 struct Hall {
     handler: Arc<dyn Handler>,
     connections: PeerConnections,
-    strangers: Arc<Places>,
-    unknown: Arc<Places>,
+    strangers: Arc<ConnectionLimit>,
+    unknown: Arc<ConnectionLimit>,
     /// Permits for requests of nodes that are not known to be members.
     requests: Arc<Semaphore>,
     handshakes: Arc<Semaphore>,
@@ -130,8 +130,8 @@ async fn accept(endpoint: Endpoint, handler: Arc<dyn Handler>, connections: Peer
     let hall = Arc::new(Hall {
         handler,
         connections,
-        strangers: Places::new(STRANGERS),
-        unknown: Places::new(UNKNOWN),
+        strangers: ConnectionLimit::new(STRANGERS),
+        unknown: ConnectionLimit::new(UNKNOWN),
         requests: Arc::new(Semaphore::new(MAX_UNKNOWN_REQUESTS)),
         handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
     });

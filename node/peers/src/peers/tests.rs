@@ -259,6 +259,7 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
         public_key: key.public().to_vec(),
         program: "0.1.0".into(),
         name: "node".into(),
+        level: None,
     };
     let joined = join(&token, request.clone()).await.unwrap();
     assert_eq!(joined.node, id(9));
@@ -329,10 +330,7 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
     let authority = Authority::generate().unwrap();
     let any = SocketAddr::from((Ipv6Addr::LOCALHOST, 0));
     if std::net::UdpSocket::bind(any).is_err() {
-        // The test harness hides `eprintln!`.
-        let text = b"SKIPPED: this host has no ::1\n";
-        let _ = std::io::Write::write_all(&mut std::io::stderr(), text);
-        return;
+        return godwit_testkit::skipped!("this host has no ::1");
     }
     let credentials = Credentials::first(id(1), &authority).unwrap();
     let one = node_at(any, &credentials, same(&authority));
@@ -346,6 +344,7 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
         public_key: key.public().to_vec(),
         program: "0.1.0".into(),
         name: "node".into(),
+        level: None,
     };
     let credentials = Credentials::joined(join(&token, request).await.unwrap(), key);
     let nine = Peers::bind(any, &credentials).unwrap();
@@ -399,6 +398,7 @@ async fn a_client_of_the_api_is_no_node_and_not_even_a_stranger() {
         public_key: KeyPair::generate().unwrap().public().to_vec(),
         program: "0.1.0".into(),
         name: "node".into(),
+        level: None,
     });
     for request in [join, PeerRequest::Raft(vec![1])] {
         let refused = eve.call(&one.here, &request, LONG).await.unwrap_err();

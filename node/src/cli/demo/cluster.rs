@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_chaos::canary::Canaries;
+use godwit_client::{Client, Endpoint};
 use godwit_lab::processes::Role;
 use godwit_lab::{Lab, Options, Place};
+use godwit_proto::api::{Guest, GuestState};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_vmm::processor::ProcessorChoice;
 
-use super::super::client::{Client, Endpoint};
+use super::super::session::local_endpoint;
 
 /// The names of the nodes.
 pub(super) const NODES: [&str; 3] = ["alpha", "bravo", "charlie"];
@@ -53,13 +55,12 @@ impl Cluster {
     /// The addresses of all nodes.
     pub(super) fn endpoints(&self) -> Vec<Endpoint> {
         let sockets = (0..NODES.len()).map(|index| self.lab.socket(index));
-        sockets.map(Endpoint::Socket).collect()
+        sockets.map(local_endpoint).collect()
     }
 
     /// A client of a node's API.
-    pub(super) fn client(&self, index: usize) -> Result<Client, CodedError> {
-        let client = Client::new(Endpoint::Socket(self.lab.socket(index)))?;
-        Ok(client.patient(NO_LEADER))
+    pub(super) fn client(&self, index: usize) -> Client {
+        Client::new(local_endpoint(self.lab.socket(index))).with_retries(NO_LEADER)
     }
 
     /// A node whose daemon runs, other than `not`.
@@ -94,10 +95,12 @@ impl Cluster {
     /// The VMs that must run and do not.
     pub(super) fn missing(&self) -> Vec<String> {
         let api = self.lab.api(self.other(usize::MAX));
-        let found = api.get("/v1/guests?stale=true").unwrap_or_default();
+        let found = api.list::<Guest>().stale(true).wait();
+        let found = found.map(|page| page.items).unwrap_or_default();
         let runs = |name: &String| {
-            let mut guests = found["items"].as_array().into_iter().flatten();
-            guests.any(|guest| guest["name"] == **name && guest["state"] == "running")
+            found
+                .iter()
+                .any(|vm| vm.name == *name && vm.state == GuestState::Running)
         };
         let guests = self.guests.iter();
         guests.filter(|name| !runs(name)).cloned().collect()

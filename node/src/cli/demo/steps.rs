@@ -3,12 +3,15 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_client::{Client, StopMode};
 use godwit_lab::SHARED_POOL;
+use godwit_proto::api::{
+    CreateGuest, CreateVolume, Explanation, Failover, Guest, GuestState, MigrateGuest, Migration,
+    MigrationPhase, Named, NewDisk, Node, NodeState, StartDrain, StartGuest, VerdictKind,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::super::client::Client;
 use super::super::receipt;
 use super::cluster::{Cluster, NODES};
 use super::report::Report;
@@ -49,7 +52,7 @@ pub(super) fn form(cluster: &mut Cluster, report: &mut Report) -> Result<(), Cod
     );
     let status = cluster.lab.form()?;
     cluster.lab.create_shared_pool()?;
-    let leader = text(&status["leader"]["name"]);
+    let leader = name_of(status.leader.as_ref());
     report.done(&step, &format!("3 nodes, 3 voters, leader {leader}"));
     Ok(())
 }
@@ -61,30 +64,32 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
         "Creating four VMs: three with shared disks, and batch with a local disk.",
     );
     let guests = [
-        ("web-1", json!({ "restart": { "priority": 10 } })),
-        ("web-2", json!({ "restart": { "priority": 10 } })),
-        ("db", json!({ "restart": { "priority": 50 } })),
-        ("batch", json!("never")),
+        ("web-1", Failover::Restart { priority: 10 }),
+        ("web-2", Failover::Restart { priority: 10 }),
+        ("db", Failover::Restart { priority: 50 }),
+        ("batch", Failover::Never),
     ];
-    let mut client = cluster.client(1)?;
+    let client = cluster.client(1);
     for (name, failover) in guests {
         // Only a VM with a shared disk can restart on another node.
-        let (pool, node) = match failover == "never" {
-            true => ("default", Some(NODES[0])),
-            false => (SHARED_POOL, None),
+        let (pool, node) = match failover {
+            Failover::Never => ("default", Some(NODES[0].into())),
+            Failover::Restart { .. } => (SHARED_POOL, None),
         };
-        let volume = json!({ "name": name, "pool": pool, "node": node, "size_bytes": 16 << 20 });
-        change(&mut client, "/v1/volumes", &volume)?;
-        let guest = json!({
-            "name": name,
-            "disks": [{ "volume": name }],
-            "memory_bytes": 128 << 20,
-            "failover": failover,
-            "boot": { "cmdline": if name == "db" { BUSY } else { LIGHT } },
-        });
-        let explanation = change(&mut client, "/v1/guests/explain", &guest)?;
-        report.say(&explained(name, &explanation));
-        change(&mut client, "/v1/guests", &guest)?;
+        let volume = CreateVolume {
+            node,
+            ..CreateVolume::new(name, pool, 16 << 20)
+        };
+        client.create(&volume).wait()?;
+        let mut guest = CreateGuest {
+            disks: vec![NewDisk::new(name)],
+            memory_bytes: 128 << 20,
+            failover,
+            ..CreateGuest::new(name)
+        };
+        guest.boot.cmdline = Some(if name == "db" { BUSY } else { LIGHT }.into());
+        report.say(&explained(name, &client.explain_new_guest(&guest).wait()?));
+        client.create(&guest).wait()?;
         cluster.guests.push(name.to_owned());
     }
     let places = running(cluster, 1)?;
@@ -95,33 +100,29 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
 /// Waits until every guest runs. Returns where they run.
 fn running(cluster: &Cluster, ask: usize) -> Result<String, CodedError> {
     let guests = cluster.until("all VMs are running", |cluster| {
-        let guests = cluster.client(ask)?.get("/v1/guests")?;
-        let items = guests["items"].as_array().cloned().unwrap_or_default();
-        let run = items.iter().filter(|guest| guest["state"] == "running");
-        Ok((run.count() == cluster.guests.len()).then_some(items))
+        let guests = cluster.client(ask).list::<Guest>().wait()?.items;
+        let run = guests
+            .iter()
+            .filter(|guest| guest.state == GuestState::Running);
+        Ok((run.count() == cluster.guests.len()).then_some(guests))
     })?;
-    let places = guests.iter().map(|guest| {
-        format!(
-            "{} on {}",
-            text(&guest["name"]),
-            text(&guest["node"]["name"])
-        )
-    });
+    let places = guests
+        .iter()
+        .map(|guest| format!("{} on {}", guest.name, name_of(guest.node.as_ref())));
     Ok(places.collect::<Vec<_>>().join(", "))
 }
 
 /// The node that a guest is placed on, and the reason.
-fn explained(guest: &str, explanation: &Value) -> String {
-    let nodes = explanation["nodes"].as_array();
-    let chosen = nodes.into_iter().flatten();
-    let mut chosen = chosen.filter(|node| node["verdict"] == "chosen");
-    let Some(chosen) = chosen.next() else {
-        return format!("{guest} cannot be placed on any node");
-    };
-    let reasons = chosen["reasons"].as_array().into_iter().flatten();
-    let reasons: Vec<String> = reasons.map(text).collect();
-    let (node, why) = (text(&chosen["name"]), reasons.join("; "));
-    format!("{guest} is placed on {node}: {why}")
+fn explained(guest: &str, explanation: &Explanation) -> String {
+    let mut nodes = explanation.nodes.iter();
+    match nodes.find(|node| node.verdict == VerdictKind::Chosen) {
+        Some(node) => format!(
+            "{guest} is placed on {}: {}",
+            node.name,
+            node.reasons.join("; ")
+        ),
+        None => format!("{guest} cannot be placed on any node"),
+    }
 }
 
 fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
@@ -130,43 +131,37 @@ fn migrate(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError>
         "Live-migrate a VM under load",
         "Live-migrating VM db to another node while it writes to memory.",
     );
-    let mut client = cluster.client(2)?;
-    let db = text(&client.get("/v1/guests/db")?["id"]);
+    let client = cluster.client(2);
+    let db = client.show::<Guest>("db").wait()?.id;
     cluster.until("db has filled its memory", |cluster| {
         Ok((cluster.canaries.progress(&db).memory_checks > 0).then_some(()))
     })?;
-    let begun = change(&mut client, "/v1/guests/db/migrate", &json!({}))?;
-    let id = text(&begun["id"]);
-    let path = format!("/v1/migrations/{id}/progress?stale=true");
+    let id = client
+        .migrate_guest("db", &MigrateGuest::default())
+        .wait()?
+        .id;
     let mut said = String::new();
     let migration = cluster.until("the migration completes", |cluster| {
         cluster.lab.sleep(PROGRESS_INTERVAL)?;
-        let now = client.get(&path)?;
-        let copies = now["progress"]["phase"] != "preparing" && !now["progress"].is_null();
-        if copies {
-            let line = receipt::progress(&now["progress"]);
+        let now = client.migration_progress(&id).stale(true).wait()?;
+        if let Some(progress) = now.progress.filter(|sample| sample["phase"] != "preparing") {
+            let line = receipt::progress(&progress);
             if line != said {
                 report.say(line.trim());
                 said = line;
             }
         }
-        let over =
-            now["migration"]["phase"] == "completed" || now["migration"]["phase"] == "aborted";
-        Ok(over.then(|| now["migration"].clone()))
+        Ok(now.migration.phase.is_finished().then_some(now.migration))
     })?;
-    if migration["phase"] != "completed" {
-        let text = format!("the migration failed: {}", migration["failure"]);
-        return Err(CodedError::new(ErrorCode::Other, text));
-    }
-    let path = format!("/v1/migrations/{id}/receipt");
+    require_completed(&migration)?;
     let receipt = cluster.until("the migration report is available", |_| {
-        client.get(&path).map(Some)
+        Ok(Some(client.migration_report(&id).wait()?))
     })?;
     let blackout = find(&receipt, "blackout").and_then(|blackout| blackout["total_ms"].as_f64());
     let detail = format!(
         "{} to {}, {} ms downtime",
-        text(&migration["source"]["name"]),
-        text(&migration["target"]["name"]),
+        migration.source.name,
+        migration.target.name,
         blackout.map_or("?".to_owned(), |ms| format!("{ms:.1}"))
     );
     report.migration(blackout, &receipt);
@@ -180,9 +175,9 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
         "Live-migrate a VM with its local disk",
         "Live-migrating VM batch with its local disk while it writes, then rebooting it from the copy.",
     );
-    let mut client = cluster.client(0)?;
-    let path = "/v1/guests/batch";
-    let id = text(&client.get(path)?["id"]);
+    let client = cluster.client(0);
+    let batch = client.show::<Guest>("batch");
+    let id = batch.wait()?.id;
     let writes_beyond = |count| {
         cluster.until("batch flushes writes", |cluster| {
             let flushed = cluster.canaries.progress(&id).flushed_writes;
@@ -190,31 +185,25 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
         })
     };
     writes_beyond(0)?;
-    let begun = change(&mut client, &format!("{path}/migrate"), &json!({}))?;
+    let begun = client.migrate_guest(&id, &MigrateGuest::default()).wait()?;
     let migration = cluster.until("the migration completes", |_| {
-        let migration = client.get(&format!("/v1/migrations/{}", text(&begun["id"])))?;
-        Ok((!migration["ended"].is_null()).then_some(migration))
+        let migration = client.show::<Migration>(&begun.id).wait()?;
+        Ok(migration.ended.is_some().then_some(migration))
     })?;
-    if migration["phase"] != "completed" {
-        let text = format!("the migration failed: {}", migration["failure"]);
-        return Err(CodedError::new(ErrorCode::Other, text));
-    }
+    require_completed(&migration)?;
     let flushed = writes_beyond(cluster.canaries.progress(&id).flushed_writes)?;
     let boots = cluster.canaries.progress(&id).boots;
-    client.change::<()>(&Method::POST, &format!("{path}/stop?force=true"), None)?;
+    client.stop_guest(&id, StopMode::Force).wait()?;
     cluster.until("batch has stopped", |_| {
-        Ok(client.get(path)?["node"].is_null().then_some(()))
+        Ok(batch.wait()?.node.is_none().then_some(()))
     })?;
-    change(&mut client, &format!("{path}/start"), &json!({}))?;
+    client.start_guest(&id, &StartGuest::default()).wait()?;
     let lost = cluster.until("batch has read its disk", |cluster| {
         let progress = cluster.canaries.progress(&id);
         Ok((progress.boots > boots).then_some(progress.lost_writes))
     })?;
     cluster.until_all_run()?;
-    let (from, to) = (
-        text(&migration["source"]["name"]),
-        text(&migration["target"]["name"]),
-    );
+    let (from, to) = (migration.source.name, migration.target.name);
     report.done(
         &step,
         &format!("{from} to {to}, {lost} of {flushed} flushed writes lost"),
@@ -223,44 +212,42 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
 }
 
 fn empty(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
-    let mut client = cluster.client(0)?;
+    let client = cluster.client(0);
     // A node that has a guest.
-    let name = NODES[node_of(&mut client, "db")?];
+    let name = NODES[node_of(&client, "db")?];
     let step = report.begin(
         "empty a node",
         "Drain a node",
         &format!("Draining node {name} for maintenance."),
     );
-    let before = guests_on(&mut client, name)?;
-    let path = format!("/v1/nodes/{name}/drain");
-    client.change::<()>(&Method::POST, &path, None)?;
+    let before = guests_on(&client, name)?;
+    client.drain_node(name, &StartDrain::default()).wait()?;
     cluster.until("the node is drained", |_| {
-        let left = guests_on(&mut client, name)?;
+        let left = guests_on(&client, name)?;
         Ok((left == 0).then_some(()))
     })?;
-    client.change::<()>(&Method::POST, &format!("/v1/nodes/{name}/uncordon"), None)?;
+    client.uncordon_node(name).wait()?;
     let places = running(cluster, 0)?;
     report.done(&step, &format!("{} migrated; {places}", vms(before)));
     Ok(())
 }
 
-fn guests_on(client: &mut Client, node: &str) -> Result<u64, CodedError> {
-    let node = client.get(&format!("/v1/nodes/{node}"))?;
-    Ok(node["guests"].as_u64().unwrap_or(0))
+fn guests_on(client: &Client, node: &str) -> Result<u64, CodedError> {
+    Ok(client.show::<Node>(node).wait()?.guests)
 }
 
 /// The index of the node that has a guest.
-fn node_of(client: &mut Client, guest: &str) -> Result<usize, CodedError> {
-    let found = client.get(&format!("/v1/guests/{guest}"))?;
-    let name = text(&found["node"]["name"]);
-    let index = NODES.iter().position(|node| **node == name);
+fn node_of(client: &Client, guest: &str) -> Result<usize, CodedError> {
+    let found = client.show::<Guest>(guest).wait()?;
+    let name = name_of(found.node.as_ref());
+    let index = NODES.iter().position(|node| *node == name);
     index.ok_or_else(|| CodedError::new(ErrorCode::Other, format!("VM {guest} is not on any node")))
 }
 
 fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     // Not the node of `batch`, which is not restarted elsewhere and would be lost.
-    let batch = node_of(&mut cluster.client(0)?, "batch")?;
-    let victim = match node_of(&mut cluster.client(0)?, "db")? {
+    let batch = node_of(&cluster.client(0), "batch")?;
+    let victim = match node_of(&cluster.client(0), "db")? {
         node if node == batch => (node + 1) % NODES.len(),
         node => node,
     };
@@ -271,16 +258,14 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
         &format!("Simulating a failure of node {name}: killing its daemon and VMs with SIGKILL."),
     );
     let ask = cluster.other(victim);
-    let lost = guests_on(&mut cluster.client(ask)?, name)?;
+    let lost = guests_on(&cluster.client(ask), name)?;
     cluster.lab.kill_node(victim);
     let died = Instant::now();
     let elsewhere = cluster.until("the VMs are running on other nodes", |cluster| {
-        let mut client = cluster.client(ask)?;
-        let guests = client.get("/v1/guests")?;
-        let items = guests["items"].as_array().cloned().unwrap_or_default();
-        let run = items
+        let guests = cluster.client(ask).list::<Guest>().wait()?.items;
+        let run = guests
             .iter()
-            .filter(|guest| guest["state"] == "running" && guest["node"]["name"] != name);
+            .filter(|vm| vm.state == GuestState::Running && name_of(vm.node.as_ref()) != name);
         Ok((run.count() == cluster.guests.len()).then(|| died.elapsed()))
     })?;
     let places = running(cluster, ask)?;
@@ -300,15 +285,15 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
     );
     cluster.lab.start(victim)?;
     cluster.until("the node is ready", |cluster| {
-        let node = cluster.client(ask)?.get(&format!("/v1/nodes/{name}"))?;
-        Ok((node["state"] == "ready").then_some(()))
+        let node = cluster.client(ask).show::<Node>(name).wait()?;
+        Ok((node.state == NodeState::Ready).then_some(()))
     })?;
     report.done(&step, "the node is ready and runs none of its former VMs");
     Ok(())
 }
 
 fn lose_daemon(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
-    let victim = node_of(&mut cluster.client(0)?, "batch")?;
+    let victim = node_of(&cluster.client(0), "batch")?;
     let name = NODES[victim];
     let step = report.begin(
         "lose a daemon",
@@ -334,8 +319,18 @@ fn lose_daemon(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedEr
     Ok(())
 }
 
-fn change(client: &mut Client, path: &str, document: &Value) -> Result<Value, CodedError> {
-    client.change(&Method::POST, path, Some(document))
+fn require_completed(migration: &Migration) -> Result<(), CodedError> {
+    if migration.phase == MigrationPhase::Completed {
+        return Ok(());
+    }
+    let reason = migration
+        .failure
+        .as_ref()
+        .map_or("", |failure| &failure.message);
+    Err(CodedError::new(
+        ErrorCode::Other,
+        format!("the migration failed: {reason}"),
+    ))
 }
 
 /// A number of VMs, such as `1 VM` or `2 VMs`.
@@ -346,8 +341,8 @@ fn vms(count: u64) -> String {
     }
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+fn name_of(node: Option<&Named>) -> &str {
+    node.map_or("", |node| &node.name)
 }
 
 /// The first field of that name, wherever it is.

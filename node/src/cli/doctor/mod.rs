@@ -23,7 +23,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_proto::api::{Node, Usage};
+use godwit_proto::api::Node;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::{process_ids, unix_path};
 use serde_json::json;
@@ -31,7 +31,6 @@ use serde_json::json;
 use self::finding::{Finding, lines};
 use self::host::Host;
 use self::node::Setup;
-use super::client::{Client, read};
 use super::daemon::DATA_DIR;
 use super::session::{Reach, print};
 
@@ -157,14 +156,12 @@ impl Group {
 /// This machine as a node, and the others as its daemon sees them.
 fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     let setup = Setup::of(data_dir);
-    let client = reach.client().map(|mut client| {
-        client.wait_for_answers(ANSWER_TIME);
-        client
-    });
-    let (status, mut client) = match client {
-        Ok(mut client) => (fetch(&mut client, "/v1/cluster"), Some(client)),
-        Err(error) => (Err(error), None),
-    };
+    let client = reach
+        .client()
+        .map(|client| client.with_timeout(ANSWER_TIME));
+    let status = client
+        .clone()
+        .and_then(|client| Ok(client.cluster_status().wait()?));
     found.add(setup.look(host, &status));
     let daemon = status.as_ref().ok().and_then(|_| daemon(&reach.path()));
     found.add(limits::look(host, daemon));
@@ -175,25 +172,17 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     if let Ok(firewalls) = godwit_network::firewalls_before(port) {
         found.add(node::firewall(firewalls, port));
     }
-    let (Ok(status), Some(client)) = (status, &mut client) else {
+    let (Ok(status), Ok(client)) = (status, client) else {
         return;
     };
-    let nodes = client.list("/v1/nodes?stale=true").and_then(|page| {
-        let nodes = page.items.into_iter().map(read);
-        nodes.collect::<Result<Vec<Node>, _>>()
-    });
-    let usage: Result<Usage, _> = fetch(client, "/v1/usage");
-    match (nodes, usage) {
+    let nodes = client.list::<Node>().stale(true).wait();
+    match (nodes.map(|page| page.items), client.usage().wait()) {
         (Ok(nodes), Ok(usage)) => {
             found.add(members::look(&status.node.id, &nodes, &usage));
             found.add(members::mtu(&members::ways(&status.node.id, &nodes)));
         }
-        (Err(error), _) | (_, Err(error)) => found.add([Finding::error("members", error)]),
+        (Err(error), _) | (_, Err(error)) => found.add([Finding::error("members", error.into())]),
     }
-}
-
-fn fetch<T: serde::de::DeserializeOwned>(client: &mut Client, path: &str) -> Result<T, CodedError> {
-    client.get(path).and_then(read)
 }
 
 /// The process that listens at a socket.

@@ -3,11 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_client::Client;
 use godwit_proto::api::{Cordon, Node, Operation, OperationState, Scheduling, StartDrain};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 
-use super::super::client::{Client, read, segment};
 use super::super::drain::held_up_by;
 use super::super::output::Output;
 use super::super::session::LOOK_EVERY;
@@ -21,14 +20,13 @@ const NO_TARGET_TIMEOUT: Duration = Duration::from_secs(3);
 /// Cordons the node, and drains it as far as possible if `settings` say so. Calls `record` before each step that the next
 /// daemon must undo.
 pub(super) fn run(
-    client: &mut Client,
+    client: &Client,
     output: Output,
     node: &str,
     settings: Settings,
     record: impl Fn(Step) -> Result<(), CodedError>,
 ) -> Result<(), CodedError> {
-    let path = format!("/v1/nodes/{}", segment(node));
-    let node: Node = read(client.get(&path)?)?;
+    let node: Node = client.show(node).wait()?;
     // An operator's cordon or drain outlasts the reboot.
     let is_ours = match &node.scheduling {
         Scheduling::Enabled => true,
@@ -39,8 +37,10 @@ pub(super) fn run(
     if is_ours {
         record(Step::Cordon)?;
         let reason = CORDON_REASON.into();
-        let cordon = format!("{path}/cordon?force=true");
-        client.change(&Method::POST, &cordon, Some(&Cordon { reason }))?;
+        client
+            .cordon_node(&node.id, &Cordon { reason })
+            .force(true)
+            .wait()?;
     }
     if settings.policy == Policy::Shutdown || node.guests + node.serves == 0 {
         return Ok(());
@@ -52,36 +52,36 @@ pub(super) fn run(
         timeout.as_secs()
     ));
     if let Scheduling::Draining { .. } = node.scheduling {
-        return follow(client, output, &path, timeout).map(drop);
+        return follow(client, output, &node.id, timeout).map(drop);
     }
     if is_ours {
         record(Step::Drain)?;
     }
-    let drain = format!("{path}/drain?force=true");
-    client.change(&Method::POST, &drain, Some(&StartDrain::default()))?;
-    if let Some(unfinished) = follow(client, output, &path, timeout)? {
-        client.change::<()>(&Method::POST, &format!("{unfinished}/abort"), None)?;
+    client
+        .drain_node(&node.id, &StartDrain::default())
+        .force(true)
+        .wait()?;
+    if let Some(unfinished) = follow(client, output, &node.id, timeout)? {
+        client.abort_operation(&unfinished).wait()?;
     }
     Ok(())
 }
 
-/// Waits until the drain of the node at `path` is over, is blocked or times out. Returns the path of its operation unless it
-/// is over.
+/// Waits until the drain of a node is over, is blocked or times out. Returns the ID of its operation unless it is over.
 fn follow(
-    client: &mut Client,
+    client: &Client,
     output: Output,
-    path: &str,
+    node: &str,
     timeout: Duration,
 ) -> Result<Option<String>, CodedError> {
     let began = Instant::now();
     let mut unblocked_at = began;
     loop {
-        let node: Node = read(client.get(path)?)?;
+        let node: Node = client.show(node).wait()?;
         let Scheduling::Draining { operation } = &node.scheduling else {
             return Ok(None);
         };
-        let operation = format!("/v1/operations/{}", segment(operation));
-        let drain: Operation = read(client.get(&operation)?)?;
+        let drain: Operation = client.show(operation).wait()?;
         let is_blocked = node.guests > 0 && drain.blockers.len() as u64 >= node.guests;
         if !is_blocked {
             unblocked_at = Instant::now();
@@ -97,7 +97,7 @@ fn follow(
         {
             output.say(&format!("VMs that did not migrate: {}", node.guests));
             held_up_by(Some(&drain)).for_each(|reason| output.say(&reason));
-            return Ok(Some(operation));
+            return Ok(Some(drain.id));
         }
         thread::sleep(LOOK_EVERY);
     }

@@ -4,10 +4,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_proto::api::{ClusterStatus, Failover, Guest, GuestState, Node, NodeState, Scheduling};
+use godwit_client::Client;
+use godwit_proto::api::{Failover, Guest, GuestState, Node, NodeState, Scheduling};
 use godwit_proto::codes::CodedError;
 
-use super::super::client::{Client, read};
 use super::super::output::Output;
 use super::super::vm::grace_of;
 use super::list_vms;
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MARGIN: Duration = Duration::from_secs(20);
 
 /// Waits until no VM with failover is running on another host that shuts down, or at most for their longest grace period.
-pub(super) fn for_other_hosts(client: &mut Client, output: Output) {
+pub(super) fn for_other_hosts(client: &Client, output: Output) {
     let (began, mut announced) = (Instant::now(), false);
     while let Ok(vms) = dependent_vms(client)
         && let Some(grace) = vms.iter().map(grace_of).max()
@@ -34,14 +34,13 @@ pub(super) fn for_other_hosts(client: &mut Client, output: Output) {
 }
 
 /// The VMs on other hosts that are shutting down, as far as they depend on this node's vote.
-fn dependent_vms(client: &mut Client) -> Result<Vec<Guest>, CodedError> {
-    let status: ClusterStatus = read(client.get("/v1/cluster")?)?;
+fn dependent_vms(client: &Client) -> Result<Vec<Guest>, CodedError> {
+    let status = client.cluster_status().wait()?;
     let mut vms = Vec::new();
     if !status.quorum || !status.voters.iter().any(|voter| voter.id == status.node.id) {
         return Ok(vms);
     }
-    for node in client.list("/v1/nodes?stale=true")?.items {
-        let node: Node = read(node)?;
+    for node in client.list::<Node>().stale(true).wait()?.items {
         // A host that shuts down keeps its operator's cordon or drain, so the reason says nothing.
         let is_shutting_down = !matches!(node.scheduling, Scheduling::Enabled);
         if is_shutting_down && node.state == NodeState::Ready && node.id != status.node.id {

@@ -10,15 +10,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_proto::api::{ClusterStatus, Guest, Node, Usage};
+use godwit_client::{Client, is_transient};
+use godwit_proto::api::{Guest, Node, Usage};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::signals::Signals;
 use godwit_system::wait::{self, Watched};
-use serde::de::DeserializeOwned;
 
 use self::rows::{Rows, SortBy};
 use self::screen::Screen;
-use super::client::{Client, passes, read};
 use super::session::{Reach, Session, print};
 
 /// How often new readings and the terminal's size are looked for.
@@ -61,7 +60,7 @@ impl Top {
         self.reach.run(|session| {
             let is_watched =
                 !self.once && session.output.is_for_people() && io::stdout().is_terminal();
-            let cluster: ClusterStatus = session.fetch("/v1/cluster")?;
+            let cluster = session.fetch(session.client.cluster_status())?;
             if !cluster.offers.iter().any(|offer| offer == "usage") {
                 let text = format!(
                     "node {} runs a version that does not report usage",
@@ -78,18 +77,18 @@ impl Top {
     }
 
     fn print(&self, session: &mut Session) -> Result<(), CodedError> {
-        let usage = session.client.get("/v1/usage")?;
-        let rows = self.rows(&mut session.client, &read(usage)?, self.sort)?;
+        let usage = session.client.usage().wait()?;
+        let rows = self.rows(&session.client, &usage, self.sort)?;
         match session.output.is_for_people() {
             true => print(&rows.tables()),
             false => session.print(&rows),
         }
     }
 
-    fn rows(&self, client: &mut Client, usage: &Usage, by: SortBy) -> Result<Rows, CodedError> {
+    fn rows(&self, client: &Client, usage: &Usage, by: SortBy) -> Result<Rows, CodedError> {
         // What this node knows is new enough for names, and is there without a majority.
-        let nodes = all::<Node>(client, "/v1/nodes?stale=true")?;
-        let guests = all::<Guest>(client, "/v1/guests?stale=true")?;
+        let nodes = client.list::<Node>().stale(true).wait()?.items;
+        let guests = client.list::<Guest>().stale(true).wait()?.items;
         let mut rows = Rows::new(usage, &nodes, &guests);
         if self.guests {
             rows = rows.without_nodes();
@@ -111,8 +110,8 @@ impl Top {
         loop {
             let news = news(&readings)?;
             if let Some(usage) = news {
-                match self.rows(&mut session.client, &usage, by) {
-                    Err(error) if !passes(&error) => return Err(error),
+                match self.rows(&session.client, &usage, by) {
+                    Err(error) if !is_transient(&error) => return Err(error),
                     found => rows = found.ok().or(rows),
                 }
             }
@@ -182,11 +181,6 @@ impl Key {
     }
 }
 
-fn all<T: DeserializeOwned>(client: &mut Client, path: &str) -> Result<Vec<T>, CodedError> {
-    let items = client.list(path)?.items.into_iter();
-    items.map(read).collect()
-}
-
 /// The latest reading that has come since the last was taken.
 fn news(readings: &Receiver<Result<Usage, CodedError>>) -> Result<Option<Usage>, CodedError> {
     let mut latest = None;
@@ -202,25 +196,23 @@ fn news(readings: &Receiver<Result<Usage, CodedError>>) -> Result<Option<Usage>,
 fn readings(client: Client) -> Receiver<Result<Usage, CodedError>> {
     let (sender, readings) = mpsc::channel();
     thread::spawn(move || {
-        let error = follow(client, &sender);
+        let error = follow(&client, &sender);
         let _ = sender.send(Err(error));
     });
     readings
 }
 
-fn follow(mut client: Client, sender: &Sender<Result<Usage, CodedError>>) -> CodedError {
+fn follow(client: &Client, sender: &Sender<Result<Usage, CodedError>>) -> CodedError {
     let mut last = Instant::now();
     loop {
-        let watched = client.watch("/v1/usage?watch=true", |line| {
-            let usage = serde_json::from_slice(line);
-            let usage =
-                usage.map_err(|error| CodedError::from_error(ErrorCode::PeerProtocol, &error))?;
+        let watched = client.watch_usage().try_for_each(|usage| {
+            let usage = usage?;
             last = Instant::now();
             let gone = |_| CodedError::new(ErrorCode::Other, "the display has closed");
             sender.send(Ok(usage)).map_err(gone)
         });
         match watched {
-            Err(error) if passes(&error) && last.elapsed() < LONGEST_INTERRUPTION => {
+            Err(error) if is_transient(&error) && last.elapsed() < LONGEST_INTERRUPTION => {
                 thread::sleep(LOOK_EVERY);
             }
             Err(error) => return error,

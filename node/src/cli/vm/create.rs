@@ -6,22 +6,20 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use godwit_network::{Protocol, publish_label};
+use godwit_client::parse;
 use godwit_proto::api::{
-    Boot, Cpu, CreateGuest, Failover, HugePages, LabelMap, NewDisk, NewNetworkCard,
+    Boot, Cpu, CreateGuest, Failover, Guest, HugePages, LabelMap, NewDisk, NewNetworkCard, Node,
 };
+use godwit_proto::cluster::{Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 
-use super::super::client::read;
-use super::super::find::Kind;
-use super::super::guest_args::{Assignment, HugePagesArg, one_line, split_commas};
+use super::super::guest_args::{Assignment, HugePagesArg, one_line, parse_slot, split_commas};
 use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::from_image::{self, FromImage};
 use super::new_volumes;
 use super::stop::{grace_label, parse_grace};
-use super::{explained, read_guest, tell_started};
+use super::{explained, tell_started};
 use godwit_system::size::Size;
 
 /// The memory of a guest for which no size is given, in bytes.
@@ -71,13 +69,13 @@ pub(super) struct Create {
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = one_line)]
     cmdline: Option<String>,
     /// Attach a volume (name or ID) as a disk; repeatable
-    #[arg(long = "disk", value_name = "VOLUME[,id=ID][,readonly]")]
+    #[arg(long = "disk", value_name = "VOLUME[,id=ID][,readonly][,slot=N]")]
     disks: Vec<DiskArg>,
     /// Attach a NIC to a network (name or ID); repeatable
     #[arg(
         long = "net",
         visible_alias = "network",
-        value_name = "NETWORK[,mac=MAC][,id=ID]"
+        value_name = "NETWORK[,mac=MAC][,id=ID][,slot=N]"
     )]
     nets: Vec<NetArg>,
     /// Forward a host port to the VM (NAT networks only); repeatable. Stored as a label
@@ -121,29 +119,23 @@ pub(super) struct Create {
 impl Create {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let mut request = self.request()?;
-        request.node = session.find_given(Kind::Node, request.node.as_deref())?;
+        request.node = session.find_given::<Node>(request.node.as_deref())?;
         let images = self.from_image.find(session, &mut request)?;
         if self.dry_run {
-            let path = "/v1/guests/explain";
-            let document = session.client.change(&Method::POST, path, Some(&request))?;
+            let document = session.client.explain_new_guest(&request).raw().wait()?;
             return session.write(document, explained);
         }
         let volumes = self
             .from_image
             .make_volumes(session, &mut request, images)?;
-        let path = if self.force {
-            "/v1/guests?force=true"
-        } else {
-            "/v1/guests"
-        };
-        let made = session.change(&Method::POST, path, &request);
-        let made = read(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
+        let made = session.change(session.client.create(&request).force(self.force));
+        let made = parse(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
         if request.start {
             tell_started(session, &made, self.wait)?;
             self.from_image.tell_of_cdrom(session, &self.name);
             return Ok(());
         }
-        let guest = read_guest(session, &made)?;
+        let guest = session.object::<Guest>(&made)?;
         session.done(&guest, &format!("created VM {}", guest.name))
     }
 
@@ -260,12 +252,18 @@ impl FromStr for DiskArg {
             id: None,
             read_only: false,
             cdrom: false,
+            slot: None,
         };
         for part in parts {
             match part.split_once('=').unwrap_or((&part, "")) {
                 ("id", id) => disk.id = Some(id.into()),
                 ("readonly", "") => disk.read_only = true,
-                _ => return Err(format!("unknown option {part:?}; use id=ID or readonly")),
+                ("slot", slot) => disk.slot = Some(parse_slot(slot)?),
+                _ => {
+                    return Err(format!(
+                        "unknown option {part:?}; use id=ID, readonly or slot=N"
+                    ));
+                }
             }
         }
         Ok(Self(disk))
@@ -290,8 +288,12 @@ impl FromStr for PublishArg {
             port.map_err(|_| format!("{text:?} is not a valid port; use the form 8080:80"))
         };
         let (host, guest) = ports.split_once(':').unwrap_or((ports, ports));
-        let key = publish_label(protocol, port(host)?.get());
-        Ok(Self((key, port(guest)?.to_string())))
+        let published = PublishedPort {
+            protocol,
+            host_port: port(host)?.get(),
+            guest_port: port(guest)?.get(),
+        };
+        Ok(Self(published.label()))
     }
 }
 
@@ -308,12 +310,18 @@ impl FromStr for NetArg {
             network: network.ok_or("the network is missing")?,
             id: None,
             mac: None,
+            slot: None,
         };
         for part in parts {
             match part.split_once('=').unwrap_or((&part, "")) {
                 ("id", id) => card.id = Some(id.into()),
                 ("mac", mac) => card.mac = Some(mac.into()),
-                _ => return Err(format!("unknown option {part:?}; use mac=MAC or id=ID")),
+                ("slot", slot) => card.slot = Some(parse_slot(slot)?),
+                _ => {
+                    return Err(format!(
+                        "unknown option {part:?}; use mac=MAC, id=ID or slot=N"
+                    ));
+                }
             }
         }
         Ok(Self(card))

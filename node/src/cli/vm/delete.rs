@@ -3,7 +3,6 @@
 use clap::Args;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::CodedError;
-use hyper::Method;
 
 use super::super::confirm::Confirm;
 use super::super::find::Purpose;
@@ -25,8 +24,8 @@ pub(super) struct Delete {
 
 impl Delete {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let path = self.guest.find(session, Purpose::End)?.path("");
-        let guest: Guest = session.fetch(&path)?;
+        let named = self.guest.find(session, Purpose::End)?;
+        let guest: Guest = session.get(&named)?;
         let name = &guest.name;
         let names: Vec<_> = guest
             .disks
@@ -40,7 +39,7 @@ impl Delete {
             ),
             false => format!("Delete VM {name}?"),
         })?;
-        let deleted = session.client.change::<()>(&Method::DELETE, &path, None)?;
+        let deleted = session.client.delete::<Guest>(&named).raw().wait()?;
         if self.volumes {
             for disk in &guest.disks {
                 let erased = erase(session, &disk.volume.id, &disk.volume.name);

@@ -3,7 +3,6 @@
 use clap::Args;
 use godwit_proto::api::{Disk, Guest};
 use godwit_proto::codes::CodedError;
-use hyper::Method;
 
 use super::super::find::Purpose;
 use super::super::session::Session;
@@ -21,9 +20,8 @@ pub(super) struct Eject {
 impl Eject {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let named = self.guest.find(session, Purpose::End)?;
-        let guest: Guest = session.fetch(&named.path(""))?;
-        let path = named.path("/eject");
-        let ejected = session.client.change::<()>(&Method::POST, &path, None)?;
+        let guest: Guest = session.get(&named)?;
+        let ejected = session.client.eject_guest(&named).raw().wait()?;
         // A volume of another name was made by somebody else, for more than this guest perhaps.
         let (made, others): (Vec<_>, Vec<_>) = guest
             .disks

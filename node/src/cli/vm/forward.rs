@@ -9,9 +9,11 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
+use godwit_client::Channel;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::super::console;
 use super::super::find::Purpose;
 use super::super::output::Output;
 use super::super::session::{Reach, Session};
@@ -68,10 +70,11 @@ impl FromStr for Ports {
 impl Forward {
     pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
         let named = self.guest.find(session, Purpose::Use)?;
+        let channel = Channel::Tcp(self.port.guest);
         let Some(local) = self.port.local else {
-            return session.client.console(&self.path(&named));
+            return console::attach(&session.client, &named, channel);
         };
-        let guest: Guest = session.fetch(&named.path(""))?;
+        let guest: Guest = session.get(&named)?;
         let failed = |error: io::Error| {
             let text = format!("cannot listen on {local}: {error}");
             CodedError::new(ErrorCode::Usage, text)
@@ -83,22 +86,18 @@ impl Forward {
             "forwarding {local} to port {} of VM {}; press Ctrl-C to stop",
             self.port.guest, guest.name
         ));
-        // The name may belong to another guest later, the id never does.
-        let path = self.path(&Name { name: guest.id });
         let accept = || listener.accept().map(|(connection, _)| Some(connection));
-        carry_all(session.output, reach, &path, accept)
-    }
-
-    fn path(&self, guest: &Name) -> String {
-        guest.path(&format!("/connect?port={}", self.port.guest))
+        // The name may belong to another guest later, the id never does.
+        carry_all(session.output, reach, &guest.id, channel, accept)
     }
 }
 
-/// Carries each connection that `accept` lets in to the stream at `path`, for ever.
+/// Carries each connection that `accept` returns to a VM, forever.
 pub(super) fn carry_all(
     output: Output,
     reach: &Reach,
-    path: &str,
+    guest: &str,
+    channel: Channel,
     accept: impl Fn() -> io::Result<Option<TcpStream>>,
 ) -> ! {
     let carried = Arc::new(());
@@ -115,9 +114,10 @@ pub(super) fn carry_all(
                 continue;
             }
         };
-        let (path, reach, held) = (path.to_owned(), reach.clone(), Arc::clone(&carried));
+        let (guest, reach, held) = (guest.to_owned(), reach.clone(), Arc::clone(&carried));
         let carry = move || {
-            if let Err(error) = carry(&reach, &path, connection) {
+            let tunnel = |client| console::tunnel(&client, &guest, channel, connection);
+            if let Err(error) = reach.client().and_then(tunnel) {
                 output.say(&format!("a connection was closed: {error}"));
             }
             drop(held);
@@ -129,10 +129,6 @@ pub(super) fn carry_all(
             output.say(&format!("a connection was closed: {error}"));
         }
     }
-}
-
-fn carry(reach: &Reach, path: &str, connection: TcpStream) -> Result<(), CodedError> {
-    reach.client()?.tunnel(path, connection)
 }
 
 #[cfg(test)]

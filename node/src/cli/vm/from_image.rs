@@ -14,10 +14,9 @@ use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{DiskSpec, Kernel};
 use godwit_system::size::Size;
 
-use super::super::client::segment;
-use super::super::find::{Kind, Purpose};
+use super::super::find::Purpose;
 use super::super::login::Login;
-use super::super::resources::{DEFAULT, NODES_LOOK};
+use super::super::resource::{DEFAULT, DISCOVERY_TIMEOUT};
 use super::super::run_image::SMALLEST;
 use super::super::session::{LOOK_EVERY, Session};
 use super::super::text::seconds_since;
@@ -119,12 +118,12 @@ impl FromImage {
         } else if self.image.is_some() {
             guest.boot.kernel = Some(Kernel::FIRST_DISK.into());
         }
-        let mut find = |image: &String| {
-            let image = session.find(Kind::Image, image, Purpose::Use)?;
-            session.fetch(&format!("/v1/images/{}", segment(&image)))
+        let find = |image: &String| {
+            let image = session.find::<Image>(image, Purpose::Use)?;
+            session.get(&image)
         };
         let found = Images {
-            system: self.image.as_ref().map(&mut find).transpose()?,
+            system: self.image.as_ref().map(find).transpose()?,
             cdroms: self.cdroms.iter().map(find).collect::<Result<_, _>>()?,
         };
         if let Some(first) = found.system.as_ref().or(found.cdroms.first()) {
@@ -208,6 +207,7 @@ impl FromImage {
                 cdrom: Disk::is_cdrom(&id),
                 id: Some(id),
                 read_only,
+                slot: None,
             });
             made.push(volume);
         };
@@ -250,6 +250,7 @@ impl FromImage {
                 id: Some(DiskSpec::UEFI_VARIABLES.into()),
                 read_only: false,
                 cdrom: false,
+                slot: None,
             });
             made.push(volume);
         }
@@ -329,10 +330,9 @@ fn default_network(
     session: &mut Session,
     guest: &str,
 ) -> Result<Option<NewNetworkCard>, CodedError> {
-    let path = format!("/v1/networks/{DEFAULT}");
-    let deadline = Instant::now() + NODES_LOOK;
+    let deadline = Instant::now() + DISCOVERY_TIMEOUT;
     let network = loop {
-        let network: Network = match session.fetch(&path) {
+        let network: Network = match session.get(DEFAULT) {
             Err(error) if error.code() == ErrorCode::NotFound => {
                 session.output.say(&format!(
                     "VM {guest} has no network: create one with `godwit network create \
@@ -361,5 +361,6 @@ fn default_network(
         network: network.id,
         id: None,
         mac: None,
+        slot: None,
     }))
 }

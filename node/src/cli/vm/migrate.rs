@@ -4,14 +4,11 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_proto::api::{Explanation, MigrateGuest, Migration, MigrationPhase};
+use godwit_proto::api::{MigrateGuest, Migration, MigrationPhase, Node, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::super::client::{read, segment};
-use super::super::find::{Kind, Purpose};
+use super::super::find::Purpose;
 use super::super::migrate::{number, text};
 use super::super::receipt::{progress, receipt};
 use super::super::session::{LOOK_EVERY, Session, print};
@@ -45,7 +42,7 @@ pub(super) struct Migrate {
 impl Migrate {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let guest = self.guest.find(session, Purpose::Use)?;
-        let target = session.find_given(Kind::Node, self.target.as_deref())?;
+        let target = session.find_given::<Node>(self.target.as_deref())?;
         if self.dry_run {
             return show_plan(session, &guest, target.as_deref());
         }
@@ -53,13 +50,10 @@ impl Migrate {
             target,
             terms: self.terms.told(),
         };
-        let path = guest.path("/migrate");
-        let begun = session.client.write(&Method::POST, &path, Some(&request))?;
+        let migrate = session.client.migrate_guest(&guest, &request);
+        let begun: Written<Value> = migrate.parse_as().wait()?;
         if self.detach.is_detached() {
-            let migration: Migration = match begun.object {
-                Some(migration) => read(migration)?,
-                None => session.fetch(&format!("/v1/migrations/{}", segment(&begun.id)))?,
-            };
+            let migration = session.object::<Migration>(&begun)?;
             let line = format!(
                 "migration {}: migrating VM {} from node {} to node {}",
                 migration.name, migration.guest.name, migration.source.name, migration.target.name
@@ -71,13 +65,12 @@ impl Migrate {
 }
 
 /// Shows where a guest would go, and how.
-fn show_plan(session: &mut Session, guest: &Name, target: Option<&str>) -> Result<(), CodedError> {
-    let explained: Value = session.fetch(&guest.path("/explain"))?;
-    let explanation: Explanation = read(explained.clone())?;
+fn show_plan(session: &mut Session, guest: &str, target: Option<&str>) -> Result<(), CodedError> {
+    let explanation = session.fetch(session.client.explain_guest(guest).document())?;
     let chosen = explanation.chosen.as_ref().map(|node| node.name.clone());
     // Without a place, the daemon says why there is none.
-    let path = forecast_path(guest, target.or(chosen.as_deref()));
-    let forecasted = session.client.get(&path)?;
+    let to = target.or(chosen.as_deref());
+    let forecasted = session.client.forecast_migration(guest, to).wait()?;
     match session.output.is_for_people() {
         true if target.is_none() => print(&format!(
             "{}\n{}",
@@ -85,42 +78,28 @@ fn show_plan(session: &mut Session, guest: &Name, target: Option<&str>) -> Resul
             forecast(&forecasted)
         )),
         true => print(&forecast(&forecasted)),
-        false => session.print(&json!({"explanation": explained, "forecast": forecasted})),
+        false => session.print(&json!({"explanation": explanation, "forecast": forecasted})),
     }
-}
-
-fn forecast_path(guest: &Name, target: Option<&str>) -> String {
-    match target {
-        Some(target) => guest.path(&format!("/forecast?target={}", segment(target))),
-        None => guest.path("/forecast"),
-    }
-}
-
-/// A migration, and its progress as the source reports it.
-#[derive(Debug, Deserialize)]
-struct Progress {
-    migration: Migration,
-    progress: Option<Value>,
 }
 
 /// Shows a migration until it ends, and then its receipt.
 pub(in super::super) fn follow(session: &mut Session, name: &str) -> Result<(), CodedError> {
     let mut stderr = std::io::stderr();
     let shows = session.output.shows_progress();
-    let path = format!("/v1/migrations/{}/progress", segment(name));
+    let call = session.client.migration_progress(name).document();
     let how = format!(
         "`godwit migration watch {name}` follows it, and `godwit migration cancel {name}` cancels it"
     );
     let words = tell_on_interrupt(session.output, how);
-    let migration = loop {
+    let ended = loop {
         let interrupted = || {
             if shows {
                 let _ = writeln!(std::io::stderr());
             }
         };
-        let now: Progress = session.look_again(&path, interrupted)?;
+        let now = session.poll(&call, interrupted)?;
         if now.migration.phase.is_finished() {
-            break now.migration;
+            break now;
         }
         if shows {
             let line = match &now.progress {
@@ -136,7 +115,7 @@ pub(in super::super) fn follow(session: &mut Session, name: &str) -> Result<(), 
     if shows {
         let _ = write!(stderr, "\r\x1b[K");
     }
-    tell_ended(session, &migration)
+    tell_ended(session, &ended.migration, &ended.raw()["migration"])
 }
 
 /// How long to wait for a receipt. The source writes it when it knows the guest's first frame.
@@ -144,12 +123,12 @@ const RECEIPT_TIME: Duration = Duration::from_secs(3);
 
 /// The receipt of a migration that has ended. There is none if the source was lost, or never began.
 fn receipt_of(session: &mut Session, id: &str) -> Result<Option<Value>, CodedError> {
-    let path = format!("/v1/migrations/{}", segment(id));
+    let show = session.client.show::<Migration>(id);
     let deadline = Instant::now() + RECEIPT_TIME;
     while Instant::now() < deadline {
-        let migration: Migration = session.look_again(&path, || {})?;
+        let migration = session.poll(&show, || {})?;
         if migration.has_receipt {
-            return session.fetch(&format!("{path}/receipt")).map(Some);
+            return session.fetch(session.client.migration_report(id)).map(Some);
         }
         if migration.phase != MigrationPhase::Completed {
             break;
@@ -159,14 +138,13 @@ fn receipt_of(session: &mut Session, id: &str) -> Result<Option<Value>, CodedErr
     Ok(None)
 }
 
-fn tell_ended(session: &mut Session, migration: &Migration) -> Result<(), CodedError> {
+fn tell_ended(session: &mut Session, migration: &Migration, raw: &Value) -> Result<(), CodedError> {
     let left = receipt_of(session, &migration.id)?;
-    let path = format!("/v1/migrations/{}", segment(&migration.id));
     let follows = session
-        .fetch(&path)
+        .get(&migration.id)
         .is_ok_and(|now: Migration| now.memory_follows);
     if !session.output.is_for_people() {
-        session.print(&json!({"migration": migration, "receipt": left}))?;
+        session.print(&json!({"migration": raw, "receipt": left}))?;
     } else {
         if migration.phase == MigrationPhase::Completed {
             print(&format!(
@@ -219,9 +197,11 @@ pub(super) struct Forecast {
 impl Forecast {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let guest = self.guest.find(session, Purpose::Use)?;
-        let target = session.find_given(Kind::Node, self.target.as_deref())?;
-        let path = forecast_path(&guest, target.as_deref());
-        let document = session.client.get(&path)?;
+        let target = session.find_given::<Node>(self.target.as_deref())?;
+        let document = session
+            .client
+            .forecast_migration(&guest, target.as_deref())
+            .wait()?;
         session.write(document, forecast)
     }
 }

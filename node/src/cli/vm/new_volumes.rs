@@ -1,15 +1,11 @@
 //! The volumes that are made for a new guest.
 
-use godwit_proto::api::{
-    CreateGuest, CreateVolume, Explanation, Pool, PoolKind, Verdict, Volume, Written,
-};
+use godwit_client::parse;
+use godwit_proto::api::{CreateGuest, CreateVolume, Pool, PoolKind, Verdict, Volume, Written};
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
-use serde_json::Value;
 
-use super::super::client::{read, segment};
-use super::super::resources::pool_for;
+use super::super::pool::pool_for;
 use super::super::session::Session;
 
 /// The most volumes of one guest that have the same purpose, and so names that are numbered.
@@ -43,7 +39,7 @@ impl Place {
 
     /// Beside a volume.
     pub(super) fn beside(session: &mut Session, volume: &str) -> Result<Self, CodedError> {
-        let volume: Volume = session.fetch(&format!("/v1/volumes/{}", segment(volume)))?;
+        let volume: Volume = session.get(volume)?;
         Ok(Self {
             pool: volume.pool.id,
             node: volume.node.map(|node| node.id),
@@ -53,13 +49,8 @@ impl Place {
     /// An empty volume of this size there.
     pub(super) fn volume(&self, name: String, size_bytes: u64) -> CreateVolume {
         CreateVolume {
-            name,
-            pool: self.pool.clone(),
             node: self.node.clone(),
-            size_bytes,
-            image: None,
-            seed: None,
-            content_follows: false,
+            ..CreateVolume::new(name, &self.pool, size_bytes)
         }
     }
 }
@@ -69,9 +60,7 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
     if let Some(node) = &guest.node {
         return Ok(node.clone());
     }
-    let path = "/v1/guests/explain";
-    let explained = session.client.change(&Method::POST, path, Some(guest))?;
-    let explained: Explanation = read(explained)?;
+    let explained = session.client.explain_new_guest(guest).wait()?;
     let has_pool = |id: &str| pool.nodes.iter().any(|node| node.id == id);
     let chosen = explained.chosen.map(|node| node.id);
     // The scheduler does not know yet that the guest needs this pool.
@@ -100,9 +89,8 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
 
 /// Makes a volume.
 pub(super) fn make(session: &mut Session, request: &CreateVolume) -> Result<Volume, CodedError> {
-    let made = session.change(&Method::POST, "/v1/volumes", request)?;
-    let made: Written<Value> = read(made)?;
-    session.fetch(&format!("/v1/volumes/{}", segment(&made.id)))
+    let made: Written<Volume> = parse(session.change(session.client.create(request))?)?;
+    session.get(&made.id)
 }
 
 /// Makes a volume for a `purpose` of a guest, and names it after both. If the name is taken, it gets a number.
@@ -139,9 +127,8 @@ pub(super) fn is_made_for(volume: &str, guest: &str, purpose: &str) -> bool {
 /// Deletes the volumes of a guest that was not created.
 pub(super) fn delete(session: &mut Session, volumes: &[Volume]) {
     for volume in volumes {
-        let path = format!("/v1/volumes/{}", segment(&volume.id));
         // The first error is the one to tell; `godwit volume list` shows what is left.
-        let _ = session.client.change::<()>(&Method::DELETE, &path, None);
+        let _ = session.client.delete::<Volume>(&volume.id).wait();
     }
 }
 

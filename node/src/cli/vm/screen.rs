@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 use clap::Args;
+use godwit_client::Channel;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -40,7 +41,7 @@ pub(super) struct Screen {
 impl Screen {
     pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
         let named = self.guest.find(session, Purpose::Use)?;
-        let guest: Guest = session.fetch(&named.path(""))?;
+        let guest: Guest = session.get(&named)?;
         if guest.firmware.is_none() {
             let text = format!("VM {} has no screen: it has no firmware", guest.name);
             return Err(CodedError::new(ErrorCode::Console, text)
@@ -58,8 +59,9 @@ impl Screen {
             open_viewer(address);
         }
         // The name may belong to another guest later, the id never does.
-        let path = Name { name: guest.id }.path("/console?which=screen");
-        carry_all(session.output, reach, &path, || port.accept())
+        carry_all(session.output, reach, &guest.id, Channel::Screen, || {
+            port.accept()
+        })
     }
 }
 

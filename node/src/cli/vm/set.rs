@@ -5,7 +5,6 @@ use std::time::Duration;
 use clap::Args;
 use godwit_proto::api::{Guest, SetPolicy, SetSize};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use hyper::Method;
 use serde_json::Value;
 
 use super::super::find::Purpose;
@@ -66,32 +65,30 @@ impl Set {
                 memory_bytes: self.memory.map(|memory| memory.0),
                 revision: None,
             };
-            let path = guest.path("/size");
-            changed = session.change(&Method::PUT, &path, &size)?;
+            changed = session.change(session.client.set_guest_size(&guest, &size))?;
         }
         if changes_policy {
             changed = self.set_policy(session, &guest, changes_labels)?;
         }
-        session.done(&changed, &format!("updated VM {}", guest.name))
+        session.done(&changed, &format!("updated VM {guest}"))
     }
 
     fn set_policy(
         &self,
         session: &mut Session,
-        guest: &Name,
+        guest: &str,
         changes_labels: bool,
     ) -> Result<Value, CodedError> {
         let mut request = SetPolicy {
             failover: self.failover.map(|failover| failover.0),
             ..SetPolicy::default()
         };
-        let path = guest.path("/policy");
         let mut tries = 1;
         loop {
             if changes_labels {
                 self.merge_labels(session, guest, &mut request)?;
             }
-            match session.change(&Method::PUT, &path, &request) {
+            match session.change(session.client.set_guest_policy(guest, &request)) {
                 // Something of the guest changed meanwhile; its state does all the time.
                 Err(error) if error.code() == ErrorCode::Conflict && tries < MAX_TRIES => {
                     tries += 1;
@@ -106,10 +103,10 @@ impl Set {
     fn merge_labels(
         &self,
         session: &mut Session,
-        guest: &Name,
+        guest: &str,
         request: &mut SetPolicy,
     ) -> Result<(), CodedError> {
-        let guest: Guest = session.fetch(&guest.path(""))?;
+        let guest: Guest = session.get(guest)?;
         let mut labels = merged(guest.labels, &self.labels, &self.no_labels);
         labels.extend(self.stop_grace.map(grace_label));
         request.labels = Some(labels);

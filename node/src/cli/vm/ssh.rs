@@ -13,7 +13,7 @@ use super::super::session::{Reach, Session};
 use super::Name;
 
 /// The label of a guest that names its image.
-pub(super) const IMAGE_LABEL: &str = "image";
+pub(super) const IMAGE_LABEL: &str = godwit_proto::cluster::GuestOptions::IMAGE_LABEL;
 
 /// The options of ssh(1) that take a value.
 const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
@@ -38,7 +38,7 @@ pub(super) struct Ssh {
 impl Ssh {
     pub(super) fn run(&self, session: &mut Session, reach: &Reach) -> Result<(), CodedError> {
         let named = self.guest.find(session, Purpose::Use)?;
-        let guest: Guest = session.fetch(&named.path(""))?;
+        let guest: Guest = session.get(&named)?;
         if guest.networks.iter().all(|card| card.address.is_none()) {
             let name = &guest.name;
             let text = format!("VM {name} has no NIC on a NAT network for SSH to use");

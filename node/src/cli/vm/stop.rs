@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use godwit_client::{EventFilter, StopMode};
 use godwit_control_plane::grace::{self, Forced};
-use godwit_proto::api::{Event, EventName, Guest, Page};
+use godwit_proto::api::{EventName, Guest, Written};
 use godwit_proto::codes::CodedError;
-use hyper::Method;
+use serde_json::Value;
 
-use super::super::client::segment;
 use super::super::find::Purpose;
 use super::super::session::Session;
 use super::super::waiting::Wait;
-use super::{LONGEST, Name, read_guest, wait_for};
+use super::{LONGEST, Name, wait_for};
 
 /// How long the command waits beyond the grace period, unless `--timeout` is given.
 const AFTER_GRACE: Duration = Duration::from_secs(90);
@@ -36,15 +36,14 @@ pub(super) struct Stop {
 
 impl Stop {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let path = self.guest.find(session, Purpose::End)?.path("/stop");
-        let path = match (self.force, self.grace) {
-            (true, _) => format!("{path}?force=true"),
-            (false, Some(grace)) => format!("{path}?grace={}", grace.as_secs()),
-            (false, None) => path,
+        let guest = self.guest.find(session, Purpose::End)?;
+        let mode = match self.force {
+            true => StopMode::Force,
+            false => StopMode::Graceful(self.grace),
         };
-        let stopping = session.client.write::<()>(&Method::POST, &path, None)?;
+        let stopping: Written<Value> = session.client.stop_guest(&guest, mode).parse_as().wait()?;
         let has_stopped = |guest: &Guest| guest.node.is_none();
-        let mut guest = read_guest(session, &stopping)?;
+        let mut guest = session.object::<Guest>(&stopping)?;
         if !self.wait.is_detached() {
             let grace = self.grace.unwrap_or_else(|| grace_of(&guest));
             let hint = format!(
@@ -74,9 +73,12 @@ impl Stop {
 /// Whether the VM was forced off since `revision`, according to its events.
 fn forced(session: &mut Session, guest: &Guest, revision: u64) -> Option<Forced> {
     // The node has just shown the VM as stopped, so its replica has the event.
-    let id = segment(&guest.id);
-    let path = format!("/v1/events?object={id}&from={revision}&stale=true");
-    let events: Page<Event> = serde_json::from_value(session.client.get(&path).ok()?).ok()?;
+    let filter = EventFilter {
+        object: Some(&guest.id),
+        from: Some(revision),
+        limit: None,
+    };
+    let events = session.client.events(filter).stale(true).wait().ok()?;
     let mut events = events.items.iter();
     Forced::noted_in(
         &events

@@ -286,10 +286,7 @@ mod tests {
         };
         match std::thread::spawn(write).join().unwrap() {
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-                let _ = writeln!(
-                    io::stderr(),
-                    "SKIPPED: only root can have no files: {error}"
-                );
+                godwit_testkit::skipped!("only root can have no files: {error}");
             }
             written => {
                 written.unwrap();

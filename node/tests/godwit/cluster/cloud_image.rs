@@ -77,11 +77,11 @@ fn serve(listener: &TcpListener, done: &AtomicBool) -> usize {
     sent
 }
 
-fn lives_through_everything(name: &str, options: &[&str]) {
+fn lives_through_everything(options: &[&str]) {
     let Some(image) = std::env::var_os("GODWIT_CLOUD_IMAGE") else {
         return say_skipped("GODWIT_CLOUD_IMAGE names no image");
     };
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -185,16 +185,13 @@ fn lives_through_everything(name: &str, options: &[&str]) {
 #[test]
 #[ignore = "needs an image, and minutes"]
 fn a_cloud_image_lives_through_everything_long_form() {
-    let name = "cluster::cloud_image::a_cloud_image_lives_through_everything_long_form";
-    lives_through_everything(name, &[]);
+    lives_through_everything(&[]);
 }
 
 #[test]
 #[ignore = "needs an image, and minutes"]
 fn a_cloud_image_with_firmware_lives_through_everything_long_form() {
-    let name =
-        "cluster::cloud_image::a_cloud_image_with_firmware_lives_through_everything_long_form";
-    lives_through_everything(name, &["--firmware"]);
+    lives_through_everything(&["--firmware"]);
 }
 
 #[test]
@@ -203,6 +200,5 @@ fn a_cloud_image_with_cloudhv_firmware_lives_through_everything_long_form() {
     let Ok(firmware) = std::env::var("GODWIT_CLOUDHV") else {
         return say_skipped("GODWIT_CLOUDHV names no CLOUDHV.fd");
     };
-    let name = "cluster::cloud_image::a_cloud_image_with_cloudhv_firmware_lives_through_everything_long_form";
-    lives_through_everything(name, &["--firmware", &firmware]);
+    lives_through_everything(&["--firmware", &firmware]);
 }

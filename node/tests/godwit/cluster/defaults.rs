@@ -95,9 +95,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
 
 #[test]
 fn a_guest_from_an_image_starts_where_no_network_can_be_and_takes_its_volumes_along() {
-    let name = "cluster::defaults::\
-                a_guest_from_an_image_starts_where_no_network_can_be_and_takes_its_volumes_along";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use godwit_testkit::{Load, claim};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::Value;
 
@@ -15,19 +16,6 @@ const WRITES: &str = "heartbeat=200 tick=50000 every=1000 check=512K,rate:100,ve
 const STAYING: [&str; 3] = ["disk-here", "ruled", "refused"];
 /// The longest time in which a guest that is not disturbed says nothing, on a busy machine.
 const LONGEST_GAP_NS: u64 = 10_000_000_000;
-
-/// As many guests as two processors run beside their moves: the software processor is many times slower than KVM.
-fn guests() -> usize {
-    let has_kvm = std::fs::File::options()
-        .read(true)
-        .write(true)
-        .open("/dev/kvm")
-        .is_ok();
-    match has_kvm {
-        true => 20,
-        false => 8,
-    }
-}
 
 impl Cluster {
     /// Makes a guest with a disk on node a, and returns the id of its volume.
@@ -84,7 +72,18 @@ impl Cluster {
 
 #[test]
 fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() {
-    let (_alone, mut cluster) = Cluster::crowded(3);
+    drains(8);
+}
+
+#[test]
+#[ignore = "more than a minute, and too many VMs for the emulator on two cores"]
+fn a_drain_of_twenty_busy_guests_long_form() {
+    drains(20);
+}
+
+fn drains(guests: usize) {
+    claim(Load::TWO_CORES);
+    let mut cluster = Cluster::of(3);
     let only_here = cluster.lab.dir().join("only-here");
     std::fs::create_dir(&only_here).unwrap();
     // The nodes share a machine. This is as if b and c did not have the directory.
@@ -102,7 +101,7 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
     cluster.done(0, &["node", "set", "a", "--label", "licence=db"]);
     let rule = ["rule", "create", "licensed", "--guests", "app=db"];
     cluster.done(0, &[&rule[..], &["--on", "licence=db"]].concat());
-    let moving: Vec<String> = (STAYING.len()..guests())
+    let moving: Vec<String> = (STAYING.len()..guests)
         .map(|number| format!("busy-{number}"))
         .collect();
     cluster.make_on_a("disk-here", &["--pool", "nvme"], &[]);
@@ -125,12 +124,12 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
         assert!(matches!(code, Some(0 | 24)), "{guest}: {code:?}");
     }
     let writes = cluster.all_write(&BTreeMap::new());
-    assert_eq!(writes.len(), guests());
+    assert_eq!(writes.len(), guests);
     let before = cluster.guests_by_name();
 
     let drained = cluster.answered(1, &["node", "drain", "a", "--retain", "0"]);
     assert_ne!(drained.code, Some(0), "{}", drained.stderr);
-    let told = format!("3 of {} VMs are still running on node a", guests());
+    let told = format!("3 of {guests} VMs are still running on node a");
     assert!(drained.stderr.contains(&told), "{}", drained.stderr);
     let reasons = [
         "it has no access to pool nvme",
@@ -170,7 +169,11 @@ fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() 
         for same in ["state", "node", "epoch"] {
             assert_eq!(guest[same], before[name][same], "{guest:#}");
         }
-        assert_no_heartbeat_missed(&cluster.serial_log(guest).unwrap());
+        let log = cluster.until("it has more than ten heartbeats", |cluster| {
+            let log = cluster.serial_log(guest);
+            log.filter(|log| log.matches("\nheartbeat ").count() > 10)
+        });
+        assert_no_heartbeat_missed(&log);
     }
     cluster.all_write(&writes);
 }
@@ -181,7 +184,6 @@ fn assert_no_heartbeat_missed(log: &str) {
         .lines()
         .filter(|line| line.starts_with("heartbeat "))
         .collect();
-    assert!(beats.len() > 10, "{log}");
     let first = field(beats[0], "seq");
     for (number, beat) in (first..).zip(&beats) {
         assert_eq!(field(beat, "seq"), number, "{beat}");

@@ -5,13 +5,12 @@ use super::{CHECKS_MEMORY, Cluster};
 #[test]
 fn a_drain_does_what_its_plan_says_names_who_stays_and_is_undone() {
     let cluster = Cluster::of(3);
-    let small = ["--memory", "64M", "--node", "a", "--cmdline", CHECKS_MEMORY];
     for name in ["one", "two", "three"] {
-        cluster.done(0, &[&["vm", "create", name], &small[..]].concat());
+        cluster.create_with(0, name, "never", CHECKS_MEMORY, &["--node", "a"]);
     }
     cluster.done(0, &["node", "set", "a", "--label", "disk=fast"]);
-    let pinned = ["vm", "create", "pinned", "--node-selector", "disk=fast"];
-    cluster.done(0, &[&pinned[..], &small[..]].concat());
+    let pinned = ["--node", "a", "--node-selector", "disk=fast"];
+    cluster.create_with(0, "pinned", "never", CHECKS_MEMORY, &pinned);
 
     let plan = cluster.done(1, &["node", "drain", "a", "--plan"]);
     let steps = plan["steps"].as_array().unwrap();

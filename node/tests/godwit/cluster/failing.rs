@@ -1,33 +1,29 @@
 //! Daemons stand still, leaders die, majorities are lost.
 
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use godwit_client::{Client, Endpoint};
 use godwit_proto::process::GuestState;
+use godwit_testkit::{Load, claim};
 use rustix::process::Signal;
 
-use super::{Cluster, NAMES, free_address};
-use crate::support::{GODWIT, PATIENCE};
+use super::{Cluster, NAMES};
+use crate::support::{GODWIT, PATIENCE, free_address};
 
 /// Asks a daemon how its cluster is, as monitoring does; fails when it does not answer.
 fn ask_status(socket: &Path) {
-    let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    let request = b"GET /v1/cluster HTTP/1.1\r\nHost: godwit\r\nConnection: close\r\n\r\n";
-    stream.write_all(request).unwrap();
-    let mut answer = String::new();
-    let read = stream.read_to_string(&mut answer);
-    assert!(read.is_ok(), "the daemon is frozen: {read:?}");
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let client = Client::new(Endpoint::socket(socket)).without_retries();
+    let status = client.with_timeout(PATIENCE).cluster_status().wait();
+    assert!(status.is_ok(), "the daemon is frozen: {status:?}");
 }
 
 #[test]
 fn a_daemon_that_is_asked_without_pause_answers_while_leaders_change() {
+    claim(Load::BUSY);
     let cluster = Cluster::of(3);
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -123,8 +119,8 @@ fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_e
     );
     cluster.until("the node says so, and that it is not ready", |cluster| {
         let status = cluster.ask(home, &["cluster", "status"]).document;
-        let ready = cluster.get(home, "/readyz")?;
-        (status["quorum"] == false && ready.contains("\"ready\":false")).then_some(())
+        let ready = cluster.api(home).readiness().wait().ok()?.ready;
+        (status["quorum"] == false && !ready).then_some(())
     });
     let known = cluster.ask(home, &["vm", "list", "--stale"]);
     assert_eq!(known.code, Some(0), "{}", known.stderr);

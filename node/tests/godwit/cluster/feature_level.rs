@@ -20,18 +20,19 @@ fn a_new_cluster_has_the_current_level_and_tells_an_older_host_why_it_cannot_joi
     assert!(cluster.has_current_level(0));
     let token: JoinToken = cluster.token().parse().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let join = |program: String| {
+    let join = |level: Option<FeatureLevel>| {
         let request = JoinRequest {
             secret: token.secret,
             public_key: KeyPair::generate().unwrap().public().to_vec(),
-            program,
+            program: "0.1.0".into(),
             name: "new".into(),
+            level,
         };
         runtime.block_on(godwit_peers::peers::join(&token, request))
     };
-    let error = join("0.1.0".into()).unwrap_err();
+    let error = join(None).unwrap_err();
     assert_eq!(error.code(), ErrorCode::FeatureLevel, "{error}");
     assert!(error.message.contains("at most level 2"), "{error}");
     // The token is still valid for the upgraded host.
-    join(JoinRequest::this_version()).unwrap();
+    join(Some(FeatureLevel::SUPPORTED)).unwrap();
 }

@@ -43,9 +43,7 @@ fn disks(guest: &Value) -> Vec<&str> {
 #[test]
 fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     // The guest gets the default network, whose bridge would stay on this machine.
-    let name =
-        "cluster::firmware::an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     shell("ip link set lo up");

@@ -59,9 +59,7 @@ pub(super) fn fill(path: &Path) {
 
 #[test]
 fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
-    let name = "cluster::full_disks::\
-                a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     shell("ip link set lo up");

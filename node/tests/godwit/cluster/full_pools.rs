@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use godwit_client::EventFilter;
 use godwit_guest::guest_process::retained_memory;
+use godwit_proto::api::{Migration, MigrationPhase};
 use rustix::mount::{UnmountFlags, unmount};
 use serde_json::Value;
 
@@ -64,7 +66,11 @@ impl Cluster {
 
     pub(super) fn await_event(&self, text: &str) {
         self.until(text, |cluster| {
-            let events = cluster.get(0, "/v1/events?limit=500")?;
+            let filter = EventFilter {
+                limit: Some(500),
+                ..EventFilter::default()
+            };
+            let events = cluster.api(0).events(filter).raw().wait().ok()?.to_string();
             events.contains(text).then_some(())
         });
     }
@@ -72,8 +78,7 @@ impl Cluster {
 
 #[test]
 fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
-    let name = "cluster::full_pools::a_migration_needs_space_for_the_allocated_bytes_of_its_disks";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     shell("ip link set lo up");
@@ -120,18 +125,20 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
         0,
         &[&["vm", "migrate", "big", "--to", "b"], &slow[..]].concat(),
     );
-    let path = format!("/v1/migrations/{}", begun["id"].as_str().unwrap());
+    let id = begun["id"].as_str().unwrap();
     cluster.until("the source sends", |cluster| {
-        let progress: Value =
-            serde_json::from_str(&cluster.get(0, &format!("{path}/progress"))?).ok()?;
-        progress["progress"].is_object().then_some(())
+        cluster.api(0).migration_progress(id).wait().ok()?.progress
     });
     let filler = pool.0.join("filler");
     fs::write(&filler, vec![1; 20 << 20]).unwrap();
     let aborted = cluster.until("the migration is aborted", |cluster| {
-        cluster
-            .get(0, &path)
-            .filter(|found| found.contains("aborted"))
+        let found = cluster
+            .api(0)
+            .show::<Migration>(id)
+            .document()
+            .wait()
+            .ok()?;
+        (found.phase == MigrationPhase::Aborted).then(|| found.raw().to_string())
     });
     assert!(
         aborted.contains("pool default has insufficient free space"),
@@ -167,7 +174,7 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
 
 #[test]
 fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
-    if !in_own_namespaces("cluster::full_pools::a_vm_on_a_full_pool_pauses_and_loses_no_write") {
+    if !in_own_namespaces() {
         return;
     }
     shell("ip link set lo up");

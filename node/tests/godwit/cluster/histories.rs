@@ -2,7 +2,6 @@
 //! they ask, is linearizable: as if there were one machine that does one thing after the other.
 
 mod client;
-mod http;
 
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -43,16 +42,9 @@ enum Fault {
 /// Who leads, as any node says that can be asked.
 fn leader(cluster: &Cluster, random: &mut Random) -> Option<usize> {
     let ask = random.below(cluster.nodes.len() as u64) as usize;
-    let status = http::ask(
-        &cluster.socket(ask),
-        "GET",
-        "/v1/cluster",
-        None,
-        &serde_json::Value::Null,
-    );
-    let status = status.ok()?.body;
-    let leader = &status["leader"]["name"];
-    NAMES.iter().position(|name| leader == name)
+    let status = client::api(&cluster.socket(ask)).cluster_status();
+    let leader = status.wait().ok()?.leader?.name;
+    NAMES.iter().position(|name| leader == *name)
 }
 
 /// Something goes wrong for a while.
@@ -174,9 +166,7 @@ fn what_clients_see_while_daemons_die_and_stand_still_is_linearizable() {
 
 #[test]
 fn what_clients_see_while_nodes_are_cut_off_is_linearizable() {
-    let name = "cluster::histories::\
-                what_clients_see_while_nodes_are_cut_off_is_linearizable";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use godwit_client::EventFilter;
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -91,8 +92,13 @@ impl Cluster {
 
     /// The events of a VM, as JSON text.
     fn events_of(&self, vm: &str) -> String {
-        let path = format!("/v1/events?object=guest/{vm}&stale=true");
-        self.get(0, &path).unwrap()
+        let object = format!("guest/{vm}");
+        let filter = EventFilter {
+            object: Some(&object),
+            ..EventFilter::default()
+        };
+        let events = self.api(0).events(filter).stale(true);
+        events.raw().wait().unwrap().to_string()
     }
 
     fn config_of(&self, index: usize) -> PathBuf {

@@ -18,7 +18,7 @@ fn names(dir: &Path) -> Vec<String> {
 
 impl Cluster {
     /// The names of the files with images on a node.
-    fn images_on(&self, index: usize) -> Vec<String> {
+    pub(super) fn images_on(&self, index: usize) -> Vec<String> {
         names(&self.nodes[index].dir.join("disk-images"))
     }
 

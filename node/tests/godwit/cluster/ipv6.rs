@@ -33,8 +33,7 @@ fn plug(from: Option<&Site>, to: &Site) {
 
 #[test]
 fn an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves() {
-    let name = "cluster::ipv6::an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     if Command::new("nft").arg("--version").output().is_err() {

@@ -1,13 +1,12 @@
 //! Who is a node of a cluster and who is not any more, with real nodes.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
+use godwit_client::EventFilter;
 use godwit_peers::identity::Credentials;
 use godwit_peers::peers::Peers;
 use godwit_proto::cluster::{
@@ -197,11 +196,8 @@ impl Stolen {
 
 /// What was proposed says that it is the year 2200.
 fn the_time_of_what_happens_is_the_leaders(cluster: &Cluster, ask: usize) {
-    let mut stream = UnixStream::connect(cluster.socket(ask)).unwrap();
-    let request = "GET /v1/events HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut events = String::new();
-    stream.read_to_string(&mut events).unwrap();
+    let events = cluster.api(ask).events(EventFilter::default());
+    let events = events.raw().wait().unwrap().to_string();
     assert!(events.contains("was cordoned"), "{events}");
     assert!(!events.contains("\"2200-"), "{events}");
     let log = cluster.log(ask);
@@ -221,7 +217,11 @@ fn propose(command: Command) -> PeerRequest {
         },
         command,
     };
-    PeerRequest::Propose(entry.encode_proposal().unwrap())
+    PeerRequest::Propose(
+        entry
+            .encode_proposal(godwit_proto::cluster::FeatureLevel::SUPPORTED)
+            .unwrap(),
+    )
 }
 
 #[test]
@@ -266,6 +266,7 @@ fn a_node_speaks_for_nobody_but_itself() {
         epoch: Epoch::new(guest["epoch"].as_u64().unwrap()),
         state: ObservedState::Stopped,
         generation: Generation::new(guest["generation"].as_u64().unwrap()),
+        note: None,
     };
     let lapse = NodeCommand::LapseLease {
         node: victim.node,
@@ -298,7 +299,7 @@ fn a_machine_that_was_admitted_and_never_joined_neither_leads_nor_reads_the_log(
             "x",
             "--listen",
         ])
-        .args([&super::free_address(), "--data-dir"])
+        .args([&crate::support::free_address(), "--data-dir"])
         .arg(dir.path())
         .output()
         .unwrap();
@@ -359,6 +360,7 @@ fn the_certificate_of_a_node_that_was_removed_opens_nothing() {
         entry(NodeCommand::Cordon {
             node: credentials.node,
             reason: "stolen".into(),
+            use_reserve: false,
         })
     };
     let cordon = cordon(other);
@@ -622,7 +624,7 @@ fn every_voter_lets_machines_in_also_one_that_lost_its_files_once_its_old_node_i
 
 #[test]
 fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_any_other() {
-    let (_alone, mut cluster) = Cluster::crowded(NAMES.len());
+    let mut cluster = Cluster::of(NAMES.len());
     let status = cluster.done(0, &["cluster", "status"]);
     let members = ["voters", "learners"].iter().flat_map(|role| {
         let named = status[*role].as_array().into_iter().flatten();

@@ -1,25 +1,18 @@
 //! What Prometheus is told by real nodes.
 
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
+use godwit_client::{Client, Endpoint};
 
 use super::Cluster;
 
 impl Cluster {
-    /// What a node answers to a GET.
-    pub(super) fn get(&self, index: usize, path: &str) -> Option<String> {
-        let mut socket = UnixStream::connect(self.socket(index)).ok()?;
-        let request = format!("GET {path} HTTP/1.1\r\nhost: godwit\r\nconnection: close\r\n\r\n");
-        socket.write_all(request.as_bytes()).ok()?;
-        let mut text = String::new();
-        socket.read_to_string(&mut text).ok()?;
-        let (_, body) = text.split_once("\r\n\r\n")?;
-        Some(body.to_owned())
+    /// A client of a node's API that sends each request once.
+    pub(super) fn api(&self, index: usize) -> Client {
+        Client::new(Endpoint::socket(self.socket(index))).without_retries()
     }
 
     /// The value of a metric of a node, by its name and labels.
     pub(super) fn metric(&self, index: usize, name: &str) -> Option<f64> {
-        let text = self.get(index, "/metrics")?;
+        let text = self.api(index).metrics().wait().ok()?;
         let value = text.lines().find_map(|line| line.strip_prefix(name))?;
         value.trim().parse().ok()
     }

@@ -39,11 +39,8 @@ mod upgrade;
 mod volume_safety;
 mod witness;
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -51,15 +48,18 @@ use godwit_guest::guest_process::client::Client;
 use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_lab::{Host, Lab, Options};
 use godwit_proto::process::GuestState;
+use godwit_testkit::{Load, claim};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use self::sites::Site;
-use crate::support::{GODWIT, PATIENCE, whole_machine};
+use crate::support::{GODWIT, PATIENCE};
 
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 /// What a guest does that has nothing but memory.
-const CHECKS_MEMORY: &str = "heartbeat=20 check=8M,rate:2000,verify:20000";
+const CHECKS_MEMORY: &str = "heartbeat=100 check=8M,rate:2000,verify:5000";
+/// Wakes an idle guest 100 times per second instead of 1,000. Workloads still reach their rates.
+const SLOW_TICK: &str = "tick=10000";
 
 /// What a command said.
 struct Said {
@@ -87,27 +87,12 @@ impl Cluster {
 
     /// One with a node at each site, of which as many vote as can.
     fn at(sites: Vec<Site>) -> Self {
-        drop(whole_machine());
-        Self::set_up(sites)
-    }
-
-    /// As [`Self::of`]. No other cluster begins while the guard exists.
-    fn crowded(count: usize) -> (MutexGuard<'static, ()>, Self) {
-        let guard = whole_machine();
-        (
-            guard,
-            Self::set_up((0..count).map(|_| Site::shared()).collect()),
-        )
+        Self::formed(true, sites)
     }
 
     /// As [`Self::of`], with leases of the default length, for tests that must act before one expires.
     fn with_long_leases(count: usize) -> Self {
-        drop(whole_machine());
         Self::formed(false, (0..count).map(|_| Site::shared()).collect())
-    }
-
-    fn set_up(sites: Vec<Site>) -> Self {
-        Self::formed(true, sites)
     }
 
     fn formed(fast_leases: bool, sites: Vec<Site>) -> Self {
@@ -118,6 +103,7 @@ impl Cluster {
 
     /// One whose nodes have yet to be created.
     fn unformed(fast_leases: bool, sites: Vec<Site>) -> Self {
+        claim(Load::cluster(sites.len()));
         let options = Options {
             fast_leases,
             ..Options::new(GODWIT, "godwit", &[])
@@ -208,8 +194,10 @@ impl Cluster {
     }
 
     fn create_with(&self, index: usize, name: &str, failover: &str, cmdline: &str, more: &[&str]) {
+        // First, so that a tick in `cmdline` overrides it.
+        let cmdline = format!("{SLOW_TICK} {cmdline}");
         let mut arguments = vec!["vm", "create", name, "--memory", "64M"];
-        arguments.extend(["--failover", failover, "--cmdline", cmdline]);
+        arguments.extend(["--failover", failover, "--cmdline", &cmdline]);
         arguments.extend(more);
         self.done(index, &arguments);
     }
@@ -281,13 +269,15 @@ impl Cluster {
     }
 
     fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let start = Instant::now();
         loop {
             if let Some(found) = look(self) {
                 return found;
             }
-            assert!(Instant::now() < deadline, "not in time: {what}");
-            thread::sleep(Duration::from_millis(20));
+            assert!(start.elapsed() < PATIENCE, "not in time: {what}");
+            // Most checks start a process. Polling quickly for a whole lease would take half a core.
+            let pause = start.elapsed() / 4;
+            thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(150)));
         }
     }
 }
@@ -305,18 +295,6 @@ impl Drop for Cluster {
             }
             // A small disk that a test has mounted there would keep the directory from being removed.
             let _ = rustix::mount::unmount(&node.dir, rustix::mount::UnmountFlags::DETACH);
-        }
-    }
-}
-
-/// An address on loopback that nobody has just now, and that no test here was given before.
-fn free_address() -> String {
-    static GIVEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
-    loop {
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let address = socket.local_addr().unwrap();
-        if GIVEN.lock().unwrap().insert(address) {
-            return address.to_string();
         }
     }
 }

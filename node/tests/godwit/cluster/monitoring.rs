@@ -5,10 +5,12 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Instant;
 
+use godwit_testkit::{Load, claim};
 use serde_json::Value;
 
-use super::remote::{ask, client, free_port};
+use super::remote::{ask, client};
 use super::{Cluster, PATIENCE};
+use crate::support::free_port;
 
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 /// Labels that Prometheus and its alerts add, or that targets have by their configuration.
@@ -123,6 +125,7 @@ fn scrape(port: u16) -> Option<String> {
 
 #[test]
 fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
+    claim(Load::BUSY);
     let rules = read("prometheus/godwit.rules.yml");
     let dashboard: Value = serde_json::from_str(&read("grafana/godwit.json")).unwrap();
     let queries = [rules, texts(&dashboard).join("\n")].join("\n");
@@ -164,7 +167,7 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     loop {
         let told = scrape(monitoring)
             .into_iter()
-            .chain(cluster.get(1, "/metrics"));
+            .chain(cluster.api(1).metrics().wait());
         told.for_each(|text| add(&mut samples, &text));
         let missing = missing(&queries, &samples);
         if missing.is_empty() {

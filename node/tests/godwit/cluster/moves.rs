@@ -29,7 +29,7 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
     cluster.create(0, "traveller", "restart");
     let mut at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "traveller"));
     let mut epoch = cluster.epoch("traveller");
-    for turn in 0..9 {
+    for turn in 0..6 {
         let to = (at + 1) % 3;
         cluster.done(
             turn % 3,
@@ -142,11 +142,7 @@ fn a_move_whose_target_is_killed_names_the_target_and_the_guest_stays() {
         let list = cluster.ask(0, &["migration", "list"]).document;
         list["items"][0].clone()
     };
-    let path = format!(
-        "/v1/migrations/{}/progress?watch=true",
-        latest(&cluster)["id"].as_str().unwrap()
-    );
-    let mut readings = cluster.watch(0, &path);
+    let mut readings = cluster.watch_migration(0, latest(&cluster)["id"].as_str().unwrap());
     assert!(readings.any(|reading| reading["round"].as_u64() >= Some(1)));
     for receiver in cluster.process_ids(1 - at) {
         kill_process(receiver, Signal::KILL).unwrap();

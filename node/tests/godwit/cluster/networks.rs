@@ -13,7 +13,7 @@ use godwit_proto::guest::{
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::sites::Site;
-use super::{Cluster, NAMES};
+use super::{Cluster, NAMES, SLOW_TICK};
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::{GODWIT, PATIENCE, say_skipped};
 
@@ -48,7 +48,7 @@ pub(super) fn reach(text: &str) {
     reach_at("10.66.0.1:0", GUEST, text);
 }
 
-fn reach_at(from: &str, guest: &str, text: &str) {
+pub(super) fn reach_at(from: &str, guest: &str, text: &str) {
     reach_by(&UdpSocket::bind(from).unwrap(), guest, text);
 }
 
@@ -69,8 +69,7 @@ fn reach_by(socket: &UdpSocket, guest: &str, text: &str) {
 
 #[test]
 fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
-    let name = "cluster::networks::a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     if Command::new("nft").arg("--version").output().is_err() {
@@ -128,9 +127,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
 
 #[test]
 fn a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves() {
-    let name = "cluster::networks::\
-                a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     if Command::new("nft").arg("--version").output().is_err() {
@@ -147,7 +144,10 @@ fn a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves() {
     assert!(!(0..3).any(has_bridge), "nobody needs it");
     for (name, number) in [("web", "02"), ("db", "03")] {
         let card = format!("default,mac=52:54:67:77:00:{number}");
-        let cmdline = format!("net=ip:10.86.0.{}/16 heartbeat=20", &number[1..]);
+        let cmdline = format!(
+            "net=ip:10.86.0.{}/16 heartbeat=20 {SLOW_TICK}",
+            &number[1..]
+        );
         let create = ["vm", "create", name, "--memory", "64M", "--net", &card];
         cluster.done(0, &[&create[..], &["--cmdline", &cmdline]].concat());
     }
@@ -202,7 +202,7 @@ pub(super) fn create_network(cluster: &Cluster, name: &str, bridge: &str, nodes:
 
 /// A guest that answers on the network `lan` and does `more`, and could be started anywhere.
 pub(super) fn create_guest(cluster: &Cluster, name: &str, more: &str) {
-    let cmdline = format!("net=ip:10.66.0.2/24 heartbeat=20 {more}");
+    let cmdline = format!("net=ip:10.66.0.2/24 heartbeat=20 {SLOW_TICK} {more}");
     let mut arguments = vec!["vm", "create", name, "--memory", "256M", "--net", "lan"];
     arguments.extend(["--failover", "restart", "--cmdline", &cmdline]);
     cluster.done(0, &arguments);
@@ -210,9 +210,7 @@ pub(super) fn create_guest(cluster: &Cluster, name: &str, more: &str) {
 
 #[test]
 fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost() {
-    let name = "cluster::networks::\
-                a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -268,9 +266,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
 
 #[test]
 fn a_guest_that_moved_to_another_host_is_known_there_to_the_network_between() {
-    let name = "cluster::networks::\
-                a_guest_that_moved_to_another_host_is_known_there_to_the_network_between";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -324,6 +320,7 @@ fn a_process_opens_no_tap_by_name_once_it_was_handed_taps() {
         }],
         rng: false,
         console: None,
+        slots: Default::default(),
     };
     let refused = process.client().unwrap().create(&spec).unwrap_err();
     assert_eq!(refused.coded().code(), ErrorCode::Tap, "{refused}");
@@ -345,8 +342,7 @@ fn a_process_opens_no_tap_by_name_once_it_was_handed_taps() {
 
 #[test]
 fn a_guest_is_placed_only_where_its_bridge_is() {
-    let name = "cluster::networks::a_guest_is_placed_only_where_its_bridge_is";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -385,8 +381,7 @@ fn a_guest_is_placed_only_where_its_bridge_is() {
 
 #[test]
 fn a_node_that_may_not_make_taps_has_no_network() {
-    let name = "cluster::networks::a_node_that_may_not_make_taps_has_no_network";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();

@@ -27,9 +27,7 @@ fn scheduling(cluster: &Cluster, ask: usize, node: usize) -> String {
 
 #[test]
 fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() {
-    let name = "cluster::partitions::\
-                a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -72,9 +70,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_says_at_once_that_it_cannot_write() 
 
 #[test]
 fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
-    let name = "cluster::partitions::\
-                a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -111,9 +107,7 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
 
 #[test]
 fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
-    let name = "cluster::partitions::\
-                a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -173,8 +167,7 @@ fn is_moving(cluster: &Cluster, ask: usize) -> bool {
 
 #[test]
 fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
-    let name = "cluster::partitions::a_move_under_way_is_followed_and_cancelled_at_any_node";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -184,9 +177,8 @@ fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
     let list = cluster.done(ask, &["migration", "list"]);
     let id = list["items"][0]["id"].as_str().unwrap();
     let sent = |cluster: &Cluster| {
-        let text = cluster.get(ask, &format!("/v1/migrations/{id}/progress"))?;
-        let now: serde_json::Value = serde_json::from_str(&text).ok()?;
-        now["progress"]["sent_bytes"].as_u64()
+        let now = cluster.api(ask).migration_progress(id).wait().ok()?;
+        now.progress?["sent_bytes"].as_u64()
     };
     let before = cluster.until("its source tells how far it is", sent);
     cluster.until("it gets on", |cluster| {
@@ -207,9 +199,7 @@ fn a_move_under_way_is_followed_and_cancelled_at_any_node() {
 
 #[test]
 fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_left_there() {
-    let name = "cluster::partitions::\
-                a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_left_there";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();
@@ -235,9 +225,7 @@ fn a_guest_whose_target_is_cut_off_while_it_moves_stays_and_nothing_of_it_is_lef
 
 #[test]
 fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
-    let name = "cluster::partitions::\
-                a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere";
-    if !in_own_namespaces(name) {
+    if !in_own_namespaces() {
         return;
     }
     make_bridge();

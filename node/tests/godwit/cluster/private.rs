@@ -5,9 +5,9 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use super::{CHECKS_MEMORY, Cluster, free_address};
+use super::{CHECKS_MEMORY, Cluster};
 use crate::private::{core_limit, open_to_others};
-use crate::support::GODWIT;
+use crate::support::{GODWIT, free_address};
 
 fn join(data: &Path, token: &[&str], stdin: Stdio) -> Output {
     let mut command = Command::new(GODWIT);

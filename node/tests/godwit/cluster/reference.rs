@@ -189,9 +189,9 @@ fn the_pages_on_commands_and_exit_codes_are_current() {
 #[test]
 fn the_pages_on_the_api_settings_and_metrics_are_current() {
     let cluster = Cluster::of(1);
-    let get = |path| cluster.until(path, |cluster| cluster.get(0, path));
-    let openapi: Value = serde_json::from_str(&get("/v1/openapi.json")).unwrap();
+    let api = cluster.api(0);
+    let openapi = api.openapi().wait().unwrap();
     assert_current("openapi.json", &format!("{openapi:#}\n"));
     assert_current("configuration.md", &configuration(&openapi));
-    assert_current("metrics.md", &metrics(&get("/metrics")));
+    assert_current("metrics.md", &metrics(&api.metrics().wait().unwrap()));
 }

@@ -1,18 +1,12 @@
 //! Commands that ask a node over TLS.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
 
 use super::{Cluster, NAMES};
-use crate::support::GODWIT;
-
-pub(super) fn free_port() -> u16 {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    listener.local_addr().unwrap().port()
-}
+use crate::support::{GODWIT, free_port};
 
 /// Makes the identity of a client; the file.
 pub(super) fn client(data: &Path, name: &str) -> PathBuf {

@@ -10,8 +10,8 @@ use godwit_proto::process::GuestState;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use super::{Cluster, NAMES, free_address};
-use crate::support::{GODWIT, PATIENCE, field};
+use super::{Cluster, NAMES};
+use crate::support::{GODWIT, PATIENCE, field, free_address};
 
 impl Cluster {
     /// What the guest of the only process of a node said last, of lines that begin so.

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use godwit_lab::ReservedPort;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use super::free_address;
 use crate::reach::shell;
 use crate::support::{GODWIT, PATIENCE};
 
@@ -22,6 +22,8 @@ const LIFETIME: &str = "900";
 pub(super) struct Site {
     /// Where the node listens.
     pub(super) address: String,
+    /// The port of `address`, if that is on loopback.
+    _port: Option<ReservedPort>,
     /// A process that keeps the namespace, if it is one of its own.
     keeper: Option<Child>,
     /// The program that nodes run.
@@ -35,8 +37,10 @@ pub(super) struct Site {
 impl Site {
     /// On loopback.
     pub(super) fn shared() -> Self {
+        let port = ReservedPort::new().unwrap();
         Self {
-            address: free_address(),
+            address: port.address().to_string(),
+            _port: Some(port),
             keeper: None,
             program: GODWIT.into(),
             powerless: false,
@@ -78,6 +82,7 @@ impl Site {
         let pid = keeper.id();
         let site = Self {
             address: format!("10.66.0.{}:7400", 11 + number),
+            _port: None,
             keeper: Some(keeper),
             program: GODWIT.into(),
             powerless: false,

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use godwit_testkit::{Load, claim};
 use rustix::fs::{SeekFrom, seek};
 
 use super::{Cluster, NAMES};
@@ -49,6 +50,7 @@ impl Cluster {
 
 #[test]
 fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
+    claim(Load::BUSY);
     let probe = tempfile::tempfile().unwrap();
     if probe.set_len(DISK_BYTES).is_err() || seek(&probe, SeekFrom::Data(0)).is_ok() {
         return crate::support::say_skipped(

@@ -1,9 +1,5 @@
 //! What the HTTP API tells without being asked again: usage, and how a migration goes.
 
-use std::io::{BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
-use std::time::Duration;
-
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -11,17 +7,14 @@ use super::{Cluster, NAMES};
 use crate::support::PATIENCE;
 
 impl Cluster {
-    /// The lines of a watch of a node, until it ends.
-    pub(super) fn watch(&self, index: usize, path: &str) -> impl Iterator<Item = Value> + use<> {
-        let mut socket = UnixStream::connect(self.socket(index)).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
-        // A client of HTTP/1.0 gets the lines as they are, without chunks around them.
-        let request = format!("GET {path} HTTP/1.0\r\nhost: godwit\r\n\r\n");
-        socket.write_all(request.as_bytes()).unwrap();
-        let mut lines = BufReader::new(socket).lines().map(Result::unwrap);
-        assert!(lines.next().unwrap().contains(" 200 "), "{path}");
-        let lines = lines.skip_while(|line| !line.is_empty()).skip(1);
-        lines.map(|line| serde_json::from_str(&line).unwrap())
+    /// The progress samples of a migration, until it finishes.
+    pub(super) fn watch_migration(
+        &self,
+        index: usize,
+        name: &str,
+    ) -> impl Iterator<Item = Value> + use<> {
+        let samples = self.api(index).watch_migration(name);
+        samples.idle_timeout(PATIENCE).map(Result::unwrap)
     }
 }
 
@@ -33,15 +26,14 @@ fn usage_of_all_guests_is_told_at_each_node_and_a_node_that_hangs_keeps_nobody_w
         cluster.create_with(0, &format!("on-{name}"), "never", "heartbeat=20", &there);
     }
     cluster.until("all guests are told of", |cluster| {
-        let usage: Value = serde_json::from_str(&cluster.get(1, "/v1/usage")?).unwrap();
-        let has = |what: &str| usage[what].as_object().unwrap().len() == 3;
-        (has("nodes") && has("guests")).then_some(())
+        let usage = cluster.api(1).usage().wait().ok()?;
+        (usage.nodes.len() == 3 && usage.guests.len() == 3).then_some(())
     });
     cluster.signal(2, Signal::STOP);
-    let mut lines = cluster.watch(0, "/v1/usage?watch=true");
-    let without = lines.find(|line| line["nodes"].as_object().unwrap().len() == 2);
+    let lines = cluster.api(0).watch_usage().idle_timeout(PATIENCE);
+    let without = lines.map(Result::unwrap).find(|line| line.nodes.len() == 2);
     cluster.signal(2, Signal::CONT);
-    assert_eq!(without.unwrap()["guests"].as_object().unwrap().len(), 2);
+    assert_eq!(without.unwrap().guests.len(), 2);
 }
 
 #[test]
@@ -51,14 +43,15 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     let writes = "heartbeat=20 check=16M,rate:200";
     cluster.create_with(0, "web", "never", writes, &["--node", "a"]);
     cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
-    std::thread::sleep(Duration::from_millis(500));
+    cluster.until("it has filled its memory", |cluster| {
+        cluster.last_line(0, "check id=")
+    });
     let slowly = ["--bandwidth", "4M", "--compression", "off", "--no-wait"];
     let begin = ["vm", "migrate", "web", "--target", "b"];
     cluster.done(0, &[&begin[..], &slowly].concat());
     let list = cluster.done(2, &["migration", "list"]);
     let name = list["items"][0]["name"].as_str().unwrap().to_owned();
-    let path = format!("/v1/migrations/{name}/progress?watch=true");
-    let readings: Vec<Value> = cluster.watch(2, &path).collect();
+    let readings: Vec<Value> = cluster.watch_migration(2, &name).collect();
     let told = format!("{readings:#?}");
     let times = readings.iter().map(|line| line["at_ms"].as_f64().unwrap());
     let times: Vec<f64> = times.collect();
@@ -71,7 +64,7 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     let measured = readings.iter().filter(is_measured).count();
     assert!(measured > 2, "{told}");
     // A later watch is told the same, and the list has what the receipt says.
-    assert!(cluster.watch(1, &path).eq(readings), "{told}");
+    assert!(cluster.watch_migration(1, &name).eq(readings), "{told}");
     let shown = cluster.until("there is a receipt", |cluster| {
         let shown = cluster.done(2, &["migration", "list"])["items"][0].clone();
         (shown["has_receipt"] == true).then_some(shown)

@@ -5,8 +5,10 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
+use super::networks::{has_network, reach_at};
 use super::sites::Site;
-use super::{Cluster, NAMES};
+use super::{CHECKS_MEMORY, Cluster, NAMES};
+use crate::reach::{in_own_namespaces, shell};
 use crate::support::{field, say_skipped};
 
 const NODES: usize = 3;
@@ -173,9 +175,108 @@ fn an_image_is_imported_in_a_mixed_cluster_only_if_every_node_can_read_it_long_f
     if !has_images {
         let error = cluster.refused(0, &import, 80);
         assert!(error.contains("remove them: c"), "{error}");
+        assert_eq!(cluster.images_on(0), [""; 0]);
         cluster.done(2, &["node", "cordon", "a"]);
         cluster.upgrade(2);
     }
     cluster.done(0, &import);
     cluster.done(2, &["image", "show", "disk"]);
+}
+
+#[test]
+#[ignore = "needs the program of another build"]
+fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the_upgrade_long_form()
+{
+    let Some(released) = std::env::var_os("GODWIT_RELEASED").map(PathBuf::from) else {
+        return say_skipped("the program of another build, in GODWIT_RELEASED");
+    };
+    let help = Command::new(&released).args(["image", "--help"]).output();
+    if !help.unwrap().status.success() {
+        return say_skipped("the other build has no images");
+    }
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up");
+    let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
+    let mut cluster = Cluster::at(sites.collect());
+    cluster.reached_by("default", NODES);
+    cluster.until("every node has the network", |cluster| {
+        (0..NODES)
+            .all(|node| has_network(cluster, node, "default"))
+            .then_some(())
+    });
+    let done = |cluster: &Cluster, node, command: &str| {
+        cluster.done(node, &command.split(' ').collect::<Vec<_>>())
+    };
+
+    let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let image: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
+    let file = cluster.lab.dir().join("base.raw");
+    std::fs::write(&file, &image).unwrap();
+    cluster.done(0, &["image", "import", file.to_str().unwrap()]);
+    let volume = done(&cluster, 0, "volume create root --image base --node a");
+    let volume = volume["id"].as_str().unwrap().to_owned();
+    // The guest writes and verifies the first MiB of its disk.
+    let cmdline = format!("{CHECKS_MEMORY} blk=rate:50,size:1M,flush:4 net=ip:10.86.0.2/16");
+    let options = "--node a --disk root --label image=base --net default,mac=52:54:67:77:00:02 --publish 7007:7/udp";
+    let options: Vec<_> = options.split(' ').collect();
+    cluster.create_with(0, "web", "never", &cmdline, &options);
+    cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    let labels = serde_json::json!({"image": "base", "publish-udp-7007": "7"});
+    let is_intact = |cluster: &Cluster| {
+        for node in 0..NODES {
+            assert_eq!(done(cluster, node, "vm show web")["labels"], labels);
+            let selected = done(cluster, node, "vm list --label image=base");
+            assert_eq!(selected["items"][0]["name"], "web");
+        }
+        cluster.is_unharmed(0, "web");
+        cluster.until("the port is published", |_| {
+            shell("nft list ruleset").contains("7007").then_some(())
+        });
+        reach_at("127.0.0.1:0", "127.0.0.1:7007", "at the published port");
+    };
+    is_intact(&cluster);
+
+    for upgraded in 0..NODES {
+        cluster.upgrade(upgraded);
+        // Each migration has an end that is not upgraded yet, until the last node is.
+        for to in [NODES - 1, 0] {
+            done(&cluster, to, &format!("vm migrate web --to {}", NAMES[to]));
+            is_intact(&cluster);
+        }
+        // Both versions must read the commands that the other one writes.
+        for node in [0, NODES - 1] {
+            let name = format!("copy-{upgraded}-{node}");
+            done(
+                &cluster,
+                node,
+                &format!("volume create {name} --image base --node {}", NAMES[node]),
+            );
+            done(
+                &cluster,
+                node,
+                &format!(
+                    "vm create {name} --no-start --disk {name} --net default --publish 8{upgraded}{node}0:80"
+                ),
+            );
+            let shown = done(&cluster, NODES - 1 - node, &format!("vm show {name}"));
+            assert_eq!(
+                shown["labels"][format!("publish-tcp-8{upgraded}{node}0")],
+                "80"
+            );
+        }
+    }
+    cluster.until("the level rises", |cluster| {
+        cluster.has_current_level(0).then_some(())
+    });
+    done(&cluster, 1, "vm migrate web --to b");
+    is_intact(&cluster);
+    done(&cluster, 1, "vm stop --force web");
+    let stored = std::fs::read(cluster.default_pool(1).join(volume)).unwrap();
+    assert!(
+        stored[..1 << 20] != image[..1 << 20],
+        "the guest has written"
+    );
+    assert!(stored[1 << 20..] == image[1 << 20..]);
 }

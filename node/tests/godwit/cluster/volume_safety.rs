@@ -24,7 +24,7 @@ impl Cluster {
         cluster
     }
 
-    fn default_pool(&self, node: usize) -> PathBuf {
+    pub(super) fn default_pool(&self, node: usize) -> PathBuf {
         self.nodes[node].dir.join("guest-volumes")
     }
 

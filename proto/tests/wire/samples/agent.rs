@@ -71,7 +71,7 @@ fn answer(lease: LeaseAnswer, desired: Option<DesiredState>) -> HeartbeatAnswer 
 }
 
 /// A guest in each role, with each kind of processor.
-fn desired() -> DesiredState {
+pub(super) fn desired() -> DesiredState {
     let features = CpuFeatures {
         vendor: "GenuineIntel".into(),
         signature: 0x0003_06c3,
@@ -140,6 +140,8 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
                 mac: [0x52, 0x54, 0, 1, 2, 3],
             }],
             rng: true,
+            firmware: None,
+            slots: Default::default(),
         },
     }
 }

@@ -22,6 +22,7 @@ use godwit_proto::migrate::Terms;
 
 use super::{Sample, coded_error, record};
 
+mod added;
 mod commands;
 
 const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
@@ -40,19 +41,32 @@ const NOW: Timestamp = Timestamp::from_millis(1_750_000_000_123);
 pub(super) fn records() -> Vec<Sample> {
     let mut samples = objects();
     samples.extend(commands::records());
+    samples.extend(added::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples
 }
 
-/// A complete entry of the log.
-pub(super) fn entry() -> Sample {
-    let entry = Entry {
-        header: header(),
-        command: Command::Node(NodeCommand::Uncordon { node: NODE }),
-    };
+/// Complete entries of the log.
+pub(super) fn entries() -> Vec<Sample> {
+    let uncordon = Command::Node(NodeCommand::Uncordon {
+        node: NODE,
+        plan: None,
+    });
+    let mut samples = added::entries();
+    samples.push(entry_sample(
+        "cluster-entry.v1".into(),
+        uncordon,
+        FeatureLevel::INITIAL,
+    ));
+    samples
+}
+
+fn entry_sample(name: String, command: Command, level: FeatureLevel) -> Sample {
+    let header = header();
+    let entry = Entry { header, command };
     Sample {
-        name: "cluster-entry.v1".into(),
-        bytes: entry.encode().unwrap(),
+        name,
+        bytes: entry.encode(level).unwrap(),
         is_sample: Box::new(move |bytes| match Entry::decode(bytes) {
             Ok(found) => Ok(found == entry),
             Err(error) => Err(error.to_string()),
@@ -157,6 +171,8 @@ fn template() -> GuestTemplate {
         }],
         rng: true,
         node_selector: labels(),
+        firmware: None,
+        slots: Default::default(),
     }
 }
 
@@ -181,6 +197,7 @@ fn guest(owner: Owner) -> Guest {
             at: NOW,
             failed_on: vec![NODE],
         },
+        options: Default::default(),
     }
 }
 
@@ -340,6 +357,7 @@ fn objects() -> Vec<Sample> {
                 size_bytes: 10 << 30,
                 attached: Some(GUEST),
                 erasing: false,
+                content: None,
             },
         ),
         record(
@@ -350,6 +368,7 @@ fn objects() -> Vec<Sample> {
                 size_bytes: 3 << 30,
                 digest: [0xcd; 32],
                 home: NODE,
+                startup: None,
             },
         ),
         record(

@@ -25,6 +25,7 @@ fn requests() -> Vec<PeerRequest> {
             public_key: counting(65),
             program: "0.1.0".into(),
             name: "node-1".into(),
+            level: None,
         }),
         PeerRequest::Raft(counting(20)),
         PeerRequest::Propose(counting(20)),

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::env;
 use std::fs;
-use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
@@ -48,13 +47,24 @@ pub(crate) fn unified(sections: &[(&str, &[u8])]) -> Vec<u8> {
 
 /// A FAT12 file system with these files, without any tool. Its id is `C0DE-CAFE`.
 pub(crate) fn fat(files: &Files<'_>) -> Vec<u8> {
+    fat_with_width(files, 12)
+}
+
+/// The same with table entries of 12, 16 or 32 bits. The number of clusters determines the width, so the boot sector of FAT16
+/// and FAT32 declares more of them than the image holds.
+pub(crate) fn fat_with_width(files: &Files<'_>, bits: usize) -> Vec<u8> {
+    let (end_of_chain, min_clusters) = match bits {
+        12 => (0xfff_u32, 0),
+        16 => (0xffff, 4085),
+        _ => (0x0fff_ffff, 65525),
+    };
     let mut folders: BTreeMap<String, Vec<(String, u16, u32, bool)>> = BTreeMap::new();
-    let (mut data, mut table) = (Vec::new(), vec![0xff8_u16, 0xfff]);
+    let (mut data, mut table) = (Vec::new(), vec![end_of_chain - 7, end_of_chain]);
     let mut add = |bytes: &[u8]| {
         let first = table.len() as u16;
         let count = bytes.len().div_ceil(CLUSTER).max(1);
-        table.extend((1..count as u16).map(|next| first + next));
-        table.push(0xfff);
+        table.extend((1..count as u16).map(|next| u32::from(first + next)));
+        table.push(end_of_chain);
         data.extend(bytes);
         data.resize((table.len() - 2) * CLUSTER, 0);
         first
@@ -79,25 +89,35 @@ pub(crate) fn fat(files: &Files<'_>) -> Vec<u8> {
         folders.get_mut(parent).unwrap().push(entry);
     }
     let mut root = folder(&folders[""]);
-    root.resize(256 * 32, 0);
+    // FAT32 keeps its root directory in a cluster chain.
+    let root_cluster = (bits == 32).then(|| add(&root));
+    let root_entries = if bits == 32 { 0 } else { 256 };
+    root.resize(root_entries * 32, 0);
 
-    let table_sectors = (table.len() * 3).div_ceil(2 * SECTOR);
-    let sectors = 1 + table_sectors + (root.len() + data.len()) / SECTOR;
+    let table_sectors = (table.len() * bits).div_ceil(8 * SECTOR);
+    let data_bytes = data.len().max(min_clusters * CLUSTER);
+    let sectors = 1 + table_sectors + (root.len() + data_bytes) / SECTOR;
     let mut image = vec![0; SECTOR];
     image[..3].copy_from_slice(&[0xeb, 0x3c, 0x90]);
     image[11..13].copy_from_slice(&(SECTOR as u16).to_le_bytes());
     image[13] = (CLUSTER / SECTOR) as u8;
     image[14] = 1;
     image[16] = 1;
-    image[17..19].copy_from_slice(&256_u16.to_le_bytes());
-    image[22..24].copy_from_slice(&(table_sectors as u16).to_le_bytes());
+    image[17..19].copy_from_slice(&(root_entries as u16).to_le_bytes());
     image[32..36].copy_from_slice(&(sectors as u32).to_le_bytes());
-    image[39..43].copy_from_slice(&0xc0de_cafe_u32.to_le_bytes());
-    image[43..54].copy_from_slice(b"TESTS      ");
+    let (table_size_at, id_at) = if bits == 32 { (36, 67) } else { (22, 39) };
+    image[table_size_at..][..2].copy_from_slice(&(table_sectors as u16).to_le_bytes());
+    image[id_at..][..4].copy_from_slice(&0xc0de_cafe_u32.to_le_bytes());
+    image[id_at + 4..][..11].copy_from_slice(b"TESTS      ");
+    if let Some(cluster) = root_cluster {
+        image[44..46].copy_from_slice(&cluster.to_le_bytes());
+    }
     image[510..].copy_from_slice(&[0x55, 0xaa]);
+    // Two entries fill whole bytes at every width.
     for pair in table.chunks(2) {
         let (one, two) = (pair[0], pair.get(1).copied().unwrap_or(0));
-        image.extend([one as u8, (one >> 8 | two << 4) as u8, (two >> 4) as u8]);
+        let both = u64::from(one) | u64::from(two) << bits;
+        image.extend(&both.to_le_bytes()[..bits / 4]);
     }
     image.resize((1 + table_sectors) * SECTOR, 0);
     image.extend(root);
@@ -168,10 +188,7 @@ pub(crate) fn run(tool: &str, arguments: &[&str]) -> Option<String> {
         .output()
         .unwrap();
     if output.status.code() == Some(127) {
-        drop(writeln!(
-            std::io::stderr(),
-            "SKIPPED: {tool} is not installed"
-        ));
+        godwit_testkit::skipped!("{tool} is not installed");
         return None;
     }
     let error = String::from_utf8_lossy(&output.stderr);

@@ -4,7 +4,7 @@ use std::io;
 
 use godwit_boot_files::{Limits, ReadAt, find};
 
-use crate::image::{fat, gpt, kernel};
+use crate::image::{fat, fat_with_width, gpt, kernel};
 use crate::mutation;
 
 const MENU: &[u8] = b"menuentry L { linux /vmlinuz quiet }";
@@ -145,6 +145,16 @@ fn mutated_xfs_is_read_within_the_limits() {
 #[test]
 fn a_mutated_ext4_journal_is_read_within_the_limits() {
     mutation::run(&[ext4_with_pending_journal()], 1000, boots_within_limits);
+}
+
+#[test]
+fn mutated_fat16_and_fat32_are_read_within_the_limits() {
+    // Three clusters, so that the reader has to follow a chain.
+    let mut kernel = kernel("fat");
+    kernel.resize(5000, 0);
+    let files: [(&str, &[u8]); 2] = [("grub/grub.cfg", MENU), ("vmlinuz", &kernel)];
+    let samples = [16, 32].map(|bits| fat_with_width(&files, bits));
+    mutation::run(&samples, 1000, boots_within_limits);
 }
 
 #[test]

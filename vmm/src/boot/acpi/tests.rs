@@ -218,7 +218,7 @@ fn the_acpi_compiler_reads_every_table_and_compiles_the_dsdt_again_without_compl
             let file = format!("{name}.dat");
             std::fs::write(directory.path().join(&file), tables.named(name)).unwrap();
             let Some(said) = iasl(directory.path(), &["-d", &file]) else {
-                crate::skip::skipped!("iasl is not installed (package acpica-tools)");
+                godwit_testkit::skipped!("iasl is not installed (package acpica-tools)");
                 return;
             };
             for complaint in ["Warning", "Error", "Invalid", "Could not"] {

@@ -29,7 +29,7 @@ fn start_over(
     match PostCopy::start(ram, missing, tell) {
         Ok(post_copy) => Some((post_copy, faults)),
         Err(PostCopyError::Missing(error)) => {
-            crate::skip::skipped!("no userfaultfd here: {error}");
+            godwit_testkit::skipped!("no userfaultfd here: {error}");
             None
         }
         Err(error) => panic!("{error}"),
@@ -173,7 +173,7 @@ fn pages_outside_memory_are_refused() {
 fn explicit_huge_pages_are_gathered_and_installed_whole() {
     let ram = match GuestRam::allocate(SIZE, HugePages::Huge2M) {
         Ok(ram) => Arc::new(ram),
-        Err(error) => return crate::skip::skipped!("{error}"),
+        Err(error) => return godwit_testkit::skipped!("{error}"),
     };
     assert!(matches!(
         PostCopy::give_up(&ram, [(0, 8)]),

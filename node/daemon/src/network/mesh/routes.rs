@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::places::{Neighbours, places};
-use crate::network::nat_activation::Presence;
+use crate::network::nat_activation::NatActivation;
 
 /// The pause between two looks at a state that changes all the time.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -28,7 +28,7 @@ pub(crate) async fn run(
     cluster: ClusterId,
     replica: Replica,
     mesh: Arc<Mesh>,
-    presence: Arc<Presence>,
+    nat_activation: Arc<NatActivation>,
 ) {
     let config = Config::new(cluster.to_string());
     let mut changes = replica.changes();
@@ -48,7 +48,7 @@ pub(crate) async fn run(
             arrived = places.arrived();
             mesh.learn(places);
         }
-        if !presence.is_here() {
+        if !nat_activation.is_here() {
             known = None;
         } else if known.as_ref() != Some(&arrived) {
             let (config, wanted) = (config.clone(), arrived.clone());
@@ -128,11 +128,7 @@ mod tests {
         let settings = cluster.state.settings();
         let settings = Desired {
             name: "renamed".into(),
-            overcommit: settings.overcommit,
-            strategy: settings.strategy,
-            migrations_per_node: settings.migrations_per_node,
-            migrations_per_cluster: settings.migrations_per_cluster,
-            lease: settings.lease,
+            ..settings.unchanged()
         };
         let configure = ClusterCommand::Configure {
             settings,

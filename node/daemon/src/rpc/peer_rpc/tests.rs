@@ -25,14 +25,13 @@ use crate::consensus::leader_client::RaftLink;
 use crate::host::clock::now_millis;
 use crate::membership::status::Membership;
 use crate::node::{Node, Opened};
-use crate::storage::allowed_paths::GuestFiles;
-use crate::storage::images::Store;
 use crate::vms::agent::AgentLoop;
 use crate::vms::ledger::LedgerFile;
 use crate::vms::processes::Guests;
 use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_peers::identity::{Authority, ClientIdentity, Credentials, IssuedTokens, KeyPair};
 use godwit_peers::peers::{PeerServer, Peers, ask_as_stranger};
+use godwit_storage::Storage;
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -83,7 +82,13 @@ impl TestNode {
             processor: Default::default(),
         };
         let data = DataDir::open(dir.path()).unwrap();
-        let files = Arc::new(GuestFiles::new(None, &data).unwrap());
+        let storage = Storage::open(
+            id(number),
+            &credentials.authority,
+            data.storage_layout(),
+            None,
+        );
+        let storage = Arc::new(storage.unwrap());
         let program = GuestProgram {
             path: "godwit".into(),
             processor: Default::default(),
@@ -92,10 +97,9 @@ impl TestNode {
         let guests = Guests::open(
             program,
             id(number),
-            data.guests(),
-            data.forecasts(),
+            &data,
             listen.ip(),
-            files.clone(),
+            storage.clone(),
             Arc::default(),
         );
         let guests = guests.unwrap();
@@ -108,15 +112,14 @@ impl TestNode {
             authority: key,
             tokens: IssuedTokens::open(&dir.path().join("tokens")).unwrap(),
             membership: Membership::load(dir.path().join("standing"), false).unwrap(),
-            files,
+            storage,
             guests,
             agent: agent.unwrap(),
             peers: peers.clone(),
             replica,
-            images: Store::open(data.images()).unwrap(),
-            presence: Arc::default(),
+            nat_activation: Arc::default(),
         });
-        let server = peers.serve(node.answers.clone());
+        let server = peers.serve(node.peer_rpc.clone());
         Self {
             here: Peer {
                 id: id(number),
@@ -298,6 +301,7 @@ fn request(
             public_key: KeyPair::generate().unwrap().public().to_vec(),
             program: "0.1.0".into(),
             name: "new".into(),
+            level: None,
         }),
         "raft append" => raft(RaftCall::Append(AppendRequest {
             vote: vote(true),
@@ -329,11 +333,16 @@ fn request(
             entry(NodeCommand::Cordon {
                 node: id(Who::Member as u8),
                 reason: String::new(),
+                use_reserve: false,
             })
-            .encode()
+            .encode(godwit_proto::cluster::FeatureLevel::INITIAL)
             .unwrap(),
         ),
-        "propose join" => PeerRequest::Propose(join(who as u8, address).encode().unwrap()),
+        "propose join" => PeerRequest::Propose(
+            join(who as u8, address)
+                .encode(godwit_proto::cluster::FeatureLevel::INITIAL)
+                .unwrap(),
+        ),
         "read-revision" => PeerRequest::ReadRevision,
         "heartbeat" => {
             let mut writer = RecordWriter::new();
@@ -568,6 +577,7 @@ fn with_token(one: &TestNode) -> JoinRequest {
         public_key: KeyPair::generate().unwrap().public().to_vec(),
         program: "0.1.0".into(),
         name: "new".into(),
+        level: None,
     }
 }
 
@@ -588,9 +598,9 @@ async fn who_does_not_join_in_time_is_removed() {
     assert!(!one.node.replica.with_state(waits));
     let refused = one
         .node
-        .answers
-        .vouching
-        .vouch(joined.node)
+        .peer_rpc
+        .trust
+        .check_member(joined.node)
         .await
         .unwrap_err();
     assert_eq!(refused.code(), ErrorCode::NotMember);

@@ -1,6 +1,5 @@
 //! Gets an image that this node lacks from another one.
 
-use std::fs::File;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
@@ -8,9 +7,9 @@ use godwit_proto::cluster::Image;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId};
 use godwit_proto::peer::{Peer, PeerRequest};
+use godwit_storage::ImageReader;
 
 use super::Images;
-use super::store::StoreError;
 use super::transfer;
 use godwit_peers::peers::Duplex;
 
@@ -23,11 +22,11 @@ impl Images {
     ///
     /// # Errors
     /// No node sends the image.
-    pub(super) async fn open_image(&self, image: &Image) -> Result<File, CodedError> {
+    pub(super) async fn open_image(&self, image: &Image) -> Result<ImageReader, CodedError> {
         let images = self;
         let fetch = images.fetch_of(image.id);
         let _alone = fetch.lock().await;
-        if let Some(file) = self.find_image(image.id)? {
+        if let Some(file) = self.storage.open_image(image.id)? {
             return Ok(file);
         }
         let mut causes = Vec::new();
@@ -38,7 +37,7 @@ impl Images {
             match self.fetch(&peer, image).await {
                 Ok(()) => {
                     tracing::info!(image = image.meta.name, from = %peer.id, "copied a disk image from another node");
-                    let found = self.find_image(image.id)?;
+                    let found = self.storage.open_image(image.id)?;
                     return found.ok_or_else(|| absent(image.id));
                 }
                 Err(error) => causes.push(format!("node {}: {error}", peer.id)),
@@ -53,26 +52,19 @@ impl Images {
         )))
     }
 
-    /// Opens an image if this node has it.
-    pub(super) fn find_image(&self, image: ImageId) -> Result<Option<File>, CodedError> {
-        let found = self.store.find(image);
-        found.map_err(|error| {
-            let text = format!("cannot open image {image}: {error}");
-            CodedError::new(ErrorCode::Disk, text).with_fix("check the node's data directory")
-        })
-    }
-
     async fn fetch(&self, from: &Peer, image: &Image) -> Result<(), CodedError> {
         let request = PeerRequest::ReadImage { image: image.id };
         let stream = self.peers.stream(from, &request, ANSWER_TIME).await?;
-        let new = self.store.begin(image.id, image.size_bytes);
-        let new = new.map_err(StoreError::coded)?;
+        let new = self.storage.create_image(image.id, image.size_bytes)?;
         transfer::receive(stream, new, image.size_bytes, image.digest).await
     }
 
     /// Sends an image to another node, if it is here.
     pub(crate) fn send_image(&self, image: ImageId) -> Result<Box<dyn Duplex>, CodedError> {
-        let file = self.find_image(image)?.ok_or_else(|| absent(image))?;
+        let file = self
+            .storage
+            .open_image(image)?
+            .ok_or_else(|| absent(image))?;
         Ok(transfer::stream(file))
     }
 }

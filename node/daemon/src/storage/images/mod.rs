@@ -1,4 +1,4 @@
-//! Disk images on this node, and the files of volumes that are made from them.
+//! Disk images on this node, and the files of volumes that are created from them.
 //!
 //! ```text
 //! POST /v1/images ──> store (digest, size) ──> ImageCommand::Create; this node is the image's home
@@ -12,10 +12,9 @@
 //! deleted image can be removed at any time. The file of an image or a volume that is not in the state *yet* has to stay
 //! until its creation is decided, or can no longer happen.
 
+mod api_backend;
 mod fetch;
-mod keep;
-mod port;
-mod store;
+mod maintenance;
 mod transfer;
 mod volumes;
 
@@ -29,26 +28,23 @@ use godwit_proto::cluster::{Image, Pool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId, VolumeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_storage::Storage;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::rpc::peer::wrong_answer;
-use crate::storage::pools::Pools;
-
-pub(crate) use self::store::Store;
 
 /// How long after its file is complete an image or a volume may still be created. A command is given up in seconds.
 const UNDECIDED: Duration = Duration::from_secs(600);
 /// The same for what an earlier daemon left, from the start of this one.
 const INHERITED: Duration = Duration::from_secs(60);
 
-/// The images of this node, and what is under way with them.
+/// The images of this node, and the imports and transfers in progress.
 pub(crate) struct Images {
     me: NodeId,
     replica: Replica,
     log: Arc<ClusterLog>,
     peers: Peers,
-    pools: Arc<Pools>,
-    store: Store,
+    storage: Arc<Storage>,
     /// Locked while an image is fetched, so that it is fetched once.
     fetches: Mutex<BTreeMap<ImageId, Arc<tokio::sync::Mutex<()>>>>,
     /// Images that may still be created, and until when.
@@ -58,27 +54,24 @@ pub(crate) struct Images {
 }
 
 impl Images {
-    /// The images in `store`.
     pub(crate) fn new(
         me: NodeId,
-        store: Store,
         replica: Replica,
         log: Arc<ClusterLog>,
         peers: Peers,
-        pools: Arc<Pools>,
+        storage: Arc<Storage>,
     ) -> Arc<Self> {
-        let found = store.list().unwrap_or_default().into_iter();
+        let found = storage.list_images().unwrap_or_default().into_iter();
         let until = Instant::now() + INHERITED;
         Arc::new(Self {
             me,
             replica,
             log,
             peers,
-            pools,
             imported: Mutex::new(found.map(|id| (id, until)).collect()),
             fetches: Mutex::default(),
             made: Mutex::default(),
-            store,
+            storage,
         })
     }
 

@@ -1,20 +1,17 @@
 //! An image on its way to another node: parts with data, and between them how many zeros there are.
 //! [`ReadImage`](godwit_proto::peer::PeerRequest::ReadImage) describes the format.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_peers::peers::Duplex;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_storage::{ImageReader, ImageWriter};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-
-use super::store::{NewImage, StoreError};
 
 /// The most bytes of a part.
 const PART: u64 = 1 << 20;
@@ -25,7 +22,7 @@ const PAUSE: Duration = Duration::from_secs(30);
 const ZEROS: [u8; 4096] = [0; 4096];
 
 /// A stream with the image in `file`.
-pub(super) fn stream(file: File) -> Box<dyn Duplex> {
+pub(super) fn stream(file: ImageReader) -> Box<dyn Duplex> {
     let (here, there) = duplex(PART as usize);
     tokio::spawn(async move {
         if let Err(error) = send(Arc::new(file), here).await {
@@ -35,8 +32,8 @@ pub(super) fn stream(file: File) -> Box<dyn Duplex> {
     Box::new(there)
 }
 
-async fn send(file: Arc<File>, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-    let size = file.metadata()?.len();
+async fn send(file: Arc<ImageReader>, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+    let size = file.size_bytes()?;
     let (mut at, mut zeros) = (0, 0_u64);
     while at < size {
         let length = (size - at).min(PART);
@@ -69,7 +66,7 @@ async fn send(file: Arc<File>, mut to: impl AsyncWrite + Unpin) -> io::Result<()
 /// The other node stops sending, or sends something else. Nothing of it stays.
 pub(super) async fn receive(
     from: impl AsyncRead + Unpin,
-    mut new: NewImage,
+    mut new: ImageWriter,
     size: u64,
     digest: [u8; 32],
 ) -> Result<(), CodedError> {
@@ -94,7 +91,7 @@ pub(super) async fn receive(
         CodedError::from_error(ErrorCode::LinkLost, &error).with_fix("try again")
     })?;
     let written = written.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-    written.map(drop).map_err(StoreError::coded)
+    written.map(drop)
 }
 
 async fn read(
@@ -131,8 +128,9 @@ mod tests {
     use godwit_proto::id::ImageId;
     use ring::digest::{SHA256, digest};
 
-    use super::super::store::Store;
     use super::*;
+    use crate::config::DataDir;
+    use crate::storage::open_for_test;
 
     const IMAGE: ImageId = ImageId::from_bytes([1; 16]);
 
@@ -143,20 +141,24 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn an_image_arrives_as_it_was_sent_and_its_zeros_are_not_sent() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path().into()).unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let storage = open_for_test(&data, None);
         let mut image = vec![0; (9 << 20) + 700];
         image[5 << 20] = 7;
         for end in [image.len(), 8 << 20, 100] {
             let image = &image[..end];
-            let file = tempfile::tempfile().unwrap();
-            file.write_all_at(image, 0).unwrap();
+            let size = image.len() as u64;
+            let mut original = storage.create_image(IMAGE, size).unwrap();
+            original.write(image).unwrap();
+            original.finish(None).unwrap();
+            let file = storage.open_image(IMAGE).unwrap().unwrap();
+            storage.delete_image(IMAGE).unwrap();
             let mut sent = Vec::new();
             stream(file).read_to_end(&mut sent).await.unwrap();
             assert!(sent.len() < (2 << 20) + 100, "{} bytes", sent.len());
-            let size = image.len() as u64;
-            let new = store.begin(IMAGE, size).unwrap();
+            let new = storage.create_image(IMAGE, size).unwrap();
             receive(&sent[..], new, size, sha256(image)).await.unwrap();
-            let path = dir.path().join(IMAGE.to_string());
+            let path = data.images().join(IMAGE.to_string());
             assert!(std::fs::read(path).unwrap() == image);
         }
     }
@@ -164,7 +166,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_node_that_sends_something_else_leaves_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(dir.path().into()).unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let storage = open_for_test(&data, None);
         let part = |zeros: u64, length: u32, bytes: &[u8]| {
             [&zeros.to_le_bytes()[..], &length.to_le_bytes(), bytes].concat()
         };
@@ -179,12 +182,12 @@ mod tests {
             (part(0, u32::MAX, b""), "invalid image chunk"),
             (Vec::new(), "stopped sending"),
         ] {
-            let new = store.begin(IMAGE, 6).unwrap();
+            let new = storage.create_image(IMAGE, 6).unwrap();
             let error = receive(&sent[..], new, 6, digest).await.unwrap_err();
             assert!(error.to_string().contains(fault), "{fault}: {error}");
-            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+            assert_eq!(std::fs::read_dir(data.images()).unwrap().count(), 0);
         }
-        let new = store.begin(IMAGE, 6).unwrap();
+        let new = storage.create_image(IMAGE, 6).unwrap();
         let sent = part(1, 5, b"image");
         receive(&sent[..], new, 6, digest).await.unwrap();
     }

@@ -1,17 +1,12 @@
-//! Makes the file of a volume before the volume is created, so that no guest finds it blank.
+//! Has a node create the file of a volume before the volume is created, so that no VM finds it blank.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use godwit_image::{clone_file, grow};
-use godwit_proto::api::Seed;
-use godwit_proto::cluster::Pool;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::peer::{NewVolume, PeerRequest, PeerResponse, VolumeSource};
-use tempfile::Builder;
+use godwit_storage::InitialContent;
 
 use super::Images;
 use super::{UNDECIDED, locked};
@@ -76,66 +71,23 @@ impl Images {
             let text = format!("pool {} not found", volume.pool);
             CodedError::new(ErrorCode::NotFound, text)
         })?;
-        let image = match &volume.source {
-            VolumeSource::Image(id) => Some(self.open_image(&self.image(*id)?).await?),
-            VolumeSource::Seed(_) => None,
+        let content = match volume.source {
+            VolumeSource::Image(id) => InitialContent::Image {
+                image: self.open_image(&self.image(id)?).await?,
+                size_bytes: volume.size_bytes,
+            },
+            VolumeSource::Seed(seed) => InitialContent::Seed(seed),
         };
-        let node = self.clone();
-        let made = tokio::task::spawn_blocking(move || node.write_volume(&pool, &volume, image));
-        made.await
+        let (images, id) = (self.clone(), volume.id);
+        let created = tokio::task::spawn_blocking(move || {
+            images.storage.create_volume(&pool, id, content, || {
+                // From now on the file is deleted unless the volume is created. One that existed before is not.
+                let until = Instant::now() + UNDECIDED;
+                locked(&images.made).insert(id, (pool.clone(), until));
+            })
+        });
+        created
+            .await
             .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
-    }
-
-    fn write_volume(
-        &self,
-        pool: &Pool,
-        volume: &NewVolume,
-        image: Option<File>,
-    ) -> Result<u64, CodedError> {
-        let failed = |error: std::io::Error| {
-            let text = format!("cannot create a volume in pool {}: {error}", pool.meta.name);
-            CodedError::new(ErrorCode::Disk, text)
-                .with_fix("check that the pool is writable and has free space")
-        };
-        let directory = self.pools.open(pool).ok_or_else(|| {
-            let text = format!("pool {} is not accessible from this node", pool.meta.name);
-            CodedError::new(ErrorCode::Disk, text).with_fix("check that its directory is mounted")
-        })?;
-        let new = Builder::new().prefix(".new-").tempfile_in(directory.path());
-        let new = new.map_err(failed)?;
-        let file = new.as_file();
-        match (&volume.source, image) {
-            (VolumeSource::Image(_), Some(image)) => {
-                clone_file(&image, file).map_err(failed)?;
-                grow(file, volume.size_bytes).map_err(failed)?;
-            }
-            (VolumeSource::Seed(seed), _) => {
-                let content = seed_for(seed, volume.id).volume()?;
-                file.write_all_at(&content, 0).map_err(failed)?;
-            }
-            (VolumeSource::Image(_), None) => return Err(wrong_answer()),
-        }
-        file.sync_all().map_err(failed)?;
-        let size = file.metadata().map_err(failed)?.len();
-        let path = directory.path().join(volume.id.to_string());
-        let placed = new.persist_noclobber(path);
-        placed.map_err(|error| failed(error.error))?;
-        // From now on the file is removed unless the volume is created. One that was there before is not.
-        let until = Instant::now() + UNDECIDED;
-        locked(&self.made).insert(volume.id, (pool.clone(), until));
-        directory.sync().map_err(failed)?;
-        Ok(size)
-    }
-}
-
-/// What cloud-init gets. The volume's id tells it that the guest is a new one.
-fn seed_for(seed: &Seed, volume: VolumeId) -> godwit_image::Seed {
-    godwit_image::Seed {
-        instance_id: volume.to_string(),
-        hostname: seed.hostname.clone().unwrap_or_default(),
-        ssh_keys: seed.ssh_keys.clone(),
-        password: seed.password.clone(),
-        user_data: seed.user_data.clone().map(String::into_bytes),
-        ..godwit_image::Seed::default()
     }
 }

@@ -78,7 +78,6 @@ fn group_name(name: &str) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::io::Write;
     use std::os::unix::process::ExitStatusExt;
     use std::process::{Child, Command, Stdio};
     use std::thread;
@@ -135,10 +134,7 @@ mod tests {
         let opened = ControlGroups::open();
         opened
             .inspect_err(|error| {
-                drop(writeln!(
-                    std::io::stderr(),
-                    "SKIPPED: cgroups are unavailable: {error}"
-                ));
+                godwit_testkit::skipped!("cgroups are unavailable: {error}");
             })
             .ok()
     }

@@ -15,8 +15,8 @@ use godwit_control_plane::agent::Launch;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 use godwit_proto::process::MigrateRequest;
+use godwit_storage::LocalCopy;
 
-use super::spec::OwnVolumes;
 use super::{Guests, making, net, spec};
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::client::Client;
@@ -32,12 +32,12 @@ const GRACE: Duration = Duration::from_secs(5);
 const MAX_WAITING: usize = 4;
 
 /// The processes of this node that wait for forecasts.
-pub(super) struct Waiting {
+pub(super) struct ForecastTargets {
     dir: PathBuf,
     count: Arc<AtomicUsize>,
 }
 
-impl Waiting {
+impl ForecastTargets {
     /// `dir` is only for these processes. Files of an earlier daemon's are removed.
     pub(super) fn new(dir: PathBuf) -> Self {
         // The directory may not exist. A process that still waits there ends by itself.
@@ -75,11 +75,11 @@ impl Guests {
         let dir = &place.dir;
         fs::create_dir_all(dir).map_err(failed)?;
         let described = Described {
-            spec: spec::spec(&launch, dir, &self.files, self.node, OwnVolumes::Sampled)?,
+            spec: spec::spec(&launch, dir, &self.storage, LocalCopy::Scratch(dir))?,
             moves,
         };
         let spec = described.spec.clone();
-        let _stay = self.presence.wait_for(&launch.machine.nets)?;
+        let _nat = self.nat_activation.wait_for(&launch.machine.nets)?;
         let assignment = Assignment {
             mtus: net::mtus(&launch.machine.nets),
             disks_arrive: true,

@@ -35,17 +35,18 @@ use godwit_proto::cluster::DiskOwner;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::process::{ConsoleKind, MigrateRequest};
+use godwit_storage::Storage;
 use rustix::process::{Signal, pidfd_send_signal};
 use tokio::io::DuplexStream;
 use tokio::sync::Notify;
 
 use self::control_group::ControlGroups;
-use self::forecast::Waiting;
+use self::forecast::ForecastTargets;
 use self::readings::Readings;
-use self::supervisor::{Beginning, Coming, GuestSupervisor, Order, Shared};
+use self::supervisor::{GuestSupervisor, Incoming, Order, Shared, StartMode};
 use self::usage::Usage;
-use crate::network::nat_activation::Presence;
-use crate::storage::allowed_paths::GuestFiles;
+use crate::config::DataDir;
+use crate::network::nat_activation::NatActivation;
 use crate::storage::volumes::Preparation;
 use crate::vms::host_shutdown;
 use godwit_guest::guest_process::client::{Client, ConsoleStream};
@@ -58,13 +59,14 @@ const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
 pub(crate) struct Guests {
     program: GuestProgram,
     node: NodeId,
+    data: DataDir,
     dir: PathBuf,
     /// The address at which arriving guests are received.
     address: IpAddr,
-    files: Arc<GuestFiles>,
-    presence: Arc<Presence>,
-    processes: Mutex<BTreeMap<MadeFor, Process>>,
-    waiting: Waiting,
+    storage: Arc<Storage>,
+    nat_activation: Arc<NatActivation>,
+    processes: Mutex<BTreeMap<ProcessKey, Process>>,
+    waiting: ForecastTargets,
     readings: Arc<Readings>,
     changed: Arc<Notify>,
     /// Creates a control group for each process, as a part of its jail. `None` if that is not possible.
@@ -91,19 +93,19 @@ struct Process {
 }
 
 impl Guests {
-    /// Finds the existing processes. New ones run `program`, and `files` are the files that guests may use.
+    /// Finds the existing processes. New ones run `program`.
     ///
     /// # Errors
     /// The directory cannot be read. Without a complete list of processes the agent must not decide anything.
     pub(crate) fn open(
         program: GuestProgram,
         node: NodeId,
-        dir: PathBuf,
-        forecasts: PathBuf,
+        data: &DataDir,
         address: IpAddr,
-        files: Arc<GuestFiles>,
-        presence: Arc<Presence>,
+        storage: Arc<Storage>,
+        nat_activation: Arc<NatActivation>,
     ) -> io::Result<Arc<Self>> {
+        let dir = data.guests();
         fs::create_dir_all(&dir)?;
         let (groups, no_groups) = match program.jail.then(ControlGroups::open) {
             None => (None, None),
@@ -113,12 +115,13 @@ impl Guests {
         let guests = Arc::new(Self {
             program,
             node,
+            data: data.clone(),
             dir: dir.clone(),
             address,
-            files,
-            presence,
+            storage,
+            nat_activation,
             processes: Mutex::default(),
-            waiting: Waiting::new(forecasts),
+            waiting: ForecastTargets::new(data.forecasts()),
             readings: Arc::default(),
             changed: Arc::default(),
             groups,
@@ -126,7 +129,7 @@ impl Guests {
         });
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
-            let Some(made_for) = MadeFor::parse(&path) else {
+            let Some(key) = ProcessKey::parse(&path) else {
                 tracing::warn!(path = %path.display(), "ignoring a path that is not a VM process directory");
                 continue;
             };
@@ -137,10 +140,10 @@ impl Guests {
                 );
                 io::Error::new(error.kind(), text)
             })?;
-            let MadeFor(guest, epoch) = made_for;
+            let ProcessKey(guest, epoch) = key;
             let mut found = found(guest, revived.unwrap_or(epoch), true, Doing::Starting);
             found.is_unread = true;
-            guests.begin(made_for, found, Beginning::Adopt)?;
+            guests.begin(key, found, StartMode::Adopt)?;
         }
         guests.try_jail(no_groups)?;
         let known = Arc::downgrade(&guests);
@@ -196,19 +199,21 @@ impl Guests {
     /// The resources that each running or paused guest uses.
     pub(crate) fn usage(&self) -> Vec<(GuestId, Usage)> {
         let processes = self.processes();
-        let used = processes.iter().filter_map(|(MadeFor(guest, _), process)| {
-            let known = process.shared.known();
-            let runs = matches!(known.found.doing, Doing::Running | Doing::Paused);
-            known.usage.filter(|_| runs).map(|usage| (*guest, usage))
-        });
+        let used = processes
+            .iter()
+            .filter_map(|(ProcessKey(guest, _), process)| {
+                let known = process.shared.known();
+                let runs = matches!(known.found.doing, Doing::Running | Doing::Paused);
+                known.usage.filter(|_| runs).map(|usage| (*guest, usage))
+            });
         used.collect()
     }
 
     /// Creates a process and boots the guest in it.
     pub(crate) fn start(&self, launch: Box<Launch>, volumes: Preparation) -> io::Result<()> {
         let found = found(launch.guest, launch.epoch, launch.leased, Doing::Starting);
-        let made_for = MadeFor(launch.guest, launch.epoch);
-        self.begin(made_for, found, Beginning::Boot(launch, volumes))
+        let key = ProcessKey(launch.guest, launch.epoch);
+        self.begin(key, found, StartMode::Boot(launch, volumes))
     }
 
     /// Creates a process that waits for the guest. `moves` are the guest's earlier migrations.
@@ -223,26 +228,26 @@ impl Guests {
         let token = None;
         let doing = Doing::Receiving { migration, token };
         let found = found(launch.guest, launch.epoch, launch.leased, doing);
-        let made_for = MadeFor(launch.guest, launch.epoch);
-        let coming = Coming {
+        let key = ProcessKey(launch.guest, launch.epoch);
+        let incoming = Incoming {
             migration,
             source,
             moves,
         };
-        let beginning = Beginning::Receive(launch, coming, self.address, volumes);
-        self.begin(made_for, found, beginning)
+        let mode = StartMode::Receive(launch, incoming, self.address, volumes);
+        self.begin(key, found, mode)
     }
 
-    fn begin(&self, made_for: MadeFor, found: Found, beginning: Beginning) -> io::Result<()> {
-        let dir = self.dir.join(made_for.name());
-        let epoch = made_for.1;
+    fn begin(&self, key: ProcessKey, found: Found, mode: StartMode) -> io::Result<()> {
+        let dir = self.dir.join(key.name());
+        let epoch = key.1;
         let shared = Shared::new(found, self.changed.clone());
         let (sender, orders) = mpsc::channel();
         let supervisor = GuestSupervisor {
             program: self.program.clone(),
             node: self.node,
-            files: self.files.clone(),
-            presence: self.presence.clone(),
+            storage: self.storage.clone(),
+            nat_activation: self.nat_activation.clone(),
             groups: self.groups.clone(),
             readings: self.readings.clone(),
             dir: dir.clone(),
@@ -257,8 +262,8 @@ impl Guests {
         let mut processes = self.processes();
         thread::Builder::new()
             .name(format!("supervisor {epoch}"))
-            .spawn(move || supervisor.run(beginning))?;
-        processes.insert(made_for, process);
+            .spawn(move || supervisor.run(mode))?;
+        processes.insert(key, process);
         Ok(())
     }
 
@@ -287,7 +292,7 @@ impl Guests {
     /// Puts the guests' taps back on bridges that were created again.
     pub(crate) fn replug(&self, desired: &DesiredState) {
         let processes: Vec<_> = self.processes().keys().copied().collect();
-        for MadeFor(guest, epoch) in processes {
+        for ProcessKey(guest, epoch) in processes {
             let wanted = desired.guests.iter().find(|wanted| wanted.id == guest);
             if let Some(wanted) = wanted {
                 net::replug(guest, epoch, &wanted.machine.nets);
@@ -320,7 +325,7 @@ impl Guests {
 
     /// Whether the guests are being shut down with the host.
     pub(crate) fn host_is_shutting_down(&self) -> bool {
-        host_shutdown::is_stopping(self.files.data())
+        host_shutdown::is_stopping(&self.data)
     }
 
     /// Ends a guest without asking it to power off.
@@ -394,12 +399,14 @@ impl Guests {
     /// The progress of all migrations away from this node, by guest.
     pub(crate) fn departures(&self) -> Vec<(GuestId, Departure)> {
         let processes = self.processes();
-        let leaving = processes.iter().filter_map(|(MadeFor(guest, _), process)| {
-            let known = process.shared.known();
-            known.found.sending.as_ref()?;
-            let progress = serde_json::from_str(known.progress.as_ref()?).ok()?;
-            Some((*guest, progress))
-        });
+        let leaving = processes
+            .iter()
+            .filter_map(|(ProcessKey(guest, _), process)| {
+                let known = process.shared.known();
+                known.found.sending.as_ref()?;
+                let progress = serde_json::from_str(known.progress.as_ref()?).ok()?;
+                Some((*guest, progress))
+            });
         leaving.collect()
     }
 
@@ -435,7 +442,7 @@ impl Guests {
         let dir = {
             let processes = self.processes();
             let mut of_guest = processes
-                .range(MadeFor(guest, Epoch::new(0))..=MadeFor(guest, Epoch::new(u64::MAX)));
+                .range(ProcessKey(guest, Epoch::new(0))..=ProcessKey(guest, Epoch::new(u64::MAX)));
             of_guest.next_back().map(|(_, process)| process.dir.clone())
         };
         dir.ok_or_else(|| {
@@ -482,7 +489,7 @@ impl Guests {
         }
     }
 
-    fn processes(&self) -> MutexGuard<'_, BTreeMap<MadeFor, Process>> {
+    fn processes(&self) -> MutexGuard<'_, BTreeMap<ProcessKey, Process>> {
         self.processes
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -496,7 +503,7 @@ fn keep_logs_short(guests: &Weak<Guests>) {
         let dirs: Vec<_> = known
             .processes()
             .keys()
-            .map(|made_for| known.dir.join(made_for.name()))
+            .map(|key| known.dir.join(key.name()))
             .collect();
         drop(known);
         for dir in dirs {
@@ -509,9 +516,9 @@ fn keep_logs_short(guests: &Weak<Guests>) {
 
 /// The guest of a process, and the epoch that the process was created for. Its current epoch may be a later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct MadeFor(GuestId, Epoch);
+struct ProcessKey(GuestId, Epoch);
 
-impl MadeFor {
+impl ProcessKey {
     /// The name of the process's directory: the guest's id without dashes, and the epoch.
     fn name(self) -> String {
         let id = data_encoding::HEXLOWER.encode(self.0.as_bytes());
@@ -543,26 +550,24 @@ mod tests {
     use godwit_vmm::processor::ProcessorChoice;
 
     use super::*;
-    use crate::config::DataDir;
+    use crate::storage::open_for_test;
 
     fn open(dir: &Path) -> io::Result<Arc<Guests>> {
         let address = IpAddr::from([127, 0, 0, 1]);
         let node = NodeId::from_bytes([9; 16]);
-        let forecasts = dir.with_extension("forecasts");
         let program = GuestProgram {
             path: "godwit".into(),
             processor: ProcessorChoice::Auto,
             jail: true,
         };
         let data = DataDir::open(dir).unwrap();
-        let files = GuestFiles::new(None, &data).unwrap();
+        let storage = open_for_test(&data, None);
         Guests::open(
             program,
             node,
-            dir.into(),
-            forecasts,
+            &data,
             address,
-            Arc::new(files),
+            Arc::new(storage),
             Arc::default(),
         )
     }
@@ -570,11 +575,11 @@ mod tests {
     #[test]
     fn a_directory_names_its_guest_and_epoch() {
         let guest = GuestId::from_bytes([0xab; 16]);
-        let made_for = MadeFor(guest, Epoch::new(17));
-        let path = Path::new("/x").join(made_for.name());
-        assert_eq!(MadeFor::parse(&path), Some(made_for));
+        let key = ProcessKey(guest, Epoch::new(17));
+        let path = Path::new("/x").join(key.name());
+        assert_eq!(ProcessKey::parse(&path), Some(key));
         for wrong in ["", "x", "ab.1", ".1", "lost+found"] {
-            assert_eq!(MadeFor::parse(&Path::new("/x").join(wrong)), None);
+            assert_eq!(ProcessKey::parse(&Path::new("/x").join(wrong)), None);
         }
     }
 
@@ -599,7 +604,7 @@ mod tests {
             shared: shared.clone(),
             orders: mpsc::channel().0,
         };
-        guests.processes().insert(MadeFor(guest, epoch), process);
+        guests.processes().insert(ProcessKey(guest, epoch), process);
         assert!(!may(), "it was told nothing yet");
         let later = now + Duration::from_secs(1);
         for (proved, ready) in [
@@ -617,8 +622,8 @@ mod tests {
     #[test]
     fn a_guest_that_was_revived_is_found_under_its_later_epoch_from_the_first_moment() {
         let dir = tempfile::tempdir().unwrap();
-        let made_for = MadeFor(GuestId::from_bytes([3; 16]), Epoch::new(4));
-        let process = dir.path().join(made_for.name());
+        let key = ProcessKey(GuestId::from_bytes([3; 16]), Epoch::new(4));
+        let process = dir.path().join("guests").join(key.name());
         fs::create_dir_all(&process).unwrap();
         revived::write(&process, Epoch::new(6)).unwrap();
         let guests = open(dir.path()).unwrap();
@@ -636,6 +641,6 @@ mod tests {
         let error = refused
             .err()
             .expect("an epoch that cannot be read is no epoch");
-        assert!(error.to_string().contains(&made_for.name()), "{error}");
+        assert!(error.to_string().contains(&key.name()), "{error}");
     }
 }

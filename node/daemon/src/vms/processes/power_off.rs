@@ -12,7 +12,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::GuestId;
 use godwit_proto::process::{ExitReason, Leaving, MandateState};
 
-use super::{MadeFor, end};
+use super::{ProcessKey, end};
 use crate::config::DataDir;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
@@ -45,7 +45,7 @@ enum Message {
     /// A process has responded.
     Progress,
     /// There is no outcome if the process had no VM any more.
-    Finished(MadeFor, Option<Outcome>),
+    Finished(ProcessKey, Option<Outcome>),
 }
 
 /// Presses the power button of all VMs of the node in `data` concurrently, and forces each off after its `grace` period.
@@ -68,7 +68,7 @@ pub fn shut_down_vms(
             entries => entries?,
         };
         for dir in entries.flatten().map(|entry| entry.path()) {
-            let Some(vm) = MadeFor::parse(&dir).filter(|vm| !seen.contains(vm)) else {
+            let Some(vm) = ProcessKey::parse(&dir).filter(|vm| !seen.contains(vm)) else {
                 continue;
             };
             if !dir.join("guest.sock").exists() {

@@ -10,7 +10,7 @@ use std::path::Path;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::{process_ids, unix_path};
 
-use super::MadeFor;
+use super::ProcessKey;
 
 /// Checks the guest processes that have a directory in `dir`.
 ///
@@ -21,7 +21,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), CodedError> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries
         .map(|entry| entry.path())
-        .filter(|path| MadeFor::parse(path).is_some())
+        .filter(|path| ProcessKey::parse(path).is_some())
         .try_for_each(|path| check_process(&path.join("guest.sock")))
 }
 
@@ -65,8 +65,8 @@ mod tests {
 
     /// Creates the directory of a guest process, and returns the path of its socket.
     fn socket_in(dir: &Path, epoch: u64) -> PathBuf {
-        let made_for = MadeFor(GuestId::from_bytes([3; 16]), Epoch::new(epoch));
-        let dir = dir.join(made_for.name());
+        let key = ProcessKey(GuestId::from_bytes([3; 16]), Epoch::new(epoch));
+        let dir = dir.join(key.name());
         fs::create_dir(&dir).unwrap();
         dir.join("guest.sock")
     }

@@ -18,10 +18,10 @@ const WAITING_BYTES: usize = 64 << 10;
 
 /// The readings of the latest migrations away from this node.
 #[derive(Default)]
-pub(super) struct Readings(Mutex<VecDeque<(MigrationId, Arc<watch::Sender<Course>>)>>);
+pub(super) struct Readings(Mutex<VecDeque<(MigrationId, Arc<watch::Sender<History>>)>>);
 
 /// How one migration went.
-struct Course {
+struct History {
     began: Instant,
     readings: Vec<Reading>,
     /// The least time between two readings that are kept, in milliseconds.
@@ -37,45 +37,45 @@ struct Reading {
 }
 
 impl Readings {
-    fn course(&self, migration: MigrationId) -> Arc<watch::Sender<Course>> {
+    fn history(&self, migration: MigrationId) -> Arc<watch::Sender<History>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, course)) = all.iter().find(|(id, _)| *id == migration) {
-            return course.clone();
+        if let Some((_, history)) = all.iter().find(|(id, _)| *id == migration) {
+            return history.clone();
         }
         if all.len() == MAX_MIGRATIONS {
             all.pop_front();
         }
-        let course = Arc::new(watch::Sender::new(Course::new()));
-        all.push_back((migration, course.clone()));
-        course
+        let history = Arc::new(watch::Sender::new(History::new()));
+        all.push_back((migration, history.clone()));
+        history
     }
 
     /// Takes what the guest's process tells of its migration, which may be the same as before.
     pub(super) fn add(&self, migration: MigrationId, text: &str) {
-        let course = self.course(migration);
-        course.send_if_modified(|course| course.add(text));
+        let history = self.history(migration);
+        history.send_if_modified(|history| history.add(text));
     }
 
     /// A migration has ended, or its process has.
     pub(super) fn end(&self, migration: MigrationId) {
-        let course = self.course(migration);
-        course.send_if_modified(|course| !std::mem::replace(&mut course.is_over, true));
+        let history = self.history(migration);
+        history.send_if_modified(|history| !std::mem::replace(&mut history.is_over, true));
     }
 
     /// Sends all readings of a migration from its beginning, a line for each, and then new ones until it ends.
     pub(super) fn send(&self, migration: MigrationId) -> DuplexStream {
         let (reader, mut stream) = duplex(WAITING_BYTES);
-        let mut course = self.course(migration).subscribe();
+        let mut history = self.history(migration).subscribe();
         tokio::spawn(async move {
             let mut last_ms = None;
             loop {
-                let (lines, is_over) = course.borrow_and_update().after(&mut last_ms);
+                let (lines, is_over) = history.borrow_and_update().after(&mut last_ms);
                 let written = stream.write_all(lines.as_bytes()).await;
                 if written.is_err() || is_over {
                     return;
                 }
                 tokio::select! {
-                    changed = course.changed() => if changed.is_err() { return },
+                    changed = history.changed() => if changed.is_err() { return },
                     // The reader says nothing: it has gone.
                     _ = stream.read_u8() => return,
                 }
@@ -85,7 +85,7 @@ impl Readings {
     }
 }
 
-impl Course {
+impl History {
     fn new() -> Self {
         Self {
             began: Instant::now(),
@@ -187,13 +187,13 @@ mod tests {
 
     #[test]
     fn a_long_migration_keeps_a_bounded_number_of_readings_spread_over_all_of_it() {
-        let mut course = Course::new();
+        let mut history = History::new();
         for at in 0..100_000 {
-            assert!(course.add(&reading(at * 200)));
-            assert!(course.readings.len() <= MAX_READINGS);
-            assert_eq!(course.readings.last().unwrap().text, reading(at * 200));
+            assert!(history.add(&reading(at * 200)));
+            assert!(history.readings.len() <= MAX_READINGS);
+            assert_eq!(history.readings.last().unwrap().text, reading(at * 200));
         }
-        let times: Vec<_> = course.readings.iter().map(|one| one.at_ms).collect();
+        let times: Vec<_> = history.readings.iter().map(|one| one.at_ms).collect();
         assert!(times.len() > MAX_READINGS / 4, "{}", times.len());
         let longest = times.windows(2).map(|pair| pair[1] - pair[0]);
         let longest = longest.fold(0.0, f64::max);
@@ -202,12 +202,12 @@ mod tests {
 
     #[test]
     fn a_guest_of_an_older_build_gets_the_time_at_which_it_told() {
-        let mut course = Course::new();
-        assert!(course.add(r#"{"phase":"copying","round":1}"#));
-        assert!(!course.add(r#"{"phase":"copying","round":1}"#));
-        let text = &course.readings[0].text;
+        let mut history = History::new();
+        assert!(history.add(r#"{"phase":"copying","round":1}"#));
+        assert!(!history.add(r#"{"phase":"copying","round":1}"#));
+        let text = &history.readings[0].text;
         let read: serde_json::Value = serde_json::from_str(text).unwrap();
         assert!(read["at_ms"].is_number() && read["round"] == 1, "{text}");
-        assert!(!course.add("<html>"));
+        assert!(!history.add("<html>"));
     }
 }

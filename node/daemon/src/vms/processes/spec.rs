@@ -1,36 +1,19 @@
 //! Resolves what a guest needs to files, taps and CPU features of this host.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use godwit_control_plane::agent::Launch;
-use godwit_control_plane::volumes::{Direction, TransitName};
-use godwit_proto::cluster::{MachineCpu, MachineDisk};
+use godwit_proto::cluster::{GuestMachine, MachineCpu};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{BootSpec, DiskSpec, GuestSpec, Kernel, MemorySpec, SerialSpec};
-use godwit_proto::id::{MigrationId, NodeId};
+use godwit_storage::{LocalCopy, Storage};
 use godwit_system::firmware;
 use godwit_vmm::cpu::{Baseline, CpuProfile};
 
 use super::{net, serial_log};
-use crate::storage::allowed_paths::{GuestFiles, Refusal};
-use crate::storage::directory::Directory;
-use crate::storage::pools::is_marked;
-use godwit_image::disk_format::Format;
 
-/// How the content of the volumes that only one node has comes to a guest's process.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum OwnVolumes {
-    /// It is on this node.
-    Here,
-    /// It arrives by this migration.
-    Arrive(MigrationId),
-    /// Samples of it arrive for a forecast, and are thrown away.
-    Sampled,
-}
-
-/// Returns the specification of the guest of `launch` for its process on `node`, with only `files` that guests may use.
+/// Returns the specification of the VM of `launch`, with only allowed paths and this `copy` of its local volumes.
 /// The process has the directory `dir`. The files of its volumes must be [prepared](crate::storage::volumes::Preparation).
 ///
 /// # Errors
@@ -38,25 +21,12 @@ pub(super) enum OwnVolumes {
 pub(super) fn spec(
     launch: &Launch,
     dir: &Path,
-    files: &GuestFiles,
-    node: NodeId,
-    own_volumes: OwnVolumes,
+    storage: &Storage,
+    copy: LocalCopy<'_>,
 ) -> Result<GuestSpec, CodedError> {
     let machine = &launch.machine;
     let disks = machine.disks.iter().map(|disk| {
-        let path = match own_volumes {
-            OwnVolumes::Arrive(migration) if !disk.shared => {
-                let copy = TransitName {
-                    volume: disk.volume,
-                    direction: Direction::Arriving,
-                    migration,
-                    node,
-                };
-                volume(disk, files, &copy.to_string())?
-            }
-            OwnVolumes::Sampled if !disk.shared => sampled_volume(disk, dir)?,
-            _ => volume(disk, files, &disk.volume.to_string())?,
-        };
+        let path = storage.disk_path(disk, copy)?;
         Ok(DiskSpec {
             id: disk.id.clone(),
             path: text(&path)?,
@@ -67,8 +37,8 @@ pub(super) fn spec(
         })
     });
     let disks: Vec<DiskSpec> = disks.collect::<Result<_, CodedError>>()?;
-    let boot = boot(&machine.boot, &disks, files)?;
-    Ok(GuestSpec {
+    let boot = boot(machine, &disks, storage)?;
+    let mut spec = GuestSpec {
         name: launch.name.clone(),
         vcpus: machine.vcpus,
         memory: MemorySpec {
@@ -82,7 +52,11 @@ pub(super) fn spec(
         nets: net::specs(launch.guest, launch.epoch, &machine.nets),
         rng: machine.rng,
         console: None,
-    })
+        slots: Default::default(),
+    };
+    let slots = spec.device_set().keep(machine.slots.stored());
+    spec.slots = slots.map_err(|error| CodedError::from_error(ErrorCode::ConfigInvalid, &error))?;
+    Ok(spec)
 }
 
 pub(super) fn text(path: &Path) -> Result<String, CodedError> {
@@ -94,17 +68,19 @@ pub(super) fn text(path: &Path) -> Result<String, CodedError> {
 
 /// Resolves the links in the paths of the kernel and the initrd. A missing file is reported when it is read: a guest
 /// that arrives from another host has booted already, and does not need it.
-fn boot(asked: &BootSpec, disks: &[DiskSpec], files: &GuestFiles) -> Result<BootSpec, CodedError> {
-    let find = |path: &String, code| {
-        let found = files.find(path);
-        text(&found.map_err(|refusal| refusal.coded(code))?)
-    };
+fn boot(
+    machine: &GuestMachine,
+    disks: &[DiskSpec],
+    storage: &Storage,
+) -> Result<BootSpec, CodedError> {
+    let asked = &machine.boot;
+    let find = |path: &String, code| text(&storage.resolve_allowed_path(path, code)?);
     Ok(BootSpec {
-        kernel: match (&asked.kernel, Firmware::of_cluster(&asked.kernel)) {
+        kernel: match (&asked.kernel, &machine.firmware) {
             // A guest that arrives needs it too: it may restart here.
             (_, Some(Firmware::Installed)) => Kernel::Firmware(text(&firmware::installed()?)?),
             (_, Some(Firmware::File(path))) => {
-                firmware::in_file(find(&path, ErrorCode::KernelImage)?)
+                firmware::in_file(find(path, ErrorCode::KernelImage)?)
             }
             (Kernel::BuiltIn, None) => Kernel::BuiltIn,
             (Kernel::File(path), None) if path == Kernel::FIRST_DISK => {
@@ -141,61 +117,20 @@ fn profile(cpu: &MachineCpu) -> Result<String, CodedError> {
     })
 }
 
-/// Returns the path of the file `name` in the pool of a disk, if that is a regular file.
-fn volume(disk: &MachineDisk, files: &GuestFiles, name: &str) -> Result<PathBuf, CodedError> {
-    let pool = pool_of(disk, files)?;
-    let path = pool.path().join(name);
-    let file = pool.open_existing(name).map_err(|error| {
-        let text = format!("cannot open {} (disk {}): {error}", path.display(), disk.id);
-        CodedError::new(ErrorCode::Disk, text)
-            .with_fix("check that the pool is mounted, and that the file exists and is writable")
-    })?;
-    if let Ok(Some(format)) = Format::of(&file)
-        && !format.may_be_on_a_disk()
-    {
-        let (volume, name) = (disk.volume, format.name);
-        tracing::warn!(%volume, "the volume is in {name} format, but VMs require raw disks");
-    }
-    Ok(path)
-}
-
-/// Returns a file in `dir` for samples of a volume.
-fn sampled_volume(disk: &MachineDisk, dir: &Path) -> Result<PathBuf, CodedError> {
-    let path = dir.join(disk.volume.to_string());
-    let made = File::create(&path).and_then(|file| file.set_len(disk.size_bytes));
-    made.map_err(|error| CodedError::from_error(ErrorCode::Disk, &error))?;
-    Ok(path)
-}
-
-/// Opens the directory of a disk's pool.
-fn pool_of(disk: &MachineDisk, files: &GuestFiles) -> Result<Directory, CodedError> {
-    let no_pool = || {
-        let text = format!("pool {} is not available on this node", disk.pool);
-        CodedError::new(ErrorCode::Disk, text).with_fix("check that its file system is mounted")
-    };
-    let pool = files.pool(&disk.pool).map_err(|refusal| match refusal {
-        Refusal::Absent { .. } => no_pool(),
-        refusal => refusal.coded(ErrorCode::Disk),
-    })?;
-    // Without the mark the pool's file system may not be mounted.
-    if !is_marked(&pool) {
-        return Err(no_pool());
-    }
-    Ok(pool)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
+    use std::path::PathBuf;
 
     use godwit_control_plane::ownership::Origin;
-    use godwit_proto::cluster::{GuestMachine, LeaseProfile, MachineNet};
+    use godwit_proto::cluster::{LeaseProfile, MachineDisk, MachineNet};
     use godwit_proto::guest::HugePages;
     use godwit_proto::id::{Epoch, GuestId, VolumeId};
 
     use super::*;
     use crate::config::DataDir;
+    use crate::storage::open_for_test;
 
     /// The specification of the guest of `launch`, on a node with its own files in `node` that lets guests use files
     /// from `roots`.
@@ -204,14 +139,8 @@ mod tests {
         node: &Path,
         roots: Option<&[PathBuf]>,
     ) -> Result<GuestSpec, CodedError> {
-        let files = GuestFiles::new(roots, &DataDir::open(node).unwrap()).unwrap();
-        super::spec(
-            launch,
-            node,
-            &files,
-            NodeId::from_bytes([9; 16]),
-            OwnVolumes::Here,
-        )
+        let storage = open_for_test(&DataDir::open(node).unwrap(), roots);
+        super::spec(launch, node, &storage, LocalCopy::Current)
     }
 
     fn spec(launch: &Launch, pool: &Path) -> Result<GuestSpec, CodedError> {
@@ -263,6 +192,8 @@ mod tests {
                 mac: [0x52, 1, 2, 3, 4, 5],
             }],
             rng: true,
+            firmware: None,
+            slots: Default::default(),
         }
     }
 
@@ -298,6 +229,18 @@ mod tests {
         assert_eq!((first.id, first.mac), (next.id, next.mac));
         assert_eq!(first.mac, Some([0x52, 1, 2, 3, 4, 5]));
         assert_ne!(first.tap, next.tap);
+    }
+
+    #[test]
+    fn a_vm_has_the_slots_that_the_cluster_assigned() {
+        let dir = tempfile::tempdir().unwrap();
+        mark(dir.path());
+        let mut launch = launch(dir.path());
+        let implied = spec(&launch, dir.path()).unwrap();
+        assert!(implied.slots.is_implied());
+        launch.machine.slots = implied.device_set().request(&[("lan", 9)]).unwrap();
+        let devices = spec(&launch, dir.path()).unwrap().devices().unwrap();
+        assert_eq!(devices.disk_or_nic("lan").unwrap().slot, 9);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use godwit_proto::process::{
     self, Departure, DiskTerms, ExitReason, GuestState, Leaving, Mandate, MandateState,
     MigrateRequest, Parting, Proof,
 };
+use godwit_storage::Storage;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::control_group::ControlGroups;
@@ -27,8 +28,7 @@ use super::readings::Readings;
 use super::stall::StallWatch;
 use super::usage::{Meter, Traffic, TrafficMeter, Usage, processor_time};
 use super::{end, revived};
-use crate::network::nat_activation::Presence;
-use crate::storage::allowed_paths::GuestFiles;
+use crate::network::nat_activation::NatActivation;
 use crate::storage::volumes::Preparation;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::retained_memory;
@@ -66,18 +66,18 @@ pub(super) enum Order {
 }
 
 /// How the supervisor gets its process.
-pub(super) enum Beginning {
+pub(super) enum StartMode {
     /// Create the process, and boot the guest in it.
     Boot(Box<Launch>, Preparation),
     /// Create the process, and have it wait for the guest at this address.
-    Receive(Box<Launch>, Coming, IpAddr, Preparation),
+    Receive(Box<Launch>, Incoming, IpAddr, Preparation),
     /// Take over the process that an earlier daemon created.
     Adopt,
 }
 
 /// An arriving guest: its migration and its source.
 #[derive(Clone, Debug)]
-pub(super) struct Coming {
+pub(super) struct Incoming {
     pub(super) migration: MigrationId,
     pub(super) source: DiskOwner,
     /// All migrations of the guest that this node knows.
@@ -186,8 +186,8 @@ impl Shared {
 pub(super) struct GuestSupervisor {
     pub(super) program: GuestProgram,
     pub(super) node: NodeId,
-    pub(super) files: Arc<GuestFiles>,
-    pub(super) presence: Arc<Presence>,
+    pub(super) storage: Arc<Storage>,
+    pub(super) nat_activation: Arc<NatActivation>,
     pub(super) groups: Option<Arc<ControlGroups>>,
     pub(super) readings: Arc<Readings>,
     pub(super) dir: PathBuf,
@@ -196,23 +196,23 @@ pub(super) struct GuestSupervisor {
 }
 
 /// Why a supervisor stops controlling its process.
-enum Over {
+enum Termination {
     Ended(End),
     Destroyed,
 }
 
 impl GuestSupervisor {
     /// Controls the process until it is destroyed and its directory is removed.
-    pub(super) fn run(self, beginning: Beginning) {
+    pub(super) fn run(self, mode: StartMode) {
         let mut process = None;
-        let over = match self.begin(beginning, &mut process) {
+        let over = match self.begin(mode, &mut process) {
             Ok(client) => self.steer(client),
             Err(over) => over,
         };
         if let Some(sending) = &self.shared.known().found.sending {
             self.readings.end(sending.migration);
         }
-        if let Over::Ended(mut end) = over {
+        if let Termination::Ended(mut end) = over {
             // Report the end only once the process has ended.
             if !self.is_dead(LAST_WORDS) {
                 self.kill();
@@ -252,11 +252,11 @@ impl GuestSupervisor {
 
     fn begin(
         &self,
-        beginning: Beginning,
+        mode: StartMode,
         process: &mut Option<GuestProcess>,
-    ) -> Result<Client, Over> {
-        let made = match beginning {
-            Beginning::Adopt => {
+    ) -> Result<Client, Termination> {
+        let made = match mode {
+            StartMode::Adopt => {
                 let adopted = GuestProcess::adopt(&self.dir.join("guest.sock"));
                 let adopted = adopted.map_err(|error| self.ended(|| end::not_adopted(&error)))?;
                 let held = self.hold(adopted.pid());
@@ -264,9 +264,9 @@ impl GuestSupervisor {
                 *process = Some(adopted);
                 return self.reach();
             }
-            Beginning::Boot(launch, volumes) => self.make(&launch, None, volumes, process),
-            Beginning::Receive(launch, coming, address, volumes) => {
-                self.make(&launch, Some((&coming, address)), volumes, process)
+            StartMode::Boot(launch, volumes) => self.make(&launch, None, volumes, process),
+            StartMode::Receive(launch, incoming, address, volumes) => {
+                self.make(&launch, Some((&incoming, address)), volumes, process)
             }
         };
         made.map_err(|error| {
@@ -300,12 +300,14 @@ impl GuestSupervisor {
     }
 
     /// Passes orders to the process and reads its state, until it ends or must end.
-    fn steer(&self, mut client: Client) -> Over {
+    fn steer(&self, mut client: Client) -> Termination {
         let mut stopping: Option<(Instant, Duration)> = None;
         loop {
             match self.look(&mut client) {
                 Ok(()) => {}
-                Err(ClientError::Exited(reason)) => return Over::Ended(end::of(&self.dir, reason)),
+                Err(ClientError::Exited(reason)) => {
+                    return Termination::Ended(end::of(&self.dir, reason));
+                }
                 Err(error) => match self.lost(&error) {
                     Ok(again) => client = again,
                     Err(over) => return over,
@@ -316,7 +318,7 @@ impl GuestSupervisor {
                 false => LOOK,
             };
             match self.orders.recv_timeout(pause) {
-                Ok(Order::Destroy) => return Over::Destroyed,
+                Ok(Order::Destroy) => return Termination::Destroyed,
                 Ok(Order::Stop(grace)) => {
                     let since = stopping.map_or_else(Instant::now, |(since, _)| since);
                     stopping = Some((since, grace));
@@ -346,19 +348,19 @@ impl GuestSupervisor {
         }
     }
 
-    fn force_off(&self, client: Client, why: Forced) -> Over {
+    fn force_off(&self, client: Client, why: Forced) -> Termination {
         match client.stop() {
             Ok(ExitReason::Stopped) => {
                 self.shared.known().forced = Some(why);
-                Over::Ended(End::Stopped)
+                Termination::Ended(End::Stopped)
             }
-            Ok(reason) => Over::Ended(end::of(&self.dir, reason)),
+            Ok(reason) => Termination::Ended(end::of(&self.dir, reason)),
             Err(error) => self.ended(|| end::gone(&self.dir, &error)),
         }
     }
 
     /// Handles a failed request to the process. Returns a new connection if the process lives.
-    fn lost(&self, error: &ClientError) -> Result<Client, Over> {
+    fn lost(&self, error: &ClientError) -> Result<Client, Termination> {
         if self.is_dead(LAST_WORDS) {
             return Err(self.ended(|| end::gone(&self.dir, error)));
         }
@@ -368,7 +370,7 @@ impl GuestSupervisor {
 
     /// Connects to the process as soon as it answers. A process that hangs has not ended, and may run its guest again
     /// at any moment.
-    fn reach(&self) -> Result<Client, Over> {
+    fn reach(&self) -> Result<Client, Termination> {
         loop {
             let error = match Client::connect(&self.dir.join("guest.sock")) {
                 Ok(client) => return Ok(client),
@@ -381,7 +383,7 @@ impl GuestSupervisor {
             // Drop the orders that arrived meanwhile: the agent repeats those that still matter.
             loop {
                 match self.orders.try_recv() {
-                    Ok(Order::Destroy) => return Err(Over::Destroyed),
+                    Ok(Order::Destroy) => return Err(Termination::Destroyed),
                     Ok(_) => {}
                     Err(_) => break,
                 }
@@ -398,18 +400,18 @@ impl GuestSupervisor {
         wait::ready([Watched::readable(&*process)], deadline).is_ok_and(|[dead]| dead)
     }
 
-    fn ended(&self, error: impl FnOnce() -> CodedError) -> Over {
+    fn ended(&self, error: impl FnOnce() -> CodedError) -> Termination {
         if self.shared.known().is_destroyed {
-            return Over::Destroyed;
+            return Termination::Destroyed;
         }
         let is_forced = self.shared.known().forced.is_some();
         if is_forced || self.shared.known().gave_memory {
-            return Over::Ended(End::Stopped);
+            return Termination::Ended(End::Stopped);
         }
         if let Some(failure) = self.shared.known().stall.failure.clone() {
-            return Over::Ended(End::Failed(failure));
+            return Termination::Ended(End::Failed(failure));
         }
-        Over::Ended(end::of_dead(&self.dir, error))
+        Termination::Ended(end::of_dead(&self.dir, error))
     }
 
     /// Whether a migration or a start waits for the next step of the process.

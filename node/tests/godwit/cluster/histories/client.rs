@@ -1,17 +1,21 @@
 //! Clients that read and write some objects of a cluster, each call at a node of its choice, and write down
 //! what they saw.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use godwit_client::{Client, Endpoint, Error};
 use godwit_control_plane::history::{Answer, Call, Record, Refused, Slot};
 use godwit_control_plane::workload::Random;
-use serde_json::{Value, json};
+use godwit_proto::api::{
+    Cordon, CreateGuest, CreateRule, Guest, LabelMap, Node, Rule, RuleKind, Scope, SetPolicy,
+    Strength,
+};
+use serde_json::Value;
 
-use super::http::{NotSaid, Said, ask};
 use crate::cluster::NAMES;
 
 pub(super) type Line = Record<Call, Answer>;
@@ -22,6 +26,17 @@ const TRIES: usize = 8;
 const AGAIN: Duration = Duration::from_millis(200);
 /// The longest between two calls of a client, in microseconds.
 const PAUSE_MICROS: u64 = 60_000;
+
+/// How long a client waits for a daemon that does not respond.
+const TIMEOUT: Duration = Duration::from_secs(4);
+
+type Request = godwit_client::Call<Value>;
+
+/// A client that sends each request once, so that the history has every attempt.
+pub(super) fn api(socket: &Path) -> Client {
+    let client = Client::new(Endpoint::socket(socket));
+    client.without_retries().with_timeout(TIMEOUT)
+}
 
 /// What clients look at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,53 +93,61 @@ impl Place {
         }
     }
 
-    fn path(self) -> String {
+    fn name(self) -> String {
         match self {
-            Self::Guest(number) => format!("/v1/guests/place-{number}"),
-            Self::Node(number) => format!("/v1/nodes/{}", NAMES[usize::from(number)]),
-            Self::Rule => "/v1/rules/place".into(),
+            Self::Guest(number) => format!("place-{number}"),
+            Self::Node(number) => NAMES[usize::from(number)].into(),
+            Self::Rule => "place".into(),
         }
     }
 
-    /// Method, path and document of a change.
-    fn change(self, call: Call) -> (&'static str, String, Value) {
-        let labels = |value: u64| json!({ "value": value.to_string() });
+    fn show(self, api: &Client) -> Request {
+        match self {
+            Self::Guest(_) => api.show::<Guest>(&self.name()).raw(),
+            Self::Node(_) => api.show::<Node>(&self.name()).raw(),
+            Self::Rule => api.show::<Rule>(&self.name()).raw(),
+        }
+    }
+
+    fn change(self, api: &Client, call: Call) -> Request {
+        let name = &self.name();
+        let labels = |value: u64| LabelMap::from([("value".into(), value.to_string())]);
+        let put = |value, revision| {
+            let policy = SetPolicy {
+                labels: Some(labels(value)),
+                revision,
+                ..SetPolicy::default()
+            };
+            api.set_guest_policy(name, &policy).raw()
+        };
         match (self, call) {
-            (Self::Guest(number), Call::Create(value)) => (
-                "POST",
-                "/v1/guests".into(),
-                json!({
-                    "name": format!("place-{number}"), "labels": labels(value),
-                    "start": false, "memory_bytes": 64 << 20,
-                }),
-            ),
-            (Self::Guest(_), Call::Put(value)) => (
-                "PUT",
-                format!("{}/policy", self.path()),
-                json!({ "labels": labels(value) }),
-            ),
-            (Self::Guest(_), Call::Swap { expected, value }) => (
-                "PUT",
-                format!("{}/policy", self.path()),
-                json!({ "labels": labels(value), "revision": expected }),
-            ),
-            (Self::Rule, Call::Create(value)) => (
-                "POST",
-                "/v1/rules".into(),
-                json!({
-                    "name": "place", "guests": labels(value),
-                    "rule": { "anti-affinity": { "scope": "node" } },
-                }),
-            ),
-            (Self::Guest(_) | Self::Rule, Call::Delete) => ("DELETE", self.path(), Value::Null),
-            (Self::Node(_), Call::Put(0)) => {
-                ("POST", format!("{}/uncordon", self.path()), Value::Null)
+            (Self::Guest(_), Call::Create(value)) => {
+                let guest = CreateGuest {
+                    labels: labels(value),
+                    start: false,
+                    memory_bytes: 64 << 20,
+                    ..CreateGuest::new(name)
+                };
+                api.create(&guest).raw()
             }
-            (Self::Node(_), Call::Put(value)) => (
-                "POST",
-                format!("{}/cordon", self.path()),
-                json!({ "reason": value.to_string() }),
-            ),
+            (Self::Guest(_), Call::Put(value)) => put(value, None),
+            (Self::Guest(_), Call::Swap { expected, value }) => put(value, Some(expected)),
+            (Self::Guest(_), Call::Delete) => api.delete::<Guest>(name).raw(),
+            (Self::Rule, Call::Create(value)) => {
+                let rule = CreateRule {
+                    name: name.clone(),
+                    guests: labels(value),
+                    rule: RuleKind::AntiAffinity { scope: Scope::Node },
+                    strength: Strength::Required,
+                };
+                api.create(&rule).raw()
+            }
+            (Self::Rule, Call::Delete) => api.delete::<Rule>(name).raw(),
+            (Self::Node(_), Call::Put(0)) => api.uncordon_node(name).raw(),
+            (Self::Node(_), Call::Put(value)) => {
+                let reason = value.to_string();
+                api.cordon_node(name, &Cordon { reason }).raw()
+            }
             (place, call) => panic!("{place:?} cannot {call:?}"),
         }
     }
@@ -254,25 +277,19 @@ impl Clients {
     /// Reads, and writes it down if there is an answer: none says nothing.
     fn read_at(&self, client: usize, at: usize, socket: usize, stale: bool) -> Option<Answer> {
         let place = PLACES[at];
-        let mut path = place.path();
-        if stale {
-            path.push_str("?stale=true");
-        }
+        let request = place.show(&api(&self.sockets[socket])).stale(stale);
         let began = self.now();
-        let said = ask(&self.sockets[socket], "GET", &path, None, &Value::Null).ok()?;
-        let answer = match said.status {
-            200 => {
-                let is_marked = said.body["stale"].as_bool().unwrap_or(false);
-                assert_eq!(
-                    (said.is_stale, is_marked),
-                    (stale, stale),
-                    "what is old is marked, on request only: {said:?}"
-                );
-                place.found(&said.body)
+        let answer = match request.wait() {
+            Ok(body) => {
+                let is_marked = body["stale"].as_bool().unwrap_or(false);
+                assert_eq!(is_marked, stale, "only stale reads are marked: {body}");
+                place.found(&body)
             }
-            404 => Answer::Nothing,
-            502 | 503 => return None,
-            _ => panic!("a read of {place:?}: {said:?}"),
+            Err(error) => match error.status()?.as_u16() {
+                404 => Answer::Nothing,
+                502 | 503 => return None,
+                _ => panic!("a read of {place:?}: {error:?}"),
+            },
         };
         let line = Record {
             client,
@@ -290,7 +307,6 @@ impl Clients {
 
     /// Has something changed, and writes it down unless nobody took it.
     fn change(&self, client: usize, at: usize, call: Call, random: &mut Random) -> Option<Answer> {
-        let (method, path, body) = PLACES[at].change(call);
         // With a key a request may be sent until it is answered: it is done once.
         let key = match random.one_in(2) {
             true => Some(format!("history-{}-{}", self.seed, self.number())),
@@ -300,8 +316,9 @@ impl Clients {
         let (mut in_doubt, mut answer) = (false, None);
         for _ in 0..TRIES {
             let socket = &self.sockets[self.socket(random)];
-            let said = ask(socket, method, &path, key.as_deref(), &body);
-            match outcome(PLACES[at], call, said) {
+            let request = PLACES[at].change(&api(socket), call);
+            let response = request.idempotency_key(key.as_deref()).wait();
+            match outcome(PLACES[at], call, response) {
                 Outcome::Answered(found) => {
                     // What is refused now may be done by what was sent before, and is on its way.
                     let is_sure = !in_doubt || matches!(found, Answer::Done(_));
@@ -330,24 +347,27 @@ impl Clients {
     }
 }
 
-fn outcome(place: Place, call: Call, said: Result<Said, NotSaid>) -> Outcome {
-    let said = match said {
-        Ok(said) => said,
-        Err(NotSaid::NotSent) => return Outcome::NotTaken,
-        Err(NotSaid::Lost) => return Outcome::Lost,
+fn outcome(place: Place, call: Call, response: Result<Value, Error>) -> Outcome {
+    let error = match response {
+        Ok(body) => {
+            return Outcome::Answered(Answer::Done(match place {
+                Place::Node(_) => None,
+                _ => Some(body["revision"].as_u64().expect("a change has one")),
+            }));
+        }
+        Err(error) if error.outcome() == godwit_client::Outcome::NotSent => {
+            return Outcome::NotTaken;
+        }
+        Err(error) => error,
     };
     let refused = |why| Outcome::Answered(Answer::Refused(why));
-    match (said.status, said.body["code"].as_u64()) {
-        (200..300, _) => Outcome::Answered(Answer::Done(match place {
-            Place::Node(_) => None,
-            _ => Some(said.body["revision"].as_u64().expect("a change has one")),
-        })),
-        (404, Some(60)) => refused(Refused::Absent),
-        (409, Some(61)) => refused(Refused::Exists),
-        (409, Some(62)) if matches!(call, Call::Swap { .. }) => refused(Refused::Changed),
-        (409, Some(62)) => refused(Refused::Overtaken),
-        // No quorum: nothing was changed, or it is not known.
-        (502 | 503, _) => Outcome::Lost,
-        _ => panic!("{call:?} of {place:?}: {said:?}"),
+    match (error.status().map(u16::from), error.exit_code()) {
+        (Some(404), 60) => refused(Refused::Absent),
+        (Some(409), 61) => refused(Refused::Exists),
+        (Some(409), 62) if matches!(call, Call::Swap { .. }) => refused(Refused::Changed),
+        (Some(409), 62) => refused(Refused::Overtaken),
+        // No response, or no quorum: nothing was changed, or it is not known.
+        (None | Some(502 | 503), _) => Outcome::Lost,
+        _ => panic!("{call:?} of {place:?}: {error:?}"),
     }
 }

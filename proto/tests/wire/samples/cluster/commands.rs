@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
     AbortCause, ClusterCommand, CpuChoice, CpuLevel, Desired, FailoverPolicy, GuestCommand,
     GuestReport, GuestTemplate, ImageCommand, LeaseProfile, MigrationCommand, MigrationReason,
     NewGuest, NodeCommand, NodeReport, ObservedState, Overcommit, PoolKind, ResourceCommand,
-    RuleKind, Scope, Strategy, Strength,
+    RuleKind, Scope, Settings, Strategy, Strength,
 };
 use godwit_proto::id::{Epoch, Generation, Incarnation};
 
@@ -26,8 +26,8 @@ pub(super) fn records() -> Vec<Sample> {
     samples
 }
 
-fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
-    let with_kvm = Box::new(NodeReport {
+pub(super) fn report() -> Box<NodeReport> {
+    Box::new(NodeReport {
         id: NODE,
         name: "host-1".into(),
         labels: labels(),
@@ -38,7 +38,11 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
         failure_domain: String::new(),
         pools: vec![POOL],
         networks: vec![NETWORK],
-    });
+    })
+}
+
+fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
+    let with_kvm = report();
     let in_software = Box::new(NodeReport {
         cpu: software_cpu(),
         ..with_kvm.as_ref().clone()
@@ -64,11 +68,17 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
         NodeCommand::Cordon {
             node: NODE,
             reason: "new disks".into(),
+            use_reserve: false,
         },
-        NodeCommand::Uncordon { node: NODE },
+        NodeCommand::Uncordon {
+            node: NODE,
+            plan: None,
+        },
         NodeCommand::Drain {
             node: NODE,
             operation: OPERATION,
+            plan: None,
+            use_reserve: false,
         },
         NodeCommand::Remove {
             node: NODE,
@@ -98,6 +108,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
             labels: labels(),
             template: template(),
             failover: FailoverPolicy::Never,
+            options: Default::default(),
         })),
         GuestCommand::Update {
             guest,
@@ -112,11 +123,13 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
             labels: labels(),
             failover: FailoverPolicy::Restart { priority: 1 },
             expected: None,
+            options: Default::default(),
         },
         GuestCommand::Start {
             guest,
             node: NODE,
             expected,
+            use_reserve: false,
         },
         GuestCommand::Stop { guest, expected },
         GuestCommand::Report(GuestReport {
@@ -125,6 +138,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
             epoch: Epoch::new(7),
             state: ObservedState::Running,
             generation: Generation::new(3),
+            note: None,
         }),
         GuestCommand::FailOver { guest, node: OTHER },
         GuestCommand::Delete { guest, expected },
@@ -210,6 +224,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
             pool: POOL,
             node: None,
             size_bytes: 10 << 30,
+            content: None,
         },
         ResourceCommand::EraseVolume { id: VOLUME },
         ResourceCommand::DeleteVolume { id: VOLUME },
@@ -276,6 +291,7 @@ fn cluster_commands() -> impl Iterator<Item = (&'static str, ClusterCommand)> {
                 migrations_per_node: 3,
                 migrations_per_cluster: 9,
                 lease: LeaseProfile::FAST,
+                ..Settings::default().unchanged()
             },
             expected: Some(REVISION),
         },
@@ -289,8 +305,14 @@ fn cluster_commands() -> impl Iterator<Item = (&'static str, ClusterCommand)> {
         ClusterCommand::ReportBlockers {
             operation,
             blockers: vec![blocker()],
+            plan: None,
         },
         ClusterCommand::Lead { node: NODE },
+        ClusterCommand::Admit {
+            by: report(),
+            machine: super::added::admitted(),
+        },
+        ClusterCommand::Revoke { node: OTHER },
     ];
     let name = |command: &ClusterCommand| match command {
         ClusterCommand::Configure { .. } => "cluster-command-configure",
@@ -300,6 +322,8 @@ fn cluster_commands() -> impl Iterator<Item = (&'static str, ClusterCommand)> {
         ClusterCommand::AbortOperation { .. } => "cluster-command-abort-operation",
         ClusterCommand::ReportBlockers { .. } => "cluster-command-report-blockers",
         ClusterCommand::Lead { .. } => "cluster-command-lead",
+        ClusterCommand::Admit { .. } => "cluster-command-admit",
+        ClusterCommand::Revoke { .. } => "cluster-command-revoke",
     };
     commands.into_iter().map(move |c| (name(&c), c))
 }

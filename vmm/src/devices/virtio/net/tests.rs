@@ -12,8 +12,8 @@ use std::net::{Shutdown, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use virtio_bindings::bindings::virtio_net::*;
@@ -625,22 +625,18 @@ fn names_addresses_and_pairs_that_cannot_be_are_refused() {
 
 /// Runs `test` in a network namespace of its own, or reports that it was skipped.
 fn in_private_network(test: fn()) {
-    // One at a time: an `ip` that is being started holds the taps that other tests have just closed.
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    let thread = std::thread::spawn(move || {
-        if let Err(error) = tap_ioctl::enter_private_network() {
-            crate::skip::skipped!("no private network namespace: {error}");
-        } else if let Err(error) = tap_ioctl::open_clone_device() {
-            crate::skip::skipped!("no /dev/net/tun: {error}");
-        } else if !ip(&["link", "set", "lo", "up"]) {
-            crate::skip::skipped!("no working `ip` command");
-        } else {
-            test();
-        }
-    });
-    if let Err(panic) = thread.join() {
-        std::panic::resume_unwind(panic);
+    // A process that another test starts would hold the taps that this one has just closed.
+    if !godwit_testkit::in_own_process() {
+        return;
+    }
+    if let Err(error) = tap_ioctl::enter_private_network() {
+        godwit_testkit::skipped!("no private network namespace: {error}");
+    } else if let Err(error) = tap_ioctl::open_clone_device() {
+        godwit_testkit::skipped!("no /dev/net/tun: {error}");
+    } else if !ip(&["link", "set", "lo", "up"]) {
+        godwit_testkit::skipped!("no working `ip` command");
+    } else {
+        test();
     }
 }
 

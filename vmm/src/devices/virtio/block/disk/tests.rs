@@ -81,7 +81,7 @@ fn the_lock_on_a_file_that_others_have_open_ends_with_the_disk_and_what_it_does(
             drop(ring);
         }
         Err(error) => {
-            crate::skip::skipped!("this kernel gives no io_uring: {error}");
+            godwit_testkit::skipped!("this kernel gives no io_uring: {error}");
             drop(disk);
         }
     }
@@ -138,7 +138,7 @@ fn an_unreadable_disk_is_a_matter_of_permission_unless_root_asks() {
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o000)).unwrap();
     match open(&config(&path)) {
         Err(DiskError::Permission { access, .. }) => assert_eq!(access, "writing"),
-        Ok(_) => crate::skip::skipped!("this user may open what nobody may"),
+        Ok(_) => godwit_testkit::skipped!("this user may open what nobody may"),
         Err(other) => panic!("{other}"),
     }
 }
@@ -170,7 +170,7 @@ fn an_image_has_blocks_of_512_bytes_whatever_direct_io_wants_unless_its_partitio
             disk => Some(disk.unwrap().block_bytes()),
         };
         let Some(blank) = block() else {
-            crate::skip::skipped!("{:?} has no direct I/O", dir.path());
+            godwit_testkit::skipped!("{:?} has no direct I/O", dir.path());
             continue;
         };
         assert_eq!(blank, 512);

@@ -204,10 +204,10 @@ fn a_bridge_learns_from_the_announcement_where_the_guest_is() {
             lines.any(|l| l.starts_with("02:00:00:00:00:07 dev gw0"))
         };
         if !ip(&["link", "add", "br0", "type", "bridge"]) {
-            return crate::skip::skipped!("no bridges");
+            return godwit_testkit::skipped!("no bridges");
         }
         if Command::new("bridge").arg("fdb").output().is_err() {
-            return crate::skip::skipped!("no working `bridge` command");
+            return godwit_testkit::skipped!("no working `bridge` command");
         }
         let rig = Rig::new(Net::open(&tap_config("gw0", 1)).unwrap(), MERGEABLE);
         assert!(ip(&["link", "set", "gw0", "master", "br0", "up"]));

@@ -1,0 +1,151 @@
+//! Shares the machine's CPU time among the tests of one binary.
+//!
+//! Tests that mostly wait should overlap. But on an overloaded machine, clusters lose their leaders and migrations do
+//! not converge. So a test claims its expected load before it starts anything, and waits until that much is free.
+
+use std::cell::RefCell;
+use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::thread;
+
+/// The average CPU use of a test, in percent of one core.
+#[derive(Clone, Copy, Debug)]
+pub struct Load(usize);
+
+impl Load {
+    /// One VM whose vCPU spins. Less than a core, because the test also passes if the VM gets less.
+    pub const VM: Self = Self(65);
+    /// A VM with several busy vCPUs, or a cluster with several busy VMs.
+    pub const BUSY: Self = Self(100);
+    /// About a dozen VMs or daemons that mostly wait.
+    pub const CROWD: Self = Self(130);
+    /// All of a machine with two cores.
+    pub const TWO_CORES: Self = Self(200);
+
+    /// A cluster with a few mostly idle VMs, and the commands that poll it.
+    #[must_use]
+    pub const fn cluster(nodes: usize) -> Self {
+        Self(20 + 10 * nodes)
+    }
+}
+
+/// Waits until the machine has capacity for `load`, and holds it until the calling test ends. A test that claims more
+/// than once holds its largest claim. Threads that a test has spawned are covered by the test's claim.
+pub fn claim(load: Load) {
+    static MACHINE: LazyLock<Budget> = LazyLock::new(|| {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        Budget::new(100 * cores)
+    });
+    thread_local! {
+        static HELD: RefCell<Option<Share<'static>>> = const { RefCell::new(None) };
+    }
+    // Only the test runner's threads have names. Another thread could wait forever for its own test's share.
+    if thread::current().name().is_none() {
+        return;
+    }
+    let percent = load.0.min(MACHINE.capacity);
+    HELD.with_borrow_mut(|held| {
+        if held.as_ref().is_none_or(|share| share.percent < percent) {
+            // Released first, or two tests that both need more would wait for each other.
+            *held = None;
+            *held = Some(MACHINE.take(percent));
+        }
+    });
+}
+
+/// A weighted semaphore. It serves claims in order, so that small ones cannot starve a large one.
+struct Budget {
+    capacity: usize,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    used: usize,
+    next_ticket: u64,
+    serving: u64,
+}
+
+/// Returns to the budget when dropped.
+struct Share<'a> {
+    budget: &'a Budget,
+    percent: usize,
+}
+
+impl Budget {
+    fn new(capacity: usize) -> Self {
+        Self {
+            capacity,
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        }
+    }
+
+    fn take(&self, percent: usize) -> Share<'_> {
+        let mut state = self.state();
+        let ticket = state.next_ticket;
+        state.next_ticket += 1;
+        let is_blocked =
+            |state: &mut State| state.serving != ticket || state.used + percent > self.capacity;
+        let state = self.changed.wait_while(state, is_blocked);
+        let mut state = state.unwrap_or_else(PoisonError::into_inner);
+        state.used += percent;
+        state.serving += 1;
+        self.changed.notify_all();
+        Share {
+            budget: self,
+            percent,
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.budget.state().used -= self.percent;
+        self.budget.changed.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_claim_that_would_fit_does_not_overtake_one_that_waits() {
+        let (budget, order) = (&Budget::new(100), &Mutex::new(Vec::new()));
+        thread::scope(|scope| {
+            let held = [budget.take(30), budget.take(30)];
+            for (percent, tickets) in [(100, 3), (10, 4)] {
+                scope.spawn(move || {
+                    let _share = budget.take(percent);
+                    order.lock().unwrap().push(percent);
+                });
+                while budget.state().next_ticket < tickets {
+                    thread::yield_now();
+                }
+            }
+            let used = budget.state().used;
+            assert_eq!(used, 60);
+            drop(held);
+        });
+        assert_eq!(*order.lock().unwrap(), [100, 10]);
+    }
+
+    #[test]
+    fn a_share_can_grow_and_is_released_when_its_test_fails() {
+        for name in ["first", "second"] {
+            let test = thread::Builder::new().name(name.into()).spawn(|| {
+                claim(Load::VM);
+                claim(Load(usize::MAX));
+                thread::spawn(|| claim(Load::VM)).join().unwrap();
+                panic!("it ran");
+            });
+            let failure = test.unwrap().join().unwrap_err();
+            assert_eq!(failure.downcast_ref::<&str>(), Some(&"it ran"));
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The routes that all kinds of objects share: list, show and delete, each with its entry in the OpenAPI document.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::State;
+use godwit_proto::api::Resource;
+use godwit_proto::cluster::{Applied, Command, Object};
+use godwit_proto::codes::CodedError;
+use schemars::JsonSchema;
+
+use super::error::ApiError;
+use super::extract::{Name, NoBody, NoQuery, Query};
+use super::idempotency::Requester;
+use super::list::ListQuery;
+use super::openapi::{Routes, changes, lists, shows};
+use super::service::{Api, Decision, ReadQuery};
+
+/// A kind of object that the API serves.
+pub(super) trait Collection: Object<Document: JsonSchema + Send> {
+    /// The object as the API shows it.
+    fn view(&self, state: &State) -> Self::Document;
+
+    /// The object that a path names.
+    fn find<'a>(state: &'a State, name: &str) -> Result<&'a Self, CodedError> {
+        state.resolve(name)
+    }
+}
+
+/// A kind of object that is deleted by one command without options.
+pub(super) trait Deletable: Collection {
+    fn delete_command(&self) -> Command;
+}
+
+impl Routes {
+    /// Adds `GET /v1/COLLECTION`.
+    pub(super) fn list_objects<T: Collection>(self, summary: &'static str) -> Self {
+        let collection = T::Document::COLLECTION;
+        let about = lists::<T::Document>(&operation_id("list", collection), summary);
+        self.get(
+            &format!("/v1/{collection}"),
+            list::<T>,
+            about.without("node"),
+        )
+    }
+
+    /// Adds `GET /v1/COLLECTION/{KIND}`.
+    pub(super) fn show_object<T: Collection>(self, summary: &'static str) -> Self {
+        let about = shows::<T::Document>(&operation_id("show", T::Document::KIND), summary);
+        self.get(&object_path::<T::Document>(), show::<T>, about)
+    }
+
+    /// Adds `DELETE /v1/COLLECTION/{KIND}`.
+    pub(super) fn delete_object<T: Deletable>(self, summary: &'static str) -> Self {
+        let about = changes::<T::Document>(&operation_id("delete", T::Document::KIND), summary);
+        self.delete(&object_path::<T::Document>(), delete::<T>, about)
+    }
+}
+
+impl Api {
+    /// Responds to a committed change of a `T`.
+    pub(super) async fn written_object<T: Collection>(
+        &self,
+        status: StatusCode,
+        applied: Applied,
+    ) -> Response {
+        self.written_object_with(status, applied, |_, _: &T| Vec::new())
+            .await
+    }
+
+    /// The same with warnings about the changed object.
+    pub(super) async fn written_object_with<T: Collection>(
+        &self,
+        status: StatusCode,
+        applied: Applied,
+        warnings: impl FnOnce(&State, &T) -> Vec<String>,
+    ) -> Response {
+        let view = |state: &State| {
+            let object = state.object::<T>(applied.object.id_of::<T>()?)?;
+            Some((object.view(state), warnings(state, object)))
+        };
+        self.written_with_warnings(status, applied, view).await
+    }
+}
+
+async fn list<T: Collection>(
+    api: Api,
+    Query(query): Query<ListQuery>,
+) -> Result<Response, ApiError> {
+    query.without_node()?;
+    api.list::<T::Id, T::Document>(&query, |state, part| {
+        Ok(part.take(state.objects::<T>(), |object| object.view(state)))
+    })
+    .await
+}
+
+async fn show<T: Collection>(
+    api: Api,
+    Query(query): Query<ReadQuery>,
+    Name(name): Name,
+) -> Result<Response, ApiError> {
+    api.show(query, |state| Ok(T::find(state, &name)?.view(state)))
+        .await
+}
+
+async fn delete<T: Deletable>(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    let decide = |state: &State| Ok(Decision::again(T::find(state, &name)?.delete_command()));
+    let applied = api.commit(&requester.request(&()), 0, decide).await?;
+    Ok(api.written_object::<T>(StatusCode::OK, applied).await)
+}
+
+fn object_path<R: Resource>() -> String {
+    format!("/v1/{}/{{{}}}", R::COLLECTION, R::KIND)
+}
+
+/// The name of an operation in the OpenAPI document: `showSshKey` for `show` and `ssh-key`.
+fn operation_id(verb: &str, kind: &str) -> String {
+    let mut id = String::from(verb);
+    for word in kind.split('-') {
+        let mut letters = word.chars();
+        id.extend(letters.next().map(|first| first.to_ascii_uppercase()));
+        id.extend(letters);
+    }
+    id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_operation_id_is_in_camel_case() {
+        assert_eq!(operation_id("list", "pools"), "listPools");
+        assert_eq!(operation_id("show", "ssh-key"), "showSshKey");
+    }
+}

@@ -1,0 +1,75 @@
+//! The PCI slots of disks and NICs.
+
+use godwit_proto::cluster::{Command, FeatureLevel, RaiseLevel};
+use serde_json::{Value, json};
+
+use super::World;
+use super::fake::node_id;
+
+/// A cluster with the volumes `root`, `setup` and `vars`.
+async fn world(level: FeatureLevel) -> World {
+    let world = World::new();
+    if level >= FeatureLevel::COMMITTED {
+        let supporters = (0..8).map(node_id).collect();
+        let raise = Command::RaiseLevel(RaiseLevel { level, supporters });
+        world.fake.apply(raise).unwrap();
+    }
+    for name in ["root", "setup", "vars"] {
+        let volume = json!({"name": name, "pool": "shared", "size_bytes": 1 << 20});
+        world.post("/v1/volumes", volume).await.ok();
+    }
+    world
+}
+
+fn request() -> Value {
+    json!({
+        "name": "web", "firmware": "auto", "start": false,
+        "disks": [
+            {"volume": "root"},
+            {"volume": "setup", "cdrom": true},
+            {"volume": "vars", "id": "uefi-variables"},
+        ],
+        "networks": [{"network": "lan"}],
+    })
+}
+
+/// The slots of the disks, then of the NICs.
+async fn slots(world: &World) -> Value {
+    let vm = world.get("/v1/guests/web").await.ok();
+    let devices = ["disks", "networks"].map(|list| vm[list].as_array().unwrap());
+    let devices = devices.into_iter().flatten();
+    devices.map(|device| device["slot"].clone()).collect()
+}
+
+#[tokio::test]
+async fn ejecting_a_cdrom_keeps_the_other_slots_if_the_feature_level_allows_it() {
+    for (level, nic) in [(FeatureLevel::COMMITTED, 3), (FeatureLevel::INITIAL, 2)] {
+        let world = world(level).await;
+        world.post("/v1/guests", request()).await.ok();
+        assert_eq!(slots(&world).await, json!([1, 2, null, 3]));
+        let eject = "/v1/guests/web/eject";
+        world.with_body("POST", eject, "", None).await.ok();
+        assert_eq!(slots(&world).await, json!([1, null, nic]));
+    }
+}
+
+#[tokio::test]
+async fn a_new_vm_gets_the_requested_slots_or_is_rejected() {
+    let world = world(FeatureLevel::COMMITTED).await;
+    let mut good = request();
+    good["networks"][0]["slot"] = 1.into();
+    good["disks"][1]["slot"] = 30.into();
+    for (disk, slot, problem) in [
+        (0, 0, "use 1 to 30"),
+        (0, 31, "use 1 to 30"),
+        (0, 1, "both use PCI slot 1"),
+        (2, 9, "cannot have a slot"),
+    ] {
+        let mut bad = good.clone();
+        bad["disks"][disk]["slot"] = slot.into();
+        let rejected = world.post("/v1/guests", bad).await.refused(400, 65);
+        assert!(rejected.error().contains(problem), "{}", rejected.error());
+    }
+    world.post("/v1/guests", good).await.ok();
+    assert_eq!(slots(&world).await, json!([2, 30, null, 1]));
+}

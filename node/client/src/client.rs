@@ -1,0 +1,115 @@
+//! The client: its endpoints, its settings, and the runtime for blocking use.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::transport::Pool;
+use crate::{Endpoint, Error};
+
+/// Longer than the daemon's own limit for a request.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A client of a node's API. It connects on the first request. Clones share their connections.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) timeout: Duration,
+    /// `None` sends each request exactly once.
+    pub(crate) retry_for: Option<Duration>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) pool: Pool,
+    /// Separate, because these connections make progress only during a blocking call.
+    pub(crate) blocking_pool: Pool,
+    runtime: OnceLock<Runtime>,
+}
+
+impl Client {
+    /// A client of the node at `endpoint`.
+    #[must_use]
+    pub fn new(endpoint: Endpoint) -> Self {
+        Self::any_of(vec![endpoint])
+    }
+
+    /// A client that uses the first of several nodes that accepts a connection.
+    #[must_use]
+    pub fn any_of(endpoints: Vec<Endpoint>) -> Self {
+        let mut shared = Shared::default();
+        shared.endpoints = endpoints;
+        Self {
+            shared: Arc::new(shared),
+            timeout: DEFAULT_TIMEOUT,
+            retry_for: Some(Duration::ZERO),
+        }
+    }
+
+    /// The same client with another timeout for each response. The default is 60 s.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self {
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// The same client, which retries for up to `duration` while the cluster has no leader or the daemon is down. A write
+    /// is still applied only once.
+    #[must_use]
+    pub fn with_retries(&self, duration: Duration) -> Self {
+        Self {
+            retry_for: Some(duration),
+            ..self.clone()
+        }
+    }
+
+    /// The same client, which sends each request once, on a new connection, and generates no idempotency keys.
+    /// [`Error::outcome`] then describes that one attempt.
+    #[must_use]
+    pub fn without_retries(&self) -> Self {
+        Self {
+            retry_for: None,
+            ..self.clone()
+        }
+    }
+
+    /// Whether the daemon runs on this machine.
+    #[must_use]
+    pub fn is_local(&self) -> bool {
+        self.shared.endpoints.iter().all(Endpoint::is_local)
+    }
+
+    /// Runs `future` on the client's own runtime, so that blocking code can use the `async` methods.
+    ///
+    /// # Errors
+    /// The future fails, or the runtime cannot be created.
+    ///
+    /// # Panics
+    /// In async code.
+    pub fn block_on<T, E: From<Error>>(
+        &self,
+        future: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        if let Some(runtime) = self.shared.runtime.get() {
+            return runtime.block_on(future);
+        }
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime
+            .map_err(|error| Error::not_sent(CodedError::from_error(ErrorCode::Other, &error)))?;
+        self.shared.runtime.get_or_init(|| runtime).block_on(future)
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        // Dropping a runtime blocks, which panics if the last clone is dropped in async code.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

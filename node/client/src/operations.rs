@@ -1,0 +1,327 @@
+//! The API operations. An object is addressed by its name or ID.
+
+use std::time::Duration;
+
+use godwit_proto::api::{
+    ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DrainPlan, Event, Explanation,
+    Guest, MigrateGuest, Migration, Node, Operation, Page, ReplaceLabels, Resource, Restore,
+    SetPolicy, SetSize, Settings, StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine,
+    Written,
+};
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::call::{Format, escape};
+use crate::{Call, Client, PATH_PREFIX, Watch};
+
+/// How to stop a VM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopMode {
+    /// Press the power button, and force the VM off after this time or, by default, after its own grace period.
+    Graceful(Option<Duration>),
+    /// Force the VM off immediately.
+    Force,
+}
+
+/// Selects events.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EventFilter<'a> {
+    /// Only events for this object, given by ID or in the form `guest/web`.
+    pub object: Option<&'a str>,
+    /// The events after this revision, instead of the latest ones.
+    pub from: Option<u64>,
+    /// The maximum number of events, 1 to 1000. The default is 100.
+    pub limit: Option<usize>,
+}
+
+/// A migration and its progress.
+#[derive(Clone, Debug, Deserialize)]
+pub struct MigrationProgress {
+    /// The migration.
+    pub migration: Migration,
+    /// The latest sample from the source, if any: `Progress` in the OpenAPI document.
+    pub progress: Option<Value>,
+}
+
+/// Whether a node can serve requests.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct Readiness {
+    /// Whether the node can serve reads and writes.
+    pub ready: bool,
+    /// Whether the node knows of a leader.
+    pub leader: bool,
+    /// Whether a majority of the voters is reachable, as seen by the node.
+    pub quorum: bool,
+}
+
+/// Every kind of resource.
+impl Client {
+    /// Lists all objects of a kind, reading as many pages as needed.
+    pub fn list<T: Resource>(&self) -> Call<Page<T>> {
+        let call = self.call(Method::GET, &[T::COLLECTION]);
+        call.format(Format::Pages)
+    }
+
+    /// Shows an object. The name or ID of a VM also selects that VM's latest [`Migration`].
+    pub fn show<T: Resource>(&self, name: &str) -> Call<T> {
+        self.call(Method::GET, &[T::COLLECTION, name])
+    }
+
+    /// Creates an object. For a VM, accepts [`Call::force`].
+    pub fn create<R: CreateRequest>(&self, request: &R) -> Call<Written<R::Resource>> {
+        let collection = <R::Resource as Resource>::COLLECTION;
+        self.call(Method::POST, &[collection]).json(request)
+    }
+
+    /// Deletes an object, or removes a node from the cluster. For a node, accepts [`Call::force`].
+    pub fn delete<T: Resource>(&self, name: &str) -> Call<Written<T>> {
+        self.call(Method::DELETE, &[T::COLLECTION, name])
+    }
+
+    pub(crate) fn call<T>(&self, method: Method, segments: &[&str]) -> Call<T> {
+        let segments: Vec<_> = segments.iter().copied().map(escape).collect();
+        Call::new(self, method, format!("{PATH_PREFIX}{}", segments.join("/")))
+    }
+
+    pub(crate) fn action<R: Resource, T>(
+        &self,
+        method: Method,
+        name: &str,
+        action: &str,
+    ) -> Call<T> {
+        self.call(method, &[R::COLLECTION, name, action])
+    }
+}
+
+impl<T: Resource> Call<Page<T>> {
+    /// Lists only objects with these labels: `KEY=VALUE[,KEY=VALUE...]`.
+    pub fn with_labels(self, selector: Option<&str>) -> Self {
+        self.param("label", selector)
+    }
+}
+
+impl Call<Page<Guest>> {
+    /// Lists only the VMs on this node.
+    pub fn on_node(self, node: Option<&str>) -> Self {
+        self.param("node", node)
+    }
+}
+
+impl Call<Written<Volume>> {
+    /// When deleting a volume, leaves its image file in the pool.
+    pub fn keep_image(self, keep: bool) -> Self {
+        self.flag("keep_image", keep)
+    }
+}
+
+/// VMs.
+impl Client {
+    /// Starts a VM. Accepts [`Call::force`].
+    pub fn start_guest(&self, guest: &str, request: &StartGuest) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::POST, guest, "start")
+            .json(request)
+    }
+
+    /// Requests that a VM stop. Its `state` shows when it has.
+    pub fn stop_guest(&self, guest: &str, mode: StopMode) -> Call<Written<Guest>> {
+        let call = self.action::<Guest, _>(Method::POST, guest, "stop");
+        match mode {
+            StopMode::Graceful(grace) => call.param("grace", grace.map(|grace| grace.as_secs())),
+            StopMode::Force => call.force(true),
+        }
+    }
+
+    /// Changes a VM's labels and failover policy.
+    pub fn set_guest_policy(&self, guest: &str, request: &SetPolicy) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::PUT, guest, "policy")
+            .json(request)
+    }
+
+    /// Changes the vCPU count and memory size of a stopped VM.
+    pub fn set_guest_size(&self, guest: &str, request: &SetSize) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::PUT, guest, "size")
+            .json(request)
+    }
+
+    /// Ejects all CD-ROMs from a stopped VM.
+    pub fn eject_guest(&self, guest: &str) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::POST, guest, "eject")
+    }
+
+    /// Explains where a VM would be started or, if it is running, migrated.
+    pub fn explain_guest(&self, guest: &str) -> Call<Explanation> {
+        self.action::<Guest, _>(Method::GET, guest, "explain")
+    }
+
+    /// Explains where a new VM would be placed, without creating it.
+    pub fn explain_new_guest(&self, request: &CreateGuest) -> Call<Explanation> {
+        self.call(Method::POST, &[Guest::COLLECTION, "explain"])
+            .json(request)
+    }
+}
+
+/// Migrations. Forecasts, progress samples and reports are JSON; the OpenAPI document describes them.
+impl Client {
+    /// Starts a live migration. Its `phase` shows when it has finished.
+    pub fn migrate_guest(&self, guest: &str, request: &MigrateGuest) -> Call<Written<Migration>> {
+        self.action::<Guest, _>(Method::POST, guest, "migrate")
+            .json(request)
+    }
+
+    /// Forecasts a migration to `target`, or to the node that the scheduler chooses.
+    pub fn forecast_migration(&self, guest: &str, target: Option<&str>) -> Call<Value> {
+        self.action::<Guest, _>(Method::GET, guest, "forecast")
+            .param("target", target)
+    }
+
+    /// Shows a migration and its progress.
+    pub fn migration_progress(&self, migration: &str) -> Call<MigrationProgress> {
+        self.action::<Migration, _>(Method::GET, migration, "progress")
+    }
+
+    /// Streams the progress samples of a migration, from its start until it finishes.
+    pub fn watch_migration(&self, migration: &str) -> Watch<Value> {
+        Watch::new(self.migration_progress(migration).parse_as(), false)
+    }
+
+    /// Shows the final report of a migration.
+    pub fn migration_report(&self, migration: &str) -> Call<Value> {
+        self.action::<Migration, _>(Method::GET, migration, "receipt")
+    }
+
+    /// Requests that the source cancel a migration. Its `phase` shows whether that was in time.
+    pub fn cancel_migration(&self, migration: &str) -> Call<Option<Migration>> {
+        self.action::<Migration, _>(Method::POST, migration, "cancel")
+    }
+}
+
+/// Nodes and their drains.
+impl Client {
+    /// Stops placing VMs on a node. Accepts [`Call::force`].
+    pub fn cordon_node(&self, node: &str, request: &Cordon) -> Call<Written<Node>> {
+        self.action::<Node, _>(Method::POST, node, "cordon")
+            .json(request)
+    }
+
+    /// Resumes placing VMs on a node, and stops its drain.
+    pub fn uncordon_node(&self, node: &str) -> Call<Written<Node>> {
+        self.action::<Node, _>(Method::POST, node, "uncordon")
+    }
+
+    /// Replaces all labels of a node.
+    pub fn replace_node_labels(&self, node: &str, request: &ReplaceLabels) -> Call<Written<Node>> {
+        self.action::<Node, _>(Method::PUT, node, "labels")
+            .json(request)
+    }
+
+    /// Shows the plan for draining a node.
+    pub fn plan_drain(&self, node: &str) -> Call<DrainPlan> {
+        self.action::<Node, _>(Method::GET, node, "drain")
+    }
+
+    /// Starts migrating all VMs off a node. Accepts [`Call::force`].
+    pub fn drain_node(&self, node: &str, request: &StartDrain) -> Call<Written<Operation>> {
+        self.action::<Node, _>(Method::POST, node, "drain")
+            .json(request)
+    }
+
+    /// Uncordons a node, and migrates back the VMs that its latest drain moved.
+    pub fn restore_node(&self, node: &str, request: &StartRestore) -> Call<Written<Restore>> {
+        self.action::<Node, _>(Method::POST, node, "restore")
+            .json(request)
+    }
+
+    /// Shows the status of the VMs that migrate back to a node.
+    pub fn restore_status(&self, node: &str) -> Call<Restore> {
+        self.action::<Node, _>(Method::GET, node, "restore")
+    }
+
+    /// Pauses an operation. Migrations in progress continue.
+    pub fn pause_operation(&self, operation: &str) -> Call<Written<Operation>> {
+        self.action::<Operation, _>(Method::POST, operation, "pause")
+    }
+
+    /// Resumes a paused operation.
+    pub fn resume_operation(&self, operation: &str) -> Call<Written<Operation>> {
+        self.action::<Operation, _>(Method::POST, operation, "resume")
+    }
+
+    /// Aborts an operation. Migrations in progress continue.
+    pub fn abort_operation(&self, operation: &str) -> Call<Written<Operation>> {
+        self.action::<Operation, _>(Method::POST, operation, "abort")
+    }
+}
+
+/// The cluster, and the responding node.
+impl Client {
+    /// Shows the cluster status as the responding node sees it. This needs no quorum.
+    pub fn cluster_status(&self) -> Call<ClusterStatus> {
+        self.call(Method::GET, &["cluster"])
+    }
+
+    /// Makes the responding node start to leave the cluster.
+    pub fn leave_cluster(&self) -> Call<ClusterStatus> {
+        self.call(Method::POST, &["cluster", "leave"])
+    }
+
+    /// Shows the cluster settings.
+    pub fn settings(&self) -> Call<Settings> {
+        self.call(Method::GET, &["cluster", "settings"])
+    }
+
+    /// Changes the cluster settings.
+    pub fn change_settings(&self, request: &Configure) -> Call<Written<Settings>> {
+        self.call(Method::PATCH, &["cluster", "settings"])
+            .json(request)
+    }
+
+    /// Raises the CPU baseline to the features that all members share.
+    pub fn raise_baseline(&self) -> Call<Written<Settings>> {
+        self.call(Method::POST, &["cluster", "raise-baseline"])
+    }
+
+    /// Lists events.
+    pub fn events(&self, filter: EventFilter<'_>) -> Call<Page<Event>> {
+        self.call(Method::GET, &["events"])
+            .param("object", filter.object)
+            .param("from", filter.from)
+            .param("limit", filter.limit)
+    }
+
+    /// Streams the events after revision `from`, or new events. With `changes`, also reports which objects change.
+    pub fn watch_events(&self, from: Option<u64>, changes: bool) -> Watch<WatchLine> {
+        let call = self.call(Method::GET, &["events"]).param("from", from);
+        Watch::new(call.flag("changes", changes), true)
+    }
+
+    /// Shows the resource usage of all nodes and VMs.
+    pub fn usage(&self) -> Call<Usage> {
+        self.call(Method::GET, &["usage"])
+    }
+
+    /// Streams the resource usage of all nodes and VMs.
+    pub fn watch_usage(&self) -> Watch<Usage> {
+        Watch::new(self.usage().parse_as(), true)
+    }
+
+    /// Shows the OpenAPI document.
+    pub fn openapi(&self) -> Call<Value> {
+        self.call(Method::GET, &["openapi.json"])
+    }
+
+    /// Succeeds if the daemon responds.
+    pub fn liveness(&self) -> Call<Value> {
+        Call::new(self, Method::GET, "/healthz".into())
+    }
+
+    /// Shows whether the node can read and write.
+    pub fn readiness(&self) -> Call<Readiness> {
+        Call::new(self, Method::GET, "/readyz".into()).format(Format::Readiness)
+    }
+
+    /// Shows the node's metrics, as OpenMetrics text.
+    pub fn metrics(&self) -> Call<String> {
+        Call::new(self, Method::GET, "/metrics".into()).format(Format::Text)
+    }
+}

@@ -1,0 +1,158 @@
+//! Removes the images that were deleted, and the files of volumes that were never created; keeps a second copy of each
+//! image in the cluster.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::Image;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{ImageId, NodeId, Revision, VolumeId};
+use tokio::task::{block_in_place, spawn_blocking};
+
+use super::Images;
+use super::locked;
+
+/// How often to check for work.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How many nodes keep each image, so that it outlives its home.
+const COPIES: usize = 2;
+
+impl Images {
+    /// Removes files that nothing needs, as long as the daemon runs.
+    pub(crate) async fn run_gc(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(error) = self.delete_unused().await {
+                tracing::warn!(%error, "cannot remove unused disk image files; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn delete_unused(self: &Arc<Self>) -> Result<(), CodedError> {
+        let now = Instant::now();
+        for image in self.unused_images()? {
+            let is_over = locked(&self.imported)
+                .get(&image)
+                .is_none_or(|until| *until <= now);
+            if is_over {
+                self.discard_image(image).await?;
+            }
+        }
+        let made: Vec<(VolumeId, Instant)> = locked(&self.made)
+            .iter()
+            .map(|(volume, (_, until))| (*volume, *until))
+            .collect();
+        for (volume, until) in made {
+            if self
+                .replica
+                .with_state(|state| state.volume(volume).is_some())
+            {
+                locked(&self.made).remove(&volume);
+            } else if until <= now {
+                self.settle_volume_here(volume, false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The images on this node that its state does not have.
+    fn unused_images(&self) -> Result<Vec<ImageId>, CodedError> {
+        let mut found =
+            block_in_place(|| self.storage.list_images()).map_err(|error| failed(&error))?;
+        self.replica
+            .with_state(|state| found.retain(|id| state.image(*id).is_none()));
+        Ok(found)
+    }
+
+    /// Removes an image, unless the latest state has it.
+    pub(super) async fn discard_image(&self, image: ImageId) -> Result<(), CodedError> {
+        self.log.linearize().await?;
+        locked(&self.imported).remove(&image);
+        if self
+            .replica
+            .with_state(|state| state.image(image).is_some())
+        {
+            return Ok(());
+        }
+        block_in_place(|| self.storage.delete_image(image)).map_err(|error| failed(&error))
+    }
+
+    /// Ends the wait for the creation of a volume. If it was not created, its file is removed.
+    pub(crate) async fn settle_volume_here(
+        self: &Arc<Self>,
+        volume: VolumeId,
+        created: bool,
+    ) -> Result<(), CodedError> {
+        if created {
+            locked(&self.made).remove(&volume);
+            return Ok(());
+        }
+        // Nothing else is removed, whoever asks: users may keep the images of deleted volumes.
+        let pool = locked(&self.made)
+            .get(&volume)
+            .map(|(pool, _)| pool.clone());
+        let Some(pool) = pool else {
+            return Ok(());
+        };
+        self.log.linearize().await?;
+        if self
+            .replica
+            .with_state(|state| state.volume(volume).is_none())
+        {
+            let storage = self.storage.clone();
+            let removed = spawn_blocking(move || storage.discard_volume(&pool, volume));
+            let removed = removed.await.unwrap_or_else(|error| Err(error.into()));
+            removed.map_err(|error| failed(&error))?;
+        }
+        locked(&self.made).remove(&volume);
+        Ok(())
+    }
+
+    /// Fetches the images that this node should keep, as long as the daemon runs.
+    pub(crate) async fn run_replication(self: Arc<Self>) {
+        let mut looked = Revision::new(0);
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let found = self.replica.with_state(|state| {
+                let revision = state.revision();
+                (revision > looked).then(|| (revision, to_keep(state, self.me)))
+            });
+            let Some((revision, wanted)) = found else {
+                continue;
+            };
+            looked = revision;
+            for image in wanted {
+                if let Err(error) = self.open_image(&image).await {
+                    tracing::warn!(%error, image = image.meta.name, "cannot copy a disk image to this node; retrying");
+                    looked = Revision::new(0);
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+            }
+        }
+    }
+}
+
+/// The images that `me` should keep: each is kept by its home and the node with the next id, among those with a lease.
+fn to_keep(state: &State, me: NodeId) -> Vec<Image> {
+    if state.images().len() == 0 {
+        return Vec::new();
+    }
+    let ready = state.nodes().map(|node| node.id);
+    let ready: Vec<NodeId> = ready.filter(|id| state.holds_lease(*id)).collect();
+    let keeps = |image: &&Image| {
+        let home = ready.partition_point(|id| *id < image.home);
+        let (before, from_home) = ready.split_at(home);
+        let mut keepers = from_home.iter().chain(before).take(COPIES);
+        keepers.any(|id| *id == me)
+    };
+    state.images().filter(keeps).cloned().collect()
+}
+
+fn failed(error: &io::Error) -> CodedError {
+    CodedError::from_error(ErrorCode::Disk, error)
+}

@@ -1,0 +1,152 @@
+//! Decides when the files of volumes change: before starts and migrations, and whenever the log has changed.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::agent::Launch;
+use godwit_control_plane::state::State;
+use godwit_control_plane::volumes as rules;
+use godwit_proto::cluster::Command;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{MigrationId, NodeId, Revision, VolumeId};
+use godwit_storage::{StateReader, Storage};
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+use crate::consensus::cluster_log::ClusterLog;
+use crate::storage::pools::Pools;
+
+/// How long this node's replica may take to reach the revision of a desired state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often to check whether the log has changed.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often pools are read while the log does not change. Also the pause after a failure.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// A file is reported once it has been unexplained for this long: a new volume has its file before the log has the volume.
+const REPORT_AFTER: Duration = Duration::from_secs(4);
+
+/// Prepares the volumes of a VM before its process is created. It blocks, so the process's supervisor thread calls it.
+pub(crate) type Preparation = Box<dyn FnOnce(&Launch) -> Result<(), CodedError> + Send>;
+
+/// Keeps this node's volumes in step with the log.
+pub(crate) struct Volumes {
+    me: NodeId,
+    log: Arc<ClusterLog>,
+    storage: Arc<Storage>,
+}
+
+impl StateReader for ClusterLog {
+    fn read_state<R>(&self, read: impl FnOnce(&State) -> R) -> R {
+        self.with_state(read)
+    }
+}
+
+impl Volumes {
+    pub(crate) fn new(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) -> Arc<Self> {
+        Arc::new(Self { me, log, storage })
+    }
+
+    /// The preparation for a VM that boots here, or arrives by `migration`, according to the desired state of `revision`.
+    pub(crate) fn preparation(
+        self: &Arc<Self>,
+        revision: Revision,
+        migration: Option<MigrationId>,
+    ) -> Preparation {
+        let (volumes, runtime) = (self.clone(), Handle::current());
+        Box::new(move |launch| {
+            let disks = launch.machine.disks.iter();
+            let disks: Vec<_> = disks
+                .filter(|disk| migration.is_none() || !disk.shared)
+                .collect();
+            if !disks.is_empty() {
+                runtime.block_on(volumes.catch_up(revision))?;
+            }
+            let (storage, log) = (&volumes.storage, &*volumes.log);
+            disks.iter().try_for_each(|disk| match migration {
+                None => storage.prepare_boot(log, disk.volume, launch.epoch),
+                Some(migration) => storage.prepare_arrival(log, disk.volume, migration),
+            })
+        })
+    }
+
+    /// Records that the local volumes of a VM leave this node by `migration`. Without that record their files are kept
+    /// and reported afterwards, so a failure does not stop the migration.
+    pub(crate) fn prepare_departure(&self, migration: MigrationId) {
+        let leaving: Vec<VolumeId> = self.log.with_state(|state| {
+            let migration = state.migration(migration);
+            let guest = migration.and_then(|migration| state.guest(migration.guest));
+            let attached = guest.into_iter().flat_map(|guest| &guest.template.volumes);
+            let volumes = attached.filter_map(|attachment| state.volume(attachment.volume));
+            let here = volumes.filter(|volume| volume.node == Some(self.me));
+            here.map(|volume| volume.id).collect()
+        });
+        for id in leaving {
+            if let Err(error) = self.storage.prepare_departure(&*self.log, id, migration) {
+                tracing::warn!(%error, volume = %id, "the volume's file will stay on this node after the migration");
+            }
+        }
+    }
+
+    /// The command to propose for one that the agent decided on at `revision`. `None` if the node must wait.
+    pub(crate) async fn amend(&self, command: Command, revision: Revision) -> Option<Command> {
+        if !rules::may_need_amending(&command) {
+            return Some(command);
+        }
+        self.catch_up(revision).await.ok()?;
+        let deciding: Vec<VolumeId> = self.log.with_state(|state| {
+            let volumes = rules::deciding_volumes(state, self.me, &command);
+            volumes.iter().map(|volume| volume.id).collect()
+        });
+        if deciding.is_empty() {
+            return Some(command);
+        }
+        let (storage, log) = (self.storage.clone(), self.log.clone());
+        let handover = spawn_blocking(move || storage.read_handover(&*log, &deciding));
+        let handover = handover.await.ok()?;
+        self.log
+            .with_state(|state| rules::amend(state, command, handover))
+    }
+
+    /// Reconciles the local pools as long as the daemon runs, and reports the unexplained files to `pools`.
+    pub(crate) async fn run(self: Arc<Self>, pools: Arc<Pools>) {
+        // A restarted replica may be older than the one from which the files were created.
+        while self.log.linearize().await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let mut first_seen = BTreeMap::<PathBuf, Instant>::new();
+        let (mut reconciled, mut rescan_at) = (Revision::new(0), Instant::now());
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let (revision, now) = (self.log.with_state(State::revision), Instant::now());
+            if revision <= reconciled && now < rescan_at {
+                continue;
+            }
+            (reconciled, rescan_at) = (revision, now + RESCAN_INTERVAL);
+            let (storage, log) = (self.storage.clone(), self.log.clone());
+            let found = spawn_blocking(move || storage.reconcile_pools(&*log)).await;
+            let found = found.unwrap_or_default();
+            first_seen.retain(|path, _| found.contains_key(path));
+            let lasting = found.into_iter().filter(|(path, _)| {
+                now >= *first_seen.entry(path.clone()).or_insert(now) + REPORT_AFTER
+            });
+            let lines = lasting.map(|(path, reason)| format!("{}: {reason}", path.display()));
+            pools.set_unexplained(lines.collect());
+        }
+    }
+
+    /// Waits until this node's replica is as new as the desired state, which comes from the leader.
+    async fn catch_up(&self, revision: Revision) -> Result<(), CodedError> {
+        let is_current = |state: &State| state.revision() >= revision;
+        if !self.log.with_state(is_current) {
+            self.log.learn(CATCH_UP_TIMEOUT, is_current).await;
+        }
+        if self.log.with_state(is_current) {
+            return Ok(());
+        }
+        let text = "this node's copy of the cluster state is too old to identify the VM's volumes";
+        Err(CodedError::new(ErrorCode::NoQuorum, text)
+            .with_fix("check this node's disk and its connection to the voters"))
+    }
+}

@@ -1,0 +1,63 @@
+//! Forwards the page's API requests to a node unchanged.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Request, State as Of};
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use godwit_api::ApiError;
+use godwit_proto::api::{IDEMPOTENCY_KEY, MAX_BODY_BYTES, REVISION, STALE};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use http_body_util::{BodyExt, Limited};
+use tokio::time::timeout;
+
+use crate::auth::Authenticated;
+use crate::server::App;
+
+/// How long a read may take to start responding; longer than the node's own limit. A write may have to copy an image first,
+/// so it runs until the browser gives up.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// What the node needs to know about a request, besides its path and body.
+const REQUEST_HEADERS: [&str; 2] = ["content-type", IDEMPOTENCY_KEY];
+/// What the page may need to know about a response. Other headers concern the connection to the node.
+const RESPONSE_HEADERS: [&str; 5] = ["content-type", "date", "retry-after", REVISION, STALE];
+
+/// Forwards a request, and streams the response back.
+pub(crate) async fn forward(
+    Of(app): Of<App>,
+    _: Authenticated,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let (parts, body) = request.into_parts();
+    let body = Limited::new(body, MAX_BODY_BYTES).collect().await;
+    let body = body.map_err(|_| {
+        let text = format!("the request body exceeds {} KiB", MAX_BODY_BYTES >> 10);
+        let error = CodedError::new(ErrorCode::RequestInvalid, text);
+        ApiError::with_status(StatusCode::PAYLOAD_TOO_LARGE, error)
+    })?;
+    let mut request = Request::new(body.to_bytes());
+    *request.method_mut() = parts.method.clone();
+    *request.uri_mut() = parts.uri;
+    *request.headers_mut() = only(&parts.headers, &REQUEST_HEADERS);
+    let forwarded = async { app.client.forward(request).await.map_err(CodedError::from) };
+    let response = match parts.method {
+        Method::GET => timeout(READ_TIMEOUT, forwarded).await.unwrap_or_else(|_| {
+            let error =
+                CodedError::new(ErrorCode::Busy, "timed out waiting for the node to respond");
+            Err(error.with_fix("check the network between this machine and the node"))
+        }),
+        _ => forwarded.await,
+    };
+    let (parts, body) = response?.into_parts();
+    let headers = only(&parts.headers, &RESPONSE_HEADERS);
+    Ok((parts.status, headers, Body::new(body)).into_response())
+}
+
+fn only(headers: &HeaderMap, names: &[&'static str]) -> HeaderMap {
+    let found = names.iter().filter_map(|&name| {
+        let value = headers.get(name)?.clone();
+        Some((header::HeaderName::from_static(name), value))
+    });
+    found.collect()
+}

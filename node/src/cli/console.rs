@@ -1,0 +1,141 @@
+//! Connects the terminal, or a local connection, to a VM's console or port.
+
+use std::io::{self, Read, Write};
+use std::thread;
+
+use godwit_client::{Channel, Client};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::TcpStream;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::foreground::keys::{Action, Input, Keys};
+use crate::foreground::terminal::RawTerminal;
+use godwit_system::signals::Signals;
+use godwit_system::wait::{self, Watched};
+
+/// The most pieces of input that wait for the console.
+const MAX_WAITING: usize = 16;
+
+/// Connects this terminal to a VM, until the other end closes or the user detaches. If stdin is not a terminal, output
+/// continues after its end.
+pub(super) fn attach(client: &Client, guest: &str, channel: Channel) -> Result<(), CodedError> {
+    client.block_on(async { carry(client.connect(guest, channel).await?).await })
+}
+
+/// Connects `local` to a VM, until both ends have closed or one has failed.
+pub(super) fn tunnel(
+    client: &Client,
+    guest: &str,
+    channel: Channel,
+    local: std::net::TcpStream,
+) -> Result<(), CodedError> {
+    let failed = |error: io::Error| CodedError::from_error(ErrorCode::LinkLost, &error);
+    local.set_nonblocking(true).map_err(failed)?;
+    client.block_on(async {
+        let mut remote = client.connect(guest, channel).await?;
+        let mut local = TcpStream::from_std(local).map_err(failed)?;
+        // Either end may drop the connection at any time, which is not an error.
+        let _ = copy_bidirectional(&mut local, &mut remote).await;
+        Ok(())
+    })
+}
+
+/// Copies bytes both ways.
+async fn carry<S: tokio::io::AsyncRead + tokio::io::AsyncWrite>(
+    stream: S,
+) -> Result<(), CodedError> {
+    let failed = |error: io::Error| CodedError::from_error(ErrorCode::Console, &error);
+    let terminal = RawTerminal::enter(&io::stdin()).map_err(failed)?;
+    let escapes = terminal.is_some();
+    if escapes {
+        let _ = writeln!(
+            io::stderr(),
+            "godwit: press Ctrl-A x to detach from the console; the VM keeps running"
+        );
+    }
+    let mut asked_to_end = watch_signals().map_err(failed)?;
+    let mut input = read_stdin(escapes);
+    let (mut from, mut to) = tokio::io::split(stream);
+    let mut chunk = [0; 4096];
+    let mut has_input = true;
+    loop {
+        tokio::select! {
+            read = from.read(&mut chunk) => match read {
+                Ok(0) => {
+                    if escapes {
+                        let what = "godwit: the console closed: the VM stopped, or migrated to another node";
+                        let _ = write!(io::stderr(), "\r\n{what}\r\n");
+                    }
+                    return Ok(());
+                }
+                Ok(length) => {
+                    let mut stdout = io::stdout();
+                    let written = stdout.write_all(&chunk[..length]);
+                    written.and_then(|()| stdout.flush()).map_err(failed)?;
+                }
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(()),
+                Err(error) => return Err(failed(error)),
+            },
+            typed = input.recv(), if has_input => match typed {
+                // A signal also ends a console that reads no input.
+                Some(Typed::Bytes(bytes)) => tokio::select! {
+                    written = to.write_all(&bytes) => written.map_err(failed)?,
+                    _ = &mut asked_to_end => return Ok(()),
+                },
+                Some(Typed::Leave) => return Ok(()),
+                None => has_input = false,
+            },
+            _ = &mut asked_to_end => return Ok(()),
+        }
+    }
+}
+
+/// Ready once a signal asks the program to end. The console must end first, because a terminal must
+/// not stay raw.
+fn watch_signals() -> io::Result<oneshot::Receiver<()>> {
+    let signals = Signals::install()?;
+    let (sender, receiver) = oneshot::channel();
+    thread::spawn(move || {
+        // If waiting fails, signals would have no effect, so the console ends at once.
+        let _ = wait::ready([Watched::readable(&signals)], None);
+        let _ = sender.send(());
+    });
+    Ok(receiver)
+}
+
+/// The user's input.
+enum Typed {
+    Bytes(Vec<u8>),
+    Leave,
+}
+
+/// Reads stdin in a thread of its own, which ends with stdin or with the program.
+fn read_stdin(escapes: bool) -> mpsc::Receiver<Typed> {
+    let (sender, receiver) = mpsc::channel(MAX_WAITING);
+    thread::spawn(move || {
+        let mut keys = Keys::default();
+        let mut chunk = [0; 4096];
+        loop {
+            let typed = match io::stdin().read(&mut chunk) {
+                Ok(0) => return,
+                Ok(length) if escapes => keys.read(&chunk[..length]),
+                Ok(length) => vec![Input::Guest(chunk[..length].to_vec())],
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(_) => return,
+            };
+            for input in typed {
+                let typed = match input {
+                    Input::Guest(bytes) => Typed::Bytes(bytes),
+                    Input::Do(Action::Leave) => Typed::Leave,
+                    // The other keys control only guests in the foreground.
+                    Input::Do(_) => continue,
+                };
+                if sender.blocking_send(typed).is_err() {
+                    return;
+                }
+            }
+        }
+    });
+    receiver
+}

@@ -1,0 +1,62 @@
+//! `godwit network`.
+
+use clap::Subcommand;
+use godwit_network::BRIDGE;
+use godwit_proto::api::{CreateNetwork, Network};
+use godwit_proto::codes::CodedError;
+
+use super::resource::{Help, Listed, Managed, await_nodes, create};
+use super::session::Session;
+use super::text::{age, names};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create a network
+    Create {
+        /// Network name: a-z, 0-9 and dashes
+        name: String,
+        /// Bridge name, the same on every node that has the network
+        #[arg(long, value_name = "NAME", required_unless_present = "nat")]
+        bridge: Option<String>,
+        /// Create a NAT network on every node: VMs get an address, DNS, and access to whatever their node can reach.
+        /// Requires nftables and daemons running as root
+        #[arg(long, conflicts_with = "bridge")]
+        nat: bool,
+    },
+}
+
+impl Managed for Network {
+    const HELP: Help = Help {
+        about: "Manage networks, the bridges that VMs attach to",
+        list: "List networks",
+        delete: "Delete a network that has no VMs attached; its bridge is kept",
+        placeholder: "NETWORK",
+        name: "Network name or ID",
+    };
+
+    type Commands = Command;
+
+    fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
+        let Command::Create { name, bridge, .. } = command;
+        let request = CreateNetwork {
+            name: name.clone(),
+            bridge: bridge.clone().unwrap_or_else(|| BRIDGE.into()),
+        };
+        create(session, name, &request, || {
+            await_nodes::<Network>(session, name, |network| network.nodes.len());
+        })
+    }
+}
+
+impl Listed for Network {
+    const COLUMNS: &[&str] = &["NAME", "BRIDGE", "NODES", "AGE"];
+
+    fn row(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.bridge.clone(),
+            names(&self.nodes, ","),
+            age(self.created),
+        ]
+    }
+}

@@ -1,0 +1,98 @@
+//! Measures pools: their capacity and free space, their reserve, and the bytes allocated to their volumes.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::{fs, io};
+
+use godwit_proto::api::{HostSpace, PoolRoom, PoolSpace};
+use godwit_proto::cluster::Pool;
+use godwit_proto::id::VolumeId;
+
+use crate::Storage;
+use crate::directory::Directory;
+
+/// Migrations leave a twentieth of a file system to the VMs that run there, up to this many bytes.
+const MAX_RESERVE_BYTES: u64 = 1 << 30;
+/// They leave this much more where the Raft store is, for its log and a snapshot.
+const STORE_RESERVE_BYTES: u64 = 256 << 20;
+/// The unit of `st_blocks`, see stat(2).
+const BLOCK_BYTES: u64 = 512;
+
+/// A pool that is available on this node.
+#[derive(Debug)]
+pub struct AvailablePool {
+    /// Its capacity, if the file system reports one.
+    pub capacity: Option<PoolRoom>,
+}
+
+impl Storage {
+    /// Checks whether `pool` is available on this node. Marks the directory of a local pool when it is first seen,
+    /// unless the node `has_volumes` in the pool: then its file system is not mounted.
+    pub fn probe_pool(&self, pool: &Pool, has_volumes: bool) -> Option<AvailablePool> {
+        let directory = self.open_or_mark_pool(pool, has_volumes)?;
+        let capacity = directory.capacity().ok().map(|capacity| PoolRoom {
+            pool: pool.id.to_string(),
+            total_bytes: capacity.total,
+            free_bytes: capacity.free,
+            largest_file_bytes: capacity.largest_file,
+        });
+        Some(AvailablePool { capacity })
+    }
+
+    /// Measures the free space of the `local` pools that are available, and the volumes in them.
+    pub fn measure_pools(&self, local: &[Pool]) -> HostSpace {
+        let store = fs::metadata(self.data_dir()).map(|found| found.dev()).ok();
+        let mut space = HostSpace::default();
+        for pool in local {
+            let Some(directory) = self.open_pool(pool) else {
+                continue;
+            };
+            // Free space comes first: data that arrives in between must not count as both used and still to come.
+            if let Ok(Some(free)) = free_space(&directory, store) {
+                space.pools.insert(pool.id.to_string(), free);
+            }
+            space
+                .volumes
+                .extend(allocated(&directory).unwrap_or_default());
+        }
+        space
+    }
+}
+
+/// `store` is the device of the data directory. `None` for a file system that reports no size.
+fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpace>> {
+    let file_system = fs::metadata(pool.path())?.dev();
+    let capacity = pool.capacity()?;
+    let for_store = match store == Some(file_system) {
+        true => STORE_RESERVE_BYTES,
+        false => 0,
+    };
+    Ok((capacity.total > 0).then(|| PoolSpace {
+        file_system,
+        free_bytes: capacity.free,
+        reserve_bytes: (capacity.total / 20).min(MAX_RESERVE_BYTES) + for_store,
+    }))
+}
+
+/// The bytes allocated to each volume. The names of all its copies begin with its id, and the one in use is the one that
+/// was written last.
+fn allocated(pool: &Directory) -> io::Result<Vec<(String, u64)>> {
+    let mut newest = BTreeMap::new();
+    for name in pool.names()? {
+        let id = name.split('.').next().unwrap_or_default();
+        let Ok(volume) = id.parse::<VolumeId>() else {
+            continue;
+        };
+        // The file may have been renamed or removed meanwhile.
+        let Ok(file) = fs::symlink_metadata(pool.path().join(&name)) else {
+            continue;
+        };
+        let found = (file.modified()?, file.blocks().saturating_mul(BLOCK_BYTES));
+        let known = newest.entry(volume).or_insert(found);
+        *known = found.max(*known);
+    }
+    let volumes = newest.into_iter();
+    Ok(volumes
+        .map(|(id, (_, bytes))| (id.to_string(), bytes))
+        .collect())
+}

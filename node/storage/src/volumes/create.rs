@@ -1,0 +1,150 @@
+//! Writes the file of a volume with initial content. This precedes the volume's creation in the cluster state, so that no
+//! VM finds the volume blank.
+
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use godwit_control_plane::volumes::FileOp;
+use godwit_image::{clone_file, grow};
+use godwit_proto::api::Seed;
+use godwit_proto::cluster::Pool;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::VolumeId;
+use tempfile::Builder;
+
+use super::pool_files;
+use crate::{ImageReader, Storage};
+
+/// The initial content of a volume.
+pub enum InitialContent {
+    /// A clone of a disk image.
+    Image {
+        /// The image.
+        image: ImageReader,
+        /// The size to which the clone is extended.
+        size_bytes: u64,
+    },
+    /// A cloud-init seed.
+    Seed(Seed),
+}
+
+impl Storage {
+    /// Creates the file of a volume, and returns its size. An existing file is never replaced.
+    ///
+    /// `on_created` is called as soon as the file has its final name, even if this method then fails. Only from then on
+    /// may the caller [discard](Self::discard_volume) the file.
+    ///
+    /// # Errors
+    /// The pool is unavailable, the seed is invalid, or the file exists or cannot be written.
+    pub fn create_volume(
+        &self,
+        pool: &Pool,
+        id: VolumeId,
+        content: InitialContent,
+        on_created: impl FnOnce(),
+    ) -> Result<u64, CodedError> {
+        let failed = |error: io::Error| {
+            let text = format!("cannot create a volume in pool {}: {error}", pool.meta.name);
+            CodedError::new(ErrorCode::Disk, text)
+                .with_fix("check that the pool is writable and has free space")
+        };
+        let directory = self.open_pool(pool).ok_or_else(|| {
+            let text = format!("pool {} is not accessible from this node", pool.meta.name);
+            CodedError::new(ErrorCode::Disk, text).with_fix("check that its directory is mounted")
+        })?;
+        let new = Builder::new().prefix(".new-").tempfile_in(directory.path());
+        let new = new.map_err(failed)?;
+        let file = new.as_file();
+        match content {
+            InitialContent::Image { image, size_bytes } => {
+                clone_file(&image.0, file).map_err(failed)?;
+                grow(file, size_bytes).map_err(failed)?;
+            }
+            InitialContent::Seed(seed) => {
+                let content = cloud_init_seed(seed, id).volume()?;
+                file.write_all_at(&content, 0).map_err(failed)?;
+            }
+        }
+        file.sync_all().map_err(failed)?;
+        let size = file.metadata().map_err(failed)?.len();
+        let renamed = new.persist_noclobber(directory.path().join(id.to_string()));
+        renamed.map_err(|error| failed(error.error))?;
+        on_created();
+        directory.sync().map_err(failed)?;
+        Ok(size)
+    }
+
+    /// Deletes the file that [`Storage::create_volume`] created for a volume that the cluster then did not create.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or the file cannot be deleted.
+    pub fn discard_volume(&self, pool: &Pool, id: VolumeId) -> io::Result<()> {
+        let not_mounted = || io::Error::other(format!("pool {} is not mounted", pool.path));
+        let directory = self.open_pool(pool).ok_or_else(not_mounted)?;
+        let name = id.to_string();
+        pool_files::apply(&directory, &[FileOp::Remove { name }])
+    }
+}
+
+/// The volume's id is the instance id, which tells cloud-init that the VM is new.
+fn cloud_init_seed(seed: Seed, volume: VolumeId) -> godwit_image::Seed {
+    godwit_image::Seed {
+        instance_id: volume.to_string(),
+        hostname: seed.hostname.unwrap_or_default(),
+        ssh_keys: seed.ssh_keys,
+        password: seed.password,
+        user_data: seed.user_data.map(String::into_bytes),
+        ..godwit_image::Seed::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::MetadataExt;
+
+    use godwit_proto::cluster::PoolKind;
+    use godwit_proto::id::ImageId;
+
+    use super::*;
+    use crate::test_node;
+
+    #[test]
+    fn a_volume_is_created_only_in_a_marked_pool_and_never_replaces_a_file() {
+        let (_dir, path, layout) = test_node::layout();
+        let storage = test_node::open(&layout, b"ca");
+        let (image, id) = (ImageId::from_bytes([1; 16]), VolumeId::from_bytes([2; 16]));
+        let mut writer = storage.create_image(image, 512).unwrap();
+        writer.write(&[7; 512]).unwrap();
+        writer.finish(None).unwrap();
+        let directory = path.join("pool");
+        fs::create_dir(&directory).unwrap();
+        let pool = test_node::pool(&directory, PoolKind::Local);
+        let create = || {
+            let content = InitialContent::Image {
+                image: storage.open_image(image).unwrap().unwrap(),
+                size_bytes: 1 << 20,
+            };
+            let mut is_created = false;
+            let size = storage.create_volume(&pool, id, content, || is_created = true);
+            (size.ok(), is_created)
+        };
+        assert_eq!(create(), (None, false), "the pool may not be mounted");
+        assert!(storage.discard_volume(&pool, id).is_err());
+
+        assert!(storage.probe_pool(&pool, false).is_some());
+        assert_eq!(create(), (Some(1 << 20), true));
+        let file = directory.join(id.to_string());
+        assert!(fs::read(&file).unwrap().starts_with(&[7; 512]));
+        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
+
+        fs::write(&file, "data").unwrap();
+        assert_eq!(create(), (None, false));
+        assert_eq!(fs::read(&file).unwrap(), b"data");
+
+        storage.discard_volume(&pool, id).unwrap();
+        storage.discard_volume(&pool, id).unwrap();
+        let left = fs::read_dir(&directory).unwrap().count();
+        assert_eq!(left, 1, "only the marker remains");
+    }
+}

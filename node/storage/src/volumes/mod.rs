@@ -1,0 +1,178 @@
+//! The files of this node's volumes. [`godwit_control_plane::volumes`] has the rules for their names and copies.
+
+mod create;
+mod disk_path;
+mod pool_files;
+mod reconcile;
+
+use std::io;
+use std::sync::{MutexGuard, PoisonError};
+
+use godwit_control_plane::state::State;
+use godwit_control_plane::volumes::{self as rules, FileOp, Handover, VolumeFiles};
+use godwit_proto::cluster::{Pool, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, MigrationId, VolumeId};
+
+pub use self::create::InitialContent;
+pub use self::disk_path::LocalCopy;
+use crate::directory::Directory;
+use crate::{StateReader, Storage};
+
+impl Storage {
+    /// Prepares a volume for a VM that boots here under `epoch`: adopts a copy that has arrived, or creates the file of
+    /// a blank volume.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or the volume's data is missing, ambiguous or on another node.
+    pub fn prepare_boot(
+        &self,
+        cluster: &impl StateReader,
+        id: VolumeId,
+        epoch: Epoch,
+    ) -> Result<(), CodedError> {
+        let (volume, pool) = self.find_volume(cluster, id)?;
+        // A shared pool may hang, and must not block the local ones.
+        let _changing = volume.node.map(|_| self.lock_local_volumes());
+        let files = match volume.node {
+            Some(_) => self.reconciled(cluster, &volume, &pool),
+            None => pool_files::of_shared(&pool, id),
+        };
+        let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        let ops = rules::before_boot(&volume, self.node, epoch, &files);
+        change(&volume, &pool, ops)
+    }
+
+    /// Creates the file for the copy of a local volume that arrives by `migration`. Outdated copies are deleted, and a
+    /// copy of unknown origin is set aside.
+    ///
+    /// # Errors
+    /// The pool is unavailable, the migration has ended, or the source uses the same directory.
+    pub fn prepare_arrival(
+        &self,
+        cluster: &impl StateReader,
+        id: VolumeId,
+        migration: MigrationId,
+    ) -> Result<(), CodedError> {
+        let (volume, pool) = self.find_volume(cluster, id)?;
+        let _changing = self.lock_local_volumes();
+        let files = pool_files::of_local(&pool, self.node, id);
+        let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        let is_locked = files.main.is_some() && pool_files::is_locked(&pool, id);
+        let plan =
+            |state: &State| rules::before_arrival(state, self.node, migration, &files, is_locked);
+        change(&volume, &pool, cluster.read_state(plan))
+    }
+
+    /// Records that a local volume leaves this node by `migration`, which permits deleting its file afterwards.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or does not support hard links.
+    pub fn prepare_departure(
+        &self,
+        cluster: &impl StateReader,
+        id: VolumeId,
+        migration: MigrationId,
+    ) -> Result<(), CodedError> {
+        let (volume, pool) = self.find_volume(cluster, id)?;
+        let _changing = self.lock_local_volumes();
+        let files = self.reconciled(cluster, &volume, &pool);
+        let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        let ops = rules::before_departure(self.node, migration, &files);
+        change(&volume, &pool, Ok(ops))
+    }
+
+    /// Determines from the incoming copies of a VM's `volumes` whether the VM was handed over to this node.
+    pub fn read_handover(&self, cluster: &impl StateReader, volumes: &[VolumeId]) -> Handover {
+        let files = volumes.iter().map(|id| {
+            let (_, pool) = self.find_volume(cluster, *id).ok()?;
+            pool_files::of_local(&pool, self.node, *id).ok()
+        });
+        let handover = Handover::of(files);
+        if handover == Handover::Unknown {
+            self.allowed.warn_once(format!(
+                "not restarting a VM that may have run on this node's copies of volumes {volumes:?}: the copies \
+                 cannot be found; mount the pool, or, if they are lost, create an empty file \
+                 VOLUME.arriving.MIGRATION.{} in the pool for each volume to restart the VM from the older copies on \
+                 the source node",
+                self.node
+            ));
+        }
+        handover
+    }
+
+    /// Deletes the files of a volume that is being deleted, except the copies that were set aside.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or a file cannot be deleted.
+    pub fn erase_volume(&self, cluster: &impl StateReader, id: VolumeId) -> Result<(), CodedError> {
+        let (volume, pool) = self.find_volume(cluster, id)?;
+        let _changing = volume.node.map(|_| self.lock_local_volumes());
+        let files = match volume.node {
+            Some(_) => pool_files::of_local(&pool, self.node, id),
+            None => pool_files::of_shared(&pool, id),
+        };
+        let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        let names = files.transit.iter().map(|(name, _)| name.to_string());
+        let ops = names
+            .chain([id.to_string()])
+            .map(|name| FileOp::Remove { name });
+        change(&volume, &pool, Ok(ops.collect()))
+    }
+
+    /// Reconciles the files of a local volume, and returns those that are left. The caller holds the lock.
+    fn reconciled(
+        &self,
+        cluster: &impl StateReader,
+        volume: &Volume,
+        pool: &Directory,
+    ) -> io::Result<VolumeFiles> {
+        let files = pool_files::of_local(pool, self.node, volume.id)?;
+        let plan = |state: &State| rules::reconcile(state, self.node, volume.pool, &files);
+        let ops = cluster.read_state(plan).ops;
+        if ops.is_empty() {
+            return Ok(files);
+        }
+        pool_files::apply(pool, &ops)?;
+        pool_files::of_local(pool, self.node, volume.id)
+    }
+
+    /// A volume, and the directory of its pool.
+    fn find_volume(
+        &self,
+        cluster: &impl StateReader,
+        id: VolumeId,
+    ) -> Result<(Volume, Directory), CodedError> {
+        let found: Option<(Volume, Pool)> = cluster.read_state(|state| {
+            let volume = state.volume(id)?;
+            Some((volume.clone(), state.pool(volume.pool)?.clone()))
+        });
+        let (volume, pool) = found.ok_or_else(|| {
+            CodedError::new(ErrorCode::NotFound, format!("volume {id} was deleted"))
+        })?;
+        let directory = self.require_pool(&pool)?;
+        Ok((volume, directory))
+    }
+
+    fn lock_local_volumes(&self) -> MutexGuard<'_, ()> {
+        self.local_volumes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn change(
+    volume: &Volume,
+    pool: &Directory,
+    ops: Result<Vec<FileOp>, rules::VolumeError>,
+) -> Result<(), CodedError> {
+    let ops = ops.map_err(|error| error.coded(volume, &pool.path().to_string_lossy()))?;
+    pool_files::apply(pool, &ops).map_err(|error| unusable(volume, pool, &error))
+}
+
+fn unusable(volume: &Volume, pool: &Directory, error: &io::Error) -> CodedError {
+    let (name, path) = (&volume.meta.name, pool.path().display());
+    let text = format!("cannot access the files of volume {name} in {path}: {error}");
+    CodedError::new(ErrorCode::Disk, text)
+        .with_fix("check that the pool's directory is writable and has free space")
+}

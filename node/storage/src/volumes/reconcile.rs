@@ -1,0 +1,97 @@
+//! Reconciles local pools with the cluster state, and finds the files that the state does not explain.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use godwit_control_plane::state::State;
+use godwit_control_plane::volumes::{Unexplained, reconcile};
+use godwit_proto::cluster::{Pool, PoolKind};
+
+use super::pool_files;
+use crate::directory::Directory;
+use crate::pools::MARKER;
+use crate::{StateReader, Storage};
+
+/// A temporary file of an import is reported once it has not been written for this long.
+const IMPORT_IDLE: Duration = Duration::from_secs(600);
+
+impl Storage {
+    /// Adopts the copies that have arrived in the local pools and deletes the outdated ones. Returns the unexplained
+    /// files, which are kept, with the reasons.
+    ///
+    /// The state must be at least as new as the one from which any of the files was created.
+    pub fn reconcile_pools(&self, cluster: &impl StateReader) -> BTreeMap<PathBuf, String> {
+        let pools: Vec<Pool> = cluster.read_state(|state| {
+            let local = state.pools().filter(|pool| pool.kind == PoolKind::Local);
+            local.cloned().collect()
+        });
+        let mut found = BTreeMap::new();
+        for pool in pools {
+            let Some(directory) = self.open_pool(&pool) else {
+                continue;
+            };
+            match self.reconcile_pool(cluster, &pool, &directory) {
+                Ok(files) => {
+                    let path = |file: Unexplained| (directory.path().join(file.name), file.reason);
+                    found.extend(files.into_iter().map(path));
+                }
+                Err(error) => {
+                    let name = &pool.meta.name;
+                    self.allowed
+                        .warn_once(format!("cannot read pool {name}: {error}"));
+                }
+            }
+        }
+        found
+    }
+
+    fn reconcile_pool(
+        &self,
+        cluster: &impl StateReader,
+        pool: &Pool,
+        directory: &Directory,
+    ) -> io::Result<Vec<Unexplained>> {
+        let listing = pool_files::list(directory, self.node)?;
+        let others = listing.others.into_iter();
+        let others = others.filter(|name| !is_expected(directory, name));
+        let mut unexplained: Vec<_> = others
+            .map(|name| Unexplained {
+                name,
+                reason: "not a volume of this node".into(),
+            })
+            .collect();
+        for (id, files) in listing.volumes {
+            let plan = |files: &_| {
+                let plan = |state: &State| reconcile(state, self.node, pool.id, files);
+                cluster.read_state(plan)
+            };
+            let found = plan(&files);
+            unexplained.extend(found.unexplained);
+            if found.ops.is_empty() {
+                continue;
+            }
+            // Decide again under the lock, which starts and migrations wait for.
+            let _changing = self.lock_local_volumes();
+            let files = pool_files::of_local(directory, self.node, id)?;
+            if let Err(error) = pool_files::apply(directory, &plan(&files).ops) {
+                unexplained.push(Unexplained {
+                    name: id.to_string(),
+                    reason: format!("its files cannot be renamed or deleted: {error}"),
+                });
+            }
+        }
+        Ok(unexplained)
+    }
+}
+
+/// Whether a file that is not a volume belongs in a pool.
+fn is_expected(directory: &Directory, name: &str) -> bool {
+    let is_being_written = || {
+        let file = directory.path().join(name).symlink_metadata();
+        let written = file.and_then(|file| file.modified());
+        written.is_ok_and(|at| at.elapsed().map_or(true, |idle| idle < IMPORT_IDLE))
+    };
+    name == MARKER || name == "lost+found" || name.starts_with('.') && is_being_written()
+}

@@ -1,0 +1,310 @@
+//! Samples with added fields, and their conversion to and from the formats below feature level 3.
+
+use godwit_proto::api::Startup;
+use godwit_proto::cluster::{
+    ClusterCommand, Desired, GuestCommand, GuestNote, GuestOptions, GuestReport, HeartbeatAnswer,
+    NewGuest, Protocol, PublishedPort, Released, ResourceCommand,
+};
+use godwit_proto::firmware::Firmware;
+use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, Record, RecordReader};
+
+use super::*;
+
+pub(super) fn records() -> Vec<Sample> {
+    let settings = Settings {
+        reserve_failover_capacity: true,
+        ..settings(Strategy::Pack)
+    };
+    vec![
+        record("guest-with-fields", guest_with_fields()),
+        record("volume-with-fields", volume()),
+        record("image-with-fields", image()),
+        record("settings-with-fields", settings),
+        record("heartbeat-answer-with-fields", heartbeat_answer()),
+    ]
+}
+
+/// Each command as an entry below level 3 and at level 3.
+pub(super) fn entries() -> Vec<Sample> {
+    let levels = [FeatureLevel::IMAGES, FeatureLevel::COMMITTED];
+    let samples = commands().into_iter().flat_map(|(name, command)| {
+        levels.map(|level| {
+            entry_sample(
+                format!("cluster-entry-{name}.level{level}"),
+                command.clone(),
+                level,
+            )
+        })
+    });
+    samples.collect()
+}
+
+pub(super) fn admitted() -> AdmittedMachine {
+    AdmittedMachine {
+        id: OTHER,
+        name: "host-2".into(),
+        since: NOW,
+    }
+}
+
+fn guest_with_fields() -> Guest {
+    let mut guest = guest(Owner::Nobody);
+    guest.template.boot.kernel = Kernel::BuiltIn;
+    guest.template.firmware = Some(Firmware::Installed);
+    guest.options = GuestOptions {
+        ports: vec![PublishedPort {
+            protocol: Protocol::Tcp,
+            host_port: 8080,
+            guest_port: 80,
+        }],
+        image: Some("debian-13".into()),
+    };
+    guest
+}
+
+fn volume() -> Volume {
+    Volume {
+        id: VOLUME,
+        meta: meta("web-1-root"),
+        pool: POOL,
+        node: None,
+        size_bytes: 512,
+        attached: None,
+        erasing: false,
+        content: Some(VolumeContent { is_blank: false }),
+    }
+}
+
+fn image() -> Image {
+    Image {
+        id: IMAGE,
+        meta: meta("freebsd-14"),
+        size_bytes: 512,
+        digest: [0xcd; 32],
+        home: NODE,
+        startup: Some(Startup::Firmware),
+    }
+}
+
+fn heartbeat_answer() -> HeartbeatAnswer {
+    let mut desired = super::super::agent::desired();
+    desired.guests.truncate(2);
+    desired.guests[1].machine.boot.kernel = Kernel::BuiltIn;
+    desired.guests[1].machine.firmware = Some(Firmware::File("/fw/OVMF.fd".into()));
+    HeartbeatAnswer {
+        sequence: 1,
+        lease: godwit_proto::cluster::LeaseAnswer::NotHeld,
+        renew_ms: 2000,
+        desired: Some(desired),
+        informed: Vec::new(),
+    }
+}
+
+fn commands() -> Vec<(&'static str, Command)> {
+    let plan = Some(Box::new(DrainPlan {
+        node: NODE,
+        operation: OPERATION,
+        way: DrainWay::Out,
+        terms: Terms::default(),
+        parallel: Some(2),
+        moves: Vec::new(),
+    }));
+    let Guest {
+        template, options, ..
+    } = guest_with_fields();
+    let (node, guest, operation, expected, use_reserve) = (NODE, GUEST, OPERATION, None, true);
+    let failover = FailoverPolicy::Never;
+    let new = NewGuest {
+        id: GUEST,
+        name: "web-1".into(),
+        labels: labels(),
+        template: template.clone(),
+        failover,
+        options: options.clone(),
+    };
+    let report = GuestReport {
+        guest,
+        node,
+        epoch: Epoch::new(1),
+        state: ObservedState::Paused,
+        generation: Generation::new(1),
+        note: Some(GuestNote {
+            message: "its pool is full".into(),
+        }),
+    };
+    let settings = Desired {
+        reserve_failover_capacity: Some(false),
+        ..Settings::default().unchanged()
+    };
+    let create_volume = ResourceCommand::CreateVolume {
+        id: VOLUME,
+        name: "root".into(),
+        pool: POOL,
+        node: None,
+        size_bytes: 512,
+        content: Some(VolumeContent { is_blank: true }),
+    };
+    vec![
+        (
+            "cordon",
+            Command::Node(NodeCommand::Cordon {
+                node,
+                reason: String::new(),
+                use_reserve,
+            }),
+        ),
+        (
+            "uncordon",
+            Command::Node(NodeCommand::Uncordon {
+                node,
+                plan: plan.clone(),
+            }),
+        ),
+        (
+            "drain",
+            Command::Node(NodeCommand::Drain {
+                node,
+                operation,
+                plan: plan.clone(),
+                use_reserve,
+            }),
+        ),
+        (
+            "blockers",
+            Command::Cluster(ClusterCommand::ReportBlockers {
+                operation,
+                blockers: Vec::new(),
+                plan,
+            }),
+        ),
+        (
+            "admit",
+            Command::Cluster(ClusterCommand::Admit {
+                by: super::commands::report(),
+                machine: admitted(),
+            }),
+        ),
+        (
+            "configure",
+            Command::Cluster(ClusterCommand::Configure { settings, expected }),
+        ),
+        (
+            "create-guest",
+            Command::Guest(GuestCommand::Create(Box::new(new))),
+        ),
+        (
+            "update",
+            Command::Guest(GuestCommand::Update {
+                guest,
+                template,
+                expected,
+            }),
+        ),
+        (
+            "set-policy",
+            Command::Guest(GuestCommand::SetPolicy {
+                guest,
+                labels: labels(),
+                failover,
+                expected,
+                options,
+            }),
+        ),
+        (
+            "start",
+            Command::Guest(GuestCommand::Start {
+                guest,
+                node,
+                expected,
+                use_reserve,
+            }),
+        ),
+        ("report", Command::Guest(GuestCommand::Report(report))),
+        ("create-volume", Command::Resource(create_volume)),
+    ]
+}
+
+/// Whether a payload has no table of added fields, which released versions would ignore.
+fn is_released(version: u16, payload: &[u8]) -> bool {
+    version & HAS_REQUIRED_FIELDS == 0 && !payload.starts_with(b"\xffGWF")
+}
+
+#[test]
+fn below_level_3_a_command_has_no_added_field_and_its_digest_is_that_of_the_released_record() {
+    for (name, command) in commands() {
+        assert_eq!(command.newest_field(), None, "{name}");
+        let digested = command.encode().unwrap();
+        let header = header();
+        let bytes = Entry { header, command }
+            .encode(FeatureLevel::IMAGES)
+            .unwrap();
+        let reader = RecordReader::new(&bytes).unwrap();
+        let records = reader.remaining();
+        assert!(
+            records.iter().all(|it| is_released(it.version, it.payload)),
+            "{name}"
+        );
+        let mandatory: Vec<_> = records.iter().filter(|it| it.mandatory).collect();
+        let [_, command] = mandatory[..] else {
+            panic!("{name}: {mandatory:?}")
+        };
+        assert!(digested.ends_with(command.payload), "{name}");
+        assert_eq!(
+            name == "admit",
+            records.iter().any(|it| it.kind == Kind::AdmittedMachine)
+        );
+    }
+}
+
+#[test]
+fn below_level_3_an_object_is_written_with_the_released_spellings_and_read_back_whole() {
+    fn released<T: Released + Record + PartialEq + std::fmt::Debug>(value: &T) -> T {
+        let released = value.at_level(FeatureLevel::IMAGES).into_owned();
+        let (version, payload) = released.to_payload().unwrap();
+        assert!(is_released(version, &payload));
+        assert_eq!(T::decode(&released.encode().unwrap()).unwrap(), *value);
+        assert_eq!(*value.at_level(FeatureLevel::COMMITTED), *value);
+        released
+    }
+    let guest = released(&guest_with_fields());
+    assert_eq!(
+        guest.template.boot.kernel,
+        Kernel::File("firmware:auto".into())
+    );
+    assert_eq!(guest.meta.labels.value("publish-tcp-8080"), Some("80"));
+    assert_eq!(guest.meta.labels.value("image"), Some("debian-13"));
+    assert_eq!(guest.meta.labels, *guest_with_fields().labels());
+    assert_eq!(
+        released(&volume()).meta.labels.value("content"),
+        Some("data")
+    );
+    assert_eq!(
+        released(&image()).meta.labels.value("startup"),
+        Some("firmware")
+    );
+    let desired = released(&heartbeat_answer()).desired.unwrap();
+    let kernel = &desired.guests[1].machine.boot.kernel;
+    assert_eq!(*kernel, Kernel::File("firmware:/fw/OVMF.fd".into()));
+}
+
+#[test]
+fn a_released_version_cannot_preserve_the_claim_that_a_volume_is_blank() {
+    let content = Some(VolumeContent { is_blank: true });
+    let blank = Volume {
+        content,
+        ..volume()
+    };
+    let stored = blank.at_level(FeatureLevel::IMAGES).into_owned();
+    assert_eq!(stored.to_payload().unwrap().0, 1, "it can read the record");
+    assert_eq!(Volume::decode(&stored.encode().unwrap()).unwrap(), blank);
+    let rewritten = Volume {
+        content: None,
+        ..stored
+    };
+    assert_eq!(
+        Volume::decode(&rewritten.encode().unwrap())
+            .unwrap()
+            .content,
+        None
+    );
+}
