@@ -230,7 +230,6 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
             let selected = done(cluster, node, "vm list --label image=base");
             assert_eq!(selected["items"][0]["name"], "web");
         }
-        cluster.is_unharmed(0, "web");
         cluster.until("the port is published", |_| {
             shell("nft list ruleset").contains("7007").then_some(())
         });
@@ -243,6 +242,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
         // Each migration has an end that is not upgraded yet, until the last node is.
         for to in [NODES - 1, 0] {
             done(&cluster, to, &format!("vm migrate web --to {}", NAMES[to]));
+            cluster.is_unharmed(0, "web");
             is_intact(&cluster);
         }
         // Both versions must read the commands that the other one writes.
@@ -271,6 +271,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
         cluster.has_current_level(0).then_some(())
     });
     done(&cluster, 1, "vm migrate web --to b");
+    cluster.is_unharmed(0, "web");
     is_intact(&cluster);
     done(&cluster, 1, "vm stop --force web");
     let stored = std::fs::read(cluster.default_pool(1).join(volume)).unwrap();
