@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -41,6 +41,8 @@ const RECEIPT: &str = r#"{"outcome":{"result":"completed"},"total_ms":361.1,"rou
 /// A daemon that is made up: the API over a cluster whose nodes do at once what they are told.
 struct Daemon {
     fake: Arc<Fake>,
+    /// While set, new migrations do not complete.
+    hold: Arc<AtomicBool>,
     socket: PathBuf,
     stop: watch::Sender<bool>,
     _runtime: Runtime,
@@ -64,9 +66,11 @@ impl Daemon {
         };
         let router = router(fake.clone(), fake::options());
         runtime.spawn(serve(router, listener, stopped.clone()));
-        runtime.spawn(obey(fake.clone(), stopped));
+        let hold = Arc::new(AtomicBool::new(false));
+        runtime.spawn(obey(fake.clone(), hold.clone(), stopped));
         Self {
             fake,
+            hold,
             socket,
             stop,
             _runtime: runtime,
@@ -137,7 +141,7 @@ impl Ran {
 }
 
 /// Does what nodes are told: guests run and stop, migrations come to their end.
-async fn obey(fake: Arc<Fake>, stop: watch::Receiver<bool>) {
+async fn obey(fake: Arc<Fake>, hold: Arc<AtomicBool>, stop: watch::Receiver<bool>) {
     while !*stop.borrow() && stop.has_changed().is_ok() {
         let (reports, migrations) = {
             let state = fake.state();
@@ -161,7 +165,8 @@ async fn obey(fake: Arc<Fake>, stop: watch::Receiver<bool>) {
             }
             let prepared = state
                 .migrations()
-                .filter(|one| one.phase == MigrationPhase::Prepared);
+                .filter(|one| one.phase == MigrationPhase::Prepared)
+                .filter(|_| !hold.load(Ordering::SeqCst));
             let migrations: Vec<_> = prepared.map(|one| one.id).collect();
             (reports, migrations)
         };
@@ -396,6 +401,7 @@ fn a_guest_is_migrated_by_a_command_that_waits_and_leaves_a_receipt() {
     let back = daemon.json(&["vm", "migrate", "web", "--to", "a"]);
     assert_eq!(back["migration"]["phase"], "completed");
     assert_eq!(back["receipt"]["mode"], "hybrid");
+    daemon.hold.store(true, Ordering::SeqCst);
     let begun = daemon.ok(&["vm", "migrate", "web", "--no-wait"]);
     assert!(
         begun.contains("migrating VM web from node a to node b"),
@@ -573,10 +579,15 @@ fn a_console_carries_bytes_both_ways() {
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(b"hello\n").unwrap();
-    // The other end leaves at this letter.
+    let mut stdout = child.stdout.take().unwrap();
     let quits = thread::spawn(move || {
-        thread::sleep(Duration::from_millis(300));
+        const EXPECTED: &str = "Serial console\r\nhello\n";
+        let mut echo = [0; EXPECTED.len()];
+        stdout.read_exact(&mut echo).unwrap();
+        // The other end leaves at this letter, without echoing what arrives with it.
         stdin.write_all(b"q").unwrap();
+        assert_eq!(echo, EXPECTED.as_bytes());
+        assert_eq!(std::io::read_to_string(stdout).unwrap(), "");
         stdin
     });
     let waited = std::time::Instant::now();
@@ -589,12 +600,7 @@ fn a_console_carries_bytes_both_ways() {
     }
     drop(quits.join().unwrap());
     let ran = Ran::of(child.wait_with_output().unwrap());
-    assert_eq!(
-        (ran.code, ran.stdout.as_str()),
-        (0, "Serial console\r\nhello\n"),
-        "{}",
-        ran.stderr
-    );
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
     daemon.ok(&["vm", "stop", "web"]);
     daemon.fails(24, &["vm", "console", "web"]);
 }
