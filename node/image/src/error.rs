@@ -60,6 +60,12 @@ pub enum ImageError {
         /// The name in the image.
         name: String,
     },
+    /// The image has a backing file, and the user has not asked for it to be read.
+    #[error("the image includes the contents of another file, its backing file {name:?}")]
+    BackingNotAllowed {
+        /// The name in the image.
+        name: String,
+    },
     /// The backing file of the image cannot be used.
     #[error("cannot open the backing file {name:?} in the image's directory")]
     Backing {
@@ -125,6 +131,9 @@ impl ImageError {
                 "move the backing file to the image's directory and update the reference: \
                  qemu-img rebase -u -b NAME -F FORMAT IMAGE"
                     .into()
+            }
+            Self::BackingNotAllowed { .. } => {
+                "if you trust the image and VMs may read that file, add --follow-backing".into()
             }
             Self::Backing { name, .. } => format!("put {name} in the same directory as the image"),
             Self::Unsupported { command, .. } => {

@@ -12,12 +12,13 @@ use rustix::fs::OFlags;
 use crate::disk_format::Format;
 use crate::error::ImageError;
 
-/// An open image. One that was opened by its path may continue in files beside it.
+/// An open image.
 #[derive(Debug)]
 pub struct Source {
     file: File,
     path: Option<PathBuf>,
     length: u64,
+    follows_backing: bool,
 }
 
 impl Source {
@@ -41,7 +42,20 @@ impl Source {
     fn new(mut file: File, path: Option<PathBuf>) -> Result<Self, ImageError> {
         // A block device says its length in no other way.
         let length = file.seek(SeekFrom::End(0)).map_err(ImageError::Read)?;
-        Ok(Self { file, path, length })
+        Ok(Self {
+            file,
+            path,
+            length,
+            follows_backing: false,
+        })
+    }
+
+    /// Sets whether backing files in the image's directory are read. By default they are not: a downloaded image could
+    /// name any file beside it, such as a private key, and its guest would get that file.
+    #[must_use]
+    pub const fn follow_backing(mut self, follows: bool) -> Self {
+        self.follows_backing = follows;
+        self
     }
 
     /// The file that `name`, found in this image, stands for.
@@ -52,12 +66,15 @@ impl Source {
         let is_plain = !plain.is_empty() && !plain.contains(['/', ':', '\0']) && plain != "..";
         let path = self.path.as_ref().filter(|_| is_plain && plain != ".");
         let path = path.ok_or_else(outside)?.with_file_name(plain);
+        if !self.follows_backing {
+            return Err(ImageError::BackingNotAllowed { name: name.into() });
+        }
         // A link could lead anywhere.
         let file = open(&path, OFlags::NOFOLLOW).map_err(|source| ImageError::Backing {
             name: name.into(),
             source,
         })?;
-        Self::new(file, Some(path))
+        Ok(Self::new(file, Some(path))?.follow_backing(true))
     }
 
     pub(crate) const fn file(&self) -> &File {

@@ -49,6 +49,8 @@ pub(crate) struct Link {
     /// The text that an administrator or a program gave the interface.
     #[serde(rename = "ifalias")]
     pub(crate) alias: Option<String>,
+    #[serde(default)]
+    pub(crate) altnames: Vec<String>,
     pub(crate) mtu: u32,
     /// The bridge that the interface is a port of.
     pub(crate) master: Option<String>,

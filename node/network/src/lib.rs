@@ -13,6 +13,8 @@ mod command;
 mod dhcp;
 mod dns;
 mod error;
+mod firewall_watch;
+mod guard_record;
 mod host;
 pub mod mesh;
 #[cfg(test)]
@@ -29,6 +31,7 @@ use std::path::PathBuf;
 
 pub use addresses::{Range, RangeError, address, mac, nodes, prefix6};
 pub use error::NetworkError;
+pub use firewall_watch::FirewallWatch;
 pub use godwit_proto::cluster::Protocol;
 pub use nat::NatNetwork;
 pub use serve::Servers;

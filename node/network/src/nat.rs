@@ -10,6 +10,7 @@ use crate::advertise::Router;
 use crate::bridge_lock::Alone;
 use crate::command::{IP, NFT};
 use crate::error::NetworkError;
+use crate::guard_record;
 use crate::host::{Family, Host};
 use crate::return_route;
 use crate::ruleset::Ruleset;
@@ -29,6 +30,7 @@ pub struct NatNetwork {
     pub(crate) facts: Facts,
     /// Whether the bridge was not there before.
     pub(crate) is_new: bool,
+    has_new_table: bool,
     warnings: Vec<String>,
 }
 
@@ -71,6 +73,7 @@ impl NatNetwork {
                 has_way_out6: forwards6 && !host.uplinks(Family::V6).is_empty(),
             },
             is_new: host.link(&config.bridge).is_none(),
+            has_new_table: rules.owner(&config.table).is_none(),
             warnings: rules.warnings(&config.bridge),
             config,
         };
@@ -96,6 +99,12 @@ impl NatNetwork {
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.warnings
+    }
+
+    /// Whether the firewall table was missing, so that it lacks the published ports and the VMs that have arrived.
+    #[must_use]
+    pub const fn has_new_table(&self) -> bool {
+        self.has_new_table
     }
 
     /// The guests' addresses.
@@ -150,6 +159,15 @@ impl NatNetwork {
         Ok(())
     }
 
+    /// Whether VMs are on the network's bridge while its firewall table is missing.
+    ///
+    /// # Errors
+    /// A program is missing, or this process lacks the privilege.
+    pub fn lacks_table(config: &Config) -> Result<bool, NetworkError> {
+        let is_used = has_taps(&Host::read()?, &config.bridge);
+        Ok(is_used && Ruleset::read()?.owner(&config.table).is_none())
+    }
+
     /// Tells which guests have come from other nodes with connections that began there. Their packets go to
     /// [`Mesh`](crate::mesh::Mesh).
     ///
@@ -201,7 +219,7 @@ impl NatNetwork {
         });
         let guarded = [0, 1].map(|index| {
             let family = Family::BOTH[index];
-            let earlier = rules.guarded(family, None);
+            let earlier = guarded_before(&self.config, host, rules, family);
             let forwards = |name: &str| Settings::of(family, name).forwards();
             let is_router = Settings::is_router(family);
             guarded(&outside[index], &earlier, is_router, forwards)
@@ -212,6 +230,9 @@ impl NatNetwork {
         self.bring_up_bridge(host)?;
 
         let bridge = &self.config.bridge;
+        for (family, interfaces) in Family::BOTH.into_iter().zip(&guarded) {
+            guard_record::write(host, bridge, family, interfaces);
+        }
         Settings::of(Family::V4, bridge).set("route_localnet", true)?;
         // Each node's bridge is a network of its own, so no address of it can be a duplicate. The kernel would look for
         // one while the first guest already asks for a router.
@@ -284,14 +305,16 @@ impl NatNetwork {
 
 fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
     let Config { bridge, table, .. } = config;
+    let host = Host::read()?;
     for family in Family::BOTH {
         // An interface that forwarded before the first network was opened is in no set.
         let others = rules.guarded(family, Some(table));
-        for interface in rules.guarded(family, None).difference(&others) {
+        for interface in guarded_before(config, &host, rules, family).difference(&others) {
             if !Settings::is_router(family) {
                 Settings::of(family, interface).forward(false)?;
             }
         }
+        guard_record::write(&host, bridge, family, &BTreeSet::new());
     }
     if rules.owner(table).is_some() {
         let text = format!("delete table inet {table}");
@@ -317,6 +340,16 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
 fn has_taps(host: &Host, bridge: &str) -> bool {
     let mut links = host.links.iter();
     links.any(|link| link.master.as_deref() == Some(bridge))
+}
+
+/// The interfaces on which a network of this host has enabled forwarding.
+fn guarded_before(
+    config: &Config,
+    host: &Host,
+    rules: &Ruleset,
+    family: Family,
+) -> BTreeSet<String> {
+    &rules.guarded(family, None) | &guard_record::read(host, &config.bridge, family)
 }
 
 /// The interfaces that forward for guests alone: those of `outside` that did not forward before, and earlier ones.

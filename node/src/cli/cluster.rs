@@ -228,12 +228,18 @@ impl Token {
         let data = DataDir::existing(&self.data_dir)?;
         let config = NodeConfig::load(&data)?;
         config.check_address(&data)?;
-        let (_, authority) = Credentials::load(&data.identity()).map_err(|error| error.coded())?;
+        let (own, authority) =
+            Credentials::load(&data.identity()).map_err(|error| error.coded())?;
         let authority =
             authority.ok_or_else(|| godwit_peers::identity::IdentityError::NoAuthority.coded())?;
         let issued = IssuedTokens::open(&data.tokens()).and_then(|tokens| {
             let lifetime = Duration::from_secs(self.valid * 60);
-            tokens.issue(authority.certificate(), lifetime, vec![config.address()])
+            tokens.issue(
+                own.node,
+                authority.certificate(),
+                lifetime,
+                vec![config.address()],
+            )
         });
         println!("{}", issued.map_err(|error| error.coded())?.to_text());
         eprintln!("on the joining host, run\n  godwit cluster join - --listen ADDRESS:PORT");

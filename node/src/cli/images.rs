@@ -43,12 +43,18 @@ pub(super) enum Command {
         /// Only inspect the file, like `godwit image inspect`
         #[arg(long)]
         dry_run: bool,
+        /// Also read the image's qcow2 backing files, from its directory. Use this only for images that you trust
+        #[arg(long)]
+        follow_backing: bool,
     },
     /// Show the format, size, partition table and firmware of an image file
     Inspect {
         /// File or block device, or - for stdin
         #[arg(value_name = "FILE")]
         from: String,
+        /// Also read the image's qcow2 backing files, from its directory. Use this only for images that you trust
+        #[arg(long)]
+        follow_backing: bool,
     },
 }
 
@@ -72,13 +78,22 @@ impl Managed for Image {
             Command::Import {
                 from,
                 dry_run: true,
+                follow_backing,
                 ..
             }
-            | Command::Inspect { from } => {
-                let content = Opened::new(from)?.content;
+            | Command::Inspect {
+                from,
+                follow_backing,
+            } => {
+                let content = Opened::new(from, *follow_backing)?.content;
                 session.done(&content, &content.facts())
             }
-            Command::Import { from, name, .. } => import(session, from, name.as_deref()),
+            Command::Import {
+                from,
+                name,
+                follow_backing,
+                ..
+            } => import(session, from, name.as_deref(), *follow_backing),
         }
     }
 }
@@ -106,7 +121,12 @@ fn facts(image: &Image) -> Facts {
         .add("age", age(image.created))
 }
 
-fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), CodedError> {
+fn import(
+    session: &mut Session,
+    from: &str,
+    name: Option<&str>,
+    follow_backing: bool,
+) -> Result<(), CodedError> {
     let usage = |text: &str, fix: String| CodedError::new(ErrorCode::Usage, text).with_fix(fix);
     let scheme = from.split_once("://").map(|(scheme, _)| scheme);
     let guessed = name_of(from);
@@ -138,7 +158,7 @@ fn import(session: &mut Session, from: &str, name: Option<&str>) -> Result<(), C
         _ => {}
     }
     let shows = session.output.shows_progress();
-    let opened = Opened::new(from)?;
+    let opened = Opened::new(from, follow_backing)?;
     session
         .output
         .say(&format!("{from}: {}", opened.content.line()));
@@ -184,7 +204,7 @@ struct Opened {
 
 impl Opened {
     /// Opens a file or block device, or standard input if `from` is `-`.
-    fn new(from: &str) -> Result<Self, CodedError> {
+    fn new(from: &str, follow_backing: bool) -> Result<Self, CodedError> {
         let (source, mut file) = if from == "-" {
             if std::io::stdin().is_terminal() {
                 let text = "standard input is a terminal";
@@ -198,7 +218,7 @@ impl Opened {
             let copy = file.try_clone().map_err(|error| unwritable(&error))?;
             (Source::from_file(copy)?, file)
         } else {
-            let source = Source::open(Path::new(from))?;
+            let source = Source::open(Path::new(from))?.follow_backing(follow_backing);
             (
                 source,
                 File::open(from).map_err(|error| unwritable(&error))?,

@@ -30,7 +30,11 @@ pub(super) struct Login {
 impl Login {
     /// Whether any of the options is given.
     pub(super) const fn is_given(&self) -> bool {
-        self.hostname.is_some() || self.password || self.password_file.is_some()
+        self.hostname.is_some() || self.has_password()
+    }
+
+    pub(super) const fn has_password(&self) -> bool {
+        self.password || self.password_file.is_some()
     }
 
     /// The name that the guest gives itself.

@@ -2,6 +2,7 @@
 //! cause and a fix.
 
 mod bench;
+mod browser;
 mod by_name;
 mod chaos;
 mod chaos_run;

@@ -28,6 +28,9 @@ pub(super) struct ImageArgs {
     /// the image's kernel from a temporary copy that is discarded on exit
     #[arg(value_name = "IMAGE", conflicts_with_all = ["kernel", "initrd"])]
     image: Option<PathBuf>,
+    /// Also read the image's qcow2 backing files, from its directory. Use this only for images that you trust
+    #[arg(long, requires = "image")]
+    follow_backing: bool,
     /// Persist the VM's disk in this file, its cloud-init configuration in FILE.seed, and its UEFI variables in
     /// FILE.uefi. If the file exists, the VM boots from it and IMAGE is not needed
     #[arg(long, value_name = "FILE", conflicts_with_all = ["kernel", "initrd"])]
@@ -83,7 +86,13 @@ impl ImageArgs {
         }
         // Asked for and checked before the copy, which can take long.
         let volume = match self.is_given() {
-            true => self.seed(spec)?.volume()?,
+            true => {
+                let seed = self.seed(spec)?;
+                for warning in seed.warnings() {
+                    output.say(&format!("warning: {warning}"));
+                }
+                seed.volume()?
+            }
             false => Vec::new(),
         };
         let (system, path) = match (&self.image, &self.keep) {
@@ -181,7 +190,9 @@ impl ImageArgs {
             error.message = format!("{}: {}", image.display(), error.message);
             error
         };
-        let source = Source::open(image).map_err(about)?;
+        let source = Source::open(image)
+            .map_err(about)?
+            .follow_backing(self.follow_backing);
         let info = inspect(&source).map_err(about)?;
         if self
             .disk_size

@@ -166,6 +166,7 @@ mod tests {
             secret: [2; 16],
             expires_unix_seconds: 3,
             addresses: vec!["node1.example.com:7400".into()],
+            issuer: None,
         };
         token.to_text()
     }

@@ -1,8 +1,7 @@
 //! `godwit ui`: serves the dashboard to the browser on this machine.
 
 use std::io;
-use std::os::unix::process::CommandExt;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::ExitCode;
 use std::thread;
 
 use clap::Args;
@@ -14,6 +13,7 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+use super::browser;
 use super::session::{Reach, Session};
 
 /// Open the web dashboard to view and manage the cluster
@@ -51,7 +51,7 @@ impl Ui {
             );
             session.done(&json!({"address": address}), &text)?;
             if !self.no_browser {
-                open_browser(address);
+                browser::open(address);
             }
             let stop = on_signal().map_err(|error| failed(&error))?;
             dashboard.serve(stop).await;
@@ -109,26 +109,4 @@ fn on_signal() -> io::Result<watch::Receiver<bool>> {
         });
     }
     Ok(stopped)
-}
-
-/// Opens `address` in the user's browser, if this is a desktop. Browsers are not for root.
-pub(super) fn open_browser(address: &str) {
-    let has_desktop = ["WAYLAND_DISPLAY", "DISPLAY"]
-        .iter()
-        .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
-    if !has_desktop || rustix::process::geteuid().is_root() {
-        return;
-    }
-    let opened = Command::new("xdg-open")
-        .arg(address)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        // Ctrl-C ends the server, and not a browser that was started for it.
-        .process_group(0)
-        .spawn();
-    // Without xdg-open the user opens the address that was printed.
-    if let Ok(mut browser) = opened {
-        thread::spawn(move || browser.wait());
-    }
 }

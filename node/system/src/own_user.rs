@@ -77,8 +77,9 @@ fn user_of(table: &str, from: SocketAddr, to: SocketAddr) -> Option<u32> {
     table.lines().find_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let ends = (fields.next()?, fields.next()?);
-        let user = fields.nth(4)?;
-        (ends == (&from, &to)).then(|| user.parse().ok())?
+        let (user, inode) = (fields.nth(4)?, fields.nth(1)?);
+        // A socket that its process has closed has no inode, and is listed as root's. What it sent can still be read.
+        (ends == (&from, &to) && inode != "0").then(|| user.parse().ok())?
     })
 }
 
@@ -104,6 +105,16 @@ mod tests {
         let taken = port.address().port();
         assert!(OwnPort::bind([taken]).is_err());
         assert_ne!(OwnPort::bind([taken, 0]).unwrap().address().port(), taken);
+    }
+
+    #[test]
+    fn a_connection_that_is_already_closed_is_not_taken_for_root() {
+        let table = "0: 0100007F:C350 0100007F:170C 05 00000000:00000000 03:00001770 00000000     0        0 0 3\n";
+        let (from, to) = (
+            "127.0.0.1:50000".parse().unwrap(),
+            "127.0.0.1:5900".parse().unwrap(),
+        );
+        assert_eq!(user_of(table, from, to), None);
     }
 
     #[test]

@@ -87,6 +87,21 @@ impl Interfaces {
         self.ask(libc::SIOCSIFMTU, &mut request)
     }
 
+    /// Sets the MAC address of the Ethernet interface `name`.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub(crate) fn set_mac(&self, name: &str, mac: [u8; 6]) -> io::Result<()> {
+        let mut sa_data = [0; 14];
+        sa_data[..6].copy_from_slice(&mac.map(|byte| byte as libc::c_char));
+        let mut request = named(name)?;
+        request.ifr_ifru.ifru_hwaddr = libc::sockaddr {
+            sa_family: libc::ARPHRD_ETHER,
+            sa_data,
+        };
+        self.ask(libc::SIOCSIFHWADDR, &mut request)
+    }
+
     /// Makes `port` a port of `bridge`.
     ///
     /// # Errors

@@ -216,7 +216,12 @@ async fn create_volume(
     Json(mut request): Json<CreateVolume>,
 ) -> Result<Response, ApiError> {
     let id = VolumeId::from_bytes(random::id()?);
-    let asked = requester.request(&request);
+    // Every replica keeps the request's digest, against which guesses of a password could be tested.
+    let mut public = request.clone();
+    if let Some(password) = public.seed.as_mut().and_then(|seed| seed.password.as_mut()) {
+        password.clear();
+    }
+    let asked = requester.request(&public);
     let is_done = api.look(|state| asked.done(0, state))?.is_some();
     let content = match is_done {
         false => Content::of(&api, id, &mut request).await?,

@@ -246,9 +246,14 @@ async fn secrets_of_a_seed_are_in_its_volume_alone() {
         "user_data": "#cloud-config\n# hidden",
     });
     let volume = json!({"name": "seed", "pool": "shared", "seed": seed});
+    let mut retry = volume.clone();
     let made = world.post_with_key("/v1/volumes", volume, Some("k")).await;
     let made = made.ok();
     assert_eq!(made["object"]["size_bytes"], 1 << 20);
+    // Nothing that the cluster keeps depends on the password, not even the request's digest.
+    retry["seed"]["password"] = json!("guess");
+    let repeated = world.post_with_key("/v1/volumes", retry, Some("k")).await;
+    assert_eq!(repeated.ok()["object"]["id"], made["object"]["id"]);
     assert!(!made.to_string().contains("hidden"));
     let state = world.fake.state().snapshot().unwrap().concat();
     assert!(!state.windows(6).any(|bytes| bytes == b"hidden"));

@@ -12,7 +12,8 @@ use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_network::mesh::{Mesh, Port};
 use godwit_network::{
-    BRIDGE, Config, Lease, Leases, NatNetwork, NetworkError, Publish, Range, Servers, address,
+    BRIDGE, Config, FirewallWatch, Lease, Leases, NatNetwork, NetworkError, Publish, Range,
+    Servers, address,
 };
 use godwit_proto::cluster::{Guest, Network, Owner};
 use godwit_proto::codes::CodedError;
@@ -51,6 +52,7 @@ pub(crate) async fn run(
         servers: None,
         port: None,
         ports: None,
+        firewall: None,
         told: BTreeSet::new(),
     };
     let mut next_check = None;
@@ -69,6 +71,15 @@ pub(crate) async fn run(
         }
         if places.own_address() != nat.config.own_address {
             nat.config.own_address = places.own_address();
+            next_check = None;
+        }
+        if nat
+            .firewall
+            .as_ref()
+            .is_some_and(FirewallWatch::saw_deletion)
+        {
+            // A saved ruleset may have brought back an old copy of the table, so its presence proves nothing.
+            nat.forget_table();
             next_check = None;
         }
         let is_due = next_check.is_none_or(|next| now >= next);
@@ -118,6 +129,8 @@ struct Nat {
     port: Option<Port>,
     /// The ports of this node that lead to guests, if that is known.
     ports: Option<Vec<Publish>>,
+    /// Without it, a firewall reload is noticed only by the periodic check.
+    firewall: Option<FirewallWatch>,
     /// Messages that are in the log already.
     told: BTreeSet<String>,
 }
@@ -125,6 +138,9 @@ struct Nat {
 impl Nat {
     /// Brings up what is missing.
     async fn check(&mut self) {
+        if self.firewall.is_none() {
+            self.firewall = FirewallWatch::open().ok();
+        }
         let config = self.config.clone();
         let opened = spawn_blocking(move || NatNetwork::open(config)).await;
         self.network = None;
@@ -136,6 +152,9 @@ impl Nat {
             }
             Err(error) => return self.tell(format!("cannot check the NAT network: {error}")),
         };
+        if network.has_new_table() {
+            self.forget_table();
+        }
         let is_served = |servers: &Servers| network.is_served_by(servers);
         if !self.servers.as_ref().is_some_and(is_served) {
             // The old ones have the ports until they are dropped.
@@ -151,6 +170,12 @@ impl Nat {
         }
         self.network = Some(network);
         self.presence.came();
+    }
+
+    /// Has the published ports and the VMs that have arrived written to the firewall table again.
+    fn forget_table(&mut self) {
+        self.ports = None;
+        self.presence.table_replaced();
     }
 
     /// Connects the bridge with those of other nodes.
@@ -255,6 +280,7 @@ impl Nat {
         self.servers = None;
         self.port = None;
         self.ports = None;
+        self.firewall = None;
     }
 
     /// Logs each message once: the next check has the same to say.

@@ -23,6 +23,8 @@ pub(crate) struct NatActivation {
 struct Known {
     is_here: bool,
     can_come: bool,
+    /// Counts how often the firewall table has lost its content.
+    table_generation: u64,
     /// How many taps are about to be made.
     awaited: usize,
     /// Why the network cannot come.
@@ -93,8 +95,14 @@ impl NatActivation {
         known.is_here || known.can_come
     }
 
-    pub(crate) fn is_here(&self) -> bool {
-        self.known().is_here
+    /// The generation of the firewall table, if the network is up.
+    pub(crate) fn table_generation(&self) -> Option<u64> {
+        let known = self.known();
+        known.is_here.then_some(known.table_generation)
+    }
+
+    pub(crate) fn table_replaced(&self) {
+        self.known().table_generation += 1;
     }
 
     /// The network is up.
@@ -163,9 +171,9 @@ mod tests {
             waiting.join().unwrap()
         });
         let guard = waiting.unwrap();
-        assert!(!nat.goes() && nat.is_here());
+        assert!(!nat.goes() && nat.table_generation().is_some());
         drop(guard);
-        assert!(nat.goes() && !nat.is_here());
+        assert!(nat.goes() && nat.table_generation().is_none());
         assert!(nat.is_possible());
         assert!(nat.wait(&net(BRIDGE), SOON).is_err());
     }

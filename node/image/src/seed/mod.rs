@@ -2,6 +2,7 @@
 
 mod keys;
 mod user_data;
+mod warnings;
 mod yaml;
 
 use std::fmt;

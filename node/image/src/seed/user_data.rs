@@ -47,7 +47,7 @@ pub(super) fn write(seed: &Seed) -> Result<Vec<u8>, SeedError> {
 }
 
 /// Whether cloud-init takes `text` for YAML. It also knows `#cloud-config-archive` and `#cloud-config-jsonp`.
-fn is_cloud_config(text: &str) -> bool {
+pub(super) fn is_cloud_config(text: &str) -> bool {
     let first = text.trim_start().lines().next().unwrap_or("");
     let rest = first.get(CLOUD_CONFIG.len()..);
     first.to_ascii_lowercase().starts_with(CLOUD_CONFIG)
@@ -144,7 +144,7 @@ fn part(kind: &str, name: &str, data: &[u8]) -> String {
 }
 
 /// Whether `data` is a MIME message itself, as cloud-init recognises one.
-fn is_message(data: &[u8]) -> bool {
+pub(super) fn is_message(data: &[u8]) -> bool {
     has(
         &data[..data.len().min(4096)].to_ascii_lowercase(),
         b"mime-version:",

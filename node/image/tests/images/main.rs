@@ -94,7 +94,7 @@ fn convert(image: &Path, disk_bytes: u64) -> Result<Vec<u8>, ImageError> {
     };
     let (mut last, mut reports) = ((0, 0), 0);
     let converted = to_raw(
-        &Source::open(image)?,
+        &Source::open(image)?.follow_backing(true),
         &target,
         &limits,
         &mut |done, total| {

@@ -41,7 +41,8 @@ fn an_image_names_no_file_outside_of_its_folder() {
             matches!(error, ImageError::Outside { .. }),
             "{name}: {error}"
         );
-        assert!(inspect(&Source::open(&images.path("a")).unwrap()).is_err());
+        let source = Source::open(&images.path("a")).unwrap();
+        assert!(inspect(&source.follow_backing(true)).is_err());
     }
     for name in ["link", "absent"] {
         fs::write(images.path("a"), standing_on(name)).unwrap();
@@ -57,6 +58,11 @@ fn an_image_names_no_file_outside_of_its_folder() {
     fs::write(images.path("a"), standing_on("./disk.raw")).unwrap();
     let disk = images.convert("a").unwrap();
     assert!(disk.starts_with(b"top"));
+    let error = inspect(&Source::open(&images.path("a")).unwrap()).unwrap_err();
+    assert!(
+        matches!(error, ImageError::BackingNotAllowed { .. }),
+        "{error}"
+    );
     // An open file has no folder.
     let file = fs::File::open(images.path("a")).unwrap();
     let error = inspect(&Source::from_file(file).unwrap()).unwrap_err();

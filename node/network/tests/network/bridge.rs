@@ -3,7 +3,7 @@
 use std::net::{SocketAddr, SocketAddrV6, TcpListener, TcpStream};
 use std::time::Duration;
 
-use godwit_network::{NatNetwork, NetworkError, Protocol, Publish};
+use godwit_network::{FirewallWatch, NatNetwork, NetworkError, Protocol, Publish};
 use socket2::{Domain, Socket, Type};
 
 use crate::world::{GUEST, HOST, Known, OUTSIDE, World, guest_address};
@@ -77,6 +77,45 @@ fn the_host_keeps_a_default_route_from_a_router_advertisement() {
     assert!(has_route());
     let settings = format!("cat {accept_ra} /proc/sys/net/ipv6/conf/godwit0/forwarding");
     assert_eq!(world.host.sh(&settings), "1\n1\n");
+}
+
+#[test]
+fn a_firewall_reload_is_detected_and_the_forwarding_guard_is_restored() {
+    let Some(world) = World::new() else { return };
+    let (host, config) = (&world.host, world.config());
+    let _other = world.other_network();
+    // The administrator lets `lan` forward, so only `eth0` is guarded.
+    host.sh(
+        "echo 0 >/proc/sys/net/ipv4/ip_forward; echo 1 >/proc/sys/net/ipv4/conf/lan/forwarding",
+    );
+    let open = || host.run(|| NatNetwork::open(config.clone()).unwrap());
+    let lacks_table = || host.run(|| NatNetwork::lacks_table(&config).unwrap());
+    let guarded = || host.sh("nft list set inet godwit godwit_guarded4");
+    assert!(open().has_new_table());
+    world.plug("godwit0");
+    let before = guarded();
+    assert!(
+        before.contains("eth0") && !before.contains("lan"),
+        "{before}"
+    );
+
+    let watch = host.run(|| FirewallWatch::open().unwrap());
+    assert!(!open().has_new_table() && !lacks_table());
+    assert!(
+        !watch.saw_deletion(),
+        "the network's own changes are no reload"
+    );
+    host.sh("nft flush ruleset");
+    assert!(watch.saw_deletion() && !watch.saw_deletion());
+    assert!(lacks_table());
+    assert!(open().has_new_table());
+    assert_eq!(guarded(), before);
+
+    host.sh("nft flush ruleset");
+    host.run(|| NatNetwork::close(&config).unwrap());
+    let forwarding = "cd /proc/sys/net/ipv4/conf; cat eth0/forwarding lan/forwarding";
+    assert_eq!(host.sh(forwarding), "0\n1\n");
+    assert!(!host.sh("ip link show godwit0").contains("guards"));
 }
 
 #[test]

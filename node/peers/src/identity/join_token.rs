@@ -3,6 +3,9 @@
 //! A token's text is `godwit-join1_` and the base64url of these bytes, with numbers in big-endian: 32 of the SHA-256 of
 //! the authority's certificate, 16 of the secret, 8 of the expiry in seconds since 1970, then the addresses, each with
 //! a length byte before its text, and at the end 4 of the CRC-32C of all bytes before.
+//!
+//! The last address has the form `node=ID`, and names the issuer. A released version accepts such a token, and would try
+//! that entry only after the real addresses have failed.
 
 use std::fs;
 use std::io;
@@ -18,6 +21,7 @@ use super::IdentityError;
 use super::credentials::sha256;
 
 const PREFIX: &str = "godwit-join1_";
+const ISSUER: &str = "node=";
 const MAX_TEXT_BYTES: usize = 2048;
 /// The most unused tokens.
 const MAX_TOKENS: usize = 1024;
@@ -37,6 +41,8 @@ pub struct JoinToken {
     pub expires_unix_seconds: u64,
     /// The addresses of nodes that can admit the machine.
     pub addresses: Vec<String>,
+    /// The only node to which the secret may be sent. Tokens of released versions do not name one.
+    pub issuer: Option<NodeId>,
 }
 
 impl JoinToken {
@@ -50,7 +56,8 @@ impl JoinToken {
         bytes.extend(self.authority);
         bytes.extend(self.secret);
         bytes.extend(self.expires_unix_seconds.to_be_bytes());
-        for address in &self.addresses {
+        let issuer = self.issuer.map(|node| format!("{ISSUER}{node}"));
+        for address in self.addresses.iter().chain(&issuer) {
             bytes.push(u8::try_from(address.len()).expect("an address is short"));
             bytes.extend(address.bytes());
         }
@@ -86,12 +93,15 @@ impl FromStr for JoinToken {
             addresses.push(String::from_utf8(address.to_vec()).map_err(|_| damaged())?);
             rest = after;
         }
+        let issuer = addresses.pop_if(|last| last.starts_with(ISSUER));
+        let issuer = issuer.map(|text| text[ISSUER.len()..].parse::<NodeId>());
         let array = "the lengths are those of the parts";
         Ok(Self {
             authority: fixed[..32].try_into().expect(array),
             secret: fixed[32..48].try_into().expect(array),
             expires_unix_seconds: u64::from_be_bytes(fixed[48..].try_into().expect(array)),
             addresses,
+            issuer: issuer.transpose().map_err(|_| damaged())?,
         })
     }
 }
@@ -119,6 +129,7 @@ impl IssuedTokens {
     /// The token cannot be written, or there are too many unused ones.
     pub fn issue(
         &self,
+        issuer: NodeId,
         authority: &[u8],
         lifetime: Duration,
         addresses: Vec<String>,
@@ -136,6 +147,7 @@ impl IssuedTokens {
             secret,
             expires_unix_seconds: now() + lifetime.as_secs(),
             addresses,
+            issuer: Some(issuer),
         };
         let path = self.path(&secret);
         let text = token.expires_unix_seconds.to_string();
@@ -214,6 +226,8 @@ fn now() -> u64 {
 mod tests {
     use super::*;
 
+    const NODE: NodeId = NodeId::from_bytes([1; 16]);
+
     fn tokens() -> (tempfile::TempDir, IssuedTokens) {
         let dir = tempfile::tempdir().unwrap();
         let tokens = IssuedTokens::open(dir.path()).unwrap();
@@ -225,10 +239,15 @@ mod tests {
         let (_dir, tokens) = tokens();
         let addresses = vec!["192.0.2.7:7400".into(), "[2001:db8::1]:7400".into()];
         let token = tokens
-            .issue(b"authority", Duration::from_secs(60), addresses)
+            .issue(NODE, b"authority", Duration::from_secs(60), addresses)
             .unwrap();
         let text = token.to_text();
         assert_eq!(text.parse::<JoinToken>().unwrap(), token);
+        let released = JoinToken {
+            issuer: None,
+            ..token
+        };
+        assert_eq!(released.to_text().parse::<JoinToken>().unwrap(), released);
         for index in PREFIX.len()..text.len() {
             let mut damaged = text.clone().into_bytes();
             damaged[index] = if damaged[index] == b'A' { b'B' } else { b'A' };
@@ -245,7 +264,7 @@ mod tests {
     fn a_token_is_used_once() {
         let (dir, tokens) = tokens();
         let lifetime = Duration::from_secs(60);
-        let token = tokens.issue(b"a", lifetime, Vec::new()).unwrap();
+        let token = tokens.issue(NODE, b"a", lifetime, Vec::new()).unwrap();
         // A restarted node also knows the token.
         let tokens = IssuedTokens::open(dir.path()).unwrap();
         let node = tokens.look_up(&token.secret).unwrap();
@@ -259,7 +278,9 @@ mod tests {
     #[test]
     fn a_token_that_has_expired_is_worth_nothing() {
         let (dir, tokens) = tokens();
-        let token = tokens.issue(b"a", Duration::ZERO, Vec::new()).unwrap();
+        let token = tokens
+            .issue(NODE, b"a", Duration::ZERO, Vec::new())
+            .unwrap();
         for refused in [
             tokens.look_up(&token.secret).map(drop),
             tokens.redeem(&token.secret),
@@ -267,9 +288,11 @@ mod tests {
             let error = refused.unwrap_err();
             assert!(error.to_string().contains("expired"), "{error}");
         }
-        tokens.issue(b"a", Duration::ZERO, Vec::new()).unwrap();
         tokens
-            .issue(b"a", Duration::from_secs(9), Vec::new())
+            .issue(NODE, b"a", Duration::ZERO, Vec::new())
+            .unwrap();
+        tokens
+            .issue(NODE, b"a", Duration::from_secs(9), Vec::new())
             .unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }

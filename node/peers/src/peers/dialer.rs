@@ -356,8 +356,8 @@ pub async fn join(token: &JoinToken, request: JoinRequest) -> Result<Joined, Cod
     let request = PeerRequest::Join(request);
     let mut reasons = Vec::new();
     for address in &token.addresses {
-        let asked = timeout(CONNECT_TIME * 2, ask(&endpoint, &config, address, &request)).await;
-        match asked {
+        let asked = ask(&endpoint, &config, address, token.issuer, &request);
+        match timeout(CONNECT_TIME * 2, asked).await {
             Ok(Ok(PeerResponse::Joined(joined))) => return Ok(joined),
             Ok(Ok(PeerResponse::Error(error))) => return Err(error),
             Ok(Ok(_)) => reasons.push(format!("{address}: unexpected response from the node")),
@@ -387,17 +387,22 @@ pub async fn ask_as_stranger(
     let config = tls::joiner(authority).map_err(|error| error.to_string())?;
     let endpoint = Endpoint::client((Ipv4Addr::LOCALHOST, 0).into());
     let endpoint = endpoint.map_err(|error| error.to_string())?;
-    ask(&endpoint, &config, address, request).await
+    ask(&endpoint, &config, address, None, request).await
 }
 
 async fn ask(
     endpoint: &Endpoint,
     config: &quinn::ClientConfig,
     address: &str,
+    issuer: Option<NodeId>,
     request: &PeerRequest,
 ) -> Result<PeerResponse, String> {
     // The node's name is only known from its certificate.
     let connection = connect(endpoint, config, address, "node.godwit").await?;
+    if issuer.is_some() && tls::peer_of(&connection) != issuer {
+        connection.close(0_u32.into(), b"");
+        return Err("the node at this address did not issue the token".into());
+    }
     let exchanged = async {
         let (mut send, mut receive) = connection.open_bi().await.map_err(|e| chain(&e))?;
         let sent = wire::send_request(&mut send, request).await;

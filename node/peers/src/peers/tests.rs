@@ -251,7 +251,7 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
     let one = node(1, same(&authority));
     let issued = IssuedTokens::open(dir.path()).unwrap();
     let addresses = vec!["127.0.0.1:1".into(), one.here.address.clone()];
-    let token = issued.issue(authority.certificate(), LONG, addresses);
+    let token = issued.issue(id(1), authority.certificate(), LONG, addresses);
     let token = token.unwrap();
     let key = KeyPair::generate().unwrap();
     let request = JoinRequest {
@@ -270,6 +270,15 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
     let ask = PeerRequest::Raft(vec![2]);
     nine.call(&one.here, &ask, LONG).await.unwrap();
     assert_eq!(*one.echo.asked.lock().unwrap(), [None, Some(id(9))]);
+    // Any other node with a certificate of the cluster, such as a removed one, does not get the secret.
+    let two = node(2, same(&authority));
+    let redirected = JoinToken {
+        addresses: vec![two.here.address.clone()],
+        ..token.clone()
+    };
+    let error = join(&redirected, request.clone()).await.unwrap_err();
+    assert!(error.to_string().contains("did not issue"), "{error}");
+    assert!(two.echo.asked.lock().unwrap().is_empty());
     // With another authority's hash, the client rejects the server.
     let wrong = JoinToken {
         authority: [0; 32],
@@ -336,7 +345,7 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
     let one = node_at(any, &credentials, same(&authority));
     let issued = IssuedTokens::open(dir.path()).unwrap();
     let addresses = vec![one.here.address.clone()];
-    let token = issued.issue(authority.certificate(), LONG, addresses);
+    let token = issued.issue(id(1), authority.certificate(), LONG, addresses);
     let token = token.unwrap().to_text().parse().unwrap();
     let key = KeyPair::generate().unwrap();
     let request = JoinRequest {
@@ -423,7 +432,7 @@ async fn a_machine_of_another_version_is_refused_with_both_versions_named() {
     let authority = Authority::generate().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let issued = IssuedTokens::open(dir.path()).unwrap();
-    let token = issued.issue(authority.certificate(), LONG, Vec::new());
+    let token = issued.issue(id(1), authority.certificate(), LONG, Vec::new());
     let one = node(1, authority);
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let endpoint = quinn::Endpoint::client(any).unwrap();

@@ -22,7 +22,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use super::format::FormatArgs;
 use super::output::Output;
 use super::processor::ProcessorArg;
-use super::ui::{Background, open_browser};
+use super::ui::Background;
 use cluster::Cluster;
 use report::Report;
 
@@ -116,7 +116,7 @@ fn show(cluster: &Cluster, report: &Report) -> Result<Background, CodedError> {
         "Open the dashboard to continue the demo:\n{}",
         dashboard.address
     ));
-    open_browser(&dashboard.address);
+    super::browser::open(&dashboard.address);
     cluster.until("a browser opens the dashboard", |_| {
         Ok(dashboard.is_open().then_some(()))
     })?;

@@ -26,7 +26,15 @@ pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
     let identity = Credentials::load(&DataDir::untouched(data_dir).identity());
     let cluster = identity.ok().map(|(node, _)| node.cluster().to_string());
     let config = Config::new(cluster.as_deref().unwrap_or("none"));
-    vec![nat(NatNetwork::check(&config), cluster.is_some())]
+    let checked = NatNetwork::check(&config);
+    if checked.is_ok() && NatNetwork::lacks_table(&config).unwrap_or(false) {
+        let text = "the NAT network's firewall table is missing: VMs have no outbound access or published ports, \
+                    and this host may forward between its other networks";
+        let error = CodedError::new(ErrorCode::Tap, text)
+            .with_fix("start the node's daemon, which restores the table");
+        return vec![Finding::error(SUBJECT, error)];
+    }
+    vec![nat(checked, cluster.is_some())]
 }
 
 /// `is_member`: the network of this machine's own cluster was looked for.

@@ -70,6 +70,8 @@ pub(super) struct FromImage {
 pub(super) struct Images {
     system: Option<Image>,
     cdroms: Vec<Image>,
+    /// The configuration for cloud-init, without the password, which a dry run does not prompt for.
+    seed: Option<Seed>,
 }
 
 /// The path of firmware has a slash: the word behind `--firmware` may be meant as the name of the guest.
@@ -118,6 +120,8 @@ impl FromImage {
         } else if self.image.is_some() {
             guest.boot.kernel = Some(Kernel::FIRST_DISK.into());
         }
+        let seed = self.image.as_ref().map(|_| self.seed(session, &guest.name));
+        let seed = seed.transpose()?;
         let find = |image: &String| {
             let image = session.find::<Image>(image, Purpose::Use)?;
             session.get(&image)
@@ -125,6 +129,7 @@ impl FromImage {
         let found = Images {
             system: self.image.as_ref().map(find).transpose()?,
             cdroms: self.cdroms.iter().map(find).collect::<Result<_, _>>()?,
+            seed,
         };
         if let Some(first) = found.system.as_ref().or(found.cdroms.first()) {
             start_from(session, guest, first)?;
@@ -137,14 +142,14 @@ impl FromImage {
         &self,
         session: &mut Session,
         guest: &mut CreateGuest,
-        images: Images,
+        mut images: Images,
     ) -> Result<Vec<Volume>, CodedError> {
         if !self.is_given() {
             return Ok(Vec::new());
         }
-        // A mistake is told before an image is copied.
-        let seed = self.image.as_ref().map(|_| self.seed(&guest.name));
-        let seed = seed.transpose()?;
+        if let Some(seed) = &mut images.seed {
+            seed.password = self.login.password()?;
+        }
         if guest.networks.is_empty() {
             guest
                 .networks
@@ -160,7 +165,7 @@ impl FromImage {
             (_, _, pool, _) => Place::new(session, guest, pool.as_deref())?,
         };
         let mut made = Vec::new();
-        let disks = self.make(session, guest, &place, (images, seed), &mut made);
+        let disks = self.make(session, guest, &place, images, &mut made);
         match disks {
             Ok(disks) => guest.disks = disks,
             Err(error) => {
@@ -197,7 +202,7 @@ impl FromImage {
         session: &mut Session,
         guest: &CreateGuest,
         place: &Place,
-        (images, seed): (Images, Option<Seed>),
+        images: Images,
         made: &mut Vec<Volume>,
     ) -> Result<Vec<NewDisk>, CodedError> {
         let mut disks = Vec::new();
@@ -222,9 +227,9 @@ impl FromImage {
             };
             add("system".into(), false, make(session, &system)?);
         }
-        if seed.is_some() {
+        if images.seed.is_some() {
             let request = CreateVolume {
-                seed,
+                seed: images.seed,
                 ..place.volume(String::new(), 0)
             };
             let volume = make_for(session, name, "seed", request)?;
@@ -257,7 +262,7 @@ impl FromImage {
         Ok(disks)
     }
 
-    fn seed(&self, guest: &str) -> Result<Seed, CodedError> {
+    fn seed(&self, session: &Session, guest: &str) -> Result<Seed, CodedError> {
         let text = |path: &PathBuf| {
             let bytes = std::fs::read(path).map_err(|error| {
                 let text = format!("cannot read {}: {error}", path.display());
@@ -276,16 +281,15 @@ impl FromImage {
             password: None,
         };
         // A mistake is told before an image is copied, and before a password is asked for.
-        godwit_image::Seed {
+        let mut preview = godwit_image::Seed {
             ssh_keys: seed.ssh_keys.clone(),
             user_data: seed.user_data.clone().map(String::into_bytes),
             ..godwit_image::Seed::default()
-        }
-        .volume()?;
-        Ok(Seed {
-            password: self.login.password()?,
-            ..seed
-        })
+        };
+        preview.volume()?;
+        preview.password = self.login.has_password().then(String::new);
+        session.warn(&preview.warnings());
+        Ok(seed)
     }
 }
 

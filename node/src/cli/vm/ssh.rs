@@ -6,6 +6,7 @@ use std::process::Command;
 use clap::Args;
 use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::GuestId;
 use godwit_system::shell;
 
 use super::super::find::Purpose;
@@ -47,17 +48,16 @@ impl Ssh {
             );
             return Err(CodedError::new(ErrorCode::WrongState, text).with_fix(fix));
         }
+        let (id, host) = checked_names(&guest.id, &guest.name)?;
         let program = std::env::current_exe();
         let program = program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-        let program = shell::word(&program.display().to_string());
+        // ssh expands `%` before it passes the command to a shell.
+        let program = shell::word(&program.display().to_string()).replace('%', "%%");
         let mut ssh = Command::new("ssh");
         ssh.envs(reach.variables())
-            .args([
-                "-o",
-                &format!("ProxyCommand={program} vm forward {} %p", guest.id),
-            ])
+            .args(["-o", &format!("ProxyCommand={program} vm forward {id} %p")])
             // The name may belong to another guest later, the id never does.
-            .args(["-o", &format!("HostKeyAlias=godwit-{}", guest.id)])
+            .args(["-o", &format!("HostKeyAlias=godwit-{id}")])
             .args(["-o", "StrictHostKeyChecking=accept-new"]);
         // ssh uses the first user that it is given, so the default must be left out for the caller's to apply.
         if !names_user(&self.arguments)
@@ -67,10 +67,26 @@ impl Ssh {
             ssh.args(["-o", &format!("User={user}")]);
         }
         // ssh also accepts options after the host.
-        ssh.arg(&guest.name).args(&self.arguments);
+        ssh.arg(host).args(&self.arguments);
         let error = ssh.exec();
         let text = format!("cannot run ssh: {error}");
         Err(CodedError::new(ErrorCode::Other, text).with_fix("install the openssh-client package"))
+    }
+}
+
+/// Validates the ID and name that the server sent. ssh passes the ID to a shell, and takes a name with a leading dash
+/// for an option.
+fn checked_names<'a>(id: &str, name: &'a str) -> Result<(GuestId, &'a str), CodedError> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let is_host =
+        name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain);
+    match id.parse() {
+        Ok(id) if is_host => Ok((id, name)),
+        _ => {
+            let text = format!("the server sent an invalid VM ID {id:?} or name {name:?}");
+            Err(CodedError::new(ErrorCode::Other, text)
+                .with_fix("check that the address belongs to a node of your cluster"))
+        }
     }
 }
 
@@ -131,6 +147,23 @@ mod tests {
         ] {
             let words: Vec<_> = arguments.split_whitespace().map(String::from).collect();
             assert_eq!(names_user(&words), expected, "{arguments}");
+        }
+    }
+
+    #[test]
+    fn text_from_the_server_becomes_neither_a_command_nor_an_option() {
+        let id = GuestId::from_bytes([7; 16]);
+        let text = id.to_string();
+        assert_eq!(checked_names(&text, "web-1").unwrap(), (id, "web-1"));
+        for (id, name) in [
+            ("x; touch file", "web"),
+            (&*format!("{text} $(id)"), "web"),
+            (&*text, "-oLocalCommand=id"),
+            (&*text, "web`id`"),
+            (&*text, "root@web"),
+            (&*text, ""),
+        ] {
+            assert!(checked_names(id, name).is_err(), "{id} {name}");
         }
     }
 

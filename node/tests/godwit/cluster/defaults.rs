@@ -143,6 +143,24 @@ fn a_guest_from_an_image_starts_where_no_network_can_be_and_takes_its_volumes_al
             refused.stderr
         );
     }
+    fs::write(at("plain"), "packages: [nginx]\n").unwrap();
+    for (option, file, said, is_accepted) in [
+        ("--ssh-key", "key", "private key", false),
+        ("--user-data", "config", "line ", false),
+        (
+            "--user-data",
+            "plain",
+            "warning: cloud-init will ignore",
+            true,
+        ),
+    ] {
+        let dry = cluster.answered(
+            0,
+            &[&create[..], &["--dry-run", option, &at(file)]].concat(),
+        );
+        assert!(dry.stderr.contains(said), "{}", dry.stderr);
+        assert_eq!(dry.code == Some(0), is_accepted, "{}", dry.stderr);
+    }
     assert_eq!(
         cluster.named("volume"),
         [""; 0],

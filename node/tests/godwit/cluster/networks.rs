@@ -108,6 +108,11 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         table.contains("7007").then_some(())
     });
     reach_at("127.0.0.1:0", "127.0.0.1:7007", "at the port of its node");
+    shell("nft flush ruleset");
+    cluster.until("the port is published again", |_| {
+        shell("nft list ruleset").contains("7007").then_some(())
+    });
+    reach_at("127.0.0.1:0", "127.0.0.1:7007", "after a firewall reload");
     let target = NAMES[(first + 1) % 2];
     cluster.done(0, &["vm", "migrate", "web", "--target", target]);
     reach_at("10.86.0.1:0", "10.86.0.2:7", "where it was moved");

@@ -36,6 +36,7 @@ pub(crate) async fn run(
     // The guests that the firewall knows to have come from elsewhere, and those that it should know.
     let mut known: Option<BTreeSet<Ipv4Addr>> = None;
     let mut arrived = BTreeSet::new();
+    let mut table = None;
     let mut seen = Seen::default();
     loop {
         let found = replica.with_state(|state| {
@@ -48,9 +49,11 @@ pub(crate) async fn run(
             arrived = places.arrived();
             mesh.learn(places);
         }
-        if !nat_activation.is_here() {
-            known = None;
-        } else if known.as_ref() != Some(&arrived) {
+        let generation = nat_activation.table_generation();
+        if generation != table {
+            (table, known) = (generation, None);
+        }
+        if table.is_some() && known.as_ref() != Some(&arrived) {
             let (config, wanted) = (config.clone(), arrived.clone());
             let told = spawn_blocking(move || NatNetwork::set_arrived(&config, &wanted)).await;
             match told {

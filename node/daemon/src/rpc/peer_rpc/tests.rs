@@ -571,7 +571,7 @@ async fn the_authoritys_key_goes_to_voters_that_are_members_and_to_nobody_else()
 /// The request to join of a machine with a token of `one`.
 fn with_token(one: &TestNode) -> JoinRequest {
     let tokens = IssuedTokens::open(&one.dir.path().join("tokens")).unwrap();
-    let token = tokens.issue(b"authority", LONG, Vec::new());
+    let token = tokens.issue(NodeId::from_bytes([1; 16]), b"authority", LONG, Vec::new());
     JoinRequest {
         secret: token.unwrap().secret,
         public_key: KeyPair::generate().unwrap().public().to_vec(),

@@ -15,6 +15,9 @@ use crate::kvm::tap_ioctl::{self, OFFLOAD_CSUM, OFFLOAD_TSO_ECN, OFFLOAD_TSO4, O
 
 /// `CAP_NET_ADMIN` of capabilities(7).
 const NET_ADMIN: u32 = 12;
+/// The host side of every tap has the highest unicast address. A bridge without a configured address uses the lowest
+/// address of its ports, and a change interrupts the host's own traffic.
+const TAP_MAC: [u8; 6] = [0xfe, 0xff, 0xff, 0xff, 0xff, 0xff];
 
 /// Whether this process sees a bridge with the name `name`.
 #[must_use]
@@ -124,6 +127,9 @@ fn plug(interfaces: &Interfaces, tap: &str, bridge: &str) -> Result<(), NetError
     let mtu = interfaces.mtu(bridge);
     mtu.and_then(|mtu| interfaces.set_mtu(tap, mtu))
         .map_err(failed(tap, "set the MTU of"))?;
+    interfaces
+        .set_mac(tap, TAP_MAC)
+        .map_err(failed(tap, "set the MAC address of"))?;
     // Keep the host from sending neighbour discovery to the guest. Without IPv6 this file does not exist.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{tap}/disable_ipv6"), "1\n");
     interfaces

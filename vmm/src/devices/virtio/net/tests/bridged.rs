@@ -43,6 +43,21 @@ fn a_tap_that_is_made_is_a_port_of_its_bridge_for_as_long_as_somebody_has_its_qu
 }
 
 #[test]
+fn taps_do_not_change_the_mac_address_of_a_bridge() {
+    in_private_network(|| {
+        let mac = "fc:ff:00:00:00:01";
+        assert!(ip(&["link", "add", "br0", "type", "bridge"]));
+        assert!(ip(&["tuntap", "add", "uplink", "mode", "tap"]));
+        assert!(ip(&[
+            "link", "set", "uplink", "address", mac, "master", "br0"
+        ]));
+        let _taps = ["gw0", "gw1"].map(|tap| make_tap(&tap_config(tap, 1), "br0").unwrap());
+        let bridge = shown(&["link", "show", "br0"]);
+        assert!(bridge.contains(mac), "{bridge}");
+    });
+}
+
+#[test]
 fn a_bridge_that_was_made_anew_gets_its_port_back_and_no_other_bridge_does() {
     in_private_network(|| {
         assert!(ip(&["link", "add", "br0", "type", "bridge"]));
