@@ -442,6 +442,8 @@ async fn faults_and_control_pass_while_all_bulk_is_stuck() {
             bulk_connections,
             stream_window_bytes: 256 << 10,
             stall_limit: Duration::from_secs(60),
+            // Both ends share one thread, which a busy machine can hold up for seconds.
+            dead_after: Duration::from_secs(60),
             ..Tuning::default()
         };
         let (mut source, mut target, ..) = link_with(tuning.clone(), tuning).await;

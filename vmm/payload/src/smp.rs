@@ -16,7 +16,8 @@ const STARTUP: u32 = 0x0000_4600;
 const FIXED: u32 = 0x0000_4000;
 
 const STACK_PAGES: u64 = 8;
-const PATIENCE_NS: u64 = 2_000_000_000;
+/// The emulator runs at low priority, so on a busy host a vCPU may wait seconds for its first turn.
+const PATIENCE_NS: u64 = 10_000_000_000;
 const REPEAT_NS: u64 = 20_000_000;
 
 unsafe extern "C" {

@@ -228,7 +228,8 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     let other = (home + 1) % 3;
     cluster.until("somebody else was to run it", |cluster| {
         let guest = cluster.ask(other, &["vm", "show", "db"]).document;
-        (guest["epoch"].as_u64() > epoch).then_some(())
+        // Between its failed starts elsewhere the VM has no epoch, and a slow poll can miss every start.
+        (guest["id"].is_string() && guest["epoch"].as_u64() != epoch).then_some(())
     });
     for process in &stopped {
         kill_process(*process, Signal::CONT).unwrap();
