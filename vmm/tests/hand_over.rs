@@ -47,6 +47,33 @@ fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
 }
 
 #[test]
+fn a_guest_keeps_its_cpuid_over_a_reset_on_a_host_that_would_give_it_another() {
+    let here = spec("heartbeat=20");
+    let elsewhere = godwit_proto::guest::GuestSpec {
+        cpu_profile: "x86-64-v2".into(),
+        ..here.clone()
+    };
+    let source = match Guest::build(&elsewhere, Attachments::default()) {
+        Ok(source) => source,
+        Err(error) => return godwit_testkit::skipped!("{error}"),
+    };
+    let mut target = Running::build_waiting(&here);
+    assert_ne!(target.guest.cpuid(), source.cpuid());
+    target.guest.take_state(&source.save().unwrap()).unwrap();
+    // Before the second reset the vCPU has run, so KVM refuses another table.
+    for _ in 0..2 {
+        target.guest.reset().unwrap();
+        target.line("godwit-payload ");
+        target.line("heartbeat ");
+    }
+    target.guest.pause().unwrap();
+    let next = Guest::build_waiting(&here, Attachments::default()).unwrap();
+    next.take_state(&target.guest.save().unwrap()).unwrap();
+    assert_eq!(target.guest.cpuid(), source.cpuid());
+    assert_eq!(next.cpuid(), source.cpuid());
+}
+
+#[test]
 fn the_state_of_another_machine_is_refused() {
     let source = Running::build(&spec(""));
     let state = source.guest.save().unwrap();

@@ -44,6 +44,7 @@ pub(crate) fn offer(mode: Mode, compare: bool) -> Offer {
         retained: None,
         recovery_window_ms: 300_000,
         local: None,
+        tsc_khz: 0,
     }
 }
 

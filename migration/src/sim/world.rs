@@ -118,6 +118,7 @@ impl World {
             retained: None,
             recovery_window_ms: 300_000,
             local: None,
+            tsc_khz: 0,
         };
         let options = Options {
             mode: setup.mode,

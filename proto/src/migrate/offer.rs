@@ -3,6 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::device::Device;
+use crate::field::{self, Optional};
 use crate::id::{Epoch, GuestId, MigrationId};
 use crate::state::vcpu::CpuidEntry;
 
@@ -42,6 +43,9 @@ pub struct Offer {
     /// In [`Mode::Local`], the socket of the process that runs the guest, which hands over its
     /// memory ([`Request::HandOver`](crate::process::Request::HandOver)).
     pub local: Option<String>,
+    /// The frequency of the guest's TSC in kHz; 0 if it is unknown. Older versions do not report it.
+    #[rkyv(with = Optional<{ field::name("offer.tsc_khz") }>)]
+    pub tsc_khz: u32,
 }
 
 /// How the guest came to the source. The target may be its former host and still have its memory.

@@ -10,7 +10,7 @@ use super::features::{
 use super::host::HostCpu;
 use super::table::{Register, Table, leaf};
 use super::vendor::Vendor;
-use super::{topology, xstate};
+use super::{host_only, topology, xstate};
 
 /// Most vCPUs that leaf 0xb can count (EBX has 16 bits).
 pub(crate) const MAX_VCPUS: u32 = 0xffff;
@@ -93,6 +93,7 @@ pub(super) fn show_host(host: &HostCpu, options: Options) -> Result<Table, CpuEr
     if let Some(entry) = table.get_mut(leaf::MORE_FEATURES, 0) {
         entry.ecx &= !(OSPKE | SHSTK);
     }
+    host_only::hide_amx(&mut table);
     if let Some(entry) = table.get_mut(leaf::POWER_MANAGEMENT, 0)
         && !options.invariant_tsc
     {

@@ -27,6 +27,7 @@ mod baseline;
 mod features;
 mod guest;
 mod host;
+mod host_only;
 mod level;
 mod members;
 mod profile;

@@ -15,6 +15,8 @@ pub(super) mod leaf {
     pub(crate) const MORE_FEATURES: u32 = 7;
     pub(crate) const TOPOLOGY: u32 = 0xb;
     pub(crate) const XSTATE: u32 = 0xd;
+    pub(crate) const TILES: u32 = 0x1d;
+    pub(crate) const TILE_MULTIPLIER: u32 = 0x1e;
     pub(crate) const TOPOLOGY_V2: u32 = 0x1f;
     pub(crate) const KVM: u32 = 0x4000_0000;
     pub(crate) const KVM_FEATURES: u32 = 0x4000_0001;

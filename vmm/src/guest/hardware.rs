@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use godwit_proto::device::DeviceKind;
 use godwit_proto::process::{DeviceStats, NamedCounter};
-use godwit_proto::state::irqchip::IrqchipState;
-use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
+use godwit_proto::state::vcpu::VcpuState;
 
 use super::error::GuestError;
 use super::event::{Signal, Signals};
+use super::power_on::PowerOn;
 use super::{Attachments, InheritedResources, Screen, TapQueues};
 use crate::boot::{self, BootRegisters, KernelSource};
 use crate::bus::Bus;
@@ -55,12 +55,6 @@ pub(super) enum Claiming {
     AtResume,
 }
 
-/// The state of the vCPUs and the interrupt controllers at power-on, to which a reset returns.
-struct PowerOn {
-    irqchip: IrqchipState,
-    vcpus: Vec<VcpuState>,
-}
-
 /// A guest's hardware. Fields are dropped in order: vCPUs stop before the parts that they use are
 /// dropped.
 pub(super) struct Hardware {
@@ -79,7 +73,7 @@ pub(super) struct Hardware {
     pub(super) ram: Arc<GuestRam>,
     pub(super) vm: Arc<Vm>,
     counters: Counters,
-    power_on: PowerOn,
+    power_on: Mutex<PowerOn>,
     config: GuestConfig,
     /// The open files in which a reset finds the kernel again.
     files: OpenedFiles,
@@ -250,15 +244,15 @@ impl Hardware {
             ram,
             vm,
             counters,
-            power_on,
+            power_on: Mutex::new(power_on),
             config,
             files: attachments.files,
         })
     }
 
-    /// The CPUID table of the first vCPU.
-    pub(super) fn cpuid(&self) -> &[CpuidEntry] {
-        &self.power_on.vcpus[0].cpuid
+    /// The state to which a reset returns.
+    pub(super) fn power_on(&self) -> MutexGuard<'_, PowerOn> {
+        self.power_on.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Loads the kernel and sets the first vCPU to its entry. Memory must be zero.
@@ -318,8 +312,9 @@ impl Hardware {
             .yield_requested
             .store(false, Ordering::Release);
         self.ram.clear().map_err(GuestError::Clear)?;
-        self.vm.restore_irqchip(&self.power_on.irqchip)?;
-        for answer in self.restore_vcpus(self.power_on.vcpus.clone(), None)? {
+        let PowerOn { irqchip, vcpus } = self.power_on().clone();
+        self.vm.restore_irqchip(&irqchip)?;
+        for answer in self.restore_vcpus(vcpus, None)? {
             answer.wait_done()?;
         }
         self.boot()

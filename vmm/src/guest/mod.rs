@@ -20,6 +20,7 @@ mod event;
 mod files;
 mod first_frame;
 mod hardware;
+mod power_on;
 mod restore;
 mod save;
 mod screen;
@@ -37,7 +38,6 @@ use std::time::{Duration, Instant};
 use godwit_proto::guest::GuestSpec;
 use godwit_proto::process::{GuestState, GuestStats, Overrides, SnapshotReport, VcpuStats};
 use godwit_proto::state::memory::MemoryLayout;
-use godwit_proto::state::vcpu::CpuidEntry;
 
 use crate::config::GuestConfig;
 use crate::devices::serial::Serial;
@@ -550,11 +550,6 @@ impl Guest {
     /// The layout of the guest's memory.
     pub fn memory_layout(&self) -> MemoryLayout {
         save::layout(self)
-    }
-
-    /// The CPUID table of the first vCPU; the others differ in their topology ids.
-    pub fn cpuid(&self) -> &[CpuidEntry] {
-        self.machine.cpuid()
     }
 
     /// The log of written pages.

@@ -145,7 +145,22 @@ impl Hypervisor {
         ))
     }
 
-    /// The MSRs that make up a vCPU's state on this host (`KVM_GET_MSR_INDEX_LIST`).
+    /// The frequency of this host's TSC in kHz, if KVM refuses to run a guest's TSC at the lower `guest_khz`.
+    ///
+    /// Without TSC scaling, KVM accepts a lower frequency only within a tolerance that is a parameter of its module. So
+    /// this asks a temporary vCPU. If none can be created, building the guest reports why.
+    pub(crate) fn too_fast_tsc_khz(&self, guest_khz: u32) -> Option<u32> {
+        if guest_khz == 0 || self.kvm.check_extension(Cap::TscControl) {
+            return None;
+        }
+        let vm = self.create_vm().ok()?;
+        let (vcpu, _kicker) = vm.create_vcpu(0).ok()?;
+        let here_khz = vcpu.tsc_khz();
+        let is_refused = here_khz > guest_khz && vcpu.fd().set_tsc_khz(guest_khz).is_err();
+        is_refused.then_some(here_khz)
+    }
+
+    /// The MSRs that make up a vCPU's state on this host: those of `KVM_GET_MSR_INDEX_LIST`, and the MTRRs.
     ///
     /// # Errors
     /// [`KvmError::Ioctl`].
@@ -154,7 +169,7 @@ impl Hypervisor {
             .kvm
             .get_msr_index_list()
             .map_err(KvmError::ioctl("read the list of MSRs to save"))?;
-        Ok(list.as_slice().to_vec())
+        Ok(with_mtrrs(list.as_slice()))
     }
 
     /// Creates a virtual machine without memory, vCPUs or interrupt controller.
@@ -175,6 +190,15 @@ impl Hypervisor {
 }
 pub(crate) mod tap_ioctl;
 
+/// Adds the MTRRs (Intel SDM vol. 3, "Memory Type Range Registers"), which KVM emulates but does not list: eight
+/// variable ranges, the fixed ranges, and the default type.
+fn with_mtrrs(listed: &[u32]) -> Vec<u32> {
+    let fixed = [0x250, 0x258, 0x259].into_iter().chain(0x268..0x270);
+    let mtrrs = (0x200_u32..0x210).chain(fixed).chain([0x2ff]);
+    let unlisted = mtrrs.filter(|index| !listed.contains(index));
+    listed.iter().copied().chain(unlisted).collect()
+}
+
 /// An error for the first of the [`REQUIRED`] capabilities that is missing.
 fn require_all(offers: impl Fn(Cap) -> bool) -> Result<(), KvmError> {
     match REQUIRED.iter().find(|(capability, _)| !offers(*capability)) {
@@ -194,6 +218,17 @@ mod tests {
         match Hypervisor::open_at(path) {
             Ok(_) => panic!("{} is no KVM device", path.display()),
             Err(error) => error,
+        }
+    }
+
+    #[test]
+    fn the_mtrrs_are_saved_once_whether_kvm_lists_them_or_not() {
+        for listed in [&[0x10, 0x277][..], &[0x10, 0x277, 0x2ff]] {
+            let saved = with_mtrrs(listed);
+            assert_eq!(saved.len(), 2 + 16 + 11 + 1);
+            for index in [0x10, 0x200, 0x20f, 0x250, 0x26f, 0x277, 0x2ff] {
+                assert!(saved.contains(&index), "{index:#x}");
+            }
         }
     }
 

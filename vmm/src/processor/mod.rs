@@ -116,6 +116,15 @@ impl Hypervisor {
         }
     }
 
+    /// The frequency of this host's TSC in kHz, if it is too fast for a guest whose TSC runs at `guest_khz`. The software
+    /// processor scales to any frequency.
+    pub fn too_fast_tsc_khz(&self, guest_khz: u32) -> Option<u32> {
+        match self {
+            Self::Kvm(kvm) => kvm.too_fast_tsc_khz(guest_khz),
+            Self::Software { .. } => None,
+        }
+    }
+
     /// Creates a machine for `vcpus` vCPUs with the memory `ram` and its interrupt controllers.
     ///
     /// # Errors

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_proto::migrate::{Mode, Offer, OfferedDevice};
-use godwit_vmm::cpu::{Baseline, HostCpu};
+use godwit_vmm::cpu::HostCpu;
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
 /// The most control groups above this process whose limits are checked.
@@ -28,6 +28,7 @@ pub(super) fn reasons(
     };
     let checks = [
         check_cpu(offer, processor),
+        check_tsc(offer.tsc_khz, too_fast_tsc_khz(offer, processor)),
         check_devices(offer, spec),
         memory,
     ];
@@ -44,16 +45,35 @@ fn check_cpu(offer: &Offer, processor: ProcessorChoice) -> Result<(), CodedError
         .host_cpu()
         .map_err(|error| CodedError::from_error(ErrorCode::KvmUnavailable, &error))?;
     let seen = HostCpu::new(offer.cpuid.iter().copied(), false);
-    let seen = Baseline::of(&[&seen]).map_err(|error| invalid(&error))?;
-    let missing = seen
-        .missing_features(&here)
-        .map_err(|error| invalid(&error))?;
+    let missing = seen.missing_in(&here).map_err(|error| invalid(&error))?;
     if missing.is_empty() {
         return Ok(());
     }
     let text = format!("this host's CPU does not support {}", missing.join(", "));
     Err(CodedError::new(ErrorCode::CpuIncompatible, text)
         .with_fix("start the VM with a CPU profile that both hosts support"))
+}
+
+/// The frequency of this host's TSC, if it is too fast for the guest. [`check_cpu`] reports a processor that cannot be
+/// opened.
+fn too_fast_tsc_khz(offer: &Offer, processor: ProcessorChoice) -> Option<u32> {
+    if offer.mode == Mode::Local {
+        return None;
+    }
+    let hypervisor = Hypervisor::open(processor).ok()?;
+    hypervisor.too_fast_tsc_khz(offer.tsc_khz)
+}
+
+/// Refuses a guest whose TSC frequency could not be restored at the handover.
+fn check_tsc(guest_khz: u32, too_fast_khz: Option<u32>) -> Result<(), CodedError> {
+    let Some(here_khz) = too_fast_khz else {
+        return Ok(());
+    };
+    let text = format!(
+        "this host's TSC runs at {here_khz} kHz and cannot be scaled down to the VM's {guest_khz} kHz"
+    );
+    Err(CodedError::new(ErrorCode::CpuIncompatible, text)
+        .with_fix("choose a host with TSC scaling, or stop the VM and start it on this host"))
 }
 
 /// Checks that this build gives the guest the devices that it has at its source.
@@ -221,6 +241,18 @@ mod tests {
         let mut reserved = spec(512);
         reserved.memory.huge_pages = HugePages::Huge2M;
         assert!(check_memory(&reserved, Some(0)).is_ok());
+    }
+
+    #[test]
+    fn a_tsc_that_is_too_fast_is_refused_with_both_frequencies() {
+        assert!(check_tsc(2_400_000, None).is_ok());
+        let error = check_tsc(2_400_000, Some(3_600_000)).unwrap_err();
+        assert_eq!(error.code(), ErrorCode::CpuIncompatible);
+        for khz in ["2400000 kHz", "3600000 kHz"] {
+            assert!(error.message.contains(khz), "{error}");
+        }
+        let emulator = Hypervisor::open(ProcessorChoice::Software).unwrap();
+        assert_eq!(emulator.too_fast_tsc_khz(1), None);
     }
 
     #[test]

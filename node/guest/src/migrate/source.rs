@@ -319,7 +319,7 @@ fn offer(guest: &Guest, options: &Options, leaver: &Leaver) -> Result<Offer, Cod
             .encode()
             .map_err(|error| broken(&error))?,
         pages: guest.ram().bytes() / 4096,
-        cpuid: guest.cpuid().to_vec(),
+        cpuid: guest.cpuid(),
         devices: fit::devices(spec)?,
         mode: options.mode,
         digests: if options.compare_memory {
@@ -331,5 +331,6 @@ fn offer(guest: &Guest, options: &Options, leaver: &Leaver) -> Result<Offer, Cod
         retained: None,
         recovery_window_ms: milliseconds(options.recovery_window),
         local: None,
+        tsc_khz: guest.tsc_khz(),
     })
 }

@@ -140,7 +140,18 @@ fn offer(mode: Mode) -> Offer {
         }),
         recovery_window_ms: 300_000,
         local: (mode == Mode::Local).then(|| "/run/godwit/web-1.sock".into()),
+        tsc_khz: 0,
     }
+}
+
+#[test]
+fn an_offer_carries_the_frequency_of_the_tsc() {
+    let offer = Offer {
+        tsc_khz: 2_400_000,
+        ..offer(Mode::PreCopy)
+    };
+    let sample = from_source(FromSource::Offer(Box::new(offer)));
+    assert_eq!((sample.is_sample)(&sample.bytes), Ok(true));
 }
 
 fn from_source(value: FromSource) -> Sample {

@@ -11,6 +11,7 @@ use super::*;
 mod baseline;
 mod kvm;
 mod profile;
+mod real;
 mod topology;
 
 /// `(number, size, offset, flags)` of XSAVE components.
