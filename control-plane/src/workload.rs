@@ -108,6 +108,7 @@ impl Workload {
                 id: NetworkId::from_bytes([number; 16]),
                 name: format!("net-{number}"),
                 bridge: format!("br{number}"),
+                subnet: None,
             }));
         }
         for number in 0..size.nodes {

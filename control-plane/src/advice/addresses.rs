@@ -91,6 +91,7 @@ mod tests {
             id: NetworkId::from_bytes([9; 16]),
             name: "alias".into(),
             bridge: "br0".into(),
+            subnet: None,
         };
         workload.apply(Command::Resource(alias)).unwrap();
         let none: Vec<String> = Vec::new();

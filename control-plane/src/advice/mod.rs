@@ -5,6 +5,7 @@
 //! told of the other.
 
 mod addresses;
+mod ports;
 mod rules;
 
 use godwit_proto::cluster::Guest;
@@ -20,6 +21,7 @@ const MAX_SENTENCES: usize = 8;
 #[must_use]
 pub fn of_guest(state: &State, guest: &Guest) -> Vec<String> {
     let mut found = addresses::taken(state, guest);
+    found.extend(ports::taken(state, guest));
     found.extend(rules::contradictions_over(state, guest));
     found.truncate(MAX_SENTENCES);
     found

@@ -98,7 +98,13 @@ impl<'a> Draft<'a> {
     /// boot.
     fn boot(&mut self, guest: &Guest, restarted: &Guest) -> bool {
         let demand = Demand::new(self.state, &self.inventory, restarted, Purpose::Start);
-        let Some(node) = self.scheduler.choose(&self.inventory, &demand) else {
+        let chosen = self.scheduler.choose(&self.inventory, &demand);
+        // A VM without its published port is better than one that stays down.
+        let chosen = chosen.or_else(|| {
+            self.scheduler
+                .choose(&self.inventory, &demand.without_ports()?)
+        });
+        let Some(node) = chosen else {
             self.block(guest, restarted, Purpose::Start);
             return false;
         };

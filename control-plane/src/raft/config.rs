@@ -29,7 +29,8 @@ pub struct ReplicaConfig {
     pub limits: Limits,
 }
 
-/// The timing of a replica. All replicas of a cluster must use the same values.
+/// The timing of a replica on fast links. [`adapt_to_round_trip`](super::adapt_to_round_trip) stretches all of it but the
+/// deadline.
 ///
 /// A follower waits for `election_max` after the leader's last heartbeat, so that the leader can
 /// rely on its lead for that long, and then for a random time between `election_min` and

@@ -58,6 +58,13 @@ pub(super) async fn catch_up(
         };
         let taken = match reply {
             FetchReply::Leaderless => return Err(error("it has no leader".into())),
+            // openraft must not get its own entries as a follower would. This node may have been elected meanwhile.
+            FetchReply::Entries(AppendRequest { vote, .. })
+            | FetchReply::Snapshot(SnapshotPiece { vote, .. })
+                if vote.node == network.me =>
+            {
+                return Err(error("it follows this node".into()));
+            }
             FetchReply::Entries(entries) => take_entries(raft, request, entries).await,
             FetchReply::Snapshot(piece) => take_piece(raft, &arriving, from, request, piece).await,
         };

@@ -27,12 +27,12 @@
 //!
 //! The files are layered. Each imports only from files listed before it:
 //!
-//! 1. Types, storage and transport: `types`, `log`, `state_machine`, `link`, `error`.
+//! 1. Types, storage and transport: `pace`, `types`, `log`, `state_machine`, `link`, `error`.
 //! 2. Configuration and status: `config`, `role`.
 //! 3. Outgoing requests: `silence`, `notices`, `outgoing`.
 //! 4. Incoming requests: `senders`, `fetch_server`, `incoming`.
 //! 5. Catch-up outside of the Raft group: `fetching`.
-//! 6. The interface: `replica`.
+//! 6. The interface: `retry`, `replica`.
 
 mod config;
 mod error;
@@ -43,7 +43,9 @@ mod link;
 mod log;
 mod notices;
 mod outgoing;
+mod pace;
 mod replica;
+mod retry;
 mod role;
 mod senders;
 mod silence;
@@ -60,5 +62,6 @@ pub use error::{
 };
 pub use fetching::FetchError;
 pub use link::{BoxFuture, LinkError, MessageError, PeerLink};
+pub use pace::{FAST_ROUND_TRIP, MAX_ROUND_TRIP, adapt_to_round_trip};
 pub use replica::{Committed, Replica, SLOW_DISK};
 pub use role::Role;

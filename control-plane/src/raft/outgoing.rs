@@ -19,9 +19,12 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
     TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteResponse,
 };
+use tokio::sync::watch;
 
 use super::link::{self, LinkError, MessageError, PeerLink};
 use super::notices;
+use super::pace::paced;
+use super::role::Role;
 use super::silence::Silence;
 use super::state_machine::{Image, Snapshot};
 use super::types::{
@@ -43,6 +46,7 @@ pub(super) struct Network {
     pub(super) me: NodeId,
     pub(super) stored: Stored,
     pub(super) silence: Silence,
+    pub(super) role: watch::Receiver<Role>,
 }
 
 /// The last entry that each follower acknowledged as on disk, and to which leader.
@@ -145,6 +149,15 @@ impl CallError {
 }
 
 impl ReplicaClient {
+    /// The peer at its current address. openraft keeps using a client when the address of its member changes.
+    fn member_now(&self) -> Member {
+        let listed = |role: &Role| {
+            let listed = role.members.iter().find(|member| member.id == self.to.id);
+            listed.filter(|_| role.am_leader).cloned()
+        };
+        listed(&self.network.role.borrow()).unwrap_or_else(|| self.to.clone())
+    }
+
     pub(super) async fn call(
         &self,
         call: RaftCall,
@@ -160,7 +173,7 @@ impl ReplicaClient {
         let link = &self.network.link;
         let reply = match self.is_own {
             true => link.call_there(&self.to, request, within),
-            false => link.call(&self.to, request, within),
+            false => link.call(&self.member_now(), request, within),
         };
         // The link knows the time limit. A link that exceeds it is cut off here.
         let reply = tokio::time::timeout(within, reply).await;
@@ -179,7 +192,7 @@ impl ReplicaClient {
             last: request.last_log_id.as_ref().map(log_id_record),
             transfer: request.leadership_transfer,
         });
-        match self.call(call, option.hard_ttl()).await {
+        match self.call(call, paced(option.hard_ttl())).await {
             Ok(RaftReply::Vote(reply)) => Ok(VoteResponse {
                 vote: vote(reply.vote),
                 vote_granted: reply.granted,
@@ -251,7 +264,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let within = match request.entries.is_empty() {
             true if self.network.silence.holds_back() => return Err(CallError::HeldBack.into_rpc()),
-            true => option.hard_ttl(),
+            true => paced(option.hard_ttl()),
             false => APPEND_WITHIN,
         };
         let leader = vote_record(&request.vote);
@@ -346,7 +359,7 @@ impl RaftNetworkV2<TypeConfig> for ReplicaClient {
             to: request.to_node_id().0,
             last: request.last_log_id().map(log_id_record),
         });
-        match self.call(call, option.hard_ttl()).await {
+        match self.call(call, paced(option.hard_ttl())).await {
             Ok(RaftReply::Transfer(reply)) => Ok(match reply {
                 TransferReply::Begun => Ok(()),
                 TransferReply::OtherVote { expected, found } => {

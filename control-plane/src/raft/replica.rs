@@ -13,8 +13,8 @@ use godwit_proto::raft::{Member, StoreIdentity};
 use openraft::alias::WatchReceiverOf;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{
-    ChangeMembershipError, ClientWriteError, ForwardReason, ForwardToLeader,
-    InitializeError as LibraryInitializeError, LinearizableReadError, RaftError,
+    ChangeMembershipError, ClientWriteError, InitializeError as LibraryInitializeError,
+    LinearizableReadError, RaftError,
 };
 use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, LinearizerOption, RaftMetrics};
@@ -31,6 +31,8 @@ use super::incoming::Incoming;
 use super::link::{self, PeerLink};
 use super::log::Log;
 use super::outgoing::{Network, Stored};
+use super::pace::{self, paced};
+use super::retry::{Again, Patience, RETRY_AFTER};
 use super::role::Role;
 use super::senders::Senders;
 use super::silence::Silence;
@@ -43,8 +45,6 @@ use crate::store::{Command, Store, StoreConfig, StoreError};
 const CHANGE_WITHIN: Duration = Duration::from_secs(30);
 /// How long [`Replica::propose_patiently`] waits for a commit beyond [`Timing::deadline`].
 pub const SLOW_DISK: Duration = Duration::from_secs(20);
-/// The delay before a retry when the obstacle is short-lived.
-const RETRY_AFTER: Duration = Duration::from_millis(5);
 
 /// A replica of the cluster's state. Clones refer to the same replica.
 ///
@@ -130,6 +130,7 @@ impl Replica {
             me: config.node,
             stored: Stored::default(),
             silence: Silence::new(role.subscribe(), config.timing),
+            role: role.subscribe(),
         };
         let log = Log(store.clone());
         let me = Peer(config.node);
@@ -197,6 +198,17 @@ impl Replica {
             Some(reply) => reply,
         };
         Ok(link::encode(&reply)?)
+    }
+
+    /// While the timers are slowed down, sends a leader's heartbeats at the usual rate: a follower with fast links, or of
+    /// an older version, expects them. Never returns.
+    pub async fn keep_heartbeats_frequent(&self) {
+        loop {
+            if pace::factor() > 1 && self.inner.role.borrow().am_leader {
+                let _ = self.inner.raft.trigger().heartbeat().await;
+            }
+            sleep(self.inner.timing.heartbeat).await;
+        }
     }
 
     /// Never stands for election again, but keeps following. For a node that was removed.
@@ -292,7 +304,7 @@ impl Replica {
     /// Whether this replica leads and a majority has answered it recently.
     fn hears_majority(&self) -> bool {
         let role = self.role_now();
-        let lately = self.inner.timing.election_max * 2;
+        let lately = paced(self.inner.timing.election_max) * 2;
         let now = Instant::now().into_std();
         let heard = role
             .confirmed_at
@@ -349,7 +361,8 @@ impl Replica {
     /// They are not applied within [`Timing::deadline`], or the replica has stopped.
     pub async fn settle(&self) -> Result<(), ReadError> {
         let last = self.inner.raft.metrics().borrow_watched().last_log_index;
-        let wait = self.inner.raft.wait(Some(self.inner.timing.deadline));
+        let nominal = self.inner.timing.deadline / pace::factor();
+        let wait = self.inner.raft.wait(Some(nominal));
         let settled = wait.applied_index_at_least(last, "the log is applied");
         settled.await.map(drop).map_err(|_| ReadError::NoQuorum)
     }
@@ -502,7 +515,9 @@ impl Replica {
             let begun = self.inner.raft.trigger().transfer_leader(Peer(to)).await;
             begun.map_err(Stopped::from)?;
             let other_leads = self.wait_for_other_leader();
-            if let Ok(outcome) = timeout(self.inner.timing.election_max * 2, other_leads).await {
+            if let Ok(outcome) =
+                timeout(paced(self.inner.timing.election_max) * 2, other_leads).await
+            {
                 return Ok(outcome?);
             }
         }
@@ -600,47 +615,10 @@ impl Replica {
     }
 
     fn patience(&self, deadline: Instant) -> Patience {
-        let until = Instant::now() + self.inner.timing.election_max * 2;
+        let until = Instant::now() + paced(self.inner.timing.election_max) * 2;
         Patience {
             me: self.inner.node,
             until: until.min(deadline),
-        }
-    }
-}
-
-/// How long to retry when an obstacle is short-lived.
-struct Patience {
-    me: NodeId,
-    until: Instant,
-}
-
-/// Whether to retry.
-enum Again {
-    Yes,
-    NoQuorum,
-    NotLeader(Option<Member>),
-}
-
-impl Patience {
-    /// Retries two short-lived obstacles: right after an election the leader has not heard from a
-    /// majority yet, and during a leadership transfer it accepts nothing.
-    async fn again(&mut self, forward: &ForwardToLeader<TypeConfig>) -> Again {
-        let leader = forward.leader_id.map(|peer| Member {
-            id: peer.0,
-            address: forward.leader_node.clone().unwrap_or_default().0,
-        });
-        let leads_itself = leader.as_ref().is_some_and(|leader| leader.id == self.me);
-        let passes = match forward.reason {
-            ForwardReason::LeaseExpired | ForwardReason::LeadershipTransfer => true,
-            ForwardReason::NotLeader => leads_itself,
-        };
-        if passes && Instant::now() < self.until {
-            sleep(RETRY_AFTER).await;
-            return Again::Yes;
-        }
-        match forward.reason {
-            ForwardReason::LeaseExpired => Again::NoQuorum,
-            _ => Again::NotLeader(leader.filter(|_| !leads_itself)),
         }
     }
 }

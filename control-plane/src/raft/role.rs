@@ -5,8 +5,7 @@ use std::time::Instant;
 
 use godwit_proto::id::NodeId;
 use godwit_proto::raft::Member;
-use openraft::alias::InstantOf;
-use openraft::{Instant as _, RaftMetrics, ServerState};
+use openraft::{RaftMetrics, ServerState};
 
 use super::error::Stopped;
 use super::types::{Peer, TypeConfig};
@@ -35,8 +34,7 @@ pub struct Role {
     /// successor has to complete the change.
     pub becoming: Option<BTreeSet<NodeId>>,
     /// On a leader: the start of the last round of messages that a majority answered. No other node
-    /// leads until [`Timing::election_max`](super::Timing::election_max) after it, less the clock
-    /// error. Updated silently.
+    /// was elected before it. Updated silently.
     pub confirmed_at: Option<Instant>,
     /// The index of the last log entry. Updated silently.
     pub last_log: Option<u64>,
@@ -84,7 +82,7 @@ impl Role {
             becoming: becoming(membership.get_joint_config()),
             confirmed_at: metrics
                 .last_quorum_acked
-                .and_then(|at| std_time(at.into_inner())),
+                .map(|at| at.into_inner().into_std()),
             last_log: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),
@@ -95,7 +93,7 @@ impl Role {
                 .heartbeat
                 .iter()
                 .flatten()
-                .filter_map(|(peer, at)| Some((peer.0, std_time((*at)?.into_inner())?)))
+                .filter_map(|(peer, at)| Some((peer.0, (*at)?.into_inner().into_std())))
                 .collect(),
             stopped: metrics.running_state.clone().err().map(Stopped::from),
         }
@@ -118,10 +116,4 @@ fn becoming(sets: &[BTreeSet<Peer>]) -> Option<BTreeSet<NodeId>> {
         return None;
     };
     Some(last.iter().map(|peer| peer.0).collect())
-}
-
-/// Converts openraft's time to the standard library's. The result may be slightly too early.
-fn std_time(at: InstantOf<TypeConfig>) -> Option<Instant> {
-    let now = tokio::time::Instant::now().into_std();
-    now.checked_sub(at.elapsed())
 }

@@ -33,6 +33,7 @@ use tokio::time::{Instant, timeout};
 use super::error::HandleError;
 use super::link::LinkError;
 use super::outgoing::{CallError, Network};
+use super::pace::paced;
 use super::state_machine::{Engine, Shared};
 use crate::store::Store;
 
@@ -233,7 +234,7 @@ impl Senders {
         self.inquire(group);
         let speak = |heard: &Heard| heard.speaks_for(node, is_named);
         let told = heard.wait_for(|heard| speak(heard) || !heard.is_asking);
-        let told = timeout(ASK_WITHIN, told).await;
+        let told = timeout(paced(ASK_WITHIN), told).await;
         matches!(told, Ok(Ok(heard)) if speak(&heard))
     }
 
@@ -354,7 +355,7 @@ impl Senders {
     /// reachable.
     async fn ask_one(&self, member: &Member) -> bool {
         let mut is_there = false;
-        let _ = timeout(ASK_WITHIN, self.hear(member, &mut is_there)).await;
+        let _ = timeout(paced(ASK_WITHIN), self.hear(member, &mut is_there)).await;
         is_there
     }
 
@@ -377,7 +378,7 @@ impl Senders {
                 after: Some(after),
                 piece: 0,
             });
-            let reply = client.call(call, ASK_WITHIN).await;
+            let reply = client.call(call, paced(ASK_WITHIN)).await;
             *is_there |= !matches!(
                 reply,
                 Err(CallError::Link(

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use super::config::Timing;
+use super::pace::paced;
 use super::role::Role;
 
 /// How long a leader sends heartbeats that no majority answers, in multiples of [`Timing::election_max`].
@@ -53,7 +54,7 @@ impl Silence {
         };
         *heard = Some((term, since));
         let unheard = now.saturating_duration_since(since).as_nanos();
-        let step = unheard / self.election_max.as_nanos();
+        let step = unheard / paced(self.election_max).as_nanos();
         step % u128::from(SENDING + SILENT) >= SENDING.into()
     }
 }

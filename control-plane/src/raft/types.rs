@@ -9,6 +9,7 @@ use godwit_proto::id::{NodeId, Revision};
 use godwit_proto::raft as record;
 use openraft::impls::leader_id_adv::LeaderId;
 
+use super::pace::PacedRuntime;
 use crate::store::{Command, Logged, Payload};
 
 openraft::declare_raft_types!(
@@ -18,6 +19,7 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = Peer,
         Node = Address,
+        AsyncRuntime = PacedRuntime,
 );
 
 pub(super) type LogId = openraft::alias::LogIdOf<TypeConfig>;

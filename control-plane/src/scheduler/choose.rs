@@ -139,6 +139,9 @@ impl Scheduler {
                 }
             }
         }
+        for (slot, _) in inventory.ports.conflicts(demand) {
+            candidates.remove(slot);
+        }
         if demand.purpose.is_move() {
             for slot in &demand.present {
                 candidates.remove(*slot);

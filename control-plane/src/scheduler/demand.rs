@@ -5,6 +5,7 @@ use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId, V
 
 use super::host::Amount;
 use super::inventory::Inventory;
+use super::ports::{Port, host_ports};
 use super::set::Slot;
 use super::space::{LocalVolume, local_volumes};
 use crate::state::State;
@@ -44,6 +45,8 @@ pub struct Demand<'a> {
     /// The volumes that its migration copies.
     pub(super) copied: Vec<LocalVolume>,
     pub(super) networks: Vec<NetworkId>,
+    /// The ports that it publishes on its node.
+    pub(super) ports: Vec<Port>,
     /// The placement rules that apply to the guest, by id.
     pub(super) rules: Vec<RuleId>,
     /// Nodes on which the guest is already counted by rules.
@@ -119,6 +122,7 @@ impl<'a> Demand<'a> {
                 Purpose::Start | Purpose::MoveWithoutVolumes => Vec::new(),
             },
             networks,
+            ports: host_ports(guest),
             rules: inventory.rules.of_guest(&guest.labels()),
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             failed: failed.iter().filter_map(slot).collect(),
@@ -140,6 +144,16 @@ impl<'a> Demand<'a> {
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             ..Self::new(state, inventory, guest, purpose)
         }
+    }
+
+    /// The same requirements without the published ports; `None` if there are none.
+    #[must_use]
+    pub fn without_ports(self) -> Option<Self> {
+        let has_ports = !self.ports.is_empty();
+        has_ports.then_some(Self {
+            ports: Vec::new(),
+            ..self
+        })
     }
 
     /// Whether the guest has a volume that only one node has, and can therefore start on that node alone.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use godwit_proto::cluster::{
-    CpuLevel, Guest, Labels, Node, NodeProcessor, NodeState, RuleKind, Scheduling, Scope,
+    CpuLevel, Guest, Labels, Node, NodeProcessor, NodeState, Protocol, RuleKind, Scheduling, Scope,
 };
 use godwit_proto::firmware::Firmware;
 
@@ -95,6 +95,13 @@ pub enum Rejection {
         /// The network's name.
         network: String,
     },
+    /// Another VM publishes a port of the guest on this node.
+    Port {
+        /// The protocol.
+        protocol: Protocol,
+        /// The node's port.
+        port: u16,
+    },
     /// A rule requires nodes with other labels.
     NodeAffinity {
         /// The rule's name.
@@ -181,6 +188,11 @@ impl fmt::Display for Rejection {
                 write!(f, "volume {volume} is local to node {node}")
             }
             Self::NoNetwork { network } => write!(f, "it does not have network {network}"),
+            Self::Port { protocol, port } => write!(
+                f,
+                "another VM publishes its port {port}/{}",
+                protocol.name()
+            ),
             Self::NodeAffinity { rule, wanted } => {
                 write!(f, "rule {rule} requires a node with {}", Selector(wanted))
             }
@@ -255,6 +267,9 @@ impl Rejection {
                     "add the bridge for network {network} to node {node}, and allow its daemon to create tap devices"
                 )
             }
+            Self::Port { port, .. } => {
+                format!("publish another port than {port}, or migrate the other VM off node {node}")
+            }
             Self::NodeAffinity { rule, wanted } => format!(
                 "label node {node} with {}, or change rule {rule} to preferred",
                 Selector(wanted)
@@ -285,6 +300,7 @@ impl Rejection {
             Self::PoolSpace { .. } => "with insufficient free space in a pool",
             Self::VolumeElsewhere { .. } => "without access to a local volume",
             Self::NoNetwork { .. } => "without a required network",
+            Self::Port { .. } => "with a published port in use",
             Self::NodeAffinity { .. } => "excluded by node affinity",
             Self::Affinity { .. } => "excluded by affinity",
             Self::AntiAffinity { .. } => "excluded by anti-affinity",
@@ -338,6 +354,11 @@ pub fn check(
         }
     }
     found.extend(check_resources(state, demand, node));
+    let ports = inventory
+        .ports
+        .conflicts(demand)
+        .filter(|(at, _)| *at == slot);
+    found.extend(ports.map(|(_, (protocol, port))| Rejection::Port { protocol, port }));
     let shortages = inventory.space.shortages(&demand.copied, node.id);
     found.extend(
         shortages

@@ -17,6 +17,7 @@ use godwit_proto::id::{BaselineId, NetworkId, NodeId, PoolId, RuleId};
 
 use super::bands::Bands;
 use super::host::{Amount, Host};
+use super::ports::Ports;
 use super::rules::{Domain, IndexedRule, Rules};
 use super::set::{NodeSet, Slot};
 use super::space::Space;
@@ -46,6 +47,7 @@ pub struct Inventory {
     /// The nodes without KVM, by the maximum number of vCPUs of one guest.
     in_software: BTreeMap<u32, NodeSet>,
     pub(super) rules: Rules,
+    pub(super) ports: Ports,
     migrations: u32,
     /// Empty in the state's own inventory; see [`Space::inventory`].
     pub(crate) space: Space,
@@ -81,6 +83,7 @@ impl Inventory {
             levels: Default::default(),
             in_software: BTreeMap::new(),
             rules: Rules::default(),
+            ports: Ports::default(),
             migrations: 0,
             space: Space::default(),
         }
@@ -210,6 +213,7 @@ impl Inventory {
         let slots: Vec<Slot> = self.slots_of(guest).collect();
         for slot in &slots {
             self.hosts[slot.index()].take(amount);
+            self.ports.add(guest, *slot);
             self.load_changed(*slot);
             let domain = self.domain_of[slot.index()];
             for id in &rules {
@@ -233,6 +237,7 @@ impl Inventory {
         let slots: Vec<Slot> = self.slots_of(guest).collect();
         for slot in &slots {
             self.hosts[slot.index()].give_back(amount);
+            self.ports.remove(guest, *slot);
             self.load_changed(*slot);
             let domain = self.domain_of[slot.index()];
             for id in &rules {
@@ -372,6 +377,7 @@ impl Inventory {
             in_software
                 .map(|(most, set)| format!("in software, up to {most} vCPUs: {}", names(set))),
         );
+        lines.extend(self.ports.describe(|slot| self.id(slot)));
         let rules = self.rules.iter();
         lines.extend(rules.map(|rule| {
             let (id, members) = (rule.rule.id, rule.members);

@@ -3,16 +3,29 @@
 //! A node has at most one plan, that of its latest drain. Builds that know no plans have none, and the rest of the state
 //! does not depend on them.
 
-use godwit_proto::cluster::{DrainPlan, DrainWay, ObjectRef, OperationKind, limits};
+use godwit_proto::cluster::{DrainPlan, DrainWay, ObjectRef, OperationKind, Scheduling, limits};
 use godwit_proto::id::{NodeId, OperationId};
 
 use super::{Refusal, State, check};
+
+/// The reason of the cordon that a completed drain leaves.
+pub(super) const DRAINED: &str = "drained";
 
 impl State {
     /// The plan of a node's latest drain.
     #[must_use]
     pub fn drain_plan(&self, node: NodeId) -> Option<&DrainPlan> {
         self.drain_plans.get(&node)
+    }
+
+    /// Whether a node is being drained, or is still cordoned after a drain, and so may be stopped soon.
+    #[must_use]
+    pub fn is_drained(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|node| match &node.scheduling {
+            Scheduling::Enabled => false,
+            Scheduling::Draining { .. } => true,
+            Scheduling::Cordoned { reason } => reason == DRAINED,
+        })
     }
 
     /// The plan that a drain follows.

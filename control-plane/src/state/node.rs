@@ -445,7 +445,7 @@ impl State {
             return;
         };
         node.scheduling = Scheduling::Cordoned {
-            reason: "drained".into(),
+            reason: super::drain_plan::DRAINED.into(),
         };
         node.meta.generation = node.meta.generation.next();
         self.put_node(context, node);

@@ -10,7 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
 
 use super::{Context, Refusal, State};
-use crate::scheduler::{Demand, Purpose, check};
+use crate::scheduler::{Demand, Purpose, Rejection, check};
 
 /// The state of a guest when it is booted again: it has no owner, and a guest with the CPU of its
 /// node may get that of another one.
@@ -26,14 +26,39 @@ pub(crate) fn as_restarted(guest: &Guest) -> Guest {
 }
 
 impl State {
-    /// Checks whether a node can take a guest.
+    /// Checks whether a node can take a guest, except for its published ports: released versions ignore those, and every
+    /// replica must get the same result from the log.
     ///
     /// # Errors
     /// All reasons why the node cannot take it.
     pub fn check_fits(&self, guest: &Guest, node: NodeId, purpose: Purpose) -> Result<(), Refusal> {
+        self.check_rejections(guest, node, purpose, false)
+    }
+
+    /// Checks that no other VM on a node publishes a port of a guest.
+    ///
+    /// # Errors
+    /// The ports that are in use.
+    pub fn check_ports(
+        &self,
+        guest: &Guest,
+        node: NodeId,
+        purpose: Purpose,
+    ) -> Result<(), Refusal> {
+        self.check_rejections(guest, node, purpose, true)
+    }
+
+    fn check_rejections(
+        &self,
+        guest: &Guest,
+        node: NodeId,
+        purpose: Purpose,
+        of_ports: bool,
+    ) -> Result<(), Refusal> {
         let node = self.nodes.want(node)?;
         let demand = Demand::new(self, self.inventory(), guest, purpose);
-        let rejections = check(self, self.inventory(), &demand, node);
+        let mut rejections = check(self, self.inventory(), &demand, node);
+        rejections.retain(|rejection| matches!(rejection, Rejection::Port { .. }) == of_ports);
         match rejections.is_empty() {
             true => Ok(()),
             false => Err(Refusal::DoesNotFit {

@@ -60,9 +60,12 @@ impl State {
             }
             ResourceCommand::EraseVolume { id } => self.erase_volume(context, *id),
             ResourceCommand::DeleteVolume { id } => self.delete_volume(context, *id),
-            ResourceCommand::CreateNetwork { id, name, bridge } => {
-                self.create_network(context, *id, name, bridge)
-            }
+            ResourceCommand::CreateNetwork {
+                id,
+                name,
+                bridge,
+                subnet,
+            } => self.create_network(context, *id, name, bridge, subnet.as_deref()),
             ResourceCommand::DeleteNetwork { id } => self.delete_network(context, *id),
             ResourceCommand::CreateRule {
                 id,
@@ -218,12 +221,24 @@ impl State {
         id: NetworkId,
         name: &str,
         bridge: &str,
+        subnet: Option<&str>,
     ) -> Result<ObjectRef, Refusal> {
         check::name("network name", name)?;
         // IFNAMSIZ (linux/if.h) is 16, including the terminating zero.
         check::filled("bridge", bridge)?;
         check::longest("bridge", bridge, 15)?;
+        check::longest("subnet", subnet.unwrap_or_default(), 18)?;
+        let differs =
+            |other: &&Network| other.bridge == bridge && other.subnet.as_deref() != subnet;
+        if let Some(other) = self.networks().find(differs) {
+            let problem = format!(
+                "must be that of network {}, which uses the same bridge",
+                other.meta.name
+            );
+            return Err(Refusal::invalid("subnet", problem));
+        }
         let network = Network {
+            subnet: subnet.map(Into::into),
             id,
             meta: new_meta(context, name),
             bridge: bridge.into(),

@@ -137,6 +137,8 @@ pub struct ClusterStatus {
     pub voters: Vec<(NodeId, Option<bool>)>,
     /// Whether the voters are being changed; `voters` has both sets then.
     pub voters_changing: bool,
+    /// The members of the Raft group whose round trip from this node slows elections down.
+    pub slow_links: Vec<(NodeId, std::time::Duration)>,
     /// Nodes that replicate without a vote.
     pub learners: Vec<NodeId>,
     /// The revision of this node's replica.

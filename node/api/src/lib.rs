@@ -22,6 +22,7 @@ mod cluster;
 mod collection;
 mod connection;
 mod content;
+mod drain_warnings;
 mod error;
 mod extract;
 mod find;

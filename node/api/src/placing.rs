@@ -57,8 +57,8 @@ impl Turns {
     }
 }
 
-/// The node for a guest: the one that is `named`, or the best one. A named node is checked when the
-/// command is applied.
+/// The node for a guest: the one that is `named`, or the best one. Only the ports of a named node are checked here, and
+/// everything else when the command is applied.
 pub(super) fn node(
     state: &State,
     guest: &Guest,
@@ -66,7 +66,11 @@ pub(super) fn node(
     named: Option<&str>,
 ) -> Result<NodeId, CodedError> {
     if let Some(name) = named {
-        return find::node(state, name).map(|node| node.id);
+        let node = find::node(state, name)?.id;
+        let free = state.check_ports(guest, node, purpose);
+        return free
+            .map(|()| node)
+            .map_err(|refusal| refusal.to_coded_error());
     }
     best(state, state.inventory(), guest, purpose)
 }
@@ -81,7 +85,7 @@ pub(super) fn target(
     let Some(name) = named else {
         return best(state, &space.inventory(state), guest, Purpose::Move);
     };
-    let target = find::node(state, name)?.id;
+    let target = node(state, guest, Purpose::Move, Some(name))?;
     space.check(state, guest, target)?;
     Ok(target)
 }
@@ -240,6 +244,7 @@ fn card_of(
 ) -> Result<NetworkAttachment, CodedError> {
     let network = state.resolve::<Network>(&card.network)?;
     let is_nat = network.bridge == godwit_network::BRIDGE;
+    let range = Range::of([network]);
     let taken = || numbers(state, network.id, others);
     let invalid = |message: String| CodedError::new(ErrorCode::RequestInvalid, message);
     let mac = match &card.mac {
@@ -250,7 +255,7 @@ fn card_of(
                 ))
             })?;
             let number = number_of(mac);
-            if is_nat && (!Range::DEFAULT.guests().contains(&number) || taken().contains(&number)) {
+            if is_nat && (!range.guests().contains(&number) || taken().contains(&number)) {
                 let text = format!(
                     "networks[{index}].mac: on a NAT network the last two bytes determine the VM's IP address, \
                      and {number} is in use or out of range"
@@ -259,7 +264,7 @@ fn card_of(
             }
             mac
         }
-        None if is_nat => free_card(&taken())?,
+        None if is_nat => free_card(range, &taken())?,
         None => drawn_mac()?,
     };
     Ok(NetworkAttachment {
@@ -283,9 +288,9 @@ fn numbers(state: &State, network: NetworkId, more: &[NetworkAttachment]) -> BTr
 
 /// The address of a card for a NAT network where these numbers are taken. The search begins anywhere, so that two nodes
 /// that create guests at the same time do not choose the same.
-fn free_card(taken: &BTreeSet<u16>) -> Result<[u8; 6], CodedError> {
-    let start = u16::from_le_bytes(random::bytes()?);
-    let numbers = Range::DEFAULT.guests();
+fn free_card(range: Range, taken: &BTreeSet<u16>) -> Result<[u8; 6], CodedError> {
+    let numbers = range.guests();
+    let start = u16::from_le_bytes(random::bytes()?) % numbers.end();
     let from_start = numbers.clone().filter(|number| *number >= start);
     let free = from_start
         .chain(numbers)
@@ -320,9 +325,12 @@ mod tests {
     #[test]
     fn cards_on_a_nat_network_have_numbers_of_their_own() {
         let mut taken: BTreeSet<u16> = Range::DEFAULT.guests().collect();
-        assert!(free_card(&taken).is_err());
+        assert!(free_card(Range::DEFAULT, &taken).is_err());
         taken.remove(&0x1234);
-        assert_eq!(number_of(free_card(&taken).unwrap()), 0x1234);
+        assert_eq!(
+            number_of(free_card(Range::DEFAULT, &taken).unwrap()),
+            0x1234
+        );
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use godwit_control_plane::state::check_identity;
+use godwit_peers::peers::Renumbering;
 use godwit_proto::cluster::Pool;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_storage::{Layout, Storage};
@@ -32,6 +33,11 @@ pub struct NodeConfig {
     /// The host and port at which other nodes reach the node. The default is `listen`.
     #[serde(default)]
     pub advertise: Option<String>,
+    /// The new IP addresses of nodes, by their old ones. `godwit cluster renumber` writes this field. Versions `249b1025`
+    /// and `0126b1b` reject it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, String>")]
+    pub renumbered: Renumbering,
     /// The TCP address of the API over TLS. Off by default.
     #[serde(default)]
     pub listen_api: Option<SocketAddr>,
@@ -379,6 +385,7 @@ mod tests {
             advertise: None,
             listen_api: Some("192.0.2.7:7443".parse().unwrap()),
             listen_metrics: Some("192.0.2.7:7480".parse().unwrap()),
+            renumbered: std::collections::BTreeMap::new(),
             failure_domain: "rack-1".into(),
             labels: [("zone".into(), "north".into())].into(),
             guest_files: Some(vec!["/srv".into()]),

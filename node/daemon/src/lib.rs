@@ -36,8 +36,8 @@ use tokio::task::JoinSet;
 
 use self::config::{DataDir, NodeConfig};
 use self::consensus::broken_store;
-use self::consensus::leader_client::RaftLink;
 use self::consensus::raft_group;
+use self::consensus::raft_link::RaftLink;
 use self::host::not_running;
 use self::host::systemd;
 use self::membership::record::MembershipRecord;
@@ -126,6 +126,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let guests = guests.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
     let agent = AgentLoop::new(me, LedgerFile::new(data.ledger()), guests.clone())?;
     let peers = Peers::bind(config.listen, &credentials)?;
+    let peers = peers.with_renumbering(config.renumbered.clone());
     let (address, config_api) = (config.address(), config.listen_api);
     let listen_metrics = config.listen_metrics;
     let replica = replica(&config, data, &credentials, &peers).await?;
@@ -218,6 +219,10 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         data.clone(),
         node.log.clone(),
     ));
+    let round_trips = node.round_trips.clone();
+    tasks.spawn(round_trips.run(me, replica.clone(), peers.clone()));
+    let leader = replica.clone();
+    tasks.spawn(async move { leader.keep_heartbeats_frequent().await });
     tasks.spawn(raft_group::run(me, replica.clone()));
     tasks.spawn(node.admission.clone().run(replica.clone()));
     tasks.spawn(node.levels.clone().run());

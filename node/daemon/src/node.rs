@@ -14,6 +14,7 @@ use crate::consensus::feature_level::LevelGate;
 use crate::consensus::leader::Leadership;
 use crate::consensus::leader_client::LeaderClient;
 use crate::consensus::log_fetch::Following;
+use crate::consensus::round_trips::RoundTrips;
 use crate::membership::admission::Admission;
 use crate::membership::ca_key::CaKey;
 use crate::membership::joining::Joining;
@@ -60,6 +61,7 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) replica: Replica,
     pub(crate) levels: Arc<LevelGate>,
+    pub(crate) round_trips: Arc<RoundTrips>,
     pub(crate) leadership: Arc<Leadership>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) following: Arc<Following>,
@@ -170,11 +172,12 @@ impl Node {
         let vm_requests = Arc::new(VmRequests::new(
             id,
             replica.clone(),
-            peers,
+            peers.clone(),
             vm_handlers.clone(),
         ));
         let peer_rpc = Arc::new(PeerRpc {
             me: id,
+            peers,
             replica: replica.clone(),
             log: log.clone(),
             trust: PeerTrust::new(replica.clone(), log.clone()),
@@ -192,6 +195,7 @@ impl Node {
             name,
             replica,
             levels,
+            round_trips: Arc::default(),
             leadership,
             membership,
             following,

@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use godwit_proto::cluster::Network;
 use godwit_proto::id::NodeId;
 
 use crate::nat::host_mac;
@@ -50,6 +51,35 @@ impl Range {
         network: Ipv4Addr::new(10, 86, 0, 0),
         prefix: 16,
     };
+
+    /// The ranges that a new cluster tries in turn, for hosts that have a route to all of 10.0.0.0/8, for example.
+    pub(crate) const CANDIDATES: [Self; 3] = [
+        Self::DEFAULT,
+        Self {
+            network: Ipv4Addr::new(172, 29, 0, 0),
+            prefix: 16,
+        },
+        Self {
+            network: Ipv4Addr::new(192, 168, 224, 0),
+            prefix: 20,
+        },
+    ];
+
+    /// The range of the NAT networks among `networks`, which all have the same.
+    #[must_use]
+    pub fn of<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Self {
+        let nat = networks
+            .into_iter()
+            .find(|network| network.bridge == crate::BRIDGE);
+        let parsed = nat.and_then(|network| network.subnet.as_ref()?.parse().ok());
+        parsed.unwrap_or_default()
+    }
+
+    /// The value of [`Network::subnet`]. The default range is left out, so that released versions can read the network.
+    #[must_use]
+    pub fn to_stored(self) -> Option<String> {
+        (self != Self::DEFAULT).then(|| self.to_string())
+    }
 
     /// The host's address in the network, which is also the guests' DNS server.
     #[must_use]

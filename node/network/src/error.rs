@@ -115,7 +115,7 @@ impl NetworkError {
                 program, package, ..
             } => format!("install the package {package}, or add {program} to PATH"),
             Self::Overlap { interface, .. } => format!(
-                "move {interface} to another subnet, or use an existing bridge: `godwit network create NAME --bridge BRIDGE`"
+                "delete the network and create it with a subnet that {interface} does not use: `godwit network create default --nat --subnet 172.29.0.0/16`; or use an existing bridge with --bridge"
             ),
             Self::Taken { .. } => "only one cluster per host can have a NAT network; use an existing bridge for the other".into(),
             Self::Refused { .. } | Self::Setting { .. } => {

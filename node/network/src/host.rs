@@ -51,6 +51,8 @@ pub(crate) struct Link {
     pub(crate) alias: Option<String>,
     #[serde(default)]
     pub(crate) altnames: Vec<String>,
+    #[serde(default, rename = "address")]
+    pub(crate) mac: String,
     pub(crate) mtu: u32,
     /// The bridge that the interface is a port of.
     pub(crate) master: Option<String>,

@@ -159,6 +159,23 @@ impl NatNetwork {
         Ok(())
     }
 
+    /// A range that this host does not use otherwise: the default one if it is free, or if no other is.
+    #[must_use]
+    pub fn free_range() -> Range {
+        let host = Host::read().unwrap_or_default();
+        let is_free = |range: &Range| {
+            let config = Config {
+                range: *range,
+                ..Config::new("")
+            };
+            check_range(&config, &host).is_ok()
+        };
+        Range::CANDIDATES
+            .into_iter()
+            .find(is_free)
+            .unwrap_or_default()
+    }
+
     /// Whether VMs are on the network's bridge while its firewall table is missing.
     ///
     /// # Errors
@@ -253,9 +270,14 @@ impl NatNetwork {
         let Config { bridge, range, .. } = &self.config;
         let link = host.link(bridge);
         let mut commands = Vec::new();
-        if link.is_none() {
-            let address = text_of(host_mac(range.gateway()));
-            commands.push(format!("link add {bridge} address {address} type bridge"));
+        let mac = text_of(host_mac(range.gateway()));
+        match link {
+            None => commands.push(format!("link add {bridge} address {mac} type bridge")),
+            // The network was created again with another subnet.
+            Some(link) if link.mac != mac => {
+                commands.push(format!("link set {bridge} address {mac}"));
+            }
+            Some(_) => {}
         }
         let alias = mark(&self.config.owner);
         commands.push(format!("link set {bridge} alias \"{alias}\""));
@@ -316,13 +338,13 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
         }
         guard_record::write(&host, bridge, family, &BTreeSet::new());
     }
-    if rules.owner(table).is_some() {
+    if rules.has_table(table) {
         let text = format!("delete table inet {table}");
         NFT.run("remove the network's firewall table", &["-f", "-"], &text)?;
     }
     for family in Family::BOTH {
         if Settings::of(family, "all").exists() {
-            return_route::forget(family, bridge, config.range)?;
+            return_route::forget(family, bridge)?;
         }
     }
     let host = Host::read()?;

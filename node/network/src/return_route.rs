@@ -20,6 +20,7 @@ const PRIORITY: u32 = 677;
 struct Rule {
     priority: u32,
     iif: Option<String>,
+    table: Option<String>,
 }
 
 /// The router that stands for the nodes where connections began.
@@ -38,8 +39,13 @@ pub(crate) fn route(family: Family, bridge: &str, range: Range) -> Result<(), Ne
         format!("neighbour replace {home} lladdr {mac} dev {bridge} nud permanent"),
         format!("route replace default via {home} dev {bridge} onlink table {table}"),
     ];
-    if !has_rule(family, bridge)? {
-        commands.push(format!("rule add {}", rule(bridge, range)));
+    let current = table_of_rule(family, bridge)?;
+    if current != Some(table.to_string()) {
+        // The subnet may have changed while no daemon ran.
+        if current.is_some() {
+            forget(family, bridge)?;
+        }
+        commands.push(format!("rule add {} lookup {table}", selector(bridge)));
     }
     IP.run(
         "route the connections of migrated VMs",
@@ -50,18 +56,17 @@ pub(crate) fn route(family: Family, bridge: &str, range: Range) -> Result<(), Ne
 }
 
 /// Removes the rule. The route goes with its bridge.
-pub(crate) fn forget(family: Family, bridge: &str, range: Range) -> Result<(), NetworkError> {
-    if has_rule(family, bridge)? {
-        let command = format!("rule delete {}", rule(bridge, range));
+pub(crate) fn forget(family: Family, bridge: &str) -> Result<(), NetworkError> {
+    if table_of_rule(family, bridge)?.is_some() {
+        let command = format!("rule delete {}", selector(bridge));
         let arguments = [family.flag(), "-batch", "-"];
         IP.run("remove a routing rule", &arguments, &command)?;
     }
     Ok(())
 }
 
-fn rule(bridge: &str, range: Range) -> String {
-    let table = table(range);
-    format!("priority {PRIORITY} iif {bridge} fwmark {MARKED} lookup {table}")
+fn selector(bridge: &str) -> String {
+    format!("priority {PRIORITY} iif {bridge} fwmark {MARKED}")
 }
 
 /// The number of the routing table. No other network of the host has the same range.
@@ -69,9 +74,9 @@ fn table(range: Range) -> u32 {
     range.gateway().to_bits()
 }
 
-fn has_rule(family: Family, bridge: &str) -> Result<bool, NetworkError> {
+fn table_of_rule(family: Family, bridge: &str) -> Result<Option<String>, NetworkError> {
     let arguments = [family.flag(), "-json", "rule", "show"];
     let rules: Vec<Rule> = IP.ask("read the host's routing rules", &arguments)?;
     let is_ours = |rule: &Rule| rule.priority == PRIORITY && rule.iif.as_deref() == Some(bridge);
-    Ok(rules.iter().any(is_ours))
+    Ok(rules.into_iter().find(is_ours).and_then(|rule| rule.table))
 }

@@ -40,17 +40,22 @@ impl Ruleset {
             .filter_map(move |object| object.get(kind))
     }
 
-    /// Whose table this is; `None` if there is no such table.
+    pub(crate) fn has_table(&self, table: &str) -> bool {
+        let mut tables = self.each("table");
+        tables.any(|found| text(found, "family") == "inet" && text(found, "name") == table)
+    }
+
+    /// Whose table this is; `None` if there is no such table, or `nft flush table` has removed the rules of a network's.
     pub(crate) fn owner(&self, table: &str) -> Option<String> {
-        let is_ours = |object: &&Value, key: &str| {
-            text(object, "family") == "inet" && text(object, key) == table
-        };
-        self.each("table").find(|t| is_ours(t, "name"))?;
-        let rules = self.each("rule").filter(|rule| is_ours(rule, "table"));
-        let owner = rules
-            .filter_map(|rule| owner_in(text(rule, "comment")))
-            .next();
-        Some(owner.unwrap_or("another program").to_owned())
+        let is_inside =
+            |object: &&Value| text(object, "family") == "inet" && text(object, "table") == table;
+        let mut rules = self.each("rule").filter(is_inside);
+        if let Some(owner) = rules.find_map(|rule| owner_in(text(rule, "comment"))) {
+            return Some(owner.to_owned());
+        }
+        let mut sets = self.each("set").filter(is_inside);
+        let was_flushed = sets.any(|set| text(set, "name") == guarded_set(Family::V4));
+        (self.has_table(table) && !was_flushed).then(|| "another program".to_owned())
     }
 
     /// The interfaces that forward for guests alone, by the tables of all networks or of all but `without`.

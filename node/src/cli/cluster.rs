@@ -14,6 +14,7 @@ use godwit_vmm::processor::ProcessorChoice;
 
 use super::cluster_client::Client;
 use super::cluster_leave::Leave;
+use super::cluster_renumber::Renumber;
 use super::cluster_settings::SettingsArgs;
 use super::cluster_status::Status;
 use super::daemon::DATA_DIR;
@@ -37,6 +38,7 @@ pub(super) enum Cluster {
     Join(Join),
     Client(Client),
     Leave(Leave),
+    Renumber(Renumber),
 }
 
 impl Cluster {
@@ -49,6 +51,7 @@ impl Cluster {
             Self::Token(token) => token.run(),
             Self::Join(join) => join.run(),
             Self::Client(client) => client.run(),
+            Self::Renumber(renumber) => renumber.run(),
         };
         match done {
             Ok(()) => ExitCode::SUCCESS,
@@ -108,6 +111,7 @@ impl NodeArgs {
             advertise: self.advertise.clone(),
             listen_api: self.listen_api,
             listen_metrics: self.listen_metrics,
+            renumbered: std::collections::BTreeMap::new(),
             failure_domain: self.failure_domain.clone(),
             labels: labels
                 .map(|label| (label.id.clone(), label.value.clone()))

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use godwit_proto::api::{Admitted, ClusterStatus, Counts, Standing};
+use godwit_proto::api::{Admitted, ClusterStatus, Counts, SlowLink, Standing};
 
 use super::drain::survival;
 use super::session::Reach;
@@ -59,6 +59,7 @@ fn facts(status: &ClusterStatus) -> String {
         .add("quorum", majority)
         .add("voters", voters.join(", ") + changing)
         .add("learners", names(&status.learners, ", "))
+        .add("slow links", slow_links(&status.slow_links))
         .add("revision", status.revision.to_string())
         .add("nodes", counts(&status.nodes))
         .add("not joined", not_joined(&status.admitted))
@@ -100,6 +101,12 @@ fn node_loss(status: &ClusterStatus) -> String {
             survival(loss)
         ),
     }
+}
+
+/// The nodes with their round-trip times.
+pub(super) fn slow_links(links: &[SlowLink]) -> String {
+    let text = |link: &SlowLink| format!("{} ({} ms)", link.node.name, link.round_trip_ms);
+    links.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
 /// The nodes without KVM, where guests are slow.

@@ -2,12 +2,15 @@
 
 use std::io::{self, Read, Write};
 use std::thread;
+use std::time::Duration;
 
-use godwit_client::{Channel, Client};
+use godwit_client::{Channel, Client, Stream};
+use godwit_proto::api::Guest;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use crate::foreground::keys::{Action, Input, Keys};
 use crate::foreground::terminal::RawTerminal;
@@ -16,11 +19,14 @@ use godwit_system::wait::{self, Watched};
 
 /// The most pieces of input that wait for the console.
 const MAX_WAITING: usize = 16;
+/// How long a closed console waits for its VM to finish migrating, and how often it checks.
+const FOLLOW_TIME: Duration = Duration::from_secs(30);
+const FOLLOW_POLL: Duration = Duration::from_millis(50);
 
 /// Connects this terminal to a VM, until the other end closes or the user detaches. If stdin is not a terminal, output
 /// continues after its end.
 pub(super) fn attach(client: &Client, guest: &str, channel: Channel) -> Result<(), CodedError> {
-    client.block_on(async { carry(client.connect(guest, channel).await?).await })
+    client.block_on(carry(client, guest, channel))
 }
 
 /// Connects `local` to a VM, until both ends have closed or one has failed.
@@ -41,10 +47,57 @@ pub(super) fn tunnel(
     })
 }
 
-/// Copies bytes both ways.
-async fn carry<S: tokio::io::AsyncRead + tokio::io::AsyncWrite>(
-    stream: S,
-) -> Result<(), CodedError> {
+/// The console of a VM that has left the process with the epoch `left`, with its new epoch. `None` if the VM has not moved
+/// to another process.
+async fn follow(
+    client: &Client,
+    id: &str,
+    channel: Channel,
+    left: Option<u64>,
+) -> Option<(Box<dyn Stream>, Option<u64>)> {
+    loop {
+        let vm = client.show::<Guest>(id).await.map_err(CodedError::from);
+        if vm
+            .as_ref()
+            .is_err_and(|error| error.code() != ErrorCode::NoQuorum)
+        {
+            return None;
+        }
+        if let Ok(vm) = vm
+            && vm.moving.is_none()
+        {
+            let has_moved = vm.epoch.is_some() && vm.epoch != left;
+            has_moved.then_some(())?;
+            if let Ok(stream) = client.connect(id, channel).await {
+                return Some((stream, vm.epoch));
+            }
+        }
+        tokio::time::sleep(FOLLOW_POLL).await;
+    }
+}
+
+/// Discards input until the user detaches.
+async fn until_detached(input: &mut mpsc::Receiver<Typed>) {
+    while let Some(typed) = input.recv().await {
+        if matches!(typed, Typed::Leave) {
+            return;
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+/// Copies bytes both ways, and follows a console to the target of a migration.
+async fn carry(client: &Client, guest: &str, channel: Channel) -> Result<(), CodedError> {
+    // A TCP connection survives a migration by itself.
+    let mut vm = match channel {
+        Channel::Serial | Channel::Virtio => client
+            .show::<Guest>(guest)
+            .await
+            .ok()
+            .map(|vm| (vm.id, vm.epoch)),
+        _ => None,
+    };
+    let stream = client.connect(guest, channel).await?;
     let failed = |error: io::Error| CodedError::from_error(ErrorCode::Console, &error);
     let terminal = RawTerminal::enter(&io::stdin()).map_err(failed)?;
     let escapes = terminal.is_some();
@@ -62,25 +115,37 @@ async fn carry<S: tokio::io::AsyncRead + tokio::io::AsyncWrite>(
     loop {
         tokio::select! {
             read = from.read(&mut chunk) => match read {
-                Ok(0) => {
-                    if escapes {
-                        let what = "godwit: the console closed: the VM stopped, or migrated to another node";
-                        let _ = write!(io::stderr(), "\r\n{what}\r\n");
-                    }
-                    return Ok(());
-                }
-                Ok(length) => {
+                Ok(length @ 1..) => {
                     let mut stdout = io::stdout();
                     let written = stdout.write_all(&chunk[..length]);
                     written.and_then(|()| stdout.flush()).map_err(failed)?;
                 }
-                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(()),
-                Err(error) => return Err(failed(error)),
+                Err(error) if error.kind() != io::ErrorKind::ConnectionReset => return Err(failed(error)),
+                _ => {
+                    // Piped input would continue with a gap.
+                    if let Some((id, epoch)) = &mut vm && (escapes || !has_input) {
+                        let followed = tokio::select! {
+                            followed = timeout(FOLLOW_TIME, follow(client, id, channel, *epoch)) => followed,
+                            () = until_detached(&mut input) => return Ok(()),
+                            _ = &mut asked_to_end => return Ok(()),
+                        };
+                        if let Ok(Some((stream, new))) = followed {
+                            *epoch = new;
+                            (from, to) = tokio::io::split(stream);
+                            continue;
+                        }
+                    }
+                    if escapes {
+                        let _ = write!(io::stderr(), "\r\ngodwit: the console closed\r\n");
+                    }
+                    return Ok(());
+                }
             },
             typed = input.recv(), if has_input => match typed {
                 // A signal also ends a console that reads no input.
                 Some(Typed::Bytes(bytes)) => tokio::select! {
-                    written = to.write_all(&bytes) => written.map_err(failed)?,
+                    // A console that has just closed is noticed when it is read.
+                    written = to.write_all(&bytes) => if !escapes { written.map_err(failed)? },
                     _ = &mut asked_to_end => return Ok(()),
                 },
                 Some(Typed::Leave) => return Ok(()),

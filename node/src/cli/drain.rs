@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use godwit_client::{Call, Client};
 use godwit_proto::api::{
-    DrainPlan, DrainStep, Node, Operation, OperationState, ReturnState, Scheduling, StartDrain,
-    StartRestore, Survival, Written,
+    DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, ReturnState, Scheduling,
+    StartDrain, StartRestore, Survival, Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
@@ -22,6 +22,8 @@ use godwit_system::size::{Size, bytes};
 const STANDSTILL: Duration = Duration::from_secs(18);
 /// The same if there is no place for the guests that are left.
 const STANDSTILL_WITHOUT_PLACE: Duration = Duration::from_secs(3);
+/// How long to wait for the vote of a drained node to move.
+const VOTE_TIME: Duration = Duration::from_secs(10);
 /// Guests that are named in a line; the others are counted.
 const MAX_SHOWN: usize = 8;
 
@@ -142,7 +144,11 @@ impl Drain {
             true => session.done(&changed, &format!("node {name} is being drained")),
             false => {
                 self.follow(session, name)?;
-                session.done(&changed, &format!("node {name} is empty"))
+                let line = match warn_before_stop(session, name) {
+                    0 => format!("node {name} is empty"),
+                    _ => format!("no VMs are running on node {name}"),
+                };
+                session.done(&changed, &line)
             }
         }
     }
@@ -192,6 +198,27 @@ impl Drain {
     }
 }
 
+/// Waits until the node's vote has moved, and reports what stopping the node would still cost. Returns the number of
+/// stopped VMs with disks on the node.
+fn warn_before_stop(session: &Session, name: &str) -> u64 {
+    let begun = Instant::now();
+    // The drain has succeeded, also if an older node cannot plan one.
+    while let Ok(plan) = session.client.plan_drain(name).stale(true).wait() {
+        if plan.moves_vote && begun.elapsed() < VOTE_TIME {
+            std::thread::sleep(LOOK_EVERY);
+            continue;
+        }
+        if plan.moves_vote {
+            session.warn(&[format!(
+                "node {name} is still a voter; check `godwit cluster status` before you stop it"
+            )]);
+        }
+        session.warn(&plan.warnings);
+        return plan.stopped_guests;
+    }
+    0
+}
+
 /// The operation that drains a node.
 fn drained_by(session: &mut Session, name: &str) -> Result<String, CodedError> {
     let node: Node = session.get(name)?;
@@ -212,6 +239,12 @@ fn held_up(name: &str, node: &Node, operation: &Operation) -> CodedError {
         let text = format!("the drain of node {name} is paused, with {left} of {total} VMs left");
         return CodedError::new(ErrorCode::WrongState, text).with_fix(format!(
             "resume it with `godwit node drain {name} --resume`"
+        ));
+    }
+    if node.state == NodeState::Lost {
+        let text = format!("node {name} is down, and {left} of its {total} VMs cannot migrate");
+        return CodedError::new(ErrorCode::NodeNotReady, text).with_fix(format!(
+            "start the node; if it will stay off, run `godwit node remove {name} --force`"
         ));
     }
     let code = operation.blockers.first().map(|first| first.failure.code);
@@ -263,7 +296,9 @@ pub(super) fn held_up_by(drain: Option<&Operation>) -> impl Iterator<Item = Stri
 fn plan_text(plan: &DrainPlan) -> String {
     let node = &plan.node.name;
     let mut text = match plan.steps.len() {
-        0 if plan.blocked.is_empty() => format!("node {node} has no VMs\n"),
+        0 if plan.blocked.is_empty() && plan.stopped_guests == 0 => {
+            format!("node {node} has no VMs\n")
+        }
         0 => String::new(),
         _ => {
             let mut table = Table::new(&[
@@ -294,6 +329,12 @@ fn plan_text(plan: &DrainPlan) -> String {
             "failover after the drain: {}\n",
             survival(&plan.after)
         ));
+    }
+    if plan.moves_vote {
+        text.push_str(&format!("the vote of node {node} moves to another node\n"));
+    }
+    for warning in &plan.warnings {
+        text.push_str(&format!("warning: {warning}\n"));
     }
     if let Some(refused) = &plan.refused {
         let error = CodedError::from(refused.clone());

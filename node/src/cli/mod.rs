@@ -10,6 +10,7 @@ mod check_jail;
 mod cluster;
 mod cluster_client;
 mod cluster_leave;
+mod cluster_renumber;
 mod cluster_settings;
 mod cluster_status;
 mod completions;

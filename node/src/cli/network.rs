@@ -1,7 +1,7 @@
 //! `godwit network`.
 
 use clap::Subcommand;
-use godwit_network::BRIDGE;
+use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{CreateNetwork, Network};
 use godwit_proto::codes::CodedError;
 
@@ -22,6 +22,9 @@ pub(super) enum Command {
         /// Requires nftables and daemons running as root
         #[arg(long, conflicts_with = "bridge")]
         nat: bool,
+        /// Subnet of the NAT network, which no node may use otherwise [default: 10.86.0.0/16]
+        #[arg(long, value_name = "CIDR", conflicts_with = "bridge")]
+        subnet: Option<Range>,
     },
 }
 
@@ -37,10 +40,16 @@ impl Managed for Network {
     type Commands = Command;
 
     fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
-        let Command::Create { name, bridge, .. } = command;
+        let Command::Create {
+            name,
+            bridge,
+            subnet,
+            ..
+        } = command;
         let request = CreateNetwork {
             name: name.clone(),
             bridge: bridge.clone().unwrap_or_else(|| BRIDGE.into()),
+            subnet: subnet.map(|subnet| subnet.to_string()),
         };
         create(session, name, &request, || {
             await_nodes::<Network>(session, name, |network| network.nodes.len());
@@ -49,7 +58,7 @@ impl Managed for Network {
 }
 
 impl Listed for Network {
-    const COLUMNS: &[&str] = &["NAME", "BRIDGE", "NODES", "AGE"];
+    const COLUMNS: &[&str] = &["NAME", "BRIDGE", "NODES", "AGE", "SUBNET"];
 
     fn row(&self) -> Vec<String> {
         vec![
@@ -57,6 +66,7 @@ impl Listed for Network {
             self.bridge.clone(),
             names(&self.nodes, ","),
             age(self.created),
+            self.subnet.clone().unwrap_or_else(|| "-".into()),
         ]
     }
 }

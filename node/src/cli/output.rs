@@ -175,13 +175,19 @@ where
     let _ = subscriber.with(filter(level)).try_init();
 }
 
-/// Godwit's messages at `level`. Libraries log only errors, unless `level` is TRACE.
+/// Godwit's messages at `level`. Libraries log only errors, unless `level` is TRACE. openraft logs an error for every
+/// message that an absent node misses, so it is silent below DEBUG; the daemon reports its fatal errors.
 fn filter(level: LevelFilter) -> Targets {
     let libraries = match level {
         LevelFilter::TRACE => LevelFilter::TRACE,
         level => level.min(LevelFilter::ERROR),
     };
+    let raft = match level >= LevelFilter::DEBUG {
+        true => libraries,
+        false => LevelFilter::OFF,
+    };
     Targets::new()
         .with_default(level)
-        .with_targets(["openraft", "quinn", "rustls", "hyper"].map(|name| (name, libraries)))
+        .with_target("openraft", raft)
+        .with_targets(["quinn", "rustls", "hyper"].map(|name| (name, libraries)))
 }

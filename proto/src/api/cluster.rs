@@ -50,6 +50,9 @@ pub struct ClusterStatus {
     /// majority of both the old and the new set.
     #[serde(default)]
     pub voters_changing: bool,
+    /// The voters and learners whose round trip from the responding node exceeds 50 ms, which slows leader elections down.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub slow_links: Vec<SlowLink>,
     /// Nodes that replicate the log but do not vote.
     pub learners: Vec<Named>,
     /// The revision of the cluster state on this node.
@@ -82,6 +85,16 @@ pub struct ClusterStatus {
     /// The error that keeps the responding node from taking part in cluster decisions: its store cannot be written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
+}
+
+/// A slow link from the responding node to another one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SlowLink {
+    /// The other node.
+    pub node: Named,
+    /// The round-trip time, in milliseconds.
+    pub round_trip_ms: u64,
 }
 
 /// A voting node.

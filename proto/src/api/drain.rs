@@ -27,6 +27,15 @@ pub struct DrainPlan {
     /// The reason the drain would be rejected without `force`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<Failure>,
+    /// Whether the node is a voter, and the drain moves its vote to another node. Do not stop the node while this is true.
+    #[serde(default)]
+    pub moves_vote: bool,
+    /// The number of stopped VMs whose local disks stay on the node.
+    #[serde(default)]
+    pub stopped_guests: u64,
+    /// What to consider before stopping the node, such as a loss of the quorum or stopped VMs whose disks stay on it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The planned migration of one VM in a drain.

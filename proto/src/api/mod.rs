@@ -48,7 +48,7 @@ use crate::cluster::Labels;
 
 pub use cluster::{
     Admitted, ClusterStatus, Configure, Counts, CpuBaseline, Lease, OFFERS, Overcommit, Settings,
-    Standing, Strategy, Voter,
+    SlowLink, Standing, Strategy, Voter,
 };
 pub use collection::{CreateRequest, Resource};
 pub use drain::{

@@ -167,6 +167,10 @@ pub struct CreateNetwork {
     pub name: String,
     /// The bridge name, which is the same on every node that has the network.
     pub bridge: String,
+    /// The subnet of a NAT network (bridge `godwit0`), in CIDR notation. The default is that of the cluster's other NAT
+    /// networks, or 10.86.0.0/16. Any other subnet needs feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
 }
 
 /// A network, backed by a bridge on the nodes.
@@ -184,6 +188,9 @@ pub struct Network {
     pub created: Time,
     /// The bridge name, which is the same on every node that has the network.
     pub bridge: String,
+    /// The subnet, if this is a NAT network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subnet: Option<String>,
     /// The nodes that have the bridge.
     pub nodes: Vec<Named>,
 }

@@ -514,6 +514,9 @@ pub enum ResourceCommand {
         name: String,
         /// The name of the bridge on every node that has the network.
         bridge: String,
+        /// The subnet of a NAT network, in CIDR notation; `None` for the default one.
+        #[rkyv(with = Required<{ field::name("create.subnet") }, 3>)]
+        subnet: Option<String>,
     },
     /// Remove a network from the cluster's state; no guest may be attached to it.
     DeleteNetwork {

@@ -79,5 +79,8 @@ pub struct Network {
     pub meta: Meta,
     /// The name of the bridge on every node that has the network.
     pub bridge: String,
+    /// The subnet of a NAT network, in CIDR notation; `None` for the default one.
+    #[rkyv(with = crate::field::Required<{ crate::field::name("network.subnet") }, 3>)]
+    pub subnet: Option<String>,
 }
 record!(Network, Kind::Network, version = 1);

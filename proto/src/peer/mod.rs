@@ -8,7 +8,7 @@
 mod request;
 mod response;
 
-pub use request::{JoinRequest, NewVolume, PeerRequest, VolumeSource};
+pub use request::{JoinRequest, LeaderRequest, NewVolume, PeerRequest, Relayed, VolumeSource};
 pub use response::{Joined, Peer, PeerResponse};
 
 pub use crate::message::MessageError;

@@ -110,6 +110,39 @@ pub enum PeerRequest {
         /// The migration.
         migration: MigrationId,
     },
+    /// A request for the leader that goes through a voter: from its origin to the voter, and from the voter to the leader.
+    /// The response is that of the request. Released versions reject it.
+    Relay(Box<Relayed>),
+}
+
+/// A request of a node that cannot reach the leader.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Relayed {
+    /// The node that made the request.
+    pub origin: NodeId,
+    /// The request.
+    pub request: LeaderRequest,
+}
+
+/// The requests that only the leader answers.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum LeaderRequest {
+    /// See [`PeerRequest::Propose`].
+    Propose(Vec<u8>),
+    /// See [`PeerRequest::ReadRevision`].
+    ReadRevision,
+    /// See [`PeerRequest::Heartbeat`].
+    Heartbeat(Vec<u8>),
+}
+
+impl From<LeaderRequest> for PeerRequest {
+    fn from(request: LeaderRequest) -> Self {
+        match request {
+            LeaderRequest::Propose(bytes) => Self::Propose(bytes),
+            LeaderRequest::ReadRevision => Self::ReadRevision,
+            LeaderRequest::Heartbeat(bytes) => Self::Heartbeat(bytes),
+        }
+    }
 }
 
 /// A volume whose file is to be made.

@@ -47,6 +47,7 @@ pub(super) fn entry(number: u64) -> Entry {
             id: NetworkId::from_bytes(id),
             name: format!("net-{number}"),
             bridge: format!("br{number}"),
+            subnet: None,
         }),
     }
 }

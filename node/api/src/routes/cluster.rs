@@ -7,7 +7,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, Voter,
+    ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, SlowLink,
+    Voter,
 };
 use godwit_proto::cluster::{Applied, ClusterCommand, Command};
 use godwit_proto::id::{NodeId, Revision};
@@ -49,6 +50,10 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
                 reachable: *reachable,
             }
         });
+        let slow_links = status.slow_links.iter().map(|(id, round_trip)| SlowLink {
+            node: named_node(state, *id),
+            round_trip_ms: round_trip.as_millis() as u64,
+        });
         ClusterStatus {
             name: state.settings().meta.name.clone(),
             node: Named {
@@ -64,6 +69,7 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
             term: status.term,
             voters: voters.collect(),
             voters_changing: status.voters_changing,
+            slow_links: slow_links.collect(),
             learners: named(&status.learners),
             revision: status.revision.get(),
             quorum: status.quorum,

@@ -46,10 +46,12 @@ pub(in super::super) async fn plan(
         false => tokio::join!(api.cluster.host_usage(node), space::for_drain(&api, &name)),
     };
     let guests = usage.map(|usage| usage.guests).unwrap_or_default();
+    let status = api.cluster.status();
     let plan = |state: &State| {
         let planned = evacuate(state, &space, node, true);
         Ok(view::drain_plan(
             state,
+            &status,
             node,
             &planned,
             digest(&planned),

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
-use godwit_network::BRIDGE;
+use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{self, CreateNetwork, CreatePool, CreateVolume, PoolKind};
 use godwit_proto::cluster::{
     Command, Network, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
@@ -218,8 +218,10 @@ async fn create_volume(
     let id = VolumeId::from_bytes(random::id()?);
     // Every replica keeps the request's digest, against which guesses of a password could be tested.
     let mut public = request.clone();
-    if let Some(password) = public.seed.as_mut().and_then(|seed| seed.password.as_mut()) {
-        password.clear();
+    if let Some(seed) = &mut public.seed {
+        for secret in seed.password.iter_mut().chain(&mut seed.user_data) {
+            secret.clear();
+        }
     }
     let asked = requester.request(&public);
     let is_done = api.look(|state| asked.done(0, state))?.is_some();
@@ -300,6 +302,15 @@ async fn create_network(
     Json(request): Json<CreateNetwork>,
 ) -> Result<Response, ApiError> {
     let id = NetworkId::from_bytes(random::id()?);
+    let range = request
+        .subnet
+        .as_deref()
+        .map(str::parse::<Range>)
+        .transpose();
+    let range = range.map_err(|error| ApiError::invalid(error.to_string()))?;
+    if range.is_some() && request.bridge != BRIDGE {
+        return Err(ApiError::invalid("only a NAT network has a subnet"));
+    }
     let asked = requester.request(&request);
     make_way(&api, &asked, |state| {
         let given = state.resolve::<Network>(GIVEN).ok()?;
@@ -310,8 +321,10 @@ async fn create_network(
         (is_asked && is_given).then_some(ResourceCommand::DeleteNetwork { id: given.id })
     })
     .await?;
-    let applied = api.commit(&asked, 0, |_| {
+    let applied = api.commit(&asked, 0, |state| {
+        let range = range.unwrap_or_else(|| Range::of(state.networks()));
         let create = ResourceCommand::CreateNetwork {
+            subnet: range.to_stored().filter(|_| request.bridge == BRIDGE),
             id,
             name: request.name.clone(),
             bridge: request.bridge.clone(),

@@ -100,6 +100,7 @@ impl Fake {
             id: lan,
             name: "lan".into(),
             bridge: "br0".into(),
+            subnet: None,
         };
         apply(&mut state, Command::Resource(network), None).unwrap();
         for (number, name) in (0..).zip(names) {
@@ -407,6 +408,7 @@ impl Cluster for Fake {
             term: 3,
             voters: vec![(node_id(0), Some(true)), (node_id(1), None)],
             voters_changing: true,
+            slow_links: Vec::new(),
             learners: vec![node_id(1)],
             revision: *self.revision.borrow(),
             quorum,

@@ -12,6 +12,8 @@ use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
+use super::super::cluster::ClusterStatus;
+use super::super::drain_warnings::{moves_vote, stopped_vms, warnings};
 use super::super::forecast::{PastMoves, together};
 use super::{named_guest, named_node};
 
@@ -21,6 +23,7 @@ const MAX_NAMED: usize = 64;
 /// `usage` has what the node's guests use, by id.
 pub(in super::super) fn drain_plan(
     state: &State,
+    status: &ClusterStatus,
     node: NodeId,
     planned: &Evacuation,
     id: String,
@@ -52,6 +55,9 @@ pub(in super::super) fn drain_plan(
         total_ms: together(totals, state.settings().migrations_per_node),
         steps,
         blocked: blockers(state, &planned.blocked),
+        moves_vote: moves_vote(state, status, node),
+        stopped_guests: stopped_vms(state, node).len() as u64,
+        warnings: warnings(state, status, node),
         after: survival(state, &planned.after),
         refused: plan::check_room_to_drain(state, node)
             .err()

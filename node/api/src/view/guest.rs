@@ -67,7 +67,7 @@ fn view(
         address: state
             .network(card.network)
             .filter(|network| network.bridge == godwit_network::BRIDGE)
-            .and_then(|_| godwit_network::address(Range::DEFAULT, card.mac))
+            .and_then(|network| godwit_network::address(Range::of([network]), card.mac))
             .map(|address| address.to_string()),
         slot: slot(&card.id),
     });

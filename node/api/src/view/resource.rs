@@ -57,6 +57,8 @@ pub(in super::super) fn network(state: &State, network: &Network) -> api::Networ
         revision: network.meta.revision.get(),
         created: network.meta.created.into(),
         bridge: network.bridge.clone(),
+        subnet: (network.bridge == godwit_network::BRIDGE)
+            .then(|| godwit_network::Range::of([network]).to_string()),
         nodes: nodes(state, |node| node.networks.contains(&network.id)),
     }
 }

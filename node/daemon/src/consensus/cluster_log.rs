@@ -12,7 +12,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, RequestId};
-use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_proto::peer::{LeaderRequest, PeerResponse};
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
 use tokio::time::{Instant, timeout};
 
@@ -145,7 +145,7 @@ impl ClusterLog {
             .encode_proposal(self.with_state(State::feature_level))
             .map_err(|error| invalid(&error))?;
         let deadline = Instant::now() + ANSWER_TIME;
-        let request = PeerRequest::Propose(bytes);
+        let request = LeaderRequest::Propose(bytes);
         let here = || self.commit_here(entry.clone());
         let once = entry.header.request.is_none();
         let overtime = if once { Duration::ZERO } else { SLOW_DISK };
@@ -231,7 +231,7 @@ impl ClusterLog {
         self.sound()?;
         let deadline = Instant::now() + ANSWER_TIME;
         let here = || self.read_revision();
-        let request = PeerRequest::ReadRevision;
+        let request = LeaderRequest::ReadRevision;
         let answer = self
             .leader_client
             .ask(&request, false, deadline, Duration::ZERO, here);
@@ -274,12 +274,9 @@ impl ClusterLog {
         &self,
         heartbeat: &Heartbeat,
     ) -> Result<HeartbeatAnswer, CodedError> {
-        let deadline = Instant::now() + HEARTBEAT_TIME;
-        let request = PeerRequest::Heartbeat(sequence(heartbeat)?);
+        let request = LeaderRequest::Heartbeat(sequence(heartbeat)?);
         let here = || async { self.answer_heartbeat(heartbeat) };
-        let answer = self
-            .leader_client
-            .ask(&request, false, deadline, Duration::ZERO, here);
+        let answer = self.leader_client.heartbeat(&request, HEARTBEAT_TIME, here);
         let answer = match answer.await? {
             PeerResponse::Heartbeat(bytes) => RecordReader::new(&bytes)
                 .and_then(|mut reader| reader.one::<HeartbeatAnswer>())

@@ -5,7 +5,7 @@
 //! them does not get them again.
 
 use godwit_control_plane::state::State;
-use godwit_network::BRIDGE;
+use godwit_network::{BRIDGE, Range};
 use godwit_proto::cluster::{Command, Pool, PoolKind, ResourceCommand};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{NetworkId, PoolId};
@@ -14,7 +14,7 @@ use godwit_system::random;
 const NAME: &str = "default";
 
 /// The commands that make what a cluster without members lacks. A leader that ended between two of them has left some.
-pub(crate) fn missing(state: &State) -> Result<Vec<Command>, CodedError> {
+pub(crate) fn missing(state: &State, range: Range) -> Result<Vec<Command>, CodedError> {
     let mut commands = Vec::new();
     if state.pools().next().is_none() {
         commands.push(ResourceCommand::CreatePool {
@@ -29,6 +29,7 @@ pub(crate) fn missing(state: &State) -> Result<Vec<Command>, CodedError> {
             id: NetworkId::from_bytes(random::id()?),
             name: NAME.into(),
             bridge: BRIDGE.into(),
+            subnet: range.to_stored(),
         });
     }
     Ok(commands.into_iter().map(Command::Resource).collect())
@@ -55,11 +56,11 @@ mod tests {
     fn a_leader_that_ended_halfway_leaves_the_rest_to_the_next() {
         let mut state = State::new("test");
         for left in [2, 1] {
-            let mut commands = missing(&state).unwrap();
+            let mut commands = missing(&state, Range::DEFAULT).unwrap();
             assert_eq!(commands.len(), left);
             apply(&mut state, commands.remove(0));
         }
-        assert_eq!(missing(&state).unwrap(), []);
+        assert_eq!(missing(&state, Range::DEFAULT).unwrap(), []);
         let pool = state.pools().next().unwrap();
         assert_eq!((&*pool.meta.name, &*pool.path), (NAME, "guest-volumes"));
         let network = state.networks().next().unwrap();

@@ -10,12 +10,14 @@ use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::raft::{Committed, ProposeError, Replica, Role};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
+use godwit_network::NatNetwork;
 use godwit_proto::cluster::{
     ClusterCommand, Command, Desired, Entry, EntryHeader, Heartbeat, HeartbeatAnswer, LeaseAnswer,
     LeaseProfile, Response,
 };
 use godwit_proto::id::{NodeId, Revision};
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::config::NewCluster;
@@ -209,7 +211,13 @@ impl Leadership {
                 expected: None,
             };
             self.commit(Command::Cluster(configure)).await?;
-            match self.replica.with_state(defaults::missing) {
+            let range = spawn_blocking(NatNetwork::free_range)
+                .await
+                .unwrap_or_default();
+            match self
+                .replica
+                .with_state(|state| defaults::missing(state, range))
+            {
                 Ok(commands) => {
                     for command in commands {
                         self.commit(command).await?;

@@ -1,12 +1,14 @@
 //! Finds the leader and sends requests to it.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::{BoxFuture, LinkError, Member, PeerLink, Replica};
+use futures_util::future::{FusedFuture, FutureExt};
+use godwit_control_plane::raft::{Member, Replica};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
-use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_proto::peer::{LeaderRequest, Peer, PeerRequest, PeerResponse, Relayed};
 use tokio::time::Instant;
 
 use crate::rpc::peer::{member, peer};
@@ -14,65 +16,10 @@ use godwit_peers::peers::{PeerError, Peers};
 
 /// The pause between two attempts to find a leader: an election takes a moment.
 const PAUSE: Duration = Duration::from_millis(30);
-
-/// Carries the Raft messages of the replica over the connections between nodes.
-pub(crate) struct RaftLink(pub(crate) Peers);
-
-impl RaftLink {
-    /// `there`: use only a connection that this node made to the member's address.
-    fn send(
-        &self,
-        to: &Member,
-        request: Vec<u8>,
-        within: Duration,
-        there: bool,
-    ) -> BoxFuture<'static, Result<Vec<u8>, LinkError>> {
-        let (peers, to) = (self.0.clone(), peer(to));
-        Box::pin(async move {
-            let request = PeerRequest::Raft(request);
-            let answer = match there {
-                true => peers.call_there(&to, &request, within).await,
-                false => peers.call(&to, &request, within).await,
-            };
-            replied(answer, within)
-        })
-    }
-}
-
-impl PeerLink for RaftLink {
-    fn call(
-        &self,
-        to: &Member,
-        request: Vec<u8>,
-        within: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, LinkError>> {
-        self.send(to, request, within, false)
-    }
-
-    fn call_there(
-        &self,
-        to: &Member,
-        request: Vec<u8>,
-        within: Duration,
-    ) -> BoxFuture<'static, Result<Vec<u8>, LinkError>> {
-        self.send(to, request, within, true)
-    }
-}
-
-fn replied(
-    answer: Result<PeerResponse, PeerError>,
-    within: Duration,
-) -> Result<Vec<u8>, LinkError> {
-    match answer {
-        Ok(PeerResponse::Raft(bytes)) => Ok(bytes),
-        Ok(PeerResponse::Error(error)) => Err(LinkError::Refused(error.to_string())),
-        Ok(_) => Err(LinkError::Refused(
-            "unexpected response from the node".into(),
-        )),
-        Err(error) if error.unsent => Err(LinkError::Unreachable(error.to_string())),
-        Err(_) => Err(LinkError::TimedOut(within)),
-    }
-}
+/// How long the leader may take to answer a heartbeat before it is also sent through a voter.
+const RELAY_AFTER: Duration = Duration::from_millis(400);
+/// The same if the last heartbeat was relayed. The direct link gets a head start, so that it is used again once it works.
+const RELAY_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// Finds the leader.
 pub(crate) struct LeaderClient {
@@ -81,6 +28,10 @@ pub(crate) struct LeaderClient {
     replica: Replica,
     /// The node that another node last named as the leader.
     hint: Mutex<Option<Peer>>,
+    /// The voter that relayed the last heartbeat, if the leader did not answer directly.
+    relay: Mutex<Option<Peer>>,
+    /// Counts the attempts to find such a voter.
+    relay_turn: AtomicUsize,
     /// The nodes that were named when this node joined. It knows no others until it has a state.
     first: Vec<Peer>,
 }
@@ -98,6 +49,8 @@ impl LeaderClient {
             peers,
             replica,
             hint: Mutex::default(),
+            relay: Mutex::default(),
+            relay_turn: AtomicUsize::new(0),
             first,
         }
     }
@@ -110,7 +63,7 @@ impl LeaderClient {
     /// No leader is known, or none can be reached.
     pub(crate) async fn ask<'a, F>(
         &self,
-        request: &PeerRequest,
+        request: &LeaderRequest,
         once: bool,
         deadline: Instant,
         overtime: Duration,
@@ -121,19 +74,25 @@ impl LeaderClient {
     {
         let mut reason = no_leader("no known leader");
         let mut next = 0;
+        let direct = request.clone().into();
+        // A heartbeat tries both routes by itself.
+        let mut relay = self
+            .relay()
+            .filter(|_| !matches!(request, LeaderRequest::Heartbeat(_)));
         loop {
             let now = Instant::now();
             if now >= deadline {
                 return Err(reason);
             }
-            let response = match self.candidate(&mut next) {
-                Some(Leader::Me) => Ok(answer_here().await),
-                Some(Leader::Other(peer)) => {
-                    let within = deadline - now + overtime;
-                    let asked = self.peers.call(&peer, request, within).await;
+            let within = deadline - now + overtime;
+            let response = match (self.candidate(&mut next), relay.take()) {
+                (Some(Leader::Me), _) => Ok(answer_here().await),
+                (_, Some(voter)) => self.ask_through(&voter, request, within).await,
+                (Some(Leader::Other(peer)), None) => {
+                    let asked = self.peers.call(&peer, &direct, within).await;
                     asked.inspect_err(|_| self.forget(&peer))
                 }
-                None => Ok(PeerResponse::NotLeader(None)),
+                (None, None) => Ok(PeerResponse::NotLeader(None)),
             };
             match response {
                 Ok(PeerResponse::NotLeader(leader)) => {
@@ -153,17 +112,84 @@ impl LeaderClient {
                     reason = no_leader(&error.to_string());
                     tokio::time::sleep(PAUSE).await;
                 }
-                Err(error) => {
-                    let text = format!(
-                        "the leader did not respond, so the change may or may not have been applied: {error}"
-                    );
-                    return Err(CodedError::new(ErrorCode::NoQuorum, text).with_fix(
-                        "check whether the change was applied before retrying; a request with an Idempotency-Key is \
-                         safe to retry",
-                    ));
-                }
+                Err(error) => return Err(outcome_unknown(&error)),
             }
         }
+    }
+
+    /// Sends a heartbeat to the leader, and also through a voter if the leader is slow to answer. If the voter's answer is
+    /// first, other requests take that route too, until the next heartbeat.
+    ///
+    /// # Errors
+    /// No leader answers within `within`.
+    pub(crate) async fn heartbeat<F: Future<Output = PeerResponse>>(
+        &self,
+        request: &LeaderRequest,
+        within: Duration,
+        answer_here: impl Fn() -> F,
+    ) -> Result<PeerResponse, CodedError> {
+        let (deadline, before) = (Instant::now() + within, self.relay());
+        let direct = self.ask(request, false, deadline, Duration::ZERO, answer_here);
+        let relayed = async {
+            let delay = before.as_ref().map_or(RELAY_AFTER, |_| RELAY_AGAIN_AFTER);
+            tokio::time::sleep(delay).await;
+            let voter = before.clone().or_else(|| self.next_relay())?;
+            let response = self.ask_through(&voter, request, within).await.ok()?;
+            matches!(response, PeerResponse::Heartbeat(_)).then_some((voter, response))
+        };
+        let mut relayed = std::pin::pin!(relayed.fuse());
+        let (relay, response) = tokio::select! {
+            response = direct => match response {
+                // On slow links the detour takes longer than the direct attempt lasts.
+                Err(error) if !relayed.is_terminated() => match relayed.await {
+                    Some((voter, response)) => (Some(voter), Ok(response)),
+                    None => (None, Err(error)),
+                },
+                response => (None, response),
+            },
+            Some((voter, response)) = &mut relayed => (Some(voter), Ok(response)),
+        };
+        // This node may have been elected while it waited for its predecessor.
+        let relay = relay.filter(|_| !self.replica.role().borrow().am_leader);
+        if let Some(voter) = &relay {
+            // The node that did not answer may not be the leader any more.
+            *self.hint() = None;
+            if before.is_none() {
+                tracing::warn!(voter = %voter.address, "the leader does not respond to this node; using a voter as a relay");
+            }
+        }
+        *self.relay.lock().unwrap_or_else(PoisonError::into_inner) = relay;
+        response
+    }
+
+    /// The voter through which this node reaches the leader, if it cannot reach it directly.
+    pub(crate) fn relay(&self) -> Option<Peer> {
+        let relay = self.relay.lock();
+        relay.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The voters in turn, except for this node and the supposed leader.
+    fn next_relay(&self) -> Option<Peer> {
+        let role = self.replica.role().borrow().clone();
+        let leader = role.leader.as_ref().map(|leader| leader.id);
+        let may_relay = |id| role.voters.contains(&id) && id != self.me && Some(id) != leader;
+        let members = role.members.iter();
+        let voters: Vec<&Member> = members.filter(|member| may_relay(member.id)).collect();
+        let turn = self.relay_turn.fetch_add(1, Ordering::Relaxed);
+        Some(peer(voters[turn.checked_rem(voters.len())?]))
+    }
+
+    async fn ask_through(
+        &self,
+        voter: &Peer,
+        request: &LeaderRequest,
+        within: Duration,
+    ) -> Result<PeerResponse, PeerError> {
+        let relayed = PeerRequest::Relay(Box::new(Relayed {
+            origin: self.me,
+            request: request.clone(),
+        }));
+        self.peers.call(voter, &relayed, within).await
     }
 
     /// Chooses the node to ask: this node if it leads, else the node that was last named as the leader, then the leader
@@ -199,6 +225,9 @@ impl LeaderClient {
     /// that has failed, the voters in turn. A voter could lead, so its log is trusted as much. A node that knows no
     /// voter yet asks the nodes that were named when it joined.
     pub(crate) fn replica_to_ask(&self, leader: bool, turn: usize) -> Option<Member> {
+        if let Some(voter) = self.relay() {
+            return Some(member(&voter));
+        }
         let role = self.replica.role().borrow().clone();
         let hint = self.hint().as_ref().map(member);
         if leader && let Some(leader) = hint.or(role.leader) {
@@ -223,6 +252,15 @@ impl LeaderClient {
     fn hint(&self) -> std::sync::MutexGuard<'_, Option<Peer>> {
         self.hint.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+pub(crate) fn outcome_unknown(error: &PeerError) -> CodedError {
+    let text = format!(
+        "the leader did not respond, so the change may or may not have been applied: {error}"
+    );
+    CodedError::new(ErrorCode::NoQuorum, text).with_fix(
+        "check whether the change was applied before retrying; a request with an Idempotency-Key is safe to retry",
+    )
 }
 
 fn no_leader(reason: &str) -> CodedError {

@@ -18,7 +18,7 @@ const EVERY: Duration = Duration::from_secs(2);
 /// How long catching up may take, including a whole snapshot.
 const LONGEST: Duration = Duration::from_secs(120);
 
-/// Fetches the log while this node is not a member of the Raft group.
+/// Fetches the log while this node is not a member of the Raft group, or is cut off from the leader.
 pub(crate) struct Following {
     me: NodeId,
     replica: Replica,
@@ -55,7 +55,9 @@ impl Following {
         loop {
             let _ = timeout(EVERY, self.wanted.notified()).await;
             let is_member = |role: &Role| role.members.iter().any(|member| member.id == self.me);
-            if is_member(&self.replica.role().borrow()) || self.membership.was_removed() {
+            let gets_log =
+                is_member(&self.replica.role().borrow()) && self.leader_client.relay().is_none();
+            if gets_log || self.membership.was_removed() {
                 continue;
             }
             turn = turn.wrapping_add(1);

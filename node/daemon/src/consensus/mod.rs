@@ -8,4 +8,8 @@ pub(crate) mod ha_reserve;
 pub(crate) mod leader;
 pub(crate) mod leader_client;
 pub(crate) mod log_fetch;
+pub(crate) mod outage;
 pub(crate) mod raft_group;
+pub(crate) mod raft_link;
+pub(crate) mod relay;
+pub(crate) mod round_trips;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use godwit_control_plane::raft::{ChangeError, Member, Replica, Role};
 use godwit_control_plane::state::State;
 use godwit_control_plane::voters::{self, MAX_VOTERS, Situation, Step};
+use godwit_proto::cluster::Scheduling;
 use godwit_proto::id::NodeId;
 
 /// How often the leader checks the members of the Raft group.
@@ -16,6 +17,9 @@ const GO_ON: Duration = Duration::from_millis(20);
 
 /// A node that lacks more entries than this does not count as having the log.
 const MAX_LAG: u64 = 100;
+/// A learner gets a vote only if it has answered a heartbeat that is at most this old, which allows for two of the longest
+/// round trips.
+const RECENT: Duration = Duration::from_millis(700);
 
 /// Keeps the Raft group's members the same as the cluster's nodes, while this node leads.
 pub(crate) async fn run(me: NodeId, replica: Replica) {
@@ -47,6 +51,12 @@ async fn look(me: NodeId, replica: &Replica) -> Result<bool, ChangeError> {
             },
             failure_domain: found.failure_domain.clone(),
             is_alive: state.holds_lease(found.id),
+            is_drained: state.is_drained(found.id),
+            is_enabled: found.scheduling == Scheduling::Enabled,
+            answers: role
+                .answered
+                .get(&found.id)
+                .is_some_and(|at| at.elapsed() < RECENT),
         });
         admitted.collect::<Vec<_>>()
     });
@@ -94,6 +104,11 @@ struct Admitted {
     member: Member,
     failure_domain: String,
     is_alive: bool,
+    is_drained: bool,
+    /// Not cordoned, as a host is that shuts down.
+    is_enabled: bool,
+    /// A lease does not show that: it outlasts its node, and is renewed through a relay too.
+    answers: bool,
 }
 
 fn next(leader: NodeId, admitted: &[Admitted], role: &Role) -> Option<Step> {
@@ -102,12 +117,34 @@ fn next(leader: NodeId, admitted: &[Admitted], role: &Role) -> Option<Step> {
         let matched = role.progress.get(id).copied().flatten();
         *id == leader || matched.is_some_and(|matched| last.saturating_sub(matched) <= MAX_LAG)
     };
+    // A drained voter gives up its vote only to a spare, so that the number of voters stays the same.
+    let votes = |found: &Admitted| role.voters.contains(&found.member.id);
+    let is_spare = |found: &Admitted| {
+        !votes(found)
+            && found.is_alive
+            && found.is_enabled
+            && found.answers
+            && has_log(&found.member.id)
+    };
+    let is_leaving = |found: &&Admitted| votes(found) && found.is_drained;
+    // A drained node is still better than a voter that is down or removed.
+    let usable = admitted
+        .iter()
+        .filter(|found| votes(found) && found.is_alive);
+    let can_avoid_drained = usable.count() == role.voters.len();
+    let leaving = admitted
+        .iter()
+        .find(is_leaving)
+        .filter(|_| can_avoid_drained && admitted.iter().any(is_spare));
     let nodes = admitted.iter().map(|found| voters::Node {
         id: found.member.id,
         failure_domain: found.failure_domain.clone(),
         is_alive: found.is_alive,
-        is_leaving: false,
-        has_log: has_log(&found.member.id),
+        is_leaving: leaving.is_some_and(|leaving| leaving.member.id == found.member.id),
+        // Otherwise the vote could return to it, for a better spread over failure domains.
+        has_log: has_log(&found.member.id)
+            && (found.answers || votes(found))
+            && !(found.is_drained && can_avoid_drained),
     });
     // A removed voter is needed until its vote is taken. It holds no lease, but it counts as alive if
     // it follows the log, because then it helps to commit that change.
@@ -147,6 +184,9 @@ mod tests {
             },
             failure_domain: String::new(),
             is_alive: true,
+            is_drained: false,
+            is_enabled: true,
+            answers: true,
         });
         admitted.collect()
     }
@@ -167,6 +207,27 @@ mod tests {
     fn a_leader_that_votes_alone_and_was_removed_leaves_its_vote_to_a_learner() {
         let next = next(node(1), &admitted(&[2]), &role(&[1], &[1, 2]));
         assert_eq!(next, Some(Step::SetVoters([node(2)].into())));
+    }
+
+    #[test]
+    fn a_drained_voter_is_replaced_only_by_a_spare_that_is_not_drained() {
+        let step = |members: &[u8], voters: &[u8], drained: &[u8]| {
+            let mut admitted = admitted(members);
+            for number in drained {
+                admitted[usize::from(number - 1)].is_drained = true;
+                admitted[usize::from(number - 1)].is_enabled = false;
+            }
+            next(node(1), &admitted, &role(voters, members))
+        };
+        let set = |voters: &[u8]| Some(Step::SetVoters(voters.iter().copied().map(node).collect()));
+        assert_eq!(step(&[1, 2], &[1], &[1]), set(&[2]));
+        assert_eq!(step(&[1, 2], &[1], &[1, 2]), None);
+        let mut silent_spare = admitted(&[1, 2]);
+        (silent_spare[0].is_drained, silent_spare[1].answers) = (true, false);
+        assert_eq!(next(node(1), &silent_spare, &role(&[1], &[1, 2])), None);
+        assert_eq!(step(&[1, 2, 3], &[1, 2, 3], &[2]), None);
+        assert_eq!(step(&[1, 2, 3, 4], &[1, 2, 3], &[2, 3]), set(&[1, 3, 4]));
+        assert_eq!(step(&[1, 2, 3, 4], &[1, 3, 4], &[2, 3]), None);
     }
 
     #[test]

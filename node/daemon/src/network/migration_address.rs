@@ -51,6 +51,7 @@ mod tests {
                 advertise: Some(advertise.into()),
                 listen_api: None,
                 listen_metrics: None,
+                renumbered: std::collections::BTreeMap::new(),
                 failure_domain: String::new(),
                 labels: Default::default(),
                 guest_files: None,

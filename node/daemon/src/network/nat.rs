@@ -69,6 +69,11 @@ pub(crate) async fn run(
         if is_used {
             last_use = now;
         }
+        if places.range() != nat.config.range {
+            // No VM uses a network whose subnet changes, and the next check replaces the bridge's addresses.
+            (nat.config.range, nat.servers) = (places.range(), None);
+            next_check = None;
+        }
         if places.own_address() != nat.config.own_address {
             nat.config.own_address = places.own_address();
             next_check = None;
@@ -303,7 +308,12 @@ pub(crate) fn addresses(state: &State, guest: &Guest) -> Vec<([u8; 6], Ipv4Addr)
     let cards = guest.template.networks.iter();
     let cards = cards.filter(|card| state.network(card.network).is_some_and(is_nat));
     cards
-        .filter_map(|card| Some((card.mac, address(Range::DEFAULT, card.mac)?)))
+        .filter_map(|card| {
+            Some((
+                card.mac,
+                address(Range::of(state.network(card.network)), card.mac)?,
+            ))
+        })
         .collect()
 }
 
@@ -314,7 +324,10 @@ fn ports(state: &State, here: &BTreeSet<NodeId>) -> Vec<Publish> {
         Owner::Node { node, .. } => here.contains(&node),
         Owner::Moving(handoff) => here.contains(&handoff.source),
     };
-    let ports = state.guests().filter(is_here).flat_map(|guest| {
+    // Of two VMs that publish one port, the older one gets it.
+    let mut guests: Vec<_> = state.guests().filter(is_here).collect();
+    guests.sort_by_key(|guest| guest.meta.created);
+    let ports = guests.into_iter().flat_map(|guest| {
         let address = addresses(state, guest).first().map(|(_, address)| *address);
         let ports = guest.published_ports().filter_map(move |port| {
             Some(Publish {

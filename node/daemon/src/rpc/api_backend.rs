@@ -83,6 +83,7 @@ impl Cluster for ApiBackend {
             term: role.term,
             voters: voters.collect(),
             voters_changing: role.becoming.is_some(),
+            slow_links: self.0.round_trips.slow_links(),
             learners: role.learners.iter().copied().collect(),
             revision: self.0.replica.with_state(State::revision),
             quorum: has_majority,

@@ -14,10 +14,11 @@ use godwit_network::mesh::Mesh;
 use godwit_proto::cluster::{Command, Entry, Heartbeat, NodeCommand};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
-use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_proto::peer::{PeerRequest, PeerResponse, Relayed};
 use godwit_proto::record::RecordReader;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::relay;
 use crate::membership::admission::Admission;
 use crate::membership::ca_key::CaKey;
 use crate::network::mesh::Links;
@@ -28,12 +29,13 @@ use crate::rpc::peer_trust::{PeerTrust, no_member};
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::images::Images;
 use crate::vms::agent::AgentLoop;
-use godwit_peers::peers::{BoxFuture, Handler, Reply};
+use godwit_peers::peers::{BoxFuture, Handler, Peers, Reply};
 
 /// Passes each request to the part of the node that answers it, if the peer may ask.
 pub(crate) struct PeerRpc {
     pub(crate) me: NodeId,
     pub(crate) replica: Replica,
+    pub(crate) peers: Peers,
     pub(crate) log: Arc<ClusterLog>,
     pub(crate) trust: PeerTrust,
     pub(crate) clocks: PeerClocks,
@@ -49,6 +51,7 @@ pub(crate) struct PeerRpc {
 impl PeerRpc {
     async fn answer(&self, from: NodeId, request: PeerRequest) -> Reply {
         match request {
+            PeerRequest::Relay(relayed) => return self.answer_relay(from, relayed).await,
             PeerRequest::Raft(bytes) => match self.replica.handle(from, &bytes).await {
                 Ok(bytes) => PeerResponse::Raft(bytes),
                 Err(HandleError::NotMember(_)) => PeerResponse::Error(no_member(from)),
@@ -129,6 +132,28 @@ impl PeerRpc {
             )),
         }
         .into()
+    }
+
+    async fn answer_relay(&self, from: NodeId, relayed: Box<Relayed>) -> Reply {
+        let role = self.replica.role().borrow().clone();
+        let relay = if relayed.origin == from {
+            self.me
+        } else {
+            from
+        };
+        if !role.voters.contains(&relay) {
+            let text = format!("node {relay} is not a voter, so it cannot relay requests");
+            return PeerResponse::Error(CodedError::new(ErrorCode::NoQuorum, text)).into();
+        }
+        if !self.trust.counts(from) {
+            return PeerResponse::Error(no_member(from)).into();
+        }
+        if relay == self.me && !role.am_leader {
+            return relay::forward(&self.replica, &self.peers, relayed)
+                .await
+                .into();
+        }
+        Box::pin(self.answer(relayed.origin, relayed.request.into())).await
     }
 
     async fn answer_propose(&self, from: NodeId, bytes: &[u8]) -> PeerResponse {

@@ -11,13 +11,14 @@ use godwit_control_plane::grace;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, GuestCommand, LeaseAnswer, MigrationCommand, Role, Window};
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision};
 use tokio::sync::Notify;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::outage::Outage;
 use crate::host::clock::boot_time;
 use crate::membership::joining::Joining;
 use crate::storage::space_guard::SpaceGuard;
@@ -96,6 +97,7 @@ impl AgentLoop {
     pub(crate) async fn beat(self: Arc<Self>, log: Arc<ClusterLog>, joining: Arc<Joining>) {
         let (mut sequence, mut told) = (0, Revision::new(0));
         let mut leaseless = SOON;
+        let mut outage = Outage::default();
         loop {
             sequence += 1;
             let mut heartbeat = self.agent().heartbeat(sequence);
@@ -108,6 +110,7 @@ impl AgentLoop {
             }
             let asked = boot_time();
             let answered = log.heartbeat(&heartbeat).await;
+            outage.record(asked, answered.as_ref().err());
             let pause = match answered {
                 Ok(answer) => {
                     let learned = self.agent().answered(asked, &answer);
@@ -357,7 +360,13 @@ impl AgentLoop {
                 command => format!("{command:?}"),
             };
             if let Err(error) = log.propose_once(command, actor).await {
-                tracing::info!(%error, command = shown, "agent command was not committed");
+                // The agent repeats its commands throughout an outage, which is logged once.
+                match error.code() {
+                    ErrorCode::NoQuorum => {
+                        tracing::debug!(%error, command = shown, "agent command was not committed");
+                    }
+                    _ => tracing::info!(%error, command = shown, "agent command was not committed"),
+                }
             }
         });
     }

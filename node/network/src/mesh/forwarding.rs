@@ -135,7 +135,9 @@ impl Places {
         away.map(|guest| guest.mac)
     }
 
-    pub(crate) fn range(&self) -> Range {
+    /// The subnet of the network.
+    #[must_use]
+    pub fn range(&self) -> Range {
         self.range
     }
 

@@ -110,6 +110,8 @@ fn a_firewall_reload_is_detected_and_the_forwarding_guard_is_restored() {
     assert!(lacks_table());
     assert!(open().has_new_table());
     assert_eq!(guarded(), before);
+    host.sh("nft flush table inet godwit");
+    assert!(lacks_table() && open().has_new_table() && !lacks_table());
 
     host.sh("nft flush ruleset");
     host.run(|| NatNetwork::close(&config).unwrap());

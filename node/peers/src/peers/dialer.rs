@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use godwit_migration::transport::enlarge_buffers;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -13,6 +14,7 @@ use quinn::{ConnectError, Connection, ConnectionError, Endpoint, TokioRuntime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::renumbering::{Renumbering, renumbered};
 use super::server::{self, Duplex, Handler, PeerServer};
 use super::tls;
 use super::wire::{self, WireError};
@@ -53,6 +55,7 @@ pub struct Peers {
     endpoint: Endpoint,
     config: quinn::ClientConfig,
     connections: PeerConnections,
+    renumbering: Arc<Renumbering>,
     /// The handler of requests, once it is set and as long as it exists.
     handler: watch::Sender<Option<Weak<dyn Handler>>>,
 }
@@ -140,8 +143,37 @@ impl Peers {
             endpoint,
             config,
             connections: PeerConnections::default(),
+            renumbering: Arc::default(),
             handler: watch::Sender::new(None),
         })
+    }
+
+    /// Also looks for nodes at their new addresses.
+    #[must_use]
+    pub fn with_renumbering(self, renumbering: Renumbering) -> Self {
+        Self {
+            renumbering: Arc::new(renumbering),
+            ..self
+        }
+    }
+
+    /// Measures a round trip to `peer`. Connects first if necessary, without holding up requests meanwhile.
+    ///
+    /// QUIC's own estimate is not used: on an idle connection, it remembers one stall for many seconds.
+    pub async fn round_trip(&self, peer: &Peer) -> Option<Duration> {
+        let peer_connection = self.connections.to(peer.id);
+        let is_connected = peer_connection.connection.try_lock().is_ok_and(|known| {
+            known
+                .as_ref()
+                .is_some_and(|known| known.reaches(&peer.address))
+        });
+        if !is_connected {
+            self.own_connection(peer).await.ok()?;
+        }
+        // Every version rejects an empty Raft message at once.
+        let (probe, start) = (PeerRequest::Raft(Vec::new()), std::time::Instant::now());
+        self.call(peer, &probe, CONNECT_TIME).await.ok()?;
+        Some(start.elapsed())
     }
 
     /// The address on which this node listens.
@@ -289,6 +321,11 @@ impl Peers {
         &self,
         peer: &Peer,
     ) -> Result<(quinn::SendStream, quinn::RecvStream), String> {
+        let connection = self.own_connection(peer).await?;
+        connection.open_bi().await.map_err(|error| chain(&error))
+    }
+
+    async fn own_connection(&self, peer: &Peer) -> Result<Connection, String> {
         let peer_connection = self.connections.to(peer.id);
         let own = |known: &Option<Known>| {
             let known = known.as_ref().filter(|known| known.address.is_some());
@@ -296,7 +333,7 @@ impl Peers {
             known.map(|known| known.connection.clone())
         };
         let known = own(&*peer_connection.connection.lock().await);
-        let connection = match known {
+        Ok(match known {
             Some(connection) => connection,
             None => {
                 let made = self.connect(peer).await?;
@@ -313,14 +350,18 @@ impl Peers {
                     made
                 }
             }
-        };
-        connection.open_bi().await.map_err(|error| chain(&error))
+        })
     }
 
     /// Makes a new connection, and answers the requests of the other end on it.
     async fn connect(&self, peer: &Peer) -> Result<Connection, String> {
         let name = name_of(peer.id);
-        let made = connect(&self.endpoint, &self.config, &peer.address, &name).await?;
+        let new = renumbered(&self.renumbering, &peer.address).map(|new| new.to_string());
+        let addresses = new.iter().chain([&peer.address]);
+        let attempts =
+            addresses.map(|to| Box::pin(connect(&self.endpoint, &self.config, to, &name)));
+        let attempts: Vec<_> = attempts.collect();
+        let (made, _) = select_ok(attempts).await?;
         let (connection, from) = (made.clone(), Some(peer.id));
         let mut handler = self.handler.subscribe();
         tokio::spawn(async move {

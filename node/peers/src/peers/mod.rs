@@ -8,6 +8,7 @@
 
 mod connection_limit;
 mod dialer;
+mod renumbering;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -15,4 +16,5 @@ mod tls;
 mod wire;
 
 pub use dialer::{PeerError, Peers, ask_as_stranger, join};
+pub use renumbering::Renumbering;
 pub use server::{BoxFuture, Duplex, Handler, PeerServer, Reply};

@@ -4,10 +4,12 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
-use godwit_proto::api::{Node, NodeState, NodeUsage, Usage};
+use godwit_control_plane::raft::MAX_ROUND_TRIP;
+use godwit_proto::api::{Node, NodeState, NodeUsage, SlowLink, Usage};
 use godwit_proto::codes::ErrorCode;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 
+use super::super::cluster_status::slow_links;
 use super::finding::Finding;
 
 /// Members that are named in a line; the others are counted.
@@ -150,6 +152,24 @@ fn clocks(nodes: &[Node], usage: &Usage) -> Option<Finding> {
     Some(finding.with_fix("sudo timedatectl set-ntp true    # run on each of these nodes"))
 }
 
+pub(super) fn latency(slow: &[SlowLink]) -> Option<Finding> {
+    let longest = slow.iter().map(|link| link.round_trip_ms).max()?;
+    let text = format!("slow round trips to {}", slow_links(slow));
+    let limit = MAX_ROUND_TRIP.as_millis();
+    Some(match u128::from(longest) <= limit {
+        true => Finding::note(
+            "latency",
+            format!("{text}: replacing a failed leader takes up to 3 s"),
+        )
+        .with_fix("do not use fast leases in this cluster"),
+        false => {
+            let text = format!("{text}: at most {limit} ms are supported");
+            Finding::problem("latency", ErrorCode::LinkLost, text)
+                .with_fix("check the links for congestion, or run a separate cluster at each site")
+        }
+    })
+}
+
 /// The largest packets that the kernel sends to each of the other members, by their names. None is sent.
 pub(super) fn ways(own: &str, nodes: &[Node]) -> Vec<(String, u32)> {
     let others = nodes.iter().filter(|node| node.id != own).take(MAX_WAYS);
@@ -280,6 +300,19 @@ mod tests {
         assert_eq!(of(&[1200, 9000]), Some(State::Problem));
         let own = ways("a", &nodes(&["a", "b"]));
         assert!(own[0].0 == "b" && own[0].1 > LEAST_MTU, "{own:?}");
+    }
+
+    #[test]
+    fn a_slow_link_is_a_note_and_an_unsupported_one_a_problem() {
+        let of = |ms: u64| {
+            let link = json!({"node": {"id": "b", "name": "b"}, "round_trip_ms": ms});
+            latency(&[serde_json::from_value(link).unwrap()]).map(|found| found.state())
+        };
+        assert!(latency(&[]).is_none());
+        assert_eq!(
+            [of(250), of(251)],
+            [Some(State::Note), Some(State::Problem)]
+        );
     }
 
     #[test]

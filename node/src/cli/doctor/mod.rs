@@ -23,7 +23,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_proto::api::Node;
+use godwit_network::Range;
+use godwit_proto::api::{Network, Node};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::{process_ids, unix_path};
 use serde_json::json;
@@ -91,13 +92,14 @@ impl Doctor {
         let (data_dir, reach) = (self.data_dir.clone(), self.reach.clone());
         let (for_memory, for_node) = (host.clone(), host.clone());
         let (disk, for_network) = (self.data_dir.clone(), self.data_dir.clone());
+        let to_daemon = self.reach.clone();
         let groups = [
             Group::new("processors", move |found| found.add(processor::look(&host))),
             Group::new("memory", move |found| found.add(memory::look(&for_memory))),
             Group::new("disk", move |found| found.add(disk::look(&disk))),
             Group::new("clock", |found| found.add(clock::look())),
             Group::new("network", move |found| {
-                found.add(network::look(&for_network));
+                found.add(network::look(&for_network, subnet(&to_daemon)));
             }),
             Group::new("node", move |found| {
                 look_at_node(found, &for_node, &reach, &data_dir);
@@ -175,6 +177,7 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
     let (Ok(status), Ok(client)) = (status, client) else {
         return;
     };
+    found.add(members::latency(&status.slow_links));
     let nodes = client.list::<Node>().stale(true).wait();
     match (nodes.map(|page| page.items), client.usage().wait()) {
         (Ok(nodes), Ok(usage)) => {
@@ -183,6 +186,15 @@ fn look_at_node(found: &Found, host: &Host, reach: &Reach, data_dir: &Path) {
         }
         (Err(error), _) | (_, Err(error)) => found.add([Finding::error("members", error.into())]),
     }
+}
+
+/// The subnet of the cluster's NAT network, if the daemon knows one.
+fn subnet(reach: &Reach) -> Option<Range> {
+    let client = reach.client().ok()?.with_timeout(ANSWER_TIME);
+    let networks = client.list::<Network>().stale(true).wait().ok()?.items;
+    networks
+        .into_iter()
+        .find_map(|network| network.subnet?.parse().ok())
 }
 
 /// The process that listens at a socket.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use godwit_daemon::config::DataDir;
-use godwit_network::{Config, NatNetwork, NetworkError};
+use godwit_network::{Config, NatNetwork, NetworkError, Range};
 use godwit_peers::identity::Credentials;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_vmm::devices::virtio::net::may_make_taps;
@@ -14,7 +14,7 @@ use super::finding::Finding;
 const SUBJECT: &str = "network";
 const WITHOUT: &str = "VMs on this host cannot have a NIC";
 
-pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
+pub(super) fn look(data_dir: &Path, subnet: Option<Range>) -> Vec<Finding> {
     let taps = may_make_taps().map_err(|error| CodedError::from_error(ErrorCode::Tap, &error));
     if let Err(error) = taps {
         return vec![match rustix::process::geteuid().is_root() {
@@ -25,7 +25,10 @@ pub(super) fn look(data_dir: &Path) -> Vec<Finding> {
     }
     let identity = Credentials::load(&DataDir::untouched(data_dir).identity());
     let cluster = identity.ok().map(|(node, _)| node.cluster().to_string());
-    let config = Config::new(cluster.as_deref().unwrap_or("none"));
+    let config = Config {
+        range: subnet.unwrap_or_else(NatNetwork::free_range),
+        ..Config::new(cluster.as_deref().unwrap_or("none"))
+    };
     let checked = NatNetwork::check(&config);
     if checked.is_ok() && NatNetwork::lacks_table(&config).unwrap_or(false) {
         let text = "the NAT network's firewall table is missing: VMs have no outbound access or published ports, \

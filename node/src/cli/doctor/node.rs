@@ -202,6 +202,7 @@ mod tests {
             term: 1,
             voters: Vec::new(),
             voters_changing: false,
+            slow_links: Vec::new(),
             learners: Vec::new(),
             revision: 1,
             quorum: true,

@@ -377,6 +377,7 @@ fn objects() -> Vec<Sample> {
                 id: NETWORK,
                 meta: meta("lan"),
                 bridge: "br0".into(),
+                subnet: None,
             },
         ),
         record(

@@ -77,6 +77,10 @@ fn requests() -> Vec<PeerRequest> {
         },
         PeerRequest::TakeFrames,
         PeerRequest::WatchProgress { migration },
+        PeerRequest::Relay(Box::new(godwit_proto::peer::Relayed {
+            origin: NodeId::from_bytes([4; 16]),
+            request: godwit_proto::peer::LeaderRequest::Heartbeat(counting(20)),
+        })),
     ]
 }
 
@@ -131,6 +135,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::Connect { .. } => "connect",
         PeerRequest::TakeFrames => "take-frames",
         PeerRequest::WatchProgress { .. } => "watch-progress",
+        PeerRequest::Relay(_) => "relay",
     }
 }
 

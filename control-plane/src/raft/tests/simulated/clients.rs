@@ -90,6 +90,7 @@ fn command(place: usize, call: Call) -> Command {
             id: network(),
             name: "place".into(),
             bridge: format!("br{value}"),
+            subnet: None,
         }),
         Call::Delete => Command::Resource(ResourceCommand::DeleteNetwork { id: network() }),
         Call::Put(value) => set(value, None),

@@ -103,8 +103,9 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
     let mut ages: Vec<_> = state.nodes().map(|n| (n.meta.created, n.id)).collect();
     ages.sort_unstable();
     let ages = ages.into_iter().map(|(_, node)| node);
-    let nodes: BTreeMap<_, _> = nodes(Range::DEFAULT, ages, &taken);
-    Places::new(Range::DEFAULT, here, nodes, guests)
+    let range = Range::of(state.networks());
+    let nodes: BTreeMap<_, _> = nodes(range, ages, &taken);
+    Places::new(range, here, nodes, guests)
 }
 
 /// The nodes where a guest may be running, and the one that it is about to move to.

@@ -21,7 +21,7 @@ use godwit_proto::record::{Record, RecordWriter};
 
 use super::*;
 use crate::config::{DataDir, NodeConfig};
-use crate::consensus::leader_client::RaftLink;
+use crate::consensus::raft_link::RaftLink;
 use crate::host::clock::now_millis;
 use crate::membership::status::Membership;
 use crate::node::{Node, Opened};
@@ -74,6 +74,7 @@ impl TestNode {
             advertise: None,
             listen_api: None,
             listen_metrics: None,
+            renumbered: std::collections::BTreeMap::new(),
             failure_domain: String::new(),
             labels: BTreeMap::new(),
             makes_cluster: None,
@@ -223,7 +224,7 @@ const NO_NODE: char = 'n';
 const NO_CONNECTION: char = '-';
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 27] = [
+const TABLE: [(&str, &str); 29] = [
     ("join", "xxxxx-+"),
     ("raft append", "+vvmm-n"),
     ("raft vote", "+vvmm-n"),
@@ -235,6 +236,8 @@ const TABLE: [(&str, &str); 27] = [
     ("read-revision", "+++mm-n"),
     // Any node that sends a heartbeat learns whether it is a member.
     ("heartbeat", "+++++-n"),
+    ("relay own", "+++mm-n"),
+    ("relay for another", "+vvvv-n"),
     // Only nodes that could lead may wake others.
     ("wake", "++mmm-n"),
     ("progress", "+++mm-n"),
@@ -355,6 +358,10 @@ fn request(
             writer.push(&heartbeat).unwrap();
             PeerRequest::Heartbeat(writer.finish().unwrap())
         }
+        "relay own" | "relay for another" => PeerRequest::Relay(Box::new(Relayed {
+            origin: if name == "relay own" { from } else { id(1) },
+            request: godwit_proto::peer::LeaderRequest::ReadRevision,
+        })),
         "wake" => PeerRequest::Wake,
         "progress" => PeerRequest::Progress { migration },
         "watch-progress" => PeerRequest::WatchProgress { migration },
@@ -404,6 +411,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::Propose(_) => &["propose", "propose join"],
         PeerRequest::ReadRevision => &["read-revision"],
         PeerRequest::Heartbeat(_) => &["heartbeat"],
+        PeerRequest::Relay(_) => &["relay own", "relay for another"],
         PeerRequest::Wake => &["wake"],
         PeerRequest::Progress { .. } => &["progress"],
         PeerRequest::WatchProgress { .. } => &["watch-progress"],

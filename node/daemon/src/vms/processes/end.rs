@@ -97,15 +97,6 @@ pub(super) fn is_absent(error: &SpawnError) -> bool {
     matches!(error, SpawnError::Identify { source, .. } if absent.contains(&source.kind()))
 }
 
-/// The error of a process that a starting daemon could not adopt.
-pub(super) fn not_adopted(error: &SpawnError) -> CodedError {
-    let text = "its host restarted, or its process died while the daemon was down";
-    match is_absent(error) {
-        true => CodedError::new(ErrorCode::Other, text),
-        false => error.coded(),
-    }
-}
-
 /// Logs the last lines of a dead process's log, and returns the error.
 pub(super) fn gone(dir: &Path, error: &ClientError) -> CodedError {
     // The process's directory, with its log, will be removed soon.

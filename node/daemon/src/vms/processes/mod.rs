@@ -1,6 +1,7 @@
 //! The guest processes of this node. Each has a directory, named after guest and epoch, and a supervisor thread in
 //! the daemon. The processes outlive the daemon, and the next daemon finds them again.
 
+mod adopt;
 mod control_group;
 mod end;
 mod force_off;

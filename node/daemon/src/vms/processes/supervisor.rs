@@ -206,7 +206,7 @@ impl GuestSupervisor {
     pub(super) fn run(self, mode: StartMode) {
         let mut process = None;
         let over = match self.begin(mode, &mut process) {
-            Ok(client) => self.steer(client),
+            Ok(client) => self.supervise(client),
             Err(over) => over,
         };
         if let Some(sending) = &self.shared.known().found.sending {
@@ -257,12 +257,12 @@ impl GuestSupervisor {
     ) -> Result<Client, Termination> {
         let made = match mode {
             StartMode::Adopt => {
-                let adopted = GuestProcess::adopt(&self.dir.join("guest.sock"));
-                let adopted = adopted.map_err(|error| self.ended(|| end::not_adopted(&error)))?;
-                let held = self.hold(adopted.pid());
-                held.map_err(|error| self.ended(|| error))?;
+                let (adopted, is_unwanted) = self.adopt().map_err(|error| self.ended(|| error))?;
                 *process = Some(adopted);
-                return self.reach();
+                return match is_unwanted {
+                    true => Err(Termination::Destroyed),
+                    false => self.reach(),
+                };
             }
             StartMode::Boot(launch, volumes) => self.make(&launch, None, volumes, process),
             StartMode::Receive(launch, incoming, address, volumes) => {
@@ -300,7 +300,7 @@ impl GuestSupervisor {
     }
 
     /// Passes orders to the process and reads its state, until it ends or must end.
-    fn steer(&self, mut client: Client) -> Termination {
+    fn supervise(&self, mut client: Client) -> Termination {
         let mut stopping: Option<(Instant, Duration)> = None;
         loop {
             match self.look(&mut client) {

@@ -20,6 +20,15 @@ pub(super) fn records() -> Vec<Sample> {
         record("volume-with-fields", volume()),
         record("image-with-fields", image()),
         record("settings-with-fields", settings),
+        record(
+            "network-with-fields",
+            Network {
+                id: NETWORK,
+                meta: meta("default"),
+                bridge: "godwit0".into(),
+                subnet: Some("172.29.0.0/16".into()),
+            },
+        ),
         record("heartbeat-answer-with-fields", heartbeat_answer()),
     ]
 }

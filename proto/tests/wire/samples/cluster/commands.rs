@@ -232,6 +232,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
             id: NETWORK,
             name: "lan".into(),
             bridge: "br0".into(),
+            subnet: None,
         },
         ResourceCommand::DeleteNetwork { id: NETWORK },
         ResourceCommand::CreateRule {

@@ -1,0 +1,77 @@
+//! What stopping a node costs even after it was drained.
+
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{NodeState, Owner, Scheduling};
+use godwit_proto::id::NodeId;
+
+use crate::cluster::ClusterStatus;
+use crate::view::named_node;
+
+/// The most VMs that a warning names.
+const MAX_NAMED: usize = 8;
+
+/// Whether `node` is a voter whose vote the leader moves to another node when it is drained.
+pub(crate) fn moves_vote(state: &State, status: &ClusterStatus, node: NodeId) -> bool {
+    let is_spare = |other: &NodeId| {
+        state.holds_lease(*other)
+            && state
+                .node(*other)
+                .is_some_and(|node| node.scheduling == Scheduling::Enabled)
+    };
+    status.voters.iter().any(|(voter, _)| *voter == node) && status.learners.iter().any(is_spare)
+}
+
+pub(crate) fn warnings(state: &State, status: &ClusterStatus, node: NodeId) -> Vec<String> {
+    let name = named_node(state, node).name;
+    let mut warnings = Vec::new();
+    if state
+        .node(node)
+        .is_some_and(|node| node.state == NodeState::Lost)
+    {
+        warnings.push(format!(
+            "node {name} is down, so no VM can migrate from it; start it, or if it will stay off, run `godwit node remove {name} --force`"
+        ));
+    } else if loses_quorum(state, status, node) {
+        warnings.push(format!(
+            "the cluster loses its quorum if node {name} stops, and HA VMs may pause; start the other voters or add a node first"
+        ));
+    }
+    let mut stopped = stopped_vms(state, node);
+    if !stopped.is_empty() {
+        stopped.sort_unstable();
+        let more = match stopped.split_off(stopped.len().min(MAX_NAMED)).len() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        warnings.push(format!(
+            "the disks of these stopped VMs stay on node {name}: {}{more}; to migrate them, start the VMs before the drain",
+            stopped.join(", ")
+        ));
+    }
+    warnings
+}
+
+fn loses_quorum(state: &State, status: &ClusterStatus, node: NodeId) -> bool {
+    let voters = || status.voters.iter().map(|(voter, _)| *voter);
+    let others = status.voters.iter().filter(|(voter, reachable)| {
+        *voter != node && state.holds_lease(*voter) && *reachable != Some(false)
+    });
+    state.nodes().count() > 1
+        && voters().any(|voter| voter == node)
+        && others.count() <= voters().count() / 2
+        && !moves_vote(state, status, node)
+}
+
+/// The names of the stopped VMs that have a local disk on `node`.
+pub(crate) fn stopped_vms(state: &State, node: NodeId) -> Vec<&str> {
+    let stopped = state.guests().filter(|guest| {
+        let mut volumes = guest.template.volumes.iter();
+        guest.ownership.owner == Owner::Nobody
+            && volumes.any(|disk| {
+                state
+                    .volume(disk.volume)
+                    .is_some_and(|volume| volume.node == Some(node))
+            })
+    });
+    stopped.map(|guest| guest.meta.name.as_str()).collect()
+}

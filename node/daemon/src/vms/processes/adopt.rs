@@ -1,0 +1,45 @@
+//! Takes over a VM process that an earlier daemon started.
+
+use std::time::Duration;
+
+use godwit_guest::guest_process::spawn::GuestProcess;
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::end;
+use super::supervisor::{GuestSupervisor, Order};
+
+const RETRY: Duration = Duration::from_secs(1);
+
+impl GuestSupervisor {
+    /// Finds the process, and returns whether it was ordered destroyed meanwhile.
+    ///
+    /// An error such as a lack of file descriptors says nothing about the process. Reporting its VM as ended would let
+    /// the cluster start a second copy, so this keeps trying.
+    ///
+    /// # Errors
+    /// The process is certainly gone.
+    pub(super) fn adopt(&self) -> Result<(GuestProcess, bool), CodedError> {
+        let (mut is_logged, mut is_unwanted) = (false, false);
+        loop {
+            let error = match GuestProcess::adopt(&self.dir.join("guest.sock")) {
+                Ok(process) => match self.hold(process.pid()) {
+                    Ok(()) => return Ok((process, is_unwanted)),
+                    Err(error) => error,
+                },
+                Err(error) if end::is_absent(&error) => {
+                    let text = "its host restarted, or its process died while the daemon was down";
+                    return Err(CodedError::new(ErrorCode::Other, text));
+                }
+                Err(error) => error.coded(),
+            };
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::error!(%error, dir = %self.dir.display(), "cannot attach to a VM process; retrying");
+            }
+            std::thread::sleep(RETRY);
+            // The agent repeats the other orders if they still matter.
+            for order in self.orders.try_iter() {
+                is_unwanted |= matches!(order, Order::Destroy);
+            }
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! `godwit cluster renumber`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+use clap::Args;
+use godwit_daemon::config::{DataDir, NodeConfig};
+use godwit_peers::peers::Renumbering;
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::daemon::DATA_DIR;
+use super::output::Output;
+
+/// Update this node's configuration after hosts have changed their IP addresses. Run the same command on every node, then
+/// restart its daemon
+#[derive(Args, Debug)]
+pub(super) struct Renumber {
+    /// The old and the new IP address of each host that has changed, such as 10.0.0.1=192.0.2.1
+    #[arg(value_name = "OLD=NEW", required = true, value_parser = parse_change)]
+    changes: Vec<(IpAddr, IpAddr)>,
+    /// Data directory of the node
+    #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
+    data_dir: PathBuf,
+}
+
+fn parse_change(text: &str) -> Result<(IpAddr, IpAddr), String> {
+    let host = |text: &str| {
+        let address = text.parse::<IpAddr>().ok();
+        address.filter(|address| !address.is_unspecified() && !address.is_multicast())
+    };
+    let change = text.split_once('=');
+    let change = change.and_then(|(old, new)| Some((host(old)?, host(new)?)));
+    change.ok_or_else(|| "use two IP addresses without ports, such as 10.0.0.1=192.0.2.1".into())
+}
+
+impl Renumber {
+    pub(super) fn run(&self) -> Result<(), CodedError> {
+        let changes: Renumbering = self.changes.iter().copied().collect();
+        if changes.len() != self.changes.len() {
+            let error = CodedError::new(ErrorCode::Usage, "an old address is given twice");
+            return Err(error.with_fix("give each host's old and new address once"));
+        }
+        let data = DataDir::existing(&self.data_dir)?;
+        let mut config = NodeConfig::load(&data)?;
+        apply(&mut config, &changes);
+        config.check_address(&data)?;
+        config.save(&data)?;
+        Output::default().say(&format!(
+            "node {} has the address {}; restart its daemon, and run this command on the other nodes",
+            config.name,
+            config.address()
+        ));
+        Ok(())
+    }
+}
+
+fn apply(config: &mut NodeConfig, changes: &Renumbering) {
+    // Applying a change again would move a host whose new address was another host's old one.
+    let mut changes = changes.clone();
+    let repeated: Vec<IpAddr> = changes
+        .iter()
+        .filter(|(old, new)| config.renumbered.get(old) == Some(new))
+        .map(|(_, new)| *new)
+        .collect();
+    changes.retain(|old, new| config.renumbered.get(old) != Some(new));
+    let moved = |address: IpAddr| match repeated.contains(&address) {
+        true => address,
+        false => *changes.get(&address).unwrap_or(&address),
+    };
+    let listeners = config
+        .listen_api
+        .iter_mut()
+        .chain(&mut config.listen_metrics);
+    for address in listeners.chain([&mut config.listen]) {
+        address.set_ip(moved(address.ip()));
+    }
+    if let Some(advertised) = &mut config.advertise
+        && let Ok(address) = advertised.parse::<SocketAddr>()
+    {
+        *advertised = SocketAddr::new(moved(address.ip()), address.port()).to_string();
+    }
+    // The cluster may not have committed an earlier change yet.
+    for earlier in config.renumbered.values_mut() {
+        *earlier = moved(*earlier);
+    }
+    config.renumbered.extend(&changes);
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn changes(texts: &[&str]) -> Renumbering {
+        let changes = texts.iter().map(|text| parse_change(text).unwrap());
+        changes.collect()
+    }
+
+    #[test]
+    fn changes_can_be_repeated_and_chained() {
+        let config = json!({"name": "a", "listen": "0.0.0.0:7400", "advertise": "10.0.0.1:7400", "listen_api": "10.0.0.1:7443"});
+        let mut config: NodeConfig = serde_json::from_value(config).unwrap();
+        for _ in 0..2 {
+            let exchange = changes(&["10.0.0.1=10.0.0.2", "10.0.0.2=10.0.0.1"]);
+            apply(&mut config, &exchange);
+            assert_eq!(config.address(), "10.0.0.2:7400");
+        }
+        apply(&mut config, &changes(&["10.0.0.2=2001:db8::2"]));
+        assert_eq!(config.listen.to_string(), "0.0.0.0:7400");
+        assert_eq!(config.listen_api.unwrap().to_string(), "[2001:db8::2]:7443");
+        let expected = changes(&["10.0.0.1=2001:db8::2", "10.0.0.2=2001:db8::2"]);
+        assert_eq!(config.renumbered, expected);
+        for text in [
+            "",
+            "10.0.0.1",
+            "10.0.0.1:7400=10.0.0.2:7400",
+            "10.0.0.1=0.0.0.0",
+        ] {
+            assert!(parse_change(text).is_err(), "{text}");
+        }
+    }
+}
