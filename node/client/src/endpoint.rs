@@ -49,6 +49,14 @@ enum Target {
 #[derive(Clone, Debug)]
 pub struct Address(String);
 
+impl Address {
+    /// The address as `HOST:PORT`.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
 impl FromStr for Address {
     type Err = CodedError;
 
@@ -76,7 +84,7 @@ impl Endpoint {
         }
     }
 
-    /// A node on any machine. `config` presents the client's certificate and verifies the node's. `ClientIdentity::to_tls`
+    /// A node on any machine. `config` presents the client's certificate and verifies the node's. `ClientIdentity::to_pinned_tls`
     /// in `godwit-peers` builds one from an identity file.
     #[must_use]
     pub fn tls(Address(address): Address, config: rustls::ClientConfig) -> Self {
@@ -212,6 +220,9 @@ pub(crate) fn fix(error: &rustls::Error) -> &'static str {
         }
         rustls::Error::InvalidCertificate(_) => {
             "the server is not a node of the client's cluster: check the address and the identity"
+        }
+        rustls::Error::Other(_) => {
+            "before you trust a node, compare its digest with `sha256sum identity/node.der` in its data directory"
         }
         _ => "check that a godwit node serves its API there (--listen-api)",
     }

@@ -31,6 +31,9 @@ pub(super) struct Client {
     /// Output file, which must not exist [default: NAME.pem]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Accept any node of the cluster at any address, as behind a load balancer, instead of pinning the first one
+    #[arg(long)]
+    no_pin: bool,
 }
 
 impl Client {
@@ -43,7 +46,7 @@ impl Client {
         let path = self.out.clone();
         let path = path.unwrap_or_else(|| format!("{}.pem", self.name).into());
         issued
-            .and_then(|identity| identity.save(&path))
+            .and_then(|identity| identity.with_pinning(!self.no_pin).save(&path))
             .map_err(|error| error.coded())?;
         eprintln!(
             "{} is valid for {} days; use it with --identity, as in\n  godwit node list \

@@ -4,12 +4,13 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use godwit_client::{Address, Call, Client, Document, Endpoint, is_transient, parse};
 use godwit_daemon::host::not_running;
-use godwit_peers::identity::ClientIdentity;
+use godwit_peers::identity::{ClientIdentity, KnownNodes};
 use godwit_proto::api::{Resource, Written};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
@@ -156,9 +157,15 @@ fn remote_endpoint(address: Address, identity: &Path) -> Result<Endpoint, CodedE
              on a node",
         )
     };
+    let known = KnownNodes::beside(identity, address.as_str(), |text| {
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| eprintln!("warning: {text}"));
+    });
     let identity = ClientIdentity::load(identity).map_err(|error| error.coded())?;
     identity.check().map_err(|error| invalid(&error))?;
-    let config = identity.to_tls().map_err(|error| invalid(&error))?;
+    let config = identity
+        .to_pinned_tls(known)
+        .map_err(|error| invalid(&error))?;
     Ok(Endpoint::tls(address, config))
 }
 

@@ -15,7 +15,7 @@ use rustls::version::TLS13;
 
 use super::credentials::sha256;
 use super::verify::{AnyNode, Clients, VerifyError, provider};
-use super::{Authority, IdentityError, KeyPair};
+use super::{Authority, IdentityError, KeyPair, KnownNodes};
 use godwit_system::encoding;
 
 /// The size limit of such a file, in bytes.
@@ -24,6 +24,9 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 const MAX_NAME_BYTES: usize = 63;
 /// The length of a line in PEM (RFC 7468, section 2).
 const LINE: usize = 64;
+/// Marks an identity whose client pins nodes. PEM readers skip text before the first block. Identities of older versions
+/// lack it, because they may be in use behind a load balancer.
+const PIN_NODES: &str = "# godwit: pin nodes";
 
 /// A client's identity, and the authority that it trusts.
 pub struct ClientIdentity {
@@ -33,6 +36,7 @@ pub struct ClientIdentity {
     authority: Vec<u8>,
     /// Its private key, PKCS #8.
     key: Vec<u8>,
+    pins_nodes: bool,
 }
 
 impl ClientIdentity {
@@ -53,7 +57,14 @@ impl ClientIdentity {
             certificate: authority.vouch(name, &key, lifetime)?,
             authority: authority.certificate().to_vec(),
             key: key.to_der(),
+            pins_nodes: true,
         })
+    }
+
+    /// Sets whether the client [pins nodes](KnownNodes).
+    #[must_use]
+    pub fn with_pinning(self, pins_nodes: bool) -> Self {
+        Self { pins_nodes, ..self }
     }
 
     /// Returns the identity as PEM: the client's certificate first, then the authority's, then the
@@ -65,7 +76,10 @@ impl ClientIdentity {
             ("CERTIFICATE", &self.authority),
             ("PRIVATE KEY", &self.key),
         ];
-        let mut text = String::new();
+        let mut text = match self.pins_nodes {
+            true => format!("{PIN_NODES}\n"),
+            false => String::new(),
+        };
         for (label, bytes) in blocks {
             text.push_str(&format!("-----BEGIN {label}-----\n"));
             let base64 = BASE64.encode(bytes);
@@ -140,6 +154,7 @@ impl ClientIdentity {
             certificate: certificate.to_vec(),
             authority: authority.to_vec(),
             key: key.secret_pkcs8_der().to_vec(),
+            pins_nodes: lines.contains(&PIN_NODES),
         })
     }
 
@@ -168,14 +183,25 @@ impl ClientIdentity {
     /// # Errors
     /// The certificate and the key do not belong together.
     pub fn to_tls(&self) -> Result<rustls::ClientConfig, VerifyError> {
+        self.tls(None)
+    }
+
+    /// Returns the TLS configuration for one address. It checks `known` if this identity pins nodes.
+    ///
+    /// # Errors
+    /// As [`ClientIdentity::to_tls`].
+    pub fn to_pinned_tls(&self, known: KnownNodes) -> Result<rustls::ClientConfig, VerifyError> {
+        self.tls(self.pins_nodes.then_some(known))
+    }
+
+    fn tls(&self, known: Option<KnownNodes>) -> Result<rustls::ClientConfig, VerifyError> {
+        let verifier = AnyNode::pinned(sha256(&self.authority), known);
         let chain = vec![CertificateDer::from(self.certificate.clone())];
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
         let mut tls = rustls::ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(std::sync::Arc::new(AnyNode::of(sha256(
-                &self.authority,
-            ))))
+            .with_custom_certificate_verifier(std::sync::Arc::new(verifier))
             .with_client_auth_cert(chain, key)?;
         tls.alpn_protocols = vec![b"http/1.1".to_vec()];
         // A resumed session would not check the certificates.

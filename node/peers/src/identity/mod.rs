@@ -10,12 +10,14 @@ mod authority;
 mod client;
 mod credentials;
 mod join_token;
+mod known_nodes;
 pub mod verify;
 
 pub use authority::Authority;
 pub use client::ClientIdentity;
 pub use credentials::{Credentials, KeyPair, forget_authority_key};
 pub use join_token::{IssuedTokens, JoinToken};
+pub use known_nodes::KnownNodes;
 
 use std::io;
 use std::path::PathBuf;

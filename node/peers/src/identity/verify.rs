@@ -18,7 +18,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::{client_of, name_of, node_of};
+use super::{KnownNodes, client_of, name_of, node_of};
 
 /// The year 9999, after which no certificate expires (RFC 5280, section 4.1.2.5).
 const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_799);
@@ -167,13 +167,22 @@ impl ClientCertVerifier for Clients {
 #[derive(Debug)]
 pub struct AnyNode {
     authority: [u8; 32],
+    known: Option<KnownNodes>,
 }
 
 impl AnyNode {
     /// Accepts nodes of the cluster with this authority.
     #[must_use]
     pub const fn of(authority: [u8; 32]) -> Self {
-        Self { authority }
+        Self {
+            authority,
+            known: None,
+        }
+    }
+
+    /// With `known`, accepts only the nodes that are pinned there.
+    pub(super) const fn pinned(authority: [u8; 32], known: Option<KnownNodes>) -> Self {
+        Self { authority, known }
     }
 }
 
@@ -218,12 +227,18 @@ impl ServerCertVerifier for AnyNode {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(
+        let valid = rustls::crypto::verify_tls13_signature(
             message,
             certificate,
             signature,
             &provider().signature_verification_algorithms,
-        )
+        )?;
+        // Only now: anyone can present a copy of a certificate, and that must not pin it.
+        if let Some(known) = &self.known {
+            let checked = known.check(&self.authority, certificate);
+            checked.map_err(|error| rustls::Error::Other(OtherError(Arc::new(error))))?;
+        }
+        Ok(valid)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

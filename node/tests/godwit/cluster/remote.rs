@@ -31,18 +31,52 @@ pub(super) fn ask(api: &str, identity: &Path, arguments: &[&str]) -> Output {
         .unwrap()
 }
 
+fn serve_api(cluster: &mut Cluster, node: usize, address: &str) {
+    let config = cluster.nodes[node].dir.join("config.json");
+    let text = std::fs::read_to_string(&config).unwrap();
+    let mut settings: Value = serde_json::from_str(&text).unwrap();
+    settings["listen_api"] = address.into();
+    std::fs::write(&config, settings.to_string()).unwrap();
+    cluster.kill(node);
+    cluster.start(node);
+}
+
+#[test]
+fn a_client_rejects_another_node_at_a_pinned_address() {
+    let mut cluster = Cluster::of(2);
+    let port = free_port();
+    let address = format!("127.0.0.1:{port}");
+    let api = format!("https://{address}");
+    let list = |identity: &Path| ask(&api, identity, &["node", "list", "--stale"]);
+    let eve = client(&cluster.nodes[0].dir, "eve");
+    // As older versions and `--no-pin` write it.
+    let unpinned = eve.with_file_name("unpinned.pem");
+    let pem = std::fs::read_to_string(&eve).unwrap();
+    std::fs::write(&unpinned, &pem[pem.find("-----").unwrap()..]).unwrap();
+    let responds = |_: &Cluster| list(&unpinned).status.success().then_some(());
+    serve_api(&mut cluster, 0, &address);
+    cluster.until("the first node responds", responds);
+    assert!(list(&eve).status.success());
+
+    serve_api(&mut cluster, 0, &format!("127.0.0.1:{}", free_port()));
+    serve_api(&mut cluster, 1, &address);
+    cluster.until("the second node responds", responds);
+    let rejected = list(&eve);
+    assert_eq!(rejected.status.code(), Some(78), "{rejected:?}");
+    let text = String::from_utf8([rejected.stdout, rejected.stderr].concat()).unwrap();
+    let (_, line) = text.split_once(" with \\\"").expect(&text);
+    let (line, _) = line.split_once('\\').unwrap();
+    std::fs::write(eve.with_added_extension("known-nodes"), line).unwrap();
+    assert!(list(&eve).status.success());
+}
+
 #[test]
 fn a_client_on_no_node_steers_the_cluster_over_tls() {
     let mut cluster = Cluster::of(1);
     let port = free_port();
     let data = cluster.nodes[0].dir.clone();
     let config = data.join("config.json");
-    let text = std::fs::read_to_string(&config).unwrap();
-    let mut settings: Value = serde_json::from_str(&text).unwrap();
-    settings["listen_api"] = format!("127.0.0.1:{port}").into();
-    std::fs::write(&config, settings.to_string()).unwrap();
-    cluster.kill(0);
-    cluster.start(0);
+    serve_api(&mut cluster, 0, &format!("127.0.0.1:{port}"));
     let api = format!("https://127.0.0.1:{port}");
     let eve = client(&data, "eve");
     cluster.until("the node is asked from elsewhere", |_| {
