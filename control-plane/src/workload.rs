@@ -357,6 +357,7 @@ impl Workload {
                     id: "lan".into(),
                     network,
                     mac: [0x52, 0x54, 0, 0, 0, 1],
+                    filter: Default::default(),
                 }],
                 rng: true,
                 node_selector: selector,

@@ -71,6 +71,7 @@ mod tests {
             id: format!("net{index}"),
             network: NetworkId::from_bytes([*network; 16]),
             mac: *mac,
+            filter: Default::default(),
         });
         new.template.networks = cards.collect();
         let id = new.id;

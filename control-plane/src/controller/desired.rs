@@ -108,6 +108,8 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
             id: attachment.id.clone(),
             bridge: network.bridge.clone(),
             mac: attachment.mac,
+            filter: attachment.filter,
+            subnet: network.subnet.clone(),
         })
     });
     let promised = guest.baseline.and_then(|id| state.baseline(id));

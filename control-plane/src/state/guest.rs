@@ -108,6 +108,7 @@ impl State {
         check::labels("labels", &new.options.with_labels(&new.labels))?;
         self.guests.check_new(new.id, &new.name)?;
         self.check_template(new.id, &new.template, new.failover)?;
+        self.check_nat_addresses(&new.template)?;
         let mut guest = self.preview(new);
         guest.meta.created = context.now;
         guest.observed.at = context.now;

@@ -27,6 +27,7 @@ mod guest;
 mod image;
 mod journal;
 mod migration;
+mod nat_addresses;
 mod node;
 mod objects;
 mod ownership;

@@ -33,6 +33,7 @@ mod lines;
 mod list;
 mod metrics;
 mod monitoring;
+mod nics;
 mod node_loss;
 mod openapi;
 mod placing;

@@ -1,27 +1,23 @@
 //! Creates the description of a new guest, and chooses the node for a guest.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Space, explain};
 use godwit_control_plane::state::State;
-use godwit_network::Range;
-use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, NewNetworkCard, labels};
+use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, labels};
 use godwit_proto::cluster::{
-    Guest, GuestOptions, GuestTemplate, Network, NetworkAttachment, NewGuest, Owner, Volume,
-    VolumeAttachment,
+    Guest, GuestOptions, GuestTemplate, NewGuest, Owner, Volume, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::Slots;
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::Kernel;
-use godwit_proto::id::{GuestId, NetworkId, NodeId};
+use godwit_proto::id::{GuestId, NodeId};
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::find;
 use super::service::Api;
-use godwit_system::random;
+use super::{find, nics};
 
 const MIB: u64 = 1 << 20;
 /// The least memory of a guest with firmware, bytes.
@@ -130,7 +126,7 @@ pub(super) fn new_guest(
     }
     let mut networks = Vec::new();
     for (index, card) in (0..).zip(&request.networks) {
-        networks.push(card_of(state, index, card, &networks)?);
+        networks.push(nics::attach(state, index, card, &networks)?);
     }
     let (own_labels, options) = GuestOptions::split(labels(&request.labels));
     let mut new = NewGuest {
@@ -235,103 +231,9 @@ fn disk_of(state: &State, index: u32, disk: &NewDisk) -> Result<VolumeAttachment
     })
 }
 
-/// A card of a guest that already has the cards in `others`.
-fn card_of(
-    state: &State,
-    index: u32,
-    card: &NewNetworkCard,
-    others: &[NetworkAttachment],
-) -> Result<NetworkAttachment, CodedError> {
-    let network = state.resolve::<Network>(&card.network)?;
-    let is_nat = network.bridge == godwit_network::BRIDGE;
-    let range = Range::of([network]);
-    let taken = || numbers(state, network.id, others);
-    let invalid = |message: String| CodedError::new(ErrorCode::RequestInvalid, message);
-    let mac = match &card.mac {
-        Some(text) => {
-            let mac = parse_mac(text).ok_or_else(|| {
-                invalid(format!(
-                    "networks[{index}].mac must be a MAC address such as 52:54:00:12:34:56"
-                ))
-            })?;
-            let number = number_of(mac);
-            if is_nat && (!range.guests().contains(&number) || taken().contains(&number)) {
-                let text = format!(
-                    "networks[{index}].mac: on a NAT network the last two bytes determine the VM's IP address, \
-                     and {number} is in use or out of range"
-                );
-                return Err(invalid(text).with_fix("omit the MAC address, or use another one"));
-            }
-            mac
-        }
-        None if is_nat => free_card(range, &taken())?,
-        None => drawn_mac()?,
-    };
-    Ok(NetworkAttachment {
-        id: card.id.clone().unwrap_or_else(|| format!("net{index}")),
-        network: network.id,
-        mac,
-    })
-}
-
-/// The number of a card on a NAT network. The guest's IP address has the same.
-const fn number_of(mac: [u8; 6]) -> u16 {
-    u16::from_be_bytes([mac[4], mac[5]])
-}
-
-/// The numbers of the cards on a network, with those in `more`.
-fn numbers(state: &State, network: NetworkId, more: &[NetworkAttachment]) -> BTreeSet<u16> {
-    let cards = state.guests().flat_map(|guest| &guest.template.networks);
-    let cards = cards.chain(more).filter(|card| card.network == network);
-    cards.map(|card| number_of(card.mac)).collect()
-}
-
-/// The address of a card for a NAT network where these numbers are taken. The search begins anywhere, so that two nodes
-/// that create guests at the same time do not choose the same.
-fn free_card(range: Range, taken: &BTreeSet<u16>) -> Result<[u8; 6], CodedError> {
-    let numbers = range.guests();
-    let start = u16::from_le_bytes(random::bytes()?) % numbers.end();
-    let from_start = numbers.clone().filter(|number| *number >= start);
-    let free = from_start
-        .chain(numbers)
-        .find(|number| !taken.contains(number));
-    free.map(godwit_network::mac).ok_or_else(|| {
-        let text = "the network has no free addresses";
-        CodedError::new(ErrorCode::LimitReached, text)
-            .with_fix("delete unused VMs, or use another network")
-    })
-}
-
-/// A random address with 40 random bits, so most likely unique. The first byte is that of QEMU's
-/// addresses: one device, administered locally (IEEE 802, section 8.2).
-fn drawn_mac() -> Result<[u8; 6], CodedError> {
-    let mut mac = random::bytes::<6>()?;
-    mac[0] = 0x52;
-    Ok(mac)
-}
-
-fn parse_mac(text: &str) -> Option<[u8; 6]> {
-    let bytes = text.split(':').map(|byte| match byte.len() {
-        2 if byte.bytes().all(|c| c.is_ascii_hexdigit()) => u8::from_str_radix(byte, 16).ok(),
-        _ => None,
-    });
-    bytes.collect::<Option<Vec<_>>>()?.try_into().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cards_on_a_nat_network_have_numbers_of_their_own() {
-        let mut taken: BTreeSet<u16> = Range::DEFAULT.guests().collect();
-        assert!(free_card(Range::DEFAULT, &taken).is_err());
-        taken.remove(&0x1234);
-        assert_eq!(
-            number_of(free_card(Range::DEFAULT, &taken).unwrap()),
-            0x1234
-        );
-    }
 
     #[tokio::test]
     async fn a_request_that_keeps_its_turn_delays_others_only_for_a_while() {
@@ -345,23 +247,5 @@ mod tests {
         assert!(turns.wait(None).await.is_none());
         drop(kept);
         assert!(turns.wait(None).await.is_some());
-    }
-
-    #[test]
-    fn an_address_is_six_bytes() {
-        assert_eq!(
-            parse_mac("52:54:00:aB:34:56"),
-            Some([0x52, 0x54, 0, 0xab, 0x34, 0x56])
-        );
-        for text in [
-            "",
-            "52:54:00:12:34",
-            "52:54:00:12:34:56:78",
-            "5:54:00:12:34:56",
-            "+2:54:00:12:34:56",
-        ] {
-            assert_eq!(parse_mac(text), None, "{text}");
-        }
-        assert_eq!(drawn_mac().unwrap()[0] & 0b11, 0b10);
     }
 }

@@ -115,6 +115,15 @@ fn of_guests(routes: Routes) -> Routes {
             )
             .fails(&[Conflict, WrongState, NoRoomForNodeLoss]),
         )
+        .put(
+            "/v1/guests/{guest}/nic",
+            guests::set_nic,
+            changes::<Guest>("setGuestNic", "Changes the filters of a stopped VM's NIC.").fails(&[
+                Conflict,
+                WrongState,
+                FeatureLevel,
+            ]),
+        )
         .post(
             "/v1/guests/{guest}/eject",
             guests::eject,

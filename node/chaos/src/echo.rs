@@ -24,9 +24,8 @@ pub(crate) fn nic(number: usize) -> (NewNetworkCard, String) {
     let words = format!("net=ip:10.86.{high}.{low}/16");
     let nic = NewNetworkCard {
         network: NETWORK.into(),
-        id: None,
         mac: Some(mac),
-        slot: None,
+        ..NewNetworkCard::default()
     };
     (nic, words)
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use godwit_proto::api::{
     ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DrainPlan, Event, Explanation,
     Guest, MigrateGuest, Migration, Node, Operation, Page, ReplaceLabels, Resource, Restore,
-    SetPolicy, SetSize, Settings, StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine,
-    Written,
+    SetNic, SetPolicy, SetSize, Settings, StartDrain, StartGuest, StartRestore, Usage, Volume,
+    WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -141,6 +141,12 @@ impl Client {
     /// Changes the vCPU count and memory size of a stopped VM.
     pub fn set_guest_size(&self, guest: &str, request: &SetSize) -> Call<Written<Guest>> {
         self.action::<Guest, _>(Method::PUT, guest, "size")
+            .json(request)
+    }
+
+    /// Changes the filters of a stopped VM's NIC.
+    pub fn set_guest_nic(&self, guest: &str, request: &SetNic) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::PUT, guest, "nic")
             .json(request)
     }
 

@@ -71,7 +71,13 @@ impl Range {
         let nat = networks
             .into_iter()
             .find(|network| network.bridge == crate::BRIDGE);
-        let parsed = nat.and_then(|network| network.subnet.as_ref()?.parse().ok());
+        Self::from_stored(nat.and_then(|network| network.subnet.as_deref()))
+    }
+
+    /// The range for a value of [`Network::subnet`].
+    #[must_use]
+    pub fn from_stored(subnet: Option<&str>) -> Self {
+        let parsed = subnet.and_then(|subnet| subnet.parse().ok());
         parsed.unwrap_or_default()
     }
 
@@ -158,6 +164,20 @@ impl Range {
     #[must_use]
     pub fn contains(self, address: Ipv4Addr) -> bool {
         address.to_bits() & !self.host_bits() == self.network.to_bits()
+    }
+
+    /// The number of a guest with this address; `None` if new guests cannot get the address.
+    #[must_use]
+    pub fn guest_number(self, address: Ipv4Addr) -> Option<u16> {
+        let number = u16::try_from(address.to_bits() ^ self.network.to_bits()).ok();
+        number.filter(|number| self.guests().contains(number))
+    }
+
+    /// The first and the last address that new guests can get.
+    #[must_use]
+    pub fn guest_addresses(self) -> [Ipv4Addr; 2] {
+        let (first, last) = self.guests().into_inner();
+        [first, last].map(|number| self.host(number.into()))
     }
 
     /// The numbers that new guests can get.

@@ -6,8 +6,8 @@ use std::net::Ipv6Addr;
 use etherparse::Icmpv6Type;
 use etherparse::icmpv6::{PrefixInformation, RouterAdvertisementHeader};
 
-use crate::DOMAIN;
 use crate::addresses::{Range, link_local, prefix6};
+use crate::dns::encoded_domain;
 use crate::mesh::{HOME, Placed, ndp};
 use crate::nat::host_mac;
 
@@ -68,13 +68,7 @@ impl Router {
         // The DNS server and the domain of names (RFC 8106).
         let server = self.range.gateway6().octets();
         option(&mut bytes, 25, &[&[0; 2], &seconds, &server]);
-        let mut domain = Vec::new();
-        for label in DOMAIN.split('.') {
-            domain.push(label.len() as u8);
-            domain.extend(label.as_bytes());
-        }
-        domain.push(0);
-        option(&mut bytes, 31, &[&[0; 2], &seconds, &domain]);
+        option(&mut bytes, 31, &[&[0; 2], &seconds, &encoded_domain()]);
         bytes
     }
 }

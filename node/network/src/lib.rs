@@ -25,6 +25,7 @@ mod ruleset;
 mod serve;
 mod sysctl;
 mod table;
+pub mod tap_filter;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
@@ -40,7 +41,7 @@ pub use serve::Servers;
 pub const DOMAIN: &str = "godwit.internal";
 
 /// The name of the bridge of [`Config::new`].
-pub const BRIDGE: &str = "godwit0";
+pub const BRIDGE: &str = godwit_proto::cluster::Network::NAT_BRIDGE;
 
 /// A NAT network.
 #[derive(Clone, Debug)]

@@ -31,6 +31,7 @@ pub struct NatNetwork {
     /// Whether the bridge was not there before.
     pub(crate) is_new: bool,
     has_new_table: bool,
+    can_isolate: bool,
     warnings: Vec<String>,
 }
 
@@ -74,6 +75,7 @@ impl NatNetwork {
             },
             is_new: host.link(&config.bridge).is_none(),
             has_new_table: rules.owner(&config.table).is_none(),
+            can_isolate: true,
             warnings: rules.warnings(&config.bridge),
             config,
         };
@@ -105,6 +107,12 @@ impl NatNetwork {
     #[must_use]
     pub const fn has_new_table(&self) -> bool {
         self.has_new_table
+    }
+
+    /// Whether the firewall enforces [host isolation](crate::tap_filter::isolate_from_host).
+    #[must_use]
+    pub const fn can_isolate(&self) -> bool {
+        self.can_isolate
     }
 
     /// The guests' addresses.
@@ -226,7 +234,7 @@ impl NatNetwork {
         close(config, &rules)
     }
 
-    fn bring_up(&self, host: &Host, rules: &Ruleset) -> Result<(), NetworkError> {
+    fn bring_up(&mut self, host: &Host, rules: &Ruleset) -> Result<(), NetworkError> {
         let outside = Family::BOTH.map(|family| {
             let mut names = host.outside(family, &self.config.bridge);
             // On a router, an interface that does not forward was told so by somebody.
@@ -243,7 +251,12 @@ impl NatNetwork {
         });
         // The table is there before anything is forwarded.
         let text = table::text(&self.config, &guarded);
-        NFT.run("write the network's firewall table", &["-f", "-"], &text)?;
+        let complete = text.clone() + &table::isolation(&self.config);
+        if let Err(error) = NFT.run("enable host isolation", &["-f", "-"], &complete) {
+            NFT.run("write the network's firewall table", &["-f", "-"], &text)?;
+            self.can_isolate = false;
+            self.warnings.push(error.to_string());
+        }
         self.bring_up_bridge(host)?;
 
         let bridge = &self.config.bridge;
@@ -339,6 +352,12 @@ fn close(config: &Config, rules: &Ruleset) -> Result<(), NetworkError> {
         guard_record::write(&host, bridge, family, &BTreeSet::new());
     }
     if rules.has_table(table) {
+        // It is missing if an older version created the network, or if the kernel has no bridge tables.
+        let _ = NFT.run(
+            "remove a firewall table",
+            &["delete", "table", "bridge", table],
+            "",
+        );
         let text = format!("delete table inet {table}");
         NFT.run("remove the network's firewall table", &["-f", "-"], &text)?;
     }

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use crate::addresses::{first6, prefix6};
 use crate::host::Family;
 use crate::nat::{HOST, host_mac, text_of};
+use crate::tap_filter::ISOLATED_GROUP;
 use crate::{Config, Protocol, Publish};
 
 /// What the mark of a bridge and of a table begins with. The owner follows.
@@ -14,6 +15,8 @@ const MARK: &str = "godwit network of ";
 /// The mark of packets that go to the node where their connection began. Kubernetes, Calico, Cilium and Tailscale use
 /// other bits.
 pub(crate) const MARKED: u32 = 0x67;
+/// The priority that tags packets from isolated taps, because IP hooks see only the bridge. A mark would affect routing.
+const ISOLATED: &str = "6777:0";
 
 /// The text that tells whose a bridge or a table is.
 pub(crate) fn mark(owner: &str) -> String {
@@ -131,6 +134,42 @@ table inet {table} {{
         fill(&mut text, "set", table, set, names);
     }
     text
+}
+
+/// The rules of host isolation, to follow [`text`] in the same transaction. They need further kernel modules.
+pub(crate) fn isolation(config: &Config) -> String {
+    let Config { bridge, table, .. } = config;
+    let (gateway, gateway6) = (config.range.gateway(), config.range.gateway6());
+    format!(
+        r#"add table bridge {table}
+flush table bridge {table}
+table bridge {table} {{
+    chain to_host {{
+        type filter hook input priority filter; policy accept;
+        iifgroup {ISOLATED_GROUP} meta priority set {ISOLATED}
+    }}
+}}
+table inet {table} {{
+    # The kernel delivers frames for link-local MAC addresses (01:80:c2:00:00:0x) on the tap, bypassing the bridge.
+    chain from_tap {{
+        type filter hook prerouting priority raw; policy accept;
+        iifgroup {ISOLATED_GROUP} drop
+    }}
+    chain to_host {{
+        type filter hook input priority filter; policy accept;
+        iifname != "{bridge}" accept
+        meta priority != {ISOLATED} accept
+        ct state established,related accept
+        ip daddr {{ {gateway}, 255.255.255.255 }} udp dport 67 accept
+        ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 accept
+        ip6 daddr {gateway6} meta l4proto {{ tcp, udp }} th dport 53 accept
+        icmp type echo-request accept
+        icmpv6 type {{ echo-request, nd-neighbor-solicit, nd-neighbor-advert }} accept
+        reject with icmpx type admin-prohibited
+    }}
+}}
+"#
+    )
 }
 
 /// The text that replaces all published ports.

@@ -276,8 +276,15 @@ fn facts(guest: &Guest) -> String {
             Some(address) => format!("{address}, {}", card.mac),
             None => card.mac.clone(),
         };
+        let filters = [
+            (card.anti_spoofing, ", anti-spoofing"),
+            (card.host_isolation, ", host isolation"),
+        ];
+        let filters = filters
+            .map(|(is_on, name)| if is_on { name } else { "" })
+            .concat();
         format!(
-            "{}: network {}, {address}{}",
+            "{}: network {}, {address}{}{filters}",
             card.id,
             card.network.name,
             slot(card.slot)

@@ -59,7 +59,7 @@ pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
 pub use guest::{
     Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, GuestUsage, HugePages, Intent,
-    MigrateGuest, Moving, NetworkCard, NewDisk, NewNetworkCard, Placed, SetPolicy, SetSize,
+    MigrateGuest, Moving, NetworkCard, NewDisk, NewNetworkCard, Placed, SetNic, SetPolicy, SetSize,
     StartGuest,
 };
 pub use image::{Image, Seed, Startup};

@@ -10,7 +10,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{CpuFeatures, CpuLevel, LeaseProfile, ObservedState, RunIntent, Window};
+use super::{CpuFeatures, CpuLevel, LeaseProfile, NicFilter, ObservedState, RunIntent, Window};
 use crate::device::Slots;
 use crate::field::{self, Required};
 use crate::firmware::Firmware;
@@ -213,6 +213,12 @@ pub struct MachineNet {
     pub bridge: String,
     /// The MAC address.
     pub mac: [u8; 6],
+    /// What the guest may send.
+    #[rkyv(with = Required<{ field::name("tap.filter") }, 3>)]
+    pub filter: NicFilter,
+    /// The network's [subnet](super::Network::subnet).
+    #[rkyv(with = Required<{ field::name("tap.subnet") }, 3>)]
+    pub subnet: Option<String>,
 }
 
 /// The ledger that a node keeps on its own disk: promises that it must keep even if its processes

@@ -119,6 +119,18 @@ pub struct NetworkAttachment {
     pub network: NetworkId,
     /// The MAC address. It stays the same on every node.
     pub mac: [u8; 6],
+    /// What the guest may send.
+    #[rkyv(with = Required<{ field::name("nic.filter") }, 3>)]
+    pub filter: NicFilter,
+}
+
+/// Restrictions on what a guest sends through a NIC. NICs from before feature level 3 have none.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NicFilter {
+    /// The guest can use only the NIC's own addresses.
+    pub anti_spoofing: bool,
+    /// The guest reaches only DHCP, DNS and ping on its host. NAT networks only.
+    pub host_isolation: bool,
 }
 
 /// What happens to a guest whose node is lost.

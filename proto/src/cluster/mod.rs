@@ -79,8 +79,8 @@ pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};
 pub use event::{Event, EventKind};
 pub use feature_level::{CommittedLevel, FeatureLevel, ProposerLevel, RaiseLevel};
 pub use guest::{
-    CpuChoice, FailoverPolicy, Guest, GuestTemplate, NetworkAttachment, Observed, ObservedState,
-    RunIntent, VolumeAttachment,
+    CpuChoice, FailoverPolicy, Guest, GuestTemplate, NetworkAttachment, NicFilter, Observed,
+    ObservedState, RunIntent, VolumeAttachment,
 };
 pub use guest_note::GuestNote;
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};

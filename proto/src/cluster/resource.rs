@@ -84,3 +84,8 @@ pub struct Network {
     pub subnet: Option<String>,
 }
 record!(Network, Kind::Network, version = 1);
+
+impl Network {
+    /// The bridge of all NAT networks.
+    pub const NAT_BRIDGE: &str = "godwit0";
+}

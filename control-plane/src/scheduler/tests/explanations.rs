@@ -74,6 +74,7 @@ fn a_node_with_everything_against_it_says_all_of_it() {
         id: "lan".into(),
         network: NetworkId::from_bytes([0; 16]),
         mac: [2, 0, 0, 0, 0, 1],
+        filter: Default::default(),
     }];
     let explanation = world.explain_new(&new);
     assert_eq!(

@@ -7,9 +7,12 @@ use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, Space, explain};
 use godwit_control_plane::state::{State, check_new_guest};
 use godwit_control_plane::{advice, grace};
-use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, SetSize, StartGuest, labels};
+use godwit_proto::api::{
+    self, CreateGuest, LabelMap, SetNic, SetPolicy, SetSize, StartGuest, labels,
+};
 use godwit_proto::cluster::{
-    Applied, Command, FeatureLevel, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent,
+    Applied, Command, FeatureLevel, Guest, GuestCommand, GuestOptions, GuestTemplate, ObjectRef,
+    RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
@@ -22,7 +25,7 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
-use super::super::{find, placing, space, view};
+use super::super::{find, nics, placing, space, view};
 use godwit_system::random;
 
 /// The numbers of the commands of a request that creates a guest.
@@ -282,24 +285,52 @@ pub(in super::super) async fn set_size(
     Json(request): Json<SetSize>,
 ) -> Result<Response, ApiError> {
     let decide = |state: &State| {
-        let guest = find::guest(state, &name)?;
-        let read = request.revision.map(Revision::new);
-        let mut template = guest.template.clone();
-        template.vcpus = request.vcpus.unwrap_or(template.vcpus);
-        template.memory_bytes = request.memory_bytes.unwrap_or(template.memory_bytes);
-        let command = GuestCommand::Update {
-            guest: guest.id,
-            template,
-            // The other fields stay as they were read just now.
-            expected: read.or(Some(guest.meta.revision)),
-        };
-        Ok(Decision {
-            command: Command::Guest(command),
-            again: read.is_none(),
+        update(state, &name, request.revision, |template| {
+            template.vcpus = request.vcpus.unwrap_or(template.vcpus);
+            template.memory_bytes = request.memory_bytes.unwrap_or(template.memory_bytes);
+            Ok(())
         })
     };
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
     Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+}
+
+pub(in super::super) async fn set_nic(
+    Of(api): Of<Api>,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetNic>,
+) -> Result<Response, ApiError> {
+    let decide = |state: &State| {
+        update(state, &name, request.revision, |template| {
+            nics::change(state, &mut template.networks, &request)
+        })
+    };
+    let applied = api.commit(&requester.request(&request), 0, decide).await?;
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+}
+
+/// Changes a stopped VM's template. `read` is the revision that the client last saw.
+fn update(
+    state: &State,
+    name: &str,
+    read: Option<u64>,
+    change: impl FnOnce(&mut GuestTemplate) -> Result<(), CodedError>,
+) -> Result<Decision, CodedError> {
+    let guest = find::guest(state, name)?;
+    let mut template = guest.template.clone();
+    change(&mut template)?;
+    let command = GuestCommand::Update {
+        guest: guest.id,
+        template,
+        // The other fields stay as they were read just now.
+        expected: Some(read.map_or(guest.meta.revision, Revision::new)),
+    };
+    Ok(Decision {
+        command: Command::Guest(command),
+        again: read.is_none(),
+    })
 }
 
 pub(in super::super) async fn eject(

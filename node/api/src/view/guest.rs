@@ -64,6 +64,8 @@ fn view(
         id: card.id.clone(),
         network: named_network(state, card.network),
         mac: mac(card.mac),
+        anti_spoofing: card.filter.anti_spoofing,
+        host_isolation: card.filter.host_isolation,
         address: state
             .network(card.network)
             .filter(|network| network.bridge == godwit_network::BRIDGE)

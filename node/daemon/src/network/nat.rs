@@ -173,8 +173,8 @@ impl Nat {
         for text in network.warnings().iter().cloned().chain(failures) {
             self.tell(text);
         }
+        self.presence.came(network.can_isolate());
         self.network = Some(network);
-        self.presence.came();
     }
 
     /// Has the published ports and the VMs that have arrived written to the firewall table again.

@@ -23,6 +23,7 @@ pub(crate) struct NatActivation {
 struct Known {
     is_here: bool,
     can_come: bool,
+    can_isolate: bool,
     /// Counts how often the firewall table has lost its content.
     table_generation: u64,
     /// How many taps are about to be made.
@@ -69,8 +70,15 @@ impl NatActivation {
             .wait_timeout_while(known, within, |known| !known.is_here);
         known = waited.unwrap_or_else(PoisonError::into_inner).0;
         let (is_here, trouble) = (known.is_here, known.trouble.clone());
+        let lacks_isolation =
+            !known.can_isolate && nets.iter().any(|net| net.filter.host_isolation);
         drop(known);
         match is_here {
+            true if lacks_isolation => {
+                let text = "this node's firewall cannot isolate VMs from the host";
+                let fix = "use a kernel with NF_TABLES_BRIDGE and NFT_REJECT_INET, or set host-isolation=off on the NIC";
+                Err(CodedError::new(ErrorCode::Tap, text).with_fix(fix))
+            }
             true => Ok(guard),
             false => Err(trouble.unwrap_or_else(|| {
                 let text = "timed out waiting for the NAT network to come up on this node";
@@ -106,8 +114,9 @@ impl NatActivation {
     }
 
     /// The network is up.
-    pub(crate) fn came(&self) {
+    pub(crate) fn came(&self, can_isolate: bool) {
         let mut known = self.known();
+        known.can_isolate = can_isolate;
         (known.is_here, known.can_come, known.trouble) = (true, true, None);
         self.changed.notify_all();
     }
@@ -148,6 +157,8 @@ mod tests {
             id: "net0".into(),
             bridge: bridge.into(),
             mac: [0x52, 0, 0, 0, 0, 2],
+            filter: Default::default(),
+            subnet: None,
         }]
     }
 
@@ -167,10 +178,15 @@ mod tests {
             while !nat.is_awaited() {
                 std::thread::yield_now();
             }
-            nat.came();
+            nat.came(false);
             waiting.join().unwrap()
         });
         let guard = waiting.unwrap();
+        let mut isolated = net(BRIDGE);
+        isolated[0].filter.host_isolation = true;
+        assert!(nat.wait(&isolated, SOON).is_err());
+        nat.came(true);
+        assert!(nat.wait(&isolated, SOON).is_ok());
         assert!(!nat.goes() && nat.table_generation().is_some());
         drop(guard);
         assert!(nat.goes() && nat.table_generation().is_none());

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used)] // clippy does not recognise helpers of tests as tests
 
+mod spoofing;
 mod world;
 
 use std::io::{Read, Write};

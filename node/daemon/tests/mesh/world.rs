@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 
 use godwit_network::mesh::{Carrier, Mesh, Placed, Places, Port};
+use godwit_network::tap_filter::{isolate_from_host, prevent_spoofing};
 use godwit_network::{Config, NatNetwork, Protocol, Publish, Range, address, mac, nodes, prefix6};
 use godwit_proto::id::NodeId;
 use godwit_vmm::devices::virtio::net::make_port;
@@ -270,12 +271,23 @@ impl World {
     /// Moves a guest, as the cluster does: all hosts know before that it may happen.
     pub(crate) fn move_guest(&mut self, guest: usize, to: usize) {
         self.tell(Some((guest, to)));
-        let Guest { hosts, tap, .. } = &mut self.guests[guest];
+        let Guest {
+            hosts,
+            tap,
+            mac,
+            address,
+            ..
+        } = &mut self.guests[guest];
         let from = *hosts.last().unwrap();
         let name = &self.hosts[to].place.0;
         self.hosts[from]
             .place
             .sh(&format!("ip link set {tap} netns {name}"));
+        // Connections must survive the filters. A guest that never moved has none, so that the mesh's own checks are tested.
+        self.hosts[to].place.run(|| {
+            prevent_spoofing(tap, *mac, &[*address]).unwrap();
+            isolate_from_host(tap).unwrap();
+        });
         self.hosts[to]
             .place
             .sh(&format!("ip link set {tap} master {BRIDGE} up"));

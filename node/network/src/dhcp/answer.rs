@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::message::{Answer, Request, kind, option};
 use crate::addresses::Range;
+use crate::dns::encoded_domain;
 use crate::{DOMAIN, Lease};
 
 /// How long a client may use its address without asking again. It asks after half of that, so a guest keeps its
@@ -63,6 +64,7 @@ impl Network {
             (option::ROUTER, gateway.clone()),
             (option::DNS, gateway),
             (option::DOMAIN, DOMAIN.into()),
+            (option::DOMAIN_SEARCH, encoded_domain()),
             (option::MTU, self.mtu.to_be_bytes().to_vec()),
         ];
         if !lease.hostname.is_empty() {

@@ -35,6 +35,7 @@ pub(super) mod option {
     pub(crate) const KIND: u8 = 53;
     pub(crate) const SERVER: u8 = 54;
     pub(crate) const CLIENT_ID: u8 = 61;
+    pub(crate) const DOMAIN_SEARCH: u8 = 119;
     pub(crate) const END: u8 = 255;
 }
 

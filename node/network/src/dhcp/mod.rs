@@ -10,6 +10,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
 
+use rustix::net::{SendFlags, sendto};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
@@ -58,8 +59,16 @@ pub(crate) async fn serve(socket: UdpSocket, network: Network, leases: Arc<dyn L
             client => client,
         };
         let to = SocketAddrV4::new(to, CLIENT_PORT);
-        if let Err(error) = socket.send_to(&answer.to_bytes(&request), to).await {
+        if let Err(error) = send_with_checksum(&socket, &answer.to_bytes(&request), to) {
             tracing::debug!(%error, "cannot send a DHCP answer to a guest");
         }
     }
+}
+
+/// Sends a datagram with a complete checksum. The kernel normally leaves that to the device, which a tap never does, and
+/// FreeBSD's DHCP client then drops the reply. For a datagram that is sent in parts, the kernel computes it.
+fn send_with_checksum(socket: &UdpSocket, bytes: &[u8], to: SocketAddrV4) -> io::Result<()> {
+    sendto(socket, bytes, SendFlags::MORE, &to)?;
+    sendto(socket, &[], SendFlags::empty(), &to)?;
+    Ok(())
 }

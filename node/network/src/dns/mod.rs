@@ -15,8 +15,8 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::Leases;
 use crate::serve::rest;
+use crate::{DOMAIN, Leases};
 use forward::Transport;
 use message::{Code, Question};
 
@@ -40,6 +40,17 @@ pub(crate) struct Resolver {
     /// The server's own addresses, which it never asks.
     own: Vec<IpAddr>,
     allowances: Vec<Arc<Semaphore>>,
+}
+
+/// [`DOMAIN`] as a sequence of labels (RFC 1035, section 3.1).
+pub(crate) fn encoded_domain() -> Vec<u8> {
+    let mut domain = Vec::new();
+    for label in DOMAIN.split('.') {
+        domain.push(label.len() as u8);
+        domain.extend(label.as_bytes());
+    }
+    domain.push(0);
+    domain
 }
 
 /// Sockets at an address of the bridge, which only the bridge's guests reach.

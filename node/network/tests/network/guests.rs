@@ -32,7 +32,7 @@ fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
 }
 
 /// The next datagram and its sender; `None` if none comes within [`PATIENCE`].
-fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
+pub(crate) fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
     let (mut datagram, deadline) = ([0; 1500], Instant::now() + PATIENCE);
     loop {
         let left = deadline.checked_duration_since(Instant::now())?;
@@ -48,7 +48,7 @@ fn receive(socket: &UdpSocket) -> Option<(Vec<u8>, SocketAddr)> {
 
 /// The socket of a DHCP client. A test keeps one: after it is closed, its port stays taken while another test starts a
 /// process.
-fn dhcp_client(guest: &Namespace, address: Ipv4Addr) -> UdpSocket {
+pub(crate) fn dhcp_client(guest: &Namespace, address: Ipv4Addr) -> UdpSocket {
     let socket = guest.run(|| Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap());
     socket.bind_device(Some(b"eth0")).unwrap();
     socket.set_broadcast(true).unwrap();
@@ -58,7 +58,11 @@ fn dhcp_client(guest: &Namespace, address: Ipv4Addr) -> UdpSocket {
 }
 
 /// Sends a DHCP message from a card, and returns the address that the answer gives, and its options.
-fn dhcp(client: &UdpSocket, card: [u8; 6], options: &[u8]) -> Option<(Ipv4Addr, Vec<u8>)> {
+pub(crate) fn dhcp(
+    client: &UdpSocket,
+    card: [u8; 6],
+    options: &[u8],
+) -> Option<(Ipv4Addr, Vec<u8>)> {
     let message = message(card, options);
     client.send_to(&message, (Ipv4Addr::BROADCAST, 67)).unwrap();
     let (answer, from) = receive(client)?;
@@ -89,6 +93,32 @@ fn a_guest_gets_its_address_and_a_stranger_none() {
     assert!(address.is_unspecified());
     assert_eq!(nak[..3], [53, 1, 6]);
     assert_eq!(dhcp(&client, mac(GUEST + 1), &discover), None);
+}
+
+#[test]
+fn a_dhcp_reply_has_a_complete_checksum_and_a_search_domain() {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
+    let Some(world) = World::new() else { return };
+    let _network = world.open();
+    // Like FreeBSD's client, a raw socket sees the packet without the kernel's offload flags.
+    let raw = || {
+        socket_with(
+            AddressFamily::INET,
+            SocketType::RAW,
+            SocketFlags::CLOEXEC,
+            Some(ipproto::UDP),
+        )
+    };
+    let raw = UdpSocket::from(world.guest.run(raw).unwrap());
+    let client = dhcp_client(&world.guest, Ipv4Addr::UNSPECIFIED);
+    let (_, options) = dhcp(&client, mac(GUEST), &[53, 1, 1]).unwrap();
+    let search = b"\x77\x11\x06godwit\x08internal\0";
+    assert!(options.windows(search.len()).any(|found| found == search));
+    let mut packets = std::iter::from_fn(|| receive(&raw));
+    let (packet, _) = packets.find(|(_, from)| from.ip() == GATEWAY).unwrap();
+    let (ip, rest) = etherparse::Ipv4Header::from_slice(&packet).unwrap();
+    let (udp, payload) = etherparse::UdpHeader::from_slice(rest).unwrap();
+    assert_eq!(udp.checksum, udp.calc_checksum_ipv4(&ip, payload).unwrap());
 }
 
 #[test]
@@ -155,7 +185,7 @@ fn a_guest_that_moves_renews_its_lease_at_the_new_host() {
 }
 
 /// A query for the IPv4 address of a name.
-fn query(name: &str) -> Vec<u8> {
+pub(crate) fn query(name: &str) -> Vec<u8> {
     let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(label.len() as u8);
@@ -172,7 +202,7 @@ fn outcome(answer: &[u8]) -> (u8, Option<[u8; 4]>) {
     (answer[3] & 0xf, address.filter(|_| answer[7] > 0))
 }
 
-fn ask_udp(server: IpAddr, query: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn ask_udp(server: IpAddr, query: &[u8]) -> Option<Vec<u8>> {
     let any = if server.is_ipv4() {
         "0.0.0.0:0"
     } else {
@@ -284,7 +314,7 @@ fn a_guest_has_names_and_a_way_out_by_ipv6() {
 }
 
 /// A server that tells each client its address.
-fn tell(place: &Namespace, address: SocketAddr) -> Runtime {
+pub(crate) fn tell(place: &Namespace, address: SocketAddr) -> Runtime {
     let runtime = place.runtime();
     let listener = place.run(|| {
         let listener = TcpListener::bind(address).unwrap();
@@ -303,7 +333,7 @@ fn tell(place: &Namespace, address: SocketAddr) -> Runtime {
 }
 
 /// What the server at this address tells; `None` if it is not reached.
-fn told(client: &Namespace, address: SocketAddr) -> Option<String> {
+pub(crate) fn told(client: &Namespace, address: SocketAddr) -> Option<String> {
     client.run(|| {
         let mut stream = TcpStream::connect_timeout(&address, PATIENCE).ok()?;
         let mut text = String::new();

@@ -5,4 +5,5 @@
 
 mod bridge;
 mod guests;
+mod isolation;
 mod world;

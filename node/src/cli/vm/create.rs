@@ -18,6 +18,7 @@ use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::from_image::{self, FromImage};
 use super::new_volumes;
+use super::set::parse_switch;
 use super::stop::{grace_label, parse_grace};
 use super::{explained, tell_started};
 use godwit_system::size::Size;
@@ -71,11 +72,12 @@ pub(super) struct Create {
     /// Attach a volume (name or ID) as a disk; repeatable
     #[arg(long = "disk", value_name = "VOLUME[,id=ID][,readonly][,slot=N]")]
     disks: Vec<DiskArg>,
-    /// Attach a NIC to a network (name or ID); repeatable
+    /// Attach a NIC to a network (name or ID); repeatable. Options: mac=MAC, id=ID, slot=N, anti-spoofing=off, and on NAT
+    /// networks ip=ADDRESS and host-isolation=off
     #[arg(
         long = "net",
         visible_alias = "network",
-        value_name = "NETWORK[,mac=MAC][,id=ID][,slot=N]"
+        value_name = "NETWORK[,OPTION...]"
     )]
     nets: Vec<NetArg>,
     /// Forward a host port to the VM (NAT networks only); repeatable. Stored as a label
@@ -308,18 +310,19 @@ impl FromStr for NetArg {
         let network = parts.next().filter(|network| !network.is_empty());
         let mut card = NewNetworkCard {
             network: network.ok_or("the network is missing")?,
-            id: None,
-            mac: None,
-            slot: None,
+            ..NewNetworkCard::default()
         };
         for part in parts {
             match part.split_once('=').unwrap_or((&part, "")) {
                 ("id", id) => card.id = Some(id.into()),
+                ("ip", address) => card.address = Some(address.into()),
+                ("anti-spoofing", value) => card.anti_spoofing = Some(parse_switch(value)?),
+                ("host-isolation", value) => card.host_isolation = Some(parse_switch(value)?),
                 ("mac", mac) => card.mac = Some(mac.into()),
                 ("slot", slot) => card.slot = Some(parse_slot(slot)?),
                 _ => {
                     return Err(format!(
-                        "unknown option {part:?}; use mac=MAC, id=ID or slot=N"
+                        "unknown option {part:?}; use ip=ADDRESS, mac=MAC, id=ID, slot=N, anti-spoofing=on|off or host-isolation=on|off"
                     ));
                 }
             }

@@ -363,8 +363,6 @@ fn default_network(
     }
     Ok(Some(NewNetworkCard {
         network: network.id,
-        id: None,
-        mac: None,
-        slot: None,
+        ..NewNetworkCard::default()
     }))
 }

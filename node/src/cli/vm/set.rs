@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use godwit_proto::api::{Guest, SetPolicy, SetSize};
+use godwit_proto::api::{Guest, SetNic, SetPolicy, SetSize};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
 use super::super::find::Purpose;
-use super::super::guest_args::{Assignment, merged};
+use super::super::guest_args::{Assignment, merged, split_commas};
 use super::super::session::Session;
 use super::Name;
 use super::create::FailoverArg;
@@ -18,7 +18,7 @@ use godwit_system::size::Size;
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
 
-/// Change a VM's labels, failover policy or grace period, or a stopped VM's vCPUs or memory
+/// Change a VM's labels, failover policy or grace period, or a stopped VM's vCPUs, memory or NIC filters
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
@@ -29,6 +29,9 @@ pub(super) struct Set {
     /// Memory size, in bytes or with a K, M, G or T suffix; the VM must be stopped
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
+    /// Change a NIC's filters, as in net0,anti-spoofing=on,host-isolation=off; the VM must be stopped; repeatable
+    #[arg(long = "nic", value_name = "ID,OPTION...", value_parser = parse_nic)]
+    nics: Vec<SetNic>,
     /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
     /// on another node. PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY")]
@@ -51,9 +54,10 @@ impl Set {
             !self.labels.is_empty() || !self.no_labels.is_empty() || self.stop_grace.is_some();
         let changes_size = self.vcpus.is_some() || self.memory.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
-        if !changes_size && !changes_policy {
+        if !changes_size && !changes_policy && self.nics.is_empty() {
             let error = CodedError::new(ErrorCode::Usage, "no changes specified");
-            let fix = "use --vcpus, --memory, --failover, --stop-grace, --label or --no-label";
+            let fix =
+                "use --vcpus, --memory, --nic, --failover, --stop-grace, --label or --no-label";
             return Err(error.with_fix(fix));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
@@ -66,6 +70,9 @@ impl Set {
                 revision: None,
             };
             changed = session.change(session.client.set_guest_size(&guest, &size))?;
+        }
+        for nic in &self.nics {
+            changed = session.change(session.client.set_guest_nic(&guest, nic))?;
         }
         if changes_policy {
             changed = self.set_policy(session, &guest, changes_labels)?;
@@ -112,5 +119,34 @@ impl Set {
         request.labels = Some(labels);
         request.revision = Some(guest.revision);
         Ok(())
+    }
+}
+
+fn parse_nic(text: &str) -> Result<SetNic, String> {
+    let usage = "use the NIC's ID, followed by anti-spoofing=on|off, host-isolation=on|off or both";
+    let parts = split_commas(text);
+    let (id, options) = parts
+        .split_first()
+        .filter(|_| parts.len() > 1)
+        .ok_or(usage)?;
+    let mut nic = SetNic {
+        id: id.clone(),
+        ..SetNic::default()
+    };
+    for option in options {
+        match option.split_once('=') {
+            Some(("anti-spoofing", value)) => nic.anti_spoofing = Some(parse_switch(value)?),
+            Some(("host-isolation", value)) => nic.host_isolation = Some(parse_switch(value)?),
+            _ => return Err(format!("unknown option {option:?}; {usage}")),
+        }
+    }
+    Ok(nic)
+}
+
+pub(super) fn parse_switch(text: &str) -> Result<bool, String> {
+    match text {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err(format!("invalid value {text:?}; use on or off")),
     }
 }

@@ -93,11 +93,23 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         "--cmdline",
         cmdline,
     ];
-    let published = ["--net", card, "--publish", "7007:7/udp"];
+    let published = ["--net", "default,ip=10.86.0.2", "--publish", "7007:7/udp"];
     cluster.done(0, &[&arguments[..], &published[..]].concat());
     let other = ["vm", "create", "other", "--no-start", "--net", card];
     let refused = cluster.refused(0, &other, 65);
     assert!(refused.contains("is in use or out of range"), "{refused}");
+    // All NAT networks share one subnet.
+    cluster.done(0, &["network", "create", "second", "--nat"]);
+    for (nic, reason) in [
+        ("second,ip=10.86.0.2", "already in use"),
+        ("default,ip=10.86.0.1", "from 10.86.0.2 to"),
+        ("default,ip=10.87.0.9", "from 10.86.0.2 to"),
+        ("default,ip=10.86.0.9,mac=52:54:67:77:00:08", "only one"),
+    ] {
+        let refused = cluster.refused(0, &[&other[..5], &[nic]].concat(), 65);
+        assert!(refused.contains(reason), "{refused}");
+    }
+    cluster.done(0, &["network", "delete", "second"]);
     let first = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
     let guest = cluster.answered(0, &["vm", "show", "web"]).document;
     assert_eq!(guest["networks"][0]["address"], "10.86.0.2");
@@ -116,11 +128,36 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
     let target = NAMES[(first + 1) % 2];
     cluster.done(0, &["vm", "migrate", "web", "--target", target]);
     reach_at("10.86.0.1:0", "10.86.0.2:7", "where it was moved");
+    let has_filters = |anti_spoofing: bool, isolation: bool| {
+        cluster.until("only the current tap is left", |_| {
+            (shell("ip -o link").matches(": gw").count() == 1).then_some(())
+        });
+        assert_eq!(shell("tc qdisc").contains("ingress"), anti_spoofing);
+        assert_eq!(shell("ip -o link").contains("group 26487"), isolation);
+    };
+    has_filters(true, true);
     // The test guest has no TCP, and its refusal comes through the cluster.
     let code = i32::from(CodedError::new(ErrorCode::NodeNotReady, "").exit_code());
     let refused = cluster.refused(0, &["vm", "forward", "web", "22"], code);
     assert!(refused.contains("port 22"), "{refused}");
 
+    for (nic, anti_spoofing) in [
+        ("net0,host-isolation=off", true),
+        ("net0,anti-spoofing=off", false),
+    ] {
+        let set = ["vm", "set", "web", "--nic", nic];
+        cluster.refused(
+            0,
+            &set,
+            CodedError::new(ErrorCode::WrongState, "")
+                .exit_code()
+                .into(),
+        );
+        cluster.done(0, &["vm", "stop", "--force", "web"]);
+        cluster.done(0, &set);
+        cluster.done(0, &["vm", "start", "web"]);
+        has_filters(anti_spoofing, false);
+    }
     cluster.done(0, &["vm", "stop", "--force", "web"]);
     cluster.done(0, &["vm", "delete", "web"]);
     cluster.done(0, &["network", "delete", "default"]);

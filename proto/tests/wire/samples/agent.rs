@@ -138,6 +138,8 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
                 id: "lan".into(),
                 bridge: "br0".into(),
                 mac: [0x52, 0x54, 0, 1, 2, 3],
+                filter: Default::default(),
+                subnet: None,
             }],
             rng: true,
             firmware: None,

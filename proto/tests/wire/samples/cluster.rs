@@ -168,6 +168,7 @@ fn template() -> GuestTemplate {
             id: "lan".into(),
             network: NETWORK,
             mac: [0x52, 0x54, 0, 1, 2, 3],
+            filter: Default::default(),
         }],
         rng: true,
         node_selector: labels(),

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 
 use data_encoding::BASE32_NOPAD;
+use godwit_network::{BRIDGE, Range, tap_filter};
 use godwit_proto::cluster::MachineNet;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::NetSpec;
@@ -121,9 +122,40 @@ fn make_taps(specs: &[NetSpec], nets: &[MachineNet]) -> Result<TapQueues, CodedE
             let error = CodedError::from_error(ErrorCode::Tap, &error);
             CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
         })?;
+        filter(&spec.tap, net, nets)?;
         Ok((spec.id.clone(), queues))
     });
     taps.collect()
+}
+
+/// Applies a NIC's restrictions to its new tap.
+fn filter(tap: &str, net: &MachineNet, all: &[MachineNet]) -> Result<(), CodedError> {
+    let failed = |what: &str, error: std::io::Error| {
+        CodedError::new(
+            ErrorCode::Tap,
+            format!("NIC {}: cannot enable {what}: {error}", net.id),
+        )
+    };
+    if net.filter.host_isolation {
+        tap_filter::isolate_from_host(tap).map_err(|error| failed("host isolation", error))?;
+    }
+    if net.filter.anti_spoofing {
+        let range = Range::from_stored(net.subnet.as_deref());
+        // NAT networks share one subnet, so a guest with two NICs sends from both addresses through one of them.
+        let on_nat = all
+            .iter()
+            .filter(|other| other.bridge == BRIDGE && net.bridge == BRIDGE);
+        let addresses: Vec<_> = on_nat
+            .filter_map(|nic| godwit_network::address(range, nic.mac))
+            .collect();
+        tap_filter::prevent_spoofing(tap, net.mac, &addresses).map_err(|error| {
+            failed("anti-spoofing", error).with_fix(format!(
+                "load the kernel modules sch_ingress and cls_bpf on the node, or use `godwit vm set VM --nic {},anti-spoofing=off`",
+                net.id
+            ))
+        })?;
+    }
+    Ok(())
 }
 
 /// The name of a tap, unique for each card of each epoch.
@@ -147,6 +179,8 @@ mod tests {
             id: id.into(),
             bridge: "br-not-there".into(),
             mac: [0x52, 0, 0, 0, 0, 1],
+            filter: Default::default(),
+            subnet: None,
         }
     }
 

@@ -190,6 +190,8 @@ mod tests {
                 id: "lan".into(),
                 bridge: "br0".into(),
                 mac: [0x52, 1, 2, 3, 4, 5],
+                filter: Default::default(),
+                subnet: None,
             }],
             rng: true,
             firmware: None,

@@ -17,6 +17,8 @@ pub(super) fn records() -> Vec<Sample> {
     };
     vec![
         record("guest-with-fields", guest_with_fields()),
+        record("guest-with-nic-filter", guest_with_nic_filter()),
+        record("heartbeat-answer-with-nic-filter", answer_with_nic_filter()),
         record("volume-with-fields", volume()),
         record("image-with-fields", image()),
         record("settings-with-fields", settings),
@@ -69,6 +71,20 @@ fn guest_with_fields() -> Guest {
         image: Some("debian-13".into()),
     };
     guest
+}
+
+fn guest_with_nic_filter() -> Guest {
+    let mut guest = guest(Owner::Nobody);
+    guest.template.networks[0].filter.anti_spoofing = true;
+    guest
+}
+
+fn answer_with_nic_filter() -> HeartbeatAnswer {
+    let mut answer = heartbeat_answer();
+    let nic = &mut answer.desired.as_mut().unwrap().guests[0].machine.nets[0];
+    nic.filter.host_isolation = true;
+    nic.subnet = Some("172.29.0.0/16".into());
+    answer
 }
 
 fn volume() -> Volume {

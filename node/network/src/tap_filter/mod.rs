@@ -1,0 +1,36 @@
+//! Filters on a VM's tap: anti-spoofing, and isolation from the host.
+//!
+//! Both are properties of the tap, set before the VM gets it and removed with it. No list of VMs has to be kept current,
+//! and anti-spoofing survives a firewall reload even while no daemon runs.
+
+mod bpf;
+mod netlink;
+mod rules;
+
+use std::io;
+use std::net::Ipv4Addr;
+
+use netlink::Link;
+
+/// The interface group of the taps that the NAT network's firewall isolates from the host.
+pub(crate) const ISOLATED_GROUP: u32 = 0x6777;
+
+/// Makes the kernel drop frames from `tap` that claim a MAC address other than `mac`.
+///
+/// With `addresses`, those of the VM on NAT networks, it also drops frames that claim another IP address, and those of a
+/// DHCP server or an IPv6 router.
+///
+/// # Errors
+/// The tap is missing or already has a filter, the kernel lacks `sch_ingress` or `cls_bpf`, or this process lacks
+/// `CAP_NET_ADMIN`.
+pub fn prevent_spoofing(tap: &str, mac: [u8; 6], addresses: &[Ipv4Addr]) -> io::Result<()> {
+    Link::open(tap)?.filter_ingress(&bpf::compile(&rules::allowed(mac, addresses)))
+}
+
+/// Limits what `tap` reaches on this host to DHCP, DNS and ping. The tap must be on a NAT network.
+///
+/// # Errors
+/// The tap is missing, or this process lacks `CAP_NET_ADMIN`.
+pub fn isolate_from_host(tap: &str) -> io::Result<()> {
+    Link::open(tap)?.set_group(ISOLATED_GROUP)
+}
