@@ -113,7 +113,7 @@ fn usage_of_guests(
         let runners = guest.ownership.runners();
         // While the guest is handed over both nodes may tell of it; the target does when the guest runs there.
         let usage = runners.filter_map(|(node, _)| hosts.get(&node)?.guests.get(&id));
-        Some((usage.last().copied()?, id))
+        Some((usage.last().cloned()?, id))
     });
     used.map(|(usage, id)| (id, usage)).collect()
 }

@@ -34,7 +34,7 @@ pub use addresses::{Range, RangeError, address, mac, nodes, prefix6};
 pub use error::NetworkError;
 pub use firewall_watch::FirewallWatch;
 pub use godwit_proto::cluster::Protocol;
-pub use nat::NatNetwork;
+pub use nat::{NatNetwork, is_taken};
 pub use serve::Servers;
 
 /// The domain of the guests' names.

@@ -501,7 +501,11 @@ fn check_range(config: &Config, host: &Host) -> Result<(), NetworkError> {
 }
 
 /// Whether a program of the host listens on the port. Guests must not take away the host's own services, such as SSH.
-fn is_taken(port: &Publish) -> bool {
+#[must_use]
+pub fn is_taken(port: &Publish) -> bool {
+    // Two concurrent probes would find each other.
+    static PROBING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    let _probing = PROBING.lock();
     let (domain, any): (_, IpAddr) = match port.guest {
         IpAddr::V4(_) => (Domain::IPV4, Ipv4Addr::UNSPECIFIED.into()),
         IpAddr::V6(_) => (Domain::IPV6, Ipv6Addr::UNSPECIFIED.into()),

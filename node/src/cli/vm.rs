@@ -327,6 +327,7 @@ fn facts(guest: &Guest) -> String {
         .add("cmdline", boot.cmdline.as_deref().unwrap_or(""))
         .add("disks", disks.collect::<Vec<_>>().join("\n"))
         .add("networks", cards.collect::<Vec<_>>().join("\n"))
+        .add("warning", port_conflicts(guest).unwrap_or_default())
         .add("failover", failover(guest))
         .add("labels", labels(&guest.labels))
         .add("selector", labels(&guest.node_selector))
@@ -406,6 +407,7 @@ pub(super) fn tell_started(
     if let Some(failure) = &guest.failure {
         return Err(failed_to_start(&guest, failure.clone().into()));
     }
+    session.warn(port_conflicts(&guest).as_slice());
     let (name, node) = (&guest.name, place(&guest));
     let line = match (guest.state, node.as_str()) {
         (GuestState::Starting, node) => format!("VM {name} is starting on node {node}"),
@@ -413,6 +415,11 @@ pub(super) fn tell_started(
         (state, node) => format!("VM {name} is {} on node {node}", state.name()),
     };
     session.done(&guest, &line)
+}
+
+fn port_conflicts(guest: &Guest) -> Option<String> {
+    let ports = &guest.usage.as_ref()?.port_conflicts;
+    (!ports.is_empty()).then(|| format!("a process on node {} already uses port {}; stop it, publish another port, or migrate the VM", place(guest), ports.join(", ")))
 }
 
 fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {

@@ -396,7 +396,7 @@ pub struct Placed {
 }
 
 /// The resource usage of a VM. It is measured on the VM's node and is not part of the cluster state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct GuestUsage {
     /// CPU usage over the last few seconds, in thousandths of one CPU. Includes vCPUs, devices and migrations.
@@ -419,6 +419,9 @@ pub struct GuestUsage {
     /// Network transmit rate, in bytes per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes_per_second: Option<u64>,
+    /// Published ports that a process on the VM's node uses, such as `8080/tcp`. Reported only for a single VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub port_conflicts: Vec<String>,
 }
 
 /// A VM disk.

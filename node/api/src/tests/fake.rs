@@ -29,6 +29,7 @@ use super::api::{BoxFuture, Bytes, Cluster, ClusterStatus, Images, Options, Stre
 
 /// What each guest uses.
 const GUEST_USAGE: GuestUsage = GuestUsage {
+    port_conflicts: Vec::new(),
     processor_permille: Some(1250),
     resident_bytes: 300 << 20,
     dirty_bytes_per_second: Some(12 << 20),

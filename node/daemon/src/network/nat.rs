@@ -52,6 +52,7 @@ pub(crate) async fn run(
         servers: None,
         port: None,
         ports: None,
+        has_port_conflicts: false,
         firewall: None,
         told: BTreeSet::new(),
     };
@@ -134,6 +135,8 @@ struct Nat {
     port: Option<Port>,
     /// The ports of this node that lead to guests, if that is known.
     ports: Option<Vec<Publish>>,
+    /// Whether a port was left out. The periodic check tries it again.
+    has_port_conflicts: bool,
     /// Without it, a firewall reload is noticed only by the periodic check.
     firewall: Option<FirewallWatch>,
     /// Messages that are in the log already.
@@ -159,6 +162,9 @@ impl Nat {
         };
         if network.has_new_table() {
             self.forget_table();
+        }
+        if self.has_port_conflicts {
+            self.ports = None;
         }
         let is_served = |servers: &Servers| network.is_served_by(servers);
         if !self.servers.as_ref().is_some_and(is_served) {
@@ -233,6 +239,7 @@ impl Nat {
         let (network, wanted) = (network.clone(), ports.clone());
         match spawn_blocking(move || network.publish(&wanted)).await {
             Ok(Ok(left_out)) => {
+                self.has_port_conflicts = !left_out.is_empty();
                 for port in left_out {
                     let (protocol, number) = (port.protocol.name(), port.host_port);
                     self.tell(format!(
@@ -327,17 +334,19 @@ fn ports(state: &State, here: &BTreeSet<NodeId>) -> Vec<Publish> {
     // Of two VMs that publish one port, the older one gets it.
     let mut guests: Vec<_> = state.guests().filter(is_here).collect();
     guests.sort_by_key(|guest| guest.meta.created);
-    let ports = guests.into_iter().flat_map(|guest| {
-        let address = addresses(state, guest).first().map(|(_, address)| *address);
-        let ports = guest.published_ports().filter_map(move |port| {
-            Some(Publish {
-                protocol: port.protocol,
-                host_port: port.host_port,
-                guest: address?.into(),
-                guest_port: port.guest_port,
-            })
-        });
-        ports.collect::<Vec<_>>()
+    let ports = guests.into_iter().flat_map(|guest| ports_of(state, guest));
+    ports.collect()
+}
+
+pub(crate) fn ports_of(state: &State, guest: &Guest) -> Vec<Publish> {
+    let address = addresses(state, guest).first().map(|(_, address)| *address);
+    let ports = guest.published_ports().filter_map(move |port| {
+        Some(Publish {
+            protocol: port.protocol,
+            host_port: port.host_port,
+            guest: address?.into(),
+            guest_port: port.guest_port,
+        })
     });
     ports.collect()
 }

@@ -151,7 +151,16 @@ impl VmHandlers {
     fn guest_usage(&self, guest: GuestId) -> Option<GuestUsage> {
         let used = self.guests.usage();
         let (_, usage) = used.into_iter().find(|(id, _)| *id == guest)?;
-        Some(usage.into())
+        let ports = self
+            .replica
+            .with_state(|state| state.guest(guest).map(|guest| nat::ports_of(state, guest)));
+        let taken = ports.into_iter().flatten().filter(godwit_network::is_taken);
+        Some(GuestUsage {
+            port_conflicts: taken
+                .map(|port| format!("{}/{}", port.host_port, port.protocol.name()))
+                .collect(),
+            ..usage.into()
+        })
     }
 
     async fn host_usage(&self) -> Option<HostUsage> {

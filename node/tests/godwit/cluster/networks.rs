@@ -94,7 +94,15 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         cmdline,
     ];
     let published = ["--net", "default,ip=10.86.0.2", "--publish", "7007:7/udp"];
-    cluster.done(0, &[&arguments[..], &published[..]].concat());
+    let _service = std::net::TcpListener::bind("0.0.0.0:8080").unwrap();
+    cluster.done(
+        0,
+        &[&arguments[..], &published, &["--publish", "8080:80"]].concat(),
+    );
+    cluster.until("the host's port is reported", |cluster| {
+        let shown = cluster.done(0, &["vm", "show", "web"]);
+        (shown["usage"]["port_conflicts"] == serde_json::json!(["8080/tcp"])).then_some(())
+    });
     let other = ["vm", "create", "other", "--no-start", "--net", card];
     let refused = cluster.refused(0, &other, 65);
     assert!(refused.contains("is in use or out of range"), "{refused}");

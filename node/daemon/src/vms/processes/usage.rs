@@ -68,6 +68,7 @@ impl From<Usage> for GuestUsage {
             written_bytes_per_second: usage.traffic.map(|traffic| traffic.written),
             received_bytes_per_second: usage.traffic.map(|traffic| traffic.received),
             sent_bytes_per_second: usage.traffic.map(|traffic| traffic.sent),
+            port_conflicts: Vec::new(),
         }
     }
 }
