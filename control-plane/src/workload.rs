@@ -295,6 +295,7 @@ impl Workload {
                 },
                 level: Some([CpuLevel::V2, CpuLevel::V3, CpuLevel::V4][hardware]),
                 processor: NodeProcessor::Kvm,
+                details: None,
             },
             failure_domain: match number % 16 {
                 15 => String::new(),

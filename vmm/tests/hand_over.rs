@@ -5,9 +5,15 @@ mod support;
 
 use std::os::unix::fs::FileExt;
 
+use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::codes::ErrorCode;
-use godwit_vmm::guest::{Attachments, Guest};
+use godwit_proto::record::{Record, RecordReader, RecordWriter};
+use godwit_proto::state::vcpu::VcpuState;
+use godwit_proto::state::{clock, irqchip, memory, pci, power, serial};
+use godwit_vmm::cpu::{Baseline, CpuProfile};
+use godwit_vmm::guest::{Attachments, Guest, RestoreOptions};
 use godwit_vmm::memory::post_copy::Arrival;
+use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 use support::{Running, spec};
 
 const SELF_CHECK: &str = "heartbeat=20 every=50 check=8M,rate:20000,verify:50000 regs";
@@ -49,14 +55,15 @@ fn a_waiting_guest_goes_on_as_the_one_whose_memory_and_state_it_gets() {
 #[test]
 fn a_guest_keeps_its_cpuid_over_a_reset_on_a_host_that_would_give_it_another() {
     let here = spec("heartbeat=20");
+    let host = Hypervisor::open(ProcessorChoice::Auto)
+        .unwrap()
+        .host_cpu()
+        .unwrap();
     let elsewhere = godwit_proto::guest::GuestSpec {
-        cpu_profile: "x86-64-v2".into(),
+        cpu_profile: CpuProfile::Baseline(Baseline::of(&[&host]).unwrap()).to_string(),
         ..here.clone()
     };
-    let source = match Guest::build(&elsewhere, Attachments::default()) {
-        Ok(source) => source,
-        Err(error) => return godwit_testkit::skipped!("{error}"),
-    };
+    let source = Guest::build(&elsewhere, Attachments::default()).unwrap();
     let mut target = Running::build_waiting(&here);
     assert_ne!(target.guest.cpuid(), source.cpuid());
     target.guest.take_state(&source.save().unwrap()).unwrap();
@@ -71,6 +78,92 @@ fn a_guest_keeps_its_cpuid_over_a_reset_on_a_host_that_would_give_it_another() {
     next.take_state(&target.guest.save().unwrap()).unwrap();
     assert_eq!(target.guest.cpuid(), source.cpuid());
     assert_eq!(next.cpuid(), source.cpuid());
+}
+
+#[test]
+fn every_vcpu_keeps_the_capabilities_of_its_baseline_and_write_back_memory_over_a_reset() {
+    let Ok(kvm) = Hypervisor::open(ProcessorChoice::Kvm) else {
+        return godwit_testkit::skipped!("needs KVM");
+    };
+    let host = kvm.host_cpu().unwrap();
+    // RSBA and RRSBA without any guarantee: valid on every host, and the default of none.
+    let value = host
+        .arch_capabilities()
+        .and(Some(ArchCapabilities(0x8_0004)));
+    if value.is_none() {
+        godwit_testkit::skipped!("the capabilities: this KVM does not offer the MSR");
+    }
+    let baseline = Baseline::of(&[&host])
+        .unwrap()
+        .with_arch_capabilities(value);
+    let mut spec = spec("heartbeat=20");
+    (spec.vcpus, spec.cpu_profile) = (2, CpuProfile::Baseline(baseline).to_string());
+    let mut running = Running::start(&spec);
+    running.line("heartbeat ");
+    running.guest.reset().unwrap();
+    running.line("godwit-payload ");
+    running.guest.pause().unwrap();
+    assert_eq!(running.guest.arch_capabilities(), value);
+    let state = running.guest.save().unwrap();
+    let vcpus: Vec<VcpuState> = RecordReader::new(&state).unwrap().many().unwrap();
+    assert_eq!(vcpus.len(), 2);
+    for vcpu in vcpus {
+        let has = |index, value| {
+            vcpu.msrs
+                .iter()
+                .any(|msr| (msr.index, msr.value) == (index, value))
+        };
+        assert!(has(0x2ff, 0x806));
+        assert!(value.is_none_or(|value| has(ArchCapabilities::MSR, value.0)));
+    }
+}
+
+#[test]
+fn a_snapshot_is_restored_only_on_a_host_with_its_address_bits() {
+    fn copy<R: Record>(from: &mut RecordReader<'_>, to: &mut RecordWriter) {
+        to.push(&from.one::<R>().unwrap()).unwrap();
+    }
+    let Ok(kvm) = Hypervisor::open(ProcessorChoice::Kvm) else {
+        return godwit_testkit::skipped!("needs KVM");
+    };
+    let place = tempfile::tempdir().unwrap();
+    let dir = place.path().join("snapshot");
+    Running::build(&spec("")).guest.snapshot(&dir).unwrap();
+    let state = std::fs::read(dir.join("state")).unwrap();
+    let set_bits = |bits: u8| {
+        let (mut from, mut to) = (RecordReader::new(&state).unwrap(), RecordWriter::new());
+        let mut vcpu: VcpuState = from.one().unwrap();
+        let leaf = vcpu
+            .cpuid
+            .iter_mut()
+            .find(|leaf| leaf.function == 0x8000_0008)
+            .unwrap();
+        leaf.eax = leaf.eax & 0xff00 | u32::from(bits);
+        to.push(&vcpu).unwrap();
+        for copy in [
+            copy::<godwit_proto::guest::GuestSpec>,
+            copy::<memory::MemoryLayout>,
+            copy::<memory::SnapshotMemory>,
+            copy::<irqchip::IrqchipState>,
+            copy::<clock::ClockState>,
+            copy::<serial::SerialState>,
+            copy::<power::GedState>,
+            copy::<pci::PciRootState>,
+        ] {
+            copy(&mut from, &mut to);
+        }
+        std::fs::write(dir.join("state"), to.finish().unwrap()).unwrap();
+    };
+    let here = kvm.host_cpu().unwrap().physical_bits();
+    set_bits(here + 1);
+    let restored = Guest::restore(&dir, &RestoreOptions::default(), Attachments::default());
+    let error = restored.map(drop).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::CpuIncompatible, "{error}");
+
+    set_bits(here.min(39));
+    let mut narrow = Running::restore(&dir, false);
+    narrow.guest.resume().unwrap();
+    narrow.line("heartbeat ");
 }
 
 #[test]

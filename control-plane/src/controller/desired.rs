@@ -118,7 +118,10 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
         memory_bytes: template.memory_bytes,
         huge_pages: template.huge_pages,
         cpu: match (promised, template.cpu) {
-            (Some(baseline), _) => MachineCpu::Features(baseline.features.clone()),
+            (Some(baseline), _) => MachineCpu::Features(
+                baseline.features.clone(),
+                guest.boot_cpu.and_then(|cpu| cpu.arch_capabilities),
+            ),
             (None, CpuChoice::Level(level)) => MachineCpu::Level(level),
             (None, CpuChoice::Cluster | CpuChoice::Host) => MachineCpu::Host,
         },

@@ -94,6 +94,13 @@ impl Scheduler {
                 candidates.subtract(nodes);
             }
         }
+        if let Some(vm) = &demand.boot_cpu {
+            for (cpu, nodes) in &inventory.cpus {
+                if cpu.check(vm).is_some() {
+                    candidates.subtract(nodes);
+                }
+            }
+        }
         let mut keep = |set: Option<&NodeSet>| match set {
             Some(set) => candidates.intersect(set),
             None => candidates.clear(),

@@ -1,6 +1,6 @@
 //! The requirements of a guest.
 
-use godwit_proto::cluster::{CpuChoice, CpuLevel, Guest, Labels, PoolKind};
+use godwit_proto::cluster::{BootCpu, CpuChoice, CpuLevel, Guest, Labels, PoolKind};
 use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
 
 use super::host::Amount;
@@ -38,6 +38,8 @@ pub struct Demand<'a> {
     pub(super) amount: Amount,
     pub(super) vcpus: u32,
     pub(super) cpu: CpuNeed,
+    /// Set only for a live migration.
+    pub(super) boot_cpu: Option<BootCpu>,
     pub(super) selector: &'a Labels,
     pub(super) pools: Vec<PoolId>,
     /// The local volume that binds the guest to a node, and that node.
@@ -114,6 +116,7 @@ impl<'a> Demand<'a> {
             amount: Amount::of_guest(template),
             vcpus: template.vcpus,
             cpu,
+            boot_cpu: guest.boot_cpu.filter(|_| purpose.is_move()),
             selector: &template.node_selector,
             pools,
             bound,

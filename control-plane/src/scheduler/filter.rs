@@ -8,6 +8,7 @@ use godwit_proto::cluster::{
 use godwit_proto::firmware::Firmware;
 
 use super::choose::{neighbours_at, others, required};
+use super::cpu::TargetCpu;
 use super::demand::{CpuNeed, Demand};
 use super::inventory::Inventory;
 use super::rules::IndexedRule;
@@ -46,6 +47,11 @@ pub enum Rejection {
     /// The node's CPU lacks features that the guest was promised.
     CpuFeatures {
         /// The missing features.
+        missing: Vec<String>,
+    },
+    /// The node's CPU lacks properties that the VM got when it started.
+    BootCpu {
+        /// The missing properties.
         missing: Vec<String>,
     },
     /// The node's CPU is below the level that the guest needs.
@@ -163,6 +169,11 @@ impl fmt::Display for Rejection {
             Self::CpuFeatures { missing } => {
                 write!(f, "its CPU lacks {}", missing.join(", "))
             }
+            Self::BootCpu { missing } => write!(
+                f,
+                "its CPU lacks {}, which the running VM requires",
+                missing.join(", ")
+            ),
             Self::CpuLevel { wanted, found } => write!(
                 f,
                 "its CPU is {}, below {}",
@@ -243,6 +254,7 @@ impl Rejection {
             Self::CpuFeatures { .. } | Self::CpuLevel { .. } => {
                 "stop the VM and select a lower CPU profile".into()
             }
+            Self::BootCpu { .. } => format!("stop the VM and start it on node {node}"),
             Self::SoftwareVcpus { most, .. } => {
                 format!("reduce the VM's vCPUs to {most}, or make /dev/kvm usable on node {node}")
             }
@@ -293,6 +305,7 @@ impl Rejection {
             Self::Memory { .. } => "with insufficient memory",
             Self::Cpu { .. } => "with insufficient CPU",
             Self::CpuFeatures { .. } => "without the CPU features that the VM requires",
+            Self::BootCpu { .. } => "with a CPU to which the running VM cannot migrate",
             Self::CpuLevel { .. } => "with a CPU below the VM's CPU level",
             Self::SoftwareVcpus { .. } => "without KVM, which this many vCPUs require",
             Self::Label { .. } => "without a required label",
@@ -337,6 +350,11 @@ pub fn check(
         });
     }
     found.extend(check_cpu(state, demand, node));
+    found.extend(
+        demand
+            .boot_cpu
+            .and_then(|vm| TargetCpu::of(node).check(&vm)),
+    );
     if let NodeProcessor::Software { max_vcpus: most } = node.cpu.processor
         && demand.vcpus > most
     {

@@ -16,6 +16,7 @@ use godwit_proto::cluster::{
 use godwit_proto::id::{BaselineId, NetworkId, NodeId, PoolId, RuleId};
 
 use super::bands::Bands;
+use super::cpu::TargetCpu;
 use super::host::{Amount, Host};
 use super::ports::Ports;
 use super::rules::{Domain, IndexedRule, Rules};
@@ -44,6 +45,8 @@ pub struct Inventory {
     baselines: BTreeMap<BaselineId, (CpuBaseline, NodeSet)>,
     /// For each CPU level, the nodes that have it.
     levels: [NodeSet; 3],
+    /// The nodes by the CPU properties that restrict migrations.
+    pub(super) cpus: BTreeMap<TargetCpu, NodeSet>,
     /// The nodes without KVM, by the maximum number of vCPUs of one guest.
     in_software: BTreeMap<u32, NodeSet>,
     pub(super) rules: Rules,
@@ -81,6 +84,7 @@ impl Inventory {
             networks: BTreeMap::new(),
             baselines: BTreeMap::new(),
             levels: Default::default(),
+            cpus: BTreeMap::new(),
             in_software: BTreeMap::new(),
             rules: Rules::default(),
             ports: Ports::default(),
@@ -144,6 +148,10 @@ impl Inventory {
                 self.levels[level as usize].insert(slot);
             }
         }
+        self.cpus
+            .entry(TargetCpu::of(node))
+            .or_default()
+            .insert(slot);
         if let NodeProcessor::Software { max_vcpus } = node.cpu.processor {
             self.in_software.entry(max_vcpus).or_default().insert(slot);
         }
@@ -372,6 +380,8 @@ impl Inventory {
         lines.extend(baselines.map(|(id, (_, set))| format!("baseline {id}: {}", names(set))));
         let levels = self.levels.iter().enumerate();
         lines.extend(levels.map(|(level, set)| format!("level {level}: {}", names(set))));
+        let cpus = self.cpus.iter();
+        lines.extend(cpus.map(|(cpu, set)| format!("{cpu:?}: {}", names(set))));
         let in_software = self.in_software.iter();
         lines.extend(
             in_software
@@ -486,6 +496,7 @@ impl Inventory {
             .chain(self.networks.values_mut())
             .chain(self.baselines.values_mut().map(|(_, nodes)| nodes))
             .chain(&mut self.levels)
+            .chain(self.cpus.values_mut())
             .chain(self.in_software.values_mut())
             .for_each(|set| set.remove(slot));
         self.labels.retain(|_, values| {
@@ -494,6 +505,7 @@ impl Inventory {
         });
         self.pools.retain(|_, nodes| !nodes.is_empty());
         self.networks.retain(|_, nodes| !nodes.is_empty());
+        self.cpus.retain(|_, nodes| !nodes.is_empty());
         self.in_software.retain(|_, nodes| !nodes.is_empty());
     }
 

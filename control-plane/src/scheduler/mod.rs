@@ -16,6 +16,7 @@
 
 mod bands;
 mod choose;
+mod cpu;
 mod demand;
 mod explain;
 mod filter;
@@ -29,6 +30,7 @@ mod space;
 pub(crate) mod tests;
 
 pub use choose::Scheduler;
+pub(crate) use cpu::boot_cpu;
 pub use demand::{Demand, Purpose};
 pub use explain::{Behind, Explanation, NodeVerdict, Score, Verdict, explain};
 pub use filter::{Rejection, check};

@@ -74,6 +74,7 @@ impl State {
                 features: baseline.features.clone(),
                 level: None,
                 processor: NodeProcessor::Kvm,
+                details: None,
             },
             failure_domain: String::new(),
             pools: Vec::new(),

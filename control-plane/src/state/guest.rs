@@ -40,6 +40,7 @@ impl State {
             leased_from: Generation::new(1),
             intent: RunIntent::Stopped,
             baseline: self.promised(new.template.cpu),
+            boot_cpu: None,
             ownership: Ownership::NEW,
             observed: Observed {
                 state: ObservedState::Stopped,

@@ -10,7 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
 
 use super::{Context, Refusal, State};
-use crate::scheduler::{Demand, Purpose, Rejection, check};
+use crate::scheduler::{Demand, Purpose, Rejection, boot_cpu, check};
 
 /// The state of a guest when it is booted again: it has no owner, and a guest with the CPU of its
 /// node may get that of another one.
@@ -19,6 +19,7 @@ pub(crate) fn as_restarted(guest: &Guest) -> Guest {
     let mut guest = guest.clone();
     guest.ownership.owner = Owner::Nobody;
     guest.ownership.revives = None;
+    guest.boot_cpu = None;
     if guest.template.cpu == CpuChoice::Host {
         guest.baseline = None;
     }
@@ -86,6 +87,7 @@ impl State {
                 }
             };
         }
+        guest.boot_cpu = boot_cpu(self, guest.template.cpu, self.nodes.want(node)?);
         let epoch = guest.ownership.highest.next();
         guest.ownership = Ownership {
             highest: epoch,

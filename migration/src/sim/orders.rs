@@ -45,6 +45,7 @@ pub(crate) fn offer(mode: Mode, compare: bool) -> Offer {
         recovery_window_ms: 300_000,
         local: None,
         tsc_khz: 0,
+        arch_capabilities: None,
     }
 }
 

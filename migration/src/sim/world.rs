@@ -119,6 +119,7 @@ impl World {
             recovery_window_ms: 300_000,
             local: None,
             tsc_khz: 0,
+            arch_capabilities: None,
         };
         let options = Options {
             mode: setup.mode,

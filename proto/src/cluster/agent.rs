@@ -10,7 +10,10 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{CpuFeatures, CpuLevel, LeaseProfile, NicFilter, ObservedState, RunIntent, Window};
+use super::{
+    ArchCapabilities, CpuFeatures, CpuLevel, LeaseProfile, NicFilter, ObservedState, RunIntent,
+    Window,
+};
 use crate::device::Slots;
 use crate::field::{self, Required};
 use crate::firmware::Firmware;
@@ -184,7 +187,10 @@ pub enum MachineCpu {
     /// A named level.
     Level(CpuLevel),
     /// The features that the guest was promised.
-    Features(CpuFeatures),
+    Features(
+        CpuFeatures,
+        #[rkyv(with = Required<{ field::name("cpu.arch_caps") }, 3>)] Option<ArchCapabilities>,
+    ),
 }
 
 /// A disk of a guest.

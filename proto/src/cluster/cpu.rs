@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use super::ArchCapabilities;
+use crate::field::{self, Required};
 use crate::id::BaselineId;
 use crate::record;
 use crate::record::Kind;
@@ -56,6 +58,9 @@ pub enum CpuLevel {
 }
 
 impl CpuLevel {
+    /// The physical address bits of a VM with a level, unless the host that boots it has fewer.
+    pub const PHYSICAL_BITS: u8 = 40;
+
     /// The level's psABI name.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -88,6 +93,42 @@ pub struct NodeCpu {
     pub level: Option<CpuLevel>,
     /// What runs the vCPUs of the node's guests.
     pub processor: NodeProcessor,
+    /// `None` below feature level 3.
+    #[rkyv(with = Required<{ field::name("node.cpu_details") }, 3>)]
+    pub details: Option<CpuDetails>,
+}
+
+/// Properties of a node's CPU that restrict migrations, but neither membership nor the start of a VM.
+#[derive(
+    Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord,
+)]
+pub struct CpuDetails {
+    /// The time stamp counter.
+    pub tsc: HostTsc,
+    /// `None` except with KVM on Intel.
+    pub arch_capabilities: Option<ArchCapabilities>,
+}
+
+/// The time stamp counter (TSC) of a host.
+#[derive(
+    Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord,
+)]
+pub struct HostTsc {
+    /// The frequency that a VM gets when it boots here, in kHz; 0 if it is unknown.
+    pub khz: u32,
+    /// The lowest frequency of a VM that can migrate here, in kHz; 0 with TSC scaling.
+    pub min_khz: u32,
+}
+
+/// CPU properties that a VM gets when it starts and keeps until it is stopped, in addition to its features.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BootCpu {
+    /// The TSC frequency in kHz; 0 if it is unknown.
+    pub tsc_khz: u32,
+    /// The physical address bits of a VM with a level. Other VMs have those of their baseline.
+    pub physical_bits: Option<u8>,
+    /// `None` if the MSR is hidden.
+    pub arch_capabilities: Option<ArchCapabilities>,
 }
 
 /// A set of CPU features that guests were promised: a guest runs only on nodes that have all of

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{CpuLevel, GuestOptions, Labels, Meta, Ownership, PublishedPort};
+use super::{BootCpu, CpuLevel, GuestOptions, Labels, Meta, Ownership, PublishedPort};
 use crate::codes::CodedError;
 use crate::device::Slots;
 use crate::field::{self, Required};
@@ -33,6 +33,9 @@ pub struct Guest {
     pub intent: RunIntent,
     /// The CPU features that the guest was promised; `None` until then.
     pub baseline: Option<BaselineId>,
+    /// `None` if it is stopped, or was started below feature level 3.
+    #[rkyv(with = Required<{ field::name("vm.boot_cpu") }, 3>)]
+    pub boot_cpu: Option<BootCpu>,
     /// The nodes that may run it.
     pub ownership: Ownership,
     /// The last report of its owner.

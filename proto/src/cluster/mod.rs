@@ -38,6 +38,7 @@
 
 mod admission;
 mod agent;
+mod arch_capabilities;
 mod command;
 mod cpu;
 mod drain_plan;
@@ -69,11 +70,15 @@ pub use agent::{
     DesiredGuest, DesiredState, GuestMachine, Heartbeat, HeartbeatAnswer, LeaseAnswer, Ledger,
     MachineCpu, MachineDisk, MachineNet, Move, Pledge, Role,
 };
+pub use arch_capabilities::ArchCapabilities;
 pub use command::{
     AbortCause, ClusterCommand, Command, GuestCommand, GuestReport, MigrationCommand, NewGuest,
     NodeCommand, NodeReport, ResourceCommand,
 };
-pub use cpu::{CpuBaseline, CpuFeatures, CpuLevel, NodeCpu, NodeProcessor, XsaveComponent};
+pub use cpu::{
+    BootCpu, CpuBaseline, CpuDetails, CpuFeatures, CpuLevel, HostTsc, NodeCpu, NodeProcessor,
+    XsaveComponent,
+};
 pub use drain_plan::{Departure, DrainPlan, DrainWay, PlannedMove};
 pub use entry::{Entry, EntryError, EntryHeader, MAX_ENTRY_BYTES};
 pub use event::{Event, EventKind};

@@ -1,7 +1,7 @@
 //! Version 1 of the records that describe a node's processors. It implies that the node has KVM.
 //!
-//! A node with KVM is still written in version 1, so that a cluster can be upgraded one member at a time: builds
-//! that know only version 1 can read it.
+//! Below feature level 3, a node with KVM is still written in version 1, so that a cluster can be upgraded one member
+//! at a time: builds that know only version 1 can read it.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -21,13 +21,14 @@ impl From<NodeCpuV1> for NodeCpu {
             features,
             level,
             processor: NodeProcessor::Kvm,
+            details: None,
         }
     }
 }
 
 impl Previous<NodeCpuV1> for NodeCpu {
     fn previous(&self) -> Option<NodeCpuV1> {
-        (self.processor == NodeProcessor::Kvm).then(|| NodeCpuV1 {
+        (self.processor == NodeProcessor::Kvm && self.details.is_none()).then(|| NodeCpuV1 {
             features: self.features.clone(),
             level: self.level,
         })

@@ -2,6 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::cluster::ArchCapabilities;
 use crate::device::Device;
 use crate::field::{self, Optional};
 use crate::id::{Epoch, GuestId, MigrationId};
@@ -46,6 +47,9 @@ pub struct Offer {
     /// The frequency of the guest's TSC in kHz; 0 if it is unknown. Older versions do not report it.
     #[rkyv(with = Optional<{ field::name("offer.tsc_khz") }>)]
     pub tsc_khz: u32,
+    /// The value that the guest reads, if any. Older versions do not report it.
+    #[rkyv(with = Optional<{ field::name("offer.arch_caps") }>)]
+    pub arch_capabilities: Option<ArchCapabilities>,
 }
 
 /// How the guest came to the source. The target may be its former host and still have its memory.

@@ -1,5 +1,6 @@
 //! The registers with which the first vCPU starts, as plain values. This module does not call KVM.
 
+use godwit_proto::state::vcpu::CpuidEntry;
 use kvm_bindings::{kvm_dtable, kvm_regs, kvm_segment, kvm_sregs};
 
 use super::error::BootError;
@@ -244,6 +245,13 @@ fn reset_registers() -> BootRegisters {
 }
 
 impl BootRegisters {
+    /// RDX of a vCPU with this table: its signature at the reset vector (Intel SDM vol. 3, 10.1.3), otherwise zero.
+    pub(crate) fn rdx(&self, cpuid: &[CpuidEntry]) -> u64 {
+        let leaf = cpuid.iter().find(|entry| entry.function == 1);
+        leaf.filter(|_| self.cr0 & CR0_PE == 0)
+            .map_or(0, |entry| entry.eax.into())
+    }
+
     /// These registers as KVM's structures. `reset` has the special registers of a new vCPU, from
     /// which registers are taken that no boot protocol sets, such as the local APIC's base.
     pub(crate) fn to_kvm(self, reset: kvm_sregs) -> (kvm_regs, kvm_sregs) {

@@ -1,5 +1,7 @@
 //! The CPU features that several hosts have in common. [`super::text`] writes them as text.
 
+use godwit_proto::cluster::ArchCapabilities;
+
 use super::features::{self, WORD_COUNT, WORDS};
 use super::host::HostCpu;
 use super::table::{Register, Table, leaf};
@@ -76,6 +78,8 @@ pub struct Baseline {
     pub(super) physical_bits: u8,
     pub(super) features: Features,
     pub(super) components: Vec<Component>,
+    /// `None` hides the MSR.
+    pub(super) arch_capabilities: Option<ArchCapabilities>,
 }
 
 impl Baseline {
@@ -93,13 +97,17 @@ impl Baseline {
     /// All features of one host that can be part of a baseline.
     fn of_host(host: &HostCpu) -> Result<Self, CpuError> {
         let table = host.table();
-        let physical = table.value(leaf::ADDRESS_SIZES, 0, Register::Eax) as u8;
+        let physical = table.physical_bits();
+        let vendor = Vendor::of(table)?;
+        // AMD processors have no such MSR, although KVM can emulate it.
+        let capabilities = host.arch_capabilities().filter(|_| vendor == Vendor::Intel);
         let mut baseline = Self {
-            vendor: Vendor::of(table)?,
+            vendor,
             signature: table.value(leaf::FEATURES, 0, Register::Eax),
             physical_bits: physical.clamp(*PHYSICAL_BITS.start(), *PHYSICAL_BITS.end()),
             features: Features::of(table),
             components: xstate::of(table),
+            arch_capabilities: capabilities.map(ArchCapabilities::for_baseline),
         };
         baseline
             .components
@@ -126,6 +134,10 @@ impl Baseline {
             physical_bits: self.physical_bits.min(other.physical_bits),
             features: self.features.and(other.features),
             components: self.components.clone(),
+            arch_capabilities: self
+                .arch_capabilities
+                .zip(other.arch_capabilities)
+                .map(|(ours, theirs)| ours.common(theirs)),
         };
         // Components of the same number are different if their size or offset differs.
         common
@@ -133,6 +145,13 @@ impl Baseline {
             .retain(|component| other.components.contains(component));
         common.settle();
         Ok(common)
+    }
+
+    /// Sets the value of `IA32_ARCH_CAPABILITIES`; `None` hides the MSR.
+    #[must_use]
+    pub fn with_arch_capabilities(mut self, value: Option<ArchCapabilities>) -> Self {
+        self.arch_capabilities = value;
+        self
     }
 
     /// The vendor of the hosts that support this baseline.
@@ -154,6 +173,9 @@ impl Baseline {
         let mut missing: Vec<_> = self.features.missing_in(theirs.features).collect();
         if theirs.physical_bits < self.physical_bits {
             missing.push(format!("{} physical address bits", self.physical_bits));
+        }
+        if let Some(capabilities) = self.arch_capabilities {
+            missing.extend(capabilities.missing_in(host.arch_capabilities()));
         }
         let known = |number| theirs.components.iter().any(|c| c.number == number);
         for component in &self.components {

@@ -2,9 +2,9 @@
 //!
 //! The list has the features that a guest can rely on: software sees only whether the bit is set, all state of the
 //! feature is saved with the vCPU, and its absence is safe. Not listed, and so never part of a baseline: TSX
-//! (microcode removes it), MONITOR, PMU, SGX, PT, AMX, nested virtualization, `arch_capabilities` (an MSR with the
-//! vulnerabilities of the *host*), and bits that announce the removal of something. The exception is `SHSTK`:
-//! baselines have it, but no guest gets it.
+//! (microcode removes it), MONITOR, PMU, SGX, PT, AMX, nested virtualization, and bits that announce the removal of
+//! something. The exception is `SHSTK`: baselines have it, but no guest gets it. `ARCH_CAPABILITIES` is set if a baseline
+//! has a value for that MSR.
 
 use super::table::Register::{self, Eax, Ebx, Ecx, Edx};
 use super::table::leaf;
@@ -327,6 +327,8 @@ pub(super) const OSPKE: u32 = 1 << 4;
 /// Leaf 7 ECX: shadow stacks. The current shadow stack pointer is in no MSR and no XSAVE component, so a process that
 /// has one would crash after a migration.
 pub(super) const SHSTK: u32 = 1 << 7;
+/// Leaf 7 EDX: `IA32_ARCH_CAPABILITIES` exists.
+pub(super) const ARCH_CAPABILITIES: u32 = 1 << 29;
 /// Leaf 0x8000_0001 ECX: AMD's counterpart of [`HTT`].
 pub(super) const CMP_LEGACY: u32 = 1 << 1;
 /// Leaf 0x8000_0001 ECX: AMD's nested virtualization.

@@ -1,11 +1,13 @@
 //! The CPUID tables of a guest's vCPUs.
 
+use godwit_proto::cluster::{ArchCapabilities, CpuLevel};
 use godwit_proto::state::vcpu::CpuidEntry;
 
 use super::CpuError;
 use super::baseline::Baseline;
 use super::features::{
-    AMD_REPEATED, HYPERVISOR, INVARIANT_TSC, OSPKE, OSXSAVE, SHSTK, SVM, VMX, WORDS,
+    AMD_REPEATED, ARCH_CAPABILITIES, HYPERVISOR, INVARIANT_TSC, OSPKE, OSXSAVE, SHSTK, SVM, VMX,
+    WORDS,
 };
 use super::host::HostCpu;
 use super::table::{Register, Table, leaf};
@@ -49,23 +51,44 @@ pub struct GuestCpu {
     table: Table,
     is_amd_like: bool,
     vcpus: u32,
+    arch_capabilities: Option<ArchCapabilities>,
 }
 
 impl GuestCpu {
     /// Adds the topology to `table`.
-    pub(super) fn new(mut table: Table, vcpus: u32) -> Self {
+    pub(super) fn new(
+        mut table: Table,
+        vcpus: u32,
+        arch_capabilities: Option<ArchCapabilities>,
+    ) -> Self {
         let is_amd_like = Vendor::of(&table).is_ok_and(Vendor::is_amd_like);
         topology::write(&mut table, is_amd_like, vcpus);
         Self {
             table,
             is_amd_like,
             vcpus,
+            arch_capabilities,
         }
     }
 
     /// The number of vCPUs that the tables describe.
     pub fn vcpus(&self) -> u32 {
         self.vcpus
+    }
+
+    /// The value that replaces KVM's `IA32_ARCH_CAPABILITIES`, if any.
+    pub(crate) fn arch_capabilities(&self) -> Option<ArchCapabilities> {
+        self.arch_capabilities
+    }
+
+    /// Checks that the guest can address memory up to `end`. The width of a level is accepted for every supported size,
+    /// although the PCI hole moves the end of the largest one beyond it.
+    pub(crate) fn check_addressable(&self, end: u64) -> Result<(), CpuError> {
+        let bits = self.table.physical_bits();
+        match bits >= CpuLevel::PHYSICAL_BITS || end <= 1 << bits {
+            true => Ok(()),
+            false => Err(CpuError::Unaddressable { bits }),
+        }
     }
 
     /// The argument of `KVM_SET_CPUID2` for vCPU `index`, whose APIC id is `index`.
@@ -94,6 +117,7 @@ pub(super) fn show_host(host: &HostCpu, options: Options) -> Result<Table, CpuEr
         entry.ecx &= !(OSPKE | SHSTK);
     }
     host_only::hide_amx(&mut table);
+    host_only::hide_broken_tsx(&mut table);
     if let Some(entry) = table.get_mut(leaf::POWER_MANAGEMENT, 0)
         && !options.invariant_tsc
     {
@@ -139,9 +163,14 @@ pub(super) fn show_baseline(
 /// Writes every feature word, and nothing else into the leaves that hold them.
 fn write_features(table: &mut Table, baseline: &Baseline) {
     for word in WORDS.iter().filter(|word| word.leaf != leaf::XSTATE) {
-        let bits = baseline
+        let mut bits = baseline
             .features
             .word(word.leaf, word.subleaf, word.register);
+        if baseline.arch_capabilities.is_some()
+            && (word.leaf, word.subleaf, word.register) == (leaf::MORE_FEATURES, 0, Register::Edx)
+        {
+            bits |= ARCH_CAPABILITIES;
+        }
         if bits == 0 {
             continue;
         }

@@ -1,14 +1,16 @@
 //! The CPU features that a host's processor and its KVM can offer to a guest.
 
+use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::state::vcpu::CpuidEntry;
 
-use super::features::TSC_DEADLINE_BIT;
-use super::table::{Table, leaf};
+use super::features::{ARCH_CAPABILITIES, TSC_DEADLINE_BIT};
+use super::table::{Register, Table, leaf};
 
-/// A host's CPUID table.
+/// A host's CPUID table and `IA32_ARCH_CAPABILITIES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostCpu {
     table: Table,
+    arch_capabilities: Option<ArchCapabilities>,
 }
 
 impl HostCpu {
@@ -22,7 +24,28 @@ impl HostCpu {
         {
             entry.ecx |= 1 << TSC_DEADLINE_BIT;
         }
-        Self { table }
+        Self {
+            table,
+            arch_capabilities: None,
+        }
+    }
+
+    /// Sets the value of `IA32_ARCH_CAPABILITIES`, unless the table hides that MSR.
+    #[must_use]
+    pub fn with_arch_capabilities(mut self, value: Option<ArchCapabilities>) -> Self {
+        let features = self.table.value(leaf::MORE_FEATURES, 0, Register::Edx);
+        self.arch_capabilities = value.filter(|_| features & ARCH_CAPABILITIES != 0);
+        self
+    }
+
+    /// The value of `IA32_ARCH_CAPABILITIES`, if the MSR exists.
+    pub fn arch_capabilities(&self) -> Option<ArchCapabilities> {
+        self.arch_capabilities
+    }
+
+    /// The number of physical address bits.
+    pub fn physical_bits(&self) -> u8 {
+        self.table.physical_bits()
     }
 
     pub(super) fn table(&self) -> &Table {

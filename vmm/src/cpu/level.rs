@@ -4,8 +4,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use godwit_proto::cluster::CpuLevel;
+
 use super::CpuError;
 use super::baseline::{Baseline, Features};
+use super::host::HostCpu;
 use super::vendor::Vendor;
 use super::xstate::Component;
 
@@ -100,8 +103,6 @@ const V4: &[&str] = &[
     "pcid",
     "invpcid",
 ];
-/// Every server has at least this many; they suffice for a guest of up to 1 TiB.
-const PHYSICAL_BITS: u8 = 40;
 
 impl Level {
     /// All levels, lowest first.
@@ -131,10 +132,19 @@ impl Level {
         Baseline {
             vendor,
             signature: self.signature(vendor),
-            physical_bits: PHYSICAL_BITS,
+            physical_bits: CpuLevel::PHYSICAL_BITS,
             features: Features::named(self.features()),
             components: self.components(vendor),
+            arch_capabilities: None,
         }
+    }
+
+    /// The level for a VM that boots on `host`. Desktop processors have fewer address bits than servers.
+    pub(super) fn on(self, host: &HostCpu) -> Result<Baseline, CpuError> {
+        let host = Baseline::of(&[host])?;
+        let mut baseline = self.baseline(host.vendor);
+        baseline.physical_bits = baseline.physical_bits.min(host.physical_bits);
+        Ok(baseline)
     }
 
     /// Family, model and stepping of the first server processors of the level.

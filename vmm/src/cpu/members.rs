@@ -1,14 +1,15 @@
 //! Converts a host's CPU features for the comparison between members of a cluster, and back.
 //! `godwit_proto::cluster` compares features by name and does not know their meaning.
 
-use godwit_proto::cluster::{CpuFeatures, CpuLevel, NodeCpu, NodeProcessor, XsaveComponent};
+use godwit_proto::cluster::{
+    CpuDetails, CpuFeatures, CpuLevel, HostTsc, NodeCpu, NodeProcessor, XsaveComponent,
+};
 
 use super::CpuError;
 use super::baseline::{Baseline, Features, MAX_COMPONENT, PHYSICAL_BITS};
 use super::features::{self, WORD_COUNT};
 use super::host::HostCpu;
 use super::level::Level;
-use super::vendor::Vendor;
 use super::xstate::{Component, OWNERS};
 
 /// The CPU features that `host` can offer to guests whose vCPUs run on `processor`.
@@ -16,7 +17,6 @@ use super::xstate::{Component, OWNERS};
 /// # Errors
 /// [`CpuError::UnknownVendor`] or [`CpuError::NoLeaf`] for a host that can have no baseline.
 pub fn node_cpu(host: &HostCpu, processor: NodeProcessor) -> Result<NodeCpu, CpuError> {
-    let vendor = Vendor::of(host.table())?;
     let levels = [
         (Level::V2, CpuLevel::V2),
         (Level::V3, CpuLevel::V3),
@@ -24,7 +24,7 @@ pub fn node_cpu(host: &HostCpu, processor: NodeProcessor) -> Result<NodeCpu, Cpu
     ];
     let mut highest = None;
     for (level, name) in levels {
-        if level.baseline(vendor).missing_features(host)?.is_empty() {
+        if level.on(host)?.missing_features(host)?.is_empty() {
             highest = Some(name);
         }
     }
@@ -32,7 +32,17 @@ pub fn node_cpu(host: &HostCpu, processor: NodeProcessor) -> Result<NodeCpu, Cpu
         features: Baseline::of(&[host])?.to_features(),
         level: highest,
         processor,
+        details: None,
     })
+}
+
+/// The properties of `host` that a node reports from feature level 3.
+pub fn cpu_details(host: &HostCpu, tsc: HostTsc) -> CpuDetails {
+    let baseline = Baseline::of(&[host]).ok();
+    CpuDetails {
+        tsc,
+        arch_capabilities: baseline.and_then(|baseline| baseline.arch_capabilities),
+    }
 }
 
 impl Baseline {
@@ -92,6 +102,7 @@ impl Baseline {
             physical_bits: features.physical_bits,
             features: Features::named(features.features.iter().map(String::as_str)),
             components: components.collect(),
+            arch_capabilities: None,
         };
         // The names were compared without knowledge of their dependencies; every node drops the same
         // features here.

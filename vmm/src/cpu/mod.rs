@@ -44,7 +44,7 @@ pub use baseline::Baseline;
 pub(crate) use guest::{MAX_VCPUS, Options};
 pub use host::HostCpu;
 pub use level::Level;
-pub use members::node_cpu;
+pub use members::{cpu_details, node_cpu};
 pub use profile::CpuProfile;
 pub(crate) use vendor::Vendor;
 
@@ -84,6 +84,24 @@ pub enum CpuError {
         profile: &'static str,
         /// The features that are missing.
         features: Vec<String>,
+    },
+    /// The saved state is from a host with more address bits.
+    #[error(
+        "the VM was started with {needed} physical address bits, but this host's CPU has {here}; restore it on a host with at least {needed}"
+    )]
+    AddressBits {
+        /// The VM's bits.
+        needed: u8,
+        /// The host's bits.
+        here: u8,
+    },
+    /// The guest could not address all its memory.
+    #[error(
+        "the VM's memory does not fit into the {bits} physical address bits of its CPU; reduce its memory, or use the \"host\" CPU profile on a host with more bits"
+    )]
+    Unaddressable {
+        /// The VM's bits.
+        bits: u8,
     },
     /// No vCPU, or more than CPUID can describe.
     #[error("invalid CPU core count {vcpus}; use 1 to {MAX_VCPUS}")]

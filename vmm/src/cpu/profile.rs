@@ -7,7 +7,6 @@ use super::baseline::Baseline;
 use super::guest::{self, GuestCpu, Options};
 use super::host::HostCpu;
 use super::level::Level;
-use super::vendor::Vendor;
 use super::{CpuError, MAX_VCPUS};
 
 /// The prefix of a computed baseline's text.
@@ -57,18 +56,20 @@ impl CpuProfile {
             let profile = self.short_name();
             return Err(CpuError::Missing { profile, features });
         }
-        let table = match self.baseline(host)? {
+        let baseline = self.baseline(host)?;
+        let table = match &baseline {
             None => guest::show_host(host, options)?,
-            Some(baseline) => guest::show_baseline(host, &baseline, self.brand(), options),
+            Some(baseline) => guest::show_baseline(host, baseline, self.brand(), options),
         };
-        Ok(GuestCpu::new(table, vcpus))
+        let capabilities = baseline.and_then(|baseline| baseline.arch_capabilities);
+        Ok(GuestCpu::new(table, vcpus, capabilities))
     }
 
     /// The profile's fixed set of features; `None` for the host's own.
     fn baseline(&self, host: &HostCpu) -> Result<Option<Baseline>, CpuError> {
         match self {
             Self::Host => Ok(None),
-            Self::Level(level) => Ok(Some(level.baseline(Vendor::of(host.table())?))),
+            Self::Level(level) => level.on(host).map(Some),
             Self::Baseline(baseline) => Ok(Some(baseline.clone())),
         }
     }

@@ -13,6 +13,7 @@ pub(super) mod leaf {
     pub(crate) const CACHES: u32 = 4;
     pub(crate) const POWER: u32 = 6;
     pub(crate) const MORE_FEATURES: u32 = 7;
+    pub(crate) const PMU: u32 = 0xa;
     pub(crate) const TOPOLOGY: u32 = 0xb;
     pub(crate) const XSTATE: u32 = 0xd;
     pub(crate) const TILES: u32 = 0x1d;
@@ -31,6 +32,7 @@ pub(super) mod leaf {
     pub(crate) const AMD_CACHES: u32 = 0x8000_001d;
     pub(crate) const AMD_TOPOLOGY: u32 = 0x8000_001e;
     pub(crate) const AMD_FEATURES_2: u32 = 0x8000_0021;
+    pub(crate) const AMD_PMU: u32 = 0x8000_0022;
 }
 
 /// A register in which CPUID returns values.
@@ -85,6 +87,10 @@ impl Table {
     pub(super) fn value(&self, leaf: u32, subleaf: u32, register: Register) -> u32 {
         self.get(leaf, subleaf)
             .map_or(0, |entry| register.of(entry))
+    }
+
+    pub(super) fn physical_bits(&self) -> u8 {
+        self.value(leaf::ADDRESS_SIZES, 0, Register::Eax) as u8
     }
 
     /// The entries of a leaf, mutable.

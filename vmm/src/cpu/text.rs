@@ -5,12 +5,15 @@
 //! ```
 //!
 //! A feature word is `LEAF.SUBLEAF.REGISTER=BITS`, all hexadecimal, and is left out when no bit is
-//! set. An XSAVE component is `xstate.NUMBER=SIZE@OFFSET+FLAGS`, decimal, by rising number. The
+//! set. An XSAVE component is `xstate.NUMBER=SIZE@OFFSET+FLAGS`, decimal, by rising number.
+//! `arch_capabilities=BITS` is the hexadecimal value of that MSR, which is otherwise hidden. The
 //! text comes from users and from other nodes. Features that this build does not know are refused,
 //! since a guest would otherwise have fewer features than promised.
 
 use std::fmt;
 use std::str::FromStr;
+
+use godwit_proto::cluster::ArchCapabilities;
 
 use super::CpuError;
 use super::baseline::{Baseline, Features, MAX_COMPONENT, PHYSICAL_BITS};
@@ -35,6 +38,9 @@ impl fmt::Display for Baseline {
             if bits != 0 {
                 write!(f, ",{}={bits:08x}", word_key(index))?;
             }
+        }
+        if let Some(ArchCapabilities(bits)) = self.arch_capabilities {
+            write!(f, ",arch_capabilities={bits:x}")?;
         }
         for component in &self.components {
             let Component {
@@ -74,6 +80,7 @@ struct Draft {
     physical_bits: Option<u8>,
     features: Features,
     components: Vec<Component>,
+    arch_capabilities: Option<ArchCapabilities>,
 }
 
 impl Draft {
@@ -86,6 +93,13 @@ impl Draft {
                 self.vendor.replace(vendor).is_none()
             }
             "signature" => self.signature.replace(hex(value)?).is_none(),
+            "arch_capabilities" => {
+                let value = ArchCapabilities(hex(value)?);
+                if value != value.for_baseline() {
+                    return Err("it contains features unknown to this version");
+                }
+                self.arch_capabilities.replace(value).is_none()
+            }
             "physical" => {
                 let bits = value.parse().ok();
                 let bits = bits.filter(|bits| PHYSICAL_BITS.contains(bits));
@@ -116,7 +130,7 @@ impl Draft {
         let index = (0..WORD_COUNT)
             .find(|index| word_key(*index) == key)
             .ok_or("the field is unknown to this version")?;
-        let bits = hex(value)?;
+        let bits: u32 = hex(value)?;
         if bits & !WORDS[index].known() != 0 {
             return Err("it contains features unknown to this version");
         }
@@ -133,6 +147,7 @@ impl Draft {
                 .ok_or("the number of physical address bits is missing")?,
             features: self.features,
             components: self.components,
+            arch_capabilities: self.arch_capabilities,
         };
         let mut settled = baseline.clone();
         settled.settle();
@@ -162,12 +177,13 @@ fn word_key(index: usize) -> String {
     format!("{:x}.{:x}.{register}", word.leaf, word.subleaf)
 }
 
-fn hex(text: &str) -> Result<u32, &'static str> {
+fn hex<T: TryFrom<u64>>(text: &str) -> Result<T, &'static str> {
     // `from_str_radix` also accepts a sign.
     let is_hex = text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let value = u32::from_str_radix(text, 16).ok();
+    let value = u64::from_str_radix(text, 16).ok();
     value
         .filter(|_| is_hex)
+        .and_then(|value| value.try_into().ok())
         .ok_or("expected a hexadecimal number")
 }
 

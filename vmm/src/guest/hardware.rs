@@ -106,11 +106,10 @@ impl Hardware {
     ) -> Result<Self, GuestError> {
         install_kick_handler().map_err(ProcessorError::from)?;
         let hypervisor = Hypervisor::open(attachments.processor)?;
-        let cpu = config.cpu.apply(
-            &hypervisor.host_cpu()?,
-            config.vcpus,
-            cpu::Options::default(),
-        )?;
+        let host = hypervisor.host_cpu()?;
+        let cpu = config
+            .cpu
+            .apply(&host, config.vcpus, cpu::Options::default())?;
         let platform = config.platform;
         let (bytes, huge_pages) = (config.memory_bytes, config.huge_pages);
         let (ram, inherited) = match attachments.inherited {
@@ -124,6 +123,9 @@ impl Hardware {
             (None, Some(taps)) => Taps::Made(taps),
             (None, None) => Taps::Named,
         };
+        for range in platform.ram_ranges(bytes) {
+            cpu.check_addressable(range.start + range.len)?;
+        }
         let ram = Arc::new(ram);
         let vm = hypervisor.create_vm(config.vcpus, &ram, attachments.dirty_tracking)?;
         let vm = Arc::new(vm);
@@ -204,11 +206,13 @@ impl Hardware {
         for index in 0..config.vcpus {
             let (mut vcpu, kicker) = vm.create_vcpu(index)?;
             vcpu.set_cpuid(cpu.for_vcpu(index))?;
+            vcpu.set_model_msrs(platform, cpu.arch_capabilities())?;
             rings.extend(vcpu.take_dirty_ring());
             vcpus.push((vcpu, kicker));
         }
         let dirty_log = Arc::new(DirtyLog::new(vm.clone(), ram.clone(), rings));
         let power_on = PowerOn {
+            host_bits: matches!(hypervisor, Hypervisor::Kvm(_)).then(|| host.physical_bits()),
             irqchip: vm.save_irqchip()?,
             vcpus: vcpus
                 .iter_mut()
@@ -312,7 +316,7 @@ impl Hardware {
             .yield_requested
             .store(false, Ordering::Release);
         self.ram.clear().map_err(GuestError::Clear)?;
-        let PowerOn { irqchip, vcpus } = self.power_on().clone();
+        let PowerOn { irqchip, vcpus, .. } = self.power_on().clone();
         self.vm.restore_irqchip(&irqchip)?;
         for answer in self.restore_vcpus(vcpus, None)? {
             answer.wait_done()?;

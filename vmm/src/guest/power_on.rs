@@ -1,14 +1,14 @@
 //! The state to which a reset returns, and the CPU model, which a guest keeps until it is stopped.
 
+use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::state::irqchip::IrqchipState;
 use godwit_proto::state::vcpu::{CpuidEntry, Msr, VcpuState};
 
 use super::Guest;
+use crate::cpu::{CpuError, HostCpu};
 
 /// `MSR_PLATFORM_INFO` (Intel SDM, volume 4).
 const MSR_PLATFORM_INFO: u32 = 0xce;
-/// `IA32_ARCH_CAPABILITIES`.
-const MSR_ARCH_CAPABILITIES: u32 = 0x10a;
 /// `IA32_PERF_CAPABILITIES`.
 const MSR_PERF_CAPABILITIES: u32 = 0x345;
 /// `IA32_VMX_BASIC` to `IA32_VMX_VMFUNC`.
@@ -19,6 +19,8 @@ const MSRS_PERF_GLOBAL_CTRL: [u32; 2] = [0x38f, 0xc000_0301];
 /// The state of the vCPUs and the interrupt controllers at power-on.
 #[derive(Clone)]
 pub(super) struct PowerOn {
+    /// The host's physical address bits. `None` in the emulator, which handles any width.
+    pub(super) host_bits: Option<u8>,
     pub(super) irqchip: IrqchipState,
     pub(super) vcpus: Vec<VcpuState>,
 }
@@ -26,10 +28,16 @@ pub(super) struct PowerOn {
 impl PowerOn {
     /// Takes over the CPU model of `restored`, which may have started on another host. Once a vCPU has run, KVM refuses
     /// any change of its CPUID table and of the MSRs that list its features.
-    pub(super) fn adopt_cpu_model(&mut self, restored: &[VcpuState]) {
+    pub(super) fn adopt_cpu_model(&mut self, restored: &[VcpuState]) -> Result<(), CpuError> {
         for (power_on, restored) in self.vcpus.iter_mut().zip(restored) {
+            // KVM accepts a wider table, and the guest would fail when it uses a high address.
+            let needed = HostCpu::new(restored.cpuid.iter().copied(), false).physical_bits();
+            if let Some(here) = self.host_bits.filter(|here| *here < needed) {
+                return Err(CpuError::AddressBits { needed, here });
+            }
             adopt(power_on, restored);
         }
+        Ok(())
     }
 }
 
@@ -37,6 +45,18 @@ impl Guest {
     /// The CPUID table that the first vCPU shows; the others differ in their topology ids.
     pub fn cpuid(&self) -> Vec<CpuidEntry> {
         self.machine.power_on().vcpus[0].cpuid.clone()
+    }
+
+    /// The value of `IA32_ARCH_CAPABILITIES`, if the guest can read it.
+    pub fn arch_capabilities(&self) -> Option<ArchCapabilities> {
+        let cpu = HostCpu::new(self.cpuid(), false);
+        let power_on = self.machine.power_on();
+        let msr = power_on.vcpus[0]
+            .msrs
+            .iter()
+            .find(|msr| msr.index == ArchCapabilities::MSR);
+        cpu.with_arch_capabilities(msr.map(|msr| ArchCapabilities(msr.value)))
+            .arch_capabilities()
     }
 
     /// The frequency of the guest's TSC in kHz; 0 if it is unknown.
@@ -66,7 +86,7 @@ fn adopt(power_on: &mut VcpuState, restored: &VcpuState) {
 fn lists_features(msr: &Msr) -> bool {
     let single = [
         MSR_PLATFORM_INFO,
-        MSR_ARCH_CAPABILITIES,
+        ArchCapabilities::MSR,
         MSR_PERF_CAPABILITIES,
     ];
     single.contains(&msr.index) || MSRS_VMX.contains(&msr.index)

@@ -234,7 +234,7 @@ pub(super) fn take_state(guest: &Guest, bytes: &[u8]) -> Result<(), GuestError> 
 fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
     let machine = &guest.machine;
     let begin = Instant::now();
-    machine.power_on().adopt_cpu_model(&saved.vcpus);
+    machine.power_on().adopt_cpu_model(&saved.vcpus)?;
     machine.vm.restore_irqchip(&saved.irqchip)?;
     machine.vm.restore_clock(&saved.clock)?;
     // The vCPU threads restore their vCPUs at the same time, and this one the devices meanwhile.

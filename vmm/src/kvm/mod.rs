@@ -19,10 +19,12 @@ mod vm;
 
 use std::path::Path;
 
+use godwit_proto::cluster::{ArchCapabilities, HostTsc};
 use kvm_bindings::{
     KVM_API_VERSION, KVM_CAP_DIRTY_LOG_RING_ACQ_REL, KVM_CAP_MANUAL_DIRTY_LOG_PROTECT2,
-    KVM_CAP_XSAVE2, KVM_DIRTY_LOG_INITIALLY_SET, KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE,
-    KVM_MAX_CPUID_ENTRIES,
+    KVM_CAP_X86_NOTIFY_VMEXIT, KVM_CAP_XSAVE2, KVM_DIRTY_LOG_INITIALLY_SET,
+    KVM_DIRTY_LOG_MANUAL_PROTECT_ENABLE, KVM_MAX_CPUID_ENTRIES, KVM_X86_NOTIFY_VMEXIT_ENABLED,
+    Msrs, kvm_enable_cap, kvm_msr_entry,
 };
 use kvm_ioctls::{Cap, Kvm};
 
@@ -54,6 +56,10 @@ pub(crate) const REQUIRED: &[(Cap, &str)] = &[
     (Cap::AdjustClock, "kvmclock state"),
     (Cap::ImmediateExit, "race-free stopping of a vCPU"),
 ];
+
+/// How far a guest's TSC frequency may be from the host's before KVM needs scaling, and the kernel's default.
+const TSC_TOLERANCE: &str = "/sys/module/kvm/parameters/tsc_tolerance_ppm";
+const DEFAULT_TSC_TOLERANCE_PPM: u64 = 250;
 
 /// How the kernel can report written pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,10 +145,34 @@ impl Hypervisor {
             .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
             .map_err(KvmError::ioctl("read the supported CPUID"))?;
         let entries = supported.as_slice().iter().map(vcpu::cpuid_record);
-        Ok(HostCpu::new(
-            entries,
-            self.kvm.check_extension(Cap::TscDeadlineTimer),
-        ))
+        let cpu = HostCpu::new(entries, self.kvm.check_extension(Cap::TscDeadlineTimer));
+        Ok(cpu.with_arch_capabilities(self.arch_capabilities()))
+    }
+
+    /// The value that KVM gives to guests (KVM API 4.18, as a system ioctl); `None` if it has none.
+    fn arch_capabilities(&self) -> Option<ArchCapabilities> {
+        let entry = kvm_msr_entry {
+            index: ArchCapabilities::MSR,
+            ..Default::default()
+        };
+        let mut msrs = Msrs::from_entries(&[entry]).ok()?;
+        let read = self.kvm.get_msrs(&mut msrs).ok()?;
+        (read == 1).then(|| ArchCapabilities(msrs.as_slice()[0].data))
+    }
+
+    /// This host's TSC, as a temporary vCPU reports it. Placement uses it to predict [`Self::too_fast_tsc_khz`].
+    pub(crate) fn tsc(&self) -> Result<HostTsc, KvmError> {
+        let khz = self.create_vm()?.create_vcpu(0)?.0.tsc_khz();
+        if self.kvm.check_extension(Cap::TscControl) {
+            return Ok(HostTsc { khz, min_khz: 0 });
+        }
+        let tolerance = std::fs::read_to_string(TSC_TOLERANCE).unwrap_or_default();
+        let ppm = tolerance
+            .trim()
+            .parse()
+            .unwrap_or(DEFAULT_TSC_TOLERANCE_PPM);
+        let min_khz = (u64::from(khz) * 1_000_000_u64.saturating_sub(ppm) / 1_000_000) as u32;
+        Ok(HostTsc { khz, min_khz })
     }
 
     /// The frequency of this host's TSC in kHz, if KVM refuses to run a guest's TSC at the lower `guest_khz`.
@@ -185,6 +215,22 @@ impl Hypervisor {
                 made => break made.map_err(KvmError::ioctl("create a virtual machine"))?,
             }
         };
+        // Keeps a guest from blocking a core's interrupts forever. KVM resumes the guest by itself, and exits only if
+        // the vCPU's state is lost, which ends the VM like any unknown exit.
+        if self
+            .kvm
+            .check_extension_raw(KVM_CAP_X86_NOTIFY_VMEXIT.into())
+            > 0
+        {
+            let cap = kvm_enable_cap {
+                cap: KVM_CAP_X86_NOTIFY_VMEXIT,
+                args: [KVM_X86_NOTIFY_VMEXIT_ENABLED.into(), 0, 0, 0],
+                ..Default::default()
+            };
+            if let Err(error) = fd.enable_cap(&cap) {
+                tracing::warn!(%error, "cannot enable notify VM exits");
+            }
+        }
         Ok(Vm::new(fd, self.dirty_log, self.xsave_bytes))
     }
 }
@@ -230,6 +276,19 @@ mod tests {
                 assert!(saved.contains(&index), "{index:#x}");
             }
         }
+    }
+
+    #[test]
+    fn the_reported_lowest_tsc_frequency_is_the_lowest_that_kvm_accepts() {
+        let Ok(kvm) = Hypervisor::open() else {
+            return godwit_testkit::skipped!("needs KVM");
+        };
+        let HostTsc { khz, min_khz } = kvm.tsc().unwrap();
+        if min_khz == 0 {
+            return godwit_testkit::skipped!("needs a host without TSC scaling");
+        }
+        assert_eq!(kvm.too_fast_tsc_khz(min_khz), None);
+        assert_eq!(kvm.too_fast_tsc_khz(min_khz - 1), Some(khz));
     }
 
     #[test]

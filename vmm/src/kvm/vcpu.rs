@@ -123,7 +123,8 @@ impl Vcpu {
     /// # Errors
     /// [`KvmError::Ioctl`].
     pub(crate) fn boot(&self, registers: &BootRegisters) -> Result<(), KvmError> {
-        let (regs, sregs) = registers.to_kvm(self.sregs()?);
+        let (mut regs, sregs) = registers.to_kvm(self.sregs()?);
+        regs.rdx = registers.rdx(&self.cpuid);
         self.set_registers(&regs, &sregs)
     }
 

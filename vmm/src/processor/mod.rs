@@ -7,7 +7,7 @@ mod choice;
 mod vcpu;
 mod vm;
 
-use godwit_proto::cluster::NodeProcessor;
+use godwit_proto::cluster::{HostTsc, NodeProcessor};
 
 use crate::config::MAX_VCPUS;
 use crate::cpu::HostCpu;
@@ -113,6 +113,17 @@ impl Hypervisor {
         match self {
             Self::Kvm(kvm) => Ok(kvm.host_cpu()?),
             Self::Software { .. } => Ok(HostCpu::in_software()),
+        }
+    }
+
+    /// This host's TSC. The emulator reports no frequency, and accepts any.
+    ///
+    /// # Errors
+    /// [`KvmError::Ioctl`].
+    pub fn tsc(&self) -> Result<HostTsc, ProcessorError> {
+        match self {
+            Self::Kvm(kvm) => Ok(kvm.tsc()?),
+            Self::Software { .. } => Ok(HostTsc::default()),
         }
     }
 

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use godwit_proto::cluster::ArchCapabilities;
 use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
 
 use super::{ProcessorError, Vm};
 use crate::boot::BootRegisters;
 use crate::kvm::{self, DirtyRing, Registers, TscAnchor};
+use crate::memory::layout::Platform;
 use crate::software;
 use crate::vcpu::{CrashCause, Exit, Outside, exit};
 
@@ -69,6 +71,19 @@ impl Vcpu {
                 vcpu.set_cpuid(entries);
                 Ok(())
             }
+        }
+    }
+
+    /// Sets the MSRs that depend on the VM, after the CPUID table. The emulator ignores memory types, and offers no
+    /// capabilities.
+    pub(crate) fn set_model_msrs(
+        &self,
+        platform: Platform,
+        capabilities: Option<ArchCapabilities>,
+    ) -> Result<(), ProcessorError> {
+        match self {
+            Self::Kvm(vcpu) => Ok(vcpu.set_model_msrs(platform, capabilities)?),
+            Self::Software(_) => Ok(()),
         }
     }
 

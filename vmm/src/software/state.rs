@@ -65,6 +65,7 @@ impl Cpu {
         self.tr = (registers.tr.selector, registers.tr.base);
         self.regs.fill(0);
         self.regs[RBX] = registers.general.rbx;
+        self.regs[RDX] = registers.rdx(&self.cpuid);
         self.regs[RSI] = registers.general.rsi;
         self.regs[RSP] = registers.general.rsp;
         self.set_rflags(registers.general.rflags);

@@ -1,6 +1,7 @@
 //! Tests of the scheduler as a whole.
 
 mod agreement;
+mod cpu;
 mod explanations;
 mod rules;
 mod space;

@@ -297,6 +297,7 @@ fn report(number: u8, name: &str) -> NodeReport {
             },
             level: Some(CpuLevel::V2),
             processor: NodeProcessor::Kvm,
+            details: None,
         },
         failure_domain: String::new(),
         pools: Vec::new(),

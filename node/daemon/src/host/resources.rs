@@ -1,12 +1,13 @@
 //! The resources of this host: memory, processors, load.
 
 use std::fs;
+use std::sync::OnceLock;
 use std::thread;
 
 use godwit_proto::api::NodeUsage;
-use godwit_proto::cluster::{Capacity, NodeCpu};
+use godwit_proto::cluster::{Capacity, FeatureLevel, HostTsc, NodeCpu};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_vmm::cpu::node_cpu;
+use godwit_vmm::cpu::{cpu_details, node_cpu};
 use godwit_vmm::guest::GuestError;
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice, ProcessorError};
 
@@ -60,23 +61,44 @@ pub fn memory_of(meminfo: &str, name: &str) -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// Returns the CPU features that this host can offer to guests.
+/// Returns the CPU features that this host can offer to guests, as far as a cluster at `level` can store them.
 ///
 /// # Errors
 /// This host cannot run guests on such a processor, or the CPU's vendor is not supported.
-pub(crate) fn cpu(processor: ProcessorChoice) -> Result<NodeCpu, CodedError> {
+pub(crate) fn cpu(processor: ProcessorChoice, level: FeatureLevel) -> Result<NodeCpu, CodedError> {
     let unusable = |error: ProcessorError| GuestError::from(error).coded();
     let hypervisor = Hypervisor::open(processor).map_err(unusable)?;
     let host = hypervisor.host_cpu().map_err(unusable)?;
-    node_cpu(&host, hypervisor.node_processor()).map_err(|error| {
+    let mut cpu = node_cpu(&host, hypervisor.node_processor()).map_err(|error| {
         CodedError::from_error(ErrorCode::CpuIncompatible, &error)
             .with_fix("use a host with an Intel, AMD or Hygon CPU")
-    })
+    })?;
+    if level >= FeatureLevel::COMMITTED {
+        cpu.details = Some(cpu_details(&host, tsc(&hypervisor).map_err(unusable)?));
+    }
+    Ok(cpu)
+}
+
+/// KVM is asked only once, because that takes a temporary VM.
+fn tsc(hypervisor: &Hypervisor) -> Result<HostTsc, ProcessorError> {
+    static OF_KVM: OnceLock<HostTsc> = OnceLock::new();
+    match (hypervisor, OF_KVM.get()) {
+        (Hypervisor::Kvm(_), Some(tsc)) => Ok(*tsc),
+        (Hypervisor::Kvm(_), None) => hypervisor.tsc().map(|tsc| *OF_KVM.get_or_init(|| tsc)),
+        (Hypervisor::Software { .. }, _) => hypervisor.tsc(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpu_details_are_reported_only_when_every_member_can_read_them() {
+        let details = |level| cpu(ProcessorChoice::Software, level).unwrap().details;
+        assert!(details(FeatureLevel::IMAGES).is_none());
+        assert!(details(FeatureLevel::COMMITTED).is_some());
+    }
 
     #[test]
     fn memory_is_what_the_kernel_says() {

@@ -135,6 +135,7 @@ impl Reporter {
             let cpu = state.node(self.me).map(|node| node.cpu.clone());
             (networks.collect::<Vec<_>>(), cpu)
         });
+        let level = self.log.with_state(State::feature_level);
         // Guests can only use a bridge if this daemon may create taps.
         let may = networks.is_empty() || net::may_make_taps().is_ok();
         let reached = networks.into_iter();
@@ -154,7 +155,7 @@ impl Reporter {
             capacity: resources::capacity()?,
             cpu: self
                 .errors
-                .or_known(resources::cpu(self.config.processor), cpu)?,
+                .or_known(resources::cpu(self.config.processor, level), cpu)?,
             failure_domain: self.config.failure_domain.clone(),
             pools: self.pools.probe(),
             networks: reached.map(|(id, _)| id).collect(),

@@ -44,7 +44,8 @@ fn check_cpu(offer: &Offer, processor: ProcessorChoice) -> Result<(), CodedError
     let here = hypervisor
         .host_cpu()
         .map_err(|error| CodedError::from_error(ErrorCode::KvmUnavailable, &error))?;
-    let seen = HostCpu::new(offer.cpuid.iter().copied(), false);
+    let seen = HostCpu::new(offer.cpuid.iter().copied(), false)
+        .with_arch_capabilities(offer.arch_capabilities);
     let missing = seen.missing_in(&here).map_err(|error| invalid(&error))?;
     if missing.is_empty() {
         return Ok(());

@@ -332,5 +332,6 @@ fn offer(guest: &Guest, options: &Options, leaver: &Leaver) -> Result<Offer, Cod
         recovery_window_ms: milliseconds(options.recovery_window),
         local: None,
         tsc_khz: guest.tsc_khz(),
+        arch_capabilities: guest.arch_capabilities(),
     })
 }

@@ -87,7 +87,11 @@ pub(super) fn desired() -> DesiredState {
         guests: vec![
             guest(1, Role::Owner, MachineCpu::Host),
             guest(2, Role::Source(a_move()), MachineCpu::Level(CpuLevel::V3)),
-            guest(3, Role::Target(a_move()), MachineCpu::Features(features)),
+            guest(
+                3,
+                Role::Target(a_move()),
+                MachineCpu::Features(features, None),
+            ),
         ],
         serves: vec![MIGRATION],
     }

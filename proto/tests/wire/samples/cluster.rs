@@ -114,6 +114,7 @@ fn cpu() -> NodeCpu {
         },
         level: Some(CpuLevel::V3),
         processor: NodeProcessor::Kvm,
+        details: None,
     }
 }
 
@@ -186,6 +187,7 @@ fn guest(owner: Owner) -> Guest {
         leased_from: Generation::new(1),
         intent: RunIntent::Running,
         baseline: Some(BaselineId::new(2)),
+        boot_cpu: None,
         ownership: Ownership {
             highest: Epoch::new(8),
             owner,

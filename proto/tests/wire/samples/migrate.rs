@@ -141,13 +141,15 @@ fn offer(mode: Mode) -> Offer {
         recovery_window_ms: 300_000,
         local: (mode == Mode::Local).then(|| "/run/godwit/web-1.sock".into()),
         tsc_khz: 0,
+        arch_capabilities: None,
     }
 }
 
 #[test]
-fn an_offer_carries_the_frequency_of_the_tsc() {
+fn an_offer_carries_the_tsc_frequency_and_the_arch_capabilities() {
     let offer = Offer {
         tsc_khz: 2_400_000,
+        arch_capabilities: Some(godwit_proto::cluster::ArchCapabilities(0x4c)),
         ..offer(Mode::PreCopy)
     };
     let sample = from_source(FromSource::Offer(Box::new(offer)));

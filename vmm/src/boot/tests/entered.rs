@@ -145,3 +145,21 @@ fn files_that_are_no_firmware_are_refused_by_name() {
     assert!(refused((4 << 20) + 4096, b"_FVH").contains("at most 4 MiB"));
     assert!(refused(4 << 20, b"_FVH").contains("variable store"));
 }
+
+#[test]
+fn firmware_finds_the_cpu_signature_in_rdx() {
+    for choice in [ProcessorChoice::Software, ProcessorChoice::Auto] {
+        let hypervisor = Hypervisor::open(choice).unwrap();
+        let ram = GuestRam::for_platform(Platform::Direct, 16 << 20, HugePages::None).unwrap();
+        let vm = hypervisor.create_vm(1, &ram, DirtyTracking::Auto).unwrap();
+        let (mut vcpu, _kicker) = vm.create_vcpu(0).unwrap();
+        let cpu =
+            CpuProfile::Host.apply(&hypervisor.host_cpu().unwrap(), 1, cpu::Options::default());
+        let cpuid = cpu.unwrap().for_vcpu(0);
+        let expected = format!("rdx={:016x}", cpuid[1].eax);
+        vcpu.set_cpuid(cpuid).unwrap();
+        vcpu.boot(&Entry::Reset.registers()).unwrap();
+        let registers = vcpu.registers().unwrap().to_string();
+        assert!(registers.contains(&expected), "{registers}");
+    }
+}

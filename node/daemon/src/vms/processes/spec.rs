@@ -107,12 +107,12 @@ fn profile(cpu: &MachineCpu) -> Result<String, CodedError> {
     Ok(match cpu {
         MachineCpu::Host => CpuProfile::Host.to_string(),
         MachineCpu::Level(level) => level.name().to_owned(),
-        MachineCpu::Features(features) => {
+        MachineCpu::Features(features, capabilities) => {
             let baseline = Baseline::from_features(features).map_err(|error| {
                 CodedError::from_error(ErrorCode::CpuIncompatible, &error)
                     .with_fix("upgrade godwit on this node")
             })?;
-            CpuProfile::Baseline(baseline).to_string()
+            CpuProfile::Baseline(baseline.with_arch_capabilities(*capabilities)).to_string()
         }
     })
 }

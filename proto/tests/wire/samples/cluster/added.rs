@@ -2,8 +2,9 @@
 
 use godwit_proto::api::Startup;
 use godwit_proto::cluster::{
-    ClusterCommand, Desired, GuestCommand, GuestNote, GuestOptions, GuestReport, HeartbeatAnswer,
-    NewGuest, Protocol, PublishedPort, Released, ResourceCommand,
+    ArchCapabilities, BootCpu, ClusterCommand, CpuDetails, Desired, GuestCommand, GuestNote,
+    GuestOptions, GuestReport, HeartbeatAnswer, HostTsc, NewGuest, Protocol, PublishedPort,
+    Released, ResourceCommand,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, Record, RecordReader};
@@ -19,6 +20,8 @@ pub(super) fn records() -> Vec<Sample> {
         record("guest-with-fields", guest_with_fields()),
         record("guest-with-nic-filter", guest_with_nic_filter()),
         record("heartbeat-answer-with-nic-filter", answer_with_nic_filter()),
+        record("guest-with-boot-cpu", guest_with_boot_cpu()),
+        record("node-with-cpu-details", node_with_cpu_details()),
         record("volume-with-fields", volume()),
         record("image-with-fields", image()),
         record("settings-with-fields", settings),
@@ -85,6 +88,28 @@ fn answer_with_nic_filter() -> HeartbeatAnswer {
     nic.filter.host_isolation = true;
     nic.subnet = Some("172.29.0.0/16".into());
     answer
+}
+
+fn guest_with_boot_cpu() -> Guest {
+    let mut guest = guest(Owner::Nobody);
+    guest.boot_cpu = Some(BootCpu {
+        tsc_khz: 2_400_000,
+        physical_bits: Some(39),
+        arch_capabilities: Some(ArchCapabilities(0x44)),
+    });
+    guest
+}
+
+fn node_with_cpu_details() -> Node {
+    let mut node = node(NodeState::Ready, Scheduling::Enabled);
+    node.cpu.details = Some(CpuDetails {
+        tsc: HostTsc {
+            khz: 2_400_000,
+            min_khz: 2_399_400,
+        },
+        arch_capabilities: Some(ArchCapabilities(0x44)),
+    });
+    node
 }
 
 fn volume() -> Volume {
