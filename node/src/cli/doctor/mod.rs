@@ -15,6 +15,7 @@ mod network;
 mod node;
 mod priority;
 mod processor;
+mod self_test;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -33,6 +34,7 @@ use self::finding::{Finding, lines};
 use self::host::Host;
 use self::node::Setup;
 use super::daemon::DATA_DIR;
+use super::format::Format;
 use super::session::{Reach, print};
 
 /// How long all checks may take together.
@@ -47,11 +49,13 @@ See `godwit --help` for exit codes.
 
 Examples:
   sudo godwit doctor
-  sudo godwit doctor -o json";
+  sudo godwit doctor -o json
+  sudo godwit doctor --self-test > report.txt";
 
 /// Check this host for problems and suggest fixes
 ///
-/// Run this on a new host, before and after it becomes a node. It changes nothing. Some checks need root.
+/// Run this on a new host, before and after it becomes a node. Without --self-test, it changes nothing. Some checks
+/// need root.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Doctor {
@@ -60,12 +64,25 @@ pub(super) struct Doctor {
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
+    /// Also boot a small test VM, migrate it to each other node and back, and delete it. Without a daemon, use a
+    /// temporary cluster on this host
+    #[arg(long, help_heading = None)]
+    self_test: bool,
+    /// Same as -o json
+    #[arg(long, conflicts_with = "output")]
+    json: bool,
 }
 
 impl Doctor {
     pub(super) fn execute(&self) -> ExitCode {
-        let output = self.reach.output();
-        let findings = self.look();
+        let mut output = self.reach.output();
+        if self.json {
+            output.format = Format::Json;
+        }
+        let mut findings = self.look();
+        if self.self_test {
+            findings.extend(self_test::run(&self.reach, output));
+        }
         let problems: Vec<_> = findings.iter().filter_map(Finding::code).collect();
         let printed = match output.is_for_people() {
             true => print(&lines(&findings)),

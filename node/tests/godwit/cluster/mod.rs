@@ -32,6 +32,7 @@ mod reference;
 mod released;
 mod remote;
 mod room;
+mod self_test;
 mod service;
 mod sites;
 mod sparse_disks;
