@@ -1,5 +1,6 @@
 //! Commands about disk images.
 
+use godwit_proto::api::Provisioning;
 use godwit_proto::cluster::{Image, ImageCommand, ObjectRef, limits};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::ImageId;
@@ -73,8 +74,16 @@ impl State {
                 size_bytes,
                 digest,
                 home,
+                provisioning,
             } => {
                 check_name(name)?;
+                let user = provisioning.default_user.as_deref();
+                if !user.is_none_or(Provisioning::is_user_name) {
+                    return Err(Refusal::invalid(
+                        "default_user",
+                        "must be 1 to 32 letters, digits and -_. and not start with a dash",
+                    ));
+                }
                 if !(1..=MAX_BYTES).contains(size_bytes) {
                     return Err(Refusal::invalid(
                         "size",
@@ -90,6 +99,7 @@ impl State {
                     digest: *digest,
                     home: *home,
                     startup: None,
+                    provisioning: provisioning.clone(),
                 };
                 self.create_object(context, image)
             }

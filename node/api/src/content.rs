@@ -85,6 +85,7 @@ fn plan(
             VolumeSource::Image(image.id)
         }
         (None, Some(seed)) if request.size_bytes == 0 => {
+            seed.check_level(state.feature_level())?;
             let hostname = seed.hostname.clone().or_else(|| Some(request.name.clone()));
             VolumeSource::Seed(Seed {
                 hostname,

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::thread;
 
-use godwit_proto::api::{Image, Resource, Startup, Written};
+use godwit_proto::api::{Image, Provisioner, Provisioning, Resource, Startup, Written};
 use hyper::Method;
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -29,6 +29,8 @@ pub struct NewImage<'a> {
     pub size_bytes: u64,
     /// How its VMs boot, unless that is from a Linux kernel in the image.
     pub startup: Option<Startup>,
+    /// How it configures itself at first boot. Must be empty below feature level 3.
+    pub provisioning: &'a Provisioning,
 }
 
 /// A request body that another thread reads.
@@ -79,6 +81,11 @@ impl Client {
             .param("name", Some(image.name))
             .param("size_bytes", Some(size))
             .param("startup", image.startup.map(Startup::name))
+            .param(
+                "provisioner",
+                image.provisioning.provisioner.map(Provisioner::name),
+            )
+            .param("default_user", image.provisioning.default_user.as_deref())
             .request()?;
         let binary = HeaderValue::from_static("application/octet-stream");
         request.headers_mut().insert(CONTENT_TYPE, binary);

@@ -46,7 +46,10 @@ export async function makeGuest(wanted, tell) {
     };
     tell(`Copying image ${image.name}…`);
     const disks = [await make('system', { name: request.name, size_bytes: disk ?? Math.max(image.size_bytes, SMALLEST), image: image.id })];
-    disks.push(await make('seed', { name: `${request.name}-seed`, size_bytes: 0, seed: { hostname: request.name, ...seed } }));
+    let provisioner = image.provisioning?.provisioner;
+    // With netplan's default configuration, a guest without a NIC would wait for one.
+    if (provisioner === 'cloud-init-netplan' && !wanted.network) provisioner = 'cloud-init';
+    disks.push(await make('seed', { name: `${request.name}-seed`, size_bytes: 0, seed: { hostname: request.name, provisioner, ...seed } }));
     if (request.firmware) disks.push(await make('uefi-variables', { name: `${request.name}-uefi`, size_bytes: UEFI_VARIABLES }));
     tell('Starting the VM…');
     return await send('POST', '/v1/guests', { ...request, disks });

@@ -8,7 +8,7 @@
 //! | [`convert`] | any image to a sparse raw disk |
 //! | [`clone`] | a disk to another file, and a larger disk |
 //! | [`checksum`] | the digests that distributions publish |
-//! | [`seed`] | name, keys and configuration for cloud-init |
+//! | [`seed`] | name, keys and configuration for the first boot |
 //!
 //! A guest disk is ready in three steps: [`to_raw`] once for each image, [`clone_file`] for each guest, [`grow`] to the size
 //! that the guest shall have.

@@ -10,7 +10,8 @@ use godwit_client::{NewImage, parse};
 use godwit_control_plane::state::check_image_name;
 use godwit_image::inspect::ImageFormat;
 use godwit_image::{ImageInfo, Limits, Source, inspect, to_raw};
-use godwit_proto::api::{Image, Startup, Written};
+use godwit_proto::api::{Image, Provisioner, Provisioning, Startup, Written};
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
 use godwit_system::size::bytes;
@@ -18,7 +19,7 @@ use serde_json::Value;
 
 use self::content::Content;
 use self::name::name_of;
-use super::look_at_disk::startup;
+use super::look_at_disk::look_at;
 use super::resource::{Help, Listed, Managed, Show};
 use super::session::Session;
 use super::table::Facts;
@@ -116,6 +117,21 @@ fn facts(image: &Image) -> Facts {
         .add("name", &image.name)
         .add("id", &image.id)
         .add("size", bytes(image.size_bytes))
+        .add(
+            "provisioner",
+            image
+                .provisioning
+                .provisioner
+                .map_or("unknown", Provisioner::name),
+        )
+        .add(
+            "user",
+            image
+                .provisioning
+                .default_user
+                .as_deref()
+                .unwrap_or("unknown"),
+        )
         .add("sha256", &image.sha256)
         .add("node", &image.home.name)
         .add("age", age(image.created))
@@ -164,7 +180,17 @@ fn import(
         .say(&format!("{from}: {}", opened.content.line()));
     let cd = opened.startup_of_cd();
     let (mut disk, size) = opened.into_raw(&name, shows)?;
-    let startup = cd.or_else(|| startup(&disk));
+    let (startup, mut provisioning) = match cd {
+        Some(_) => (cd, Provisioning::default()),
+        None => look_at(&disk),
+    };
+    if provisioning.provisioner == Some(Provisioner::Ignition) {
+        session.output.say(&format!("{from}: uses Ignition; --ssh-key and --user-data require the distribution's `proxmoxve` image"));
+    }
+    if !provisioning.is_empty() && session.feature_level()? < FeatureLevel::COMMITTED {
+        session.output.say("warning: the image's provisioner and default user are not recorded below feature level 3");
+        provisioning = Provisioning::default();
+    }
     disk.rewind().map_err(|error| unwritable(&error))?;
     if let Some(startup) = startup {
         session.output.say(&format!("{from}: {}", told(startup)));
@@ -174,6 +200,7 @@ fn import(
         name: &name,
         size_bytes: size,
         startup,
+        provisioning: &provisioning,
     };
     let upload = session
         .client

@@ -58,15 +58,19 @@ impl Login {
         }
     }
 
-    /// The password, asked for if it is to be typed.
-    pub(super) fn password(&self) -> Result<Option<String>, CodedError> {
+    /// Prompts for the password, with `--password`.
+    pub(super) fn prompt(&self) -> Result<Option<String>, CodedError> {
+        self.password.then(typed).transpose()
+    }
+
+    /// Reads the password, with `--password-file`.
+    pub(super) fn password_from_file(&self) -> Result<Option<String>, CodedError> {
         match &self.password_file {
             Some(path) if path == Path::new("-") => first_line(io::stdin().lock(), path).map(Some),
             Some(path) => {
                 let file = File::open(path).map_err(|error| unreadable(path, &error))?;
                 first_line(file, path).map(Some)
             }
-            None if self.password => typed().map(Some),
             None => Ok(None),
         }
     }

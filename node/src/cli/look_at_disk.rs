@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode, Stdio};
 
 use clap::Args;
 use godwit_boot_files::{Limits, find, has_uefi_loader};
-use godwit_proto::api::Startup;
+use godwit_proto::api::{Provisioning, Startup};
 use godwit_vmm::jail::{self, Room};
 use godwit_vmm::processor::Processor;
 
@@ -38,16 +38,28 @@ impl LookAtDisk {
             (Err(_), _) => Startup::Nothing.name(),
         };
         println!("{found}");
+        println!("{}", serde_json::json!(godwit_image::seed::detect(&disk)));
         ExitCode::SUCCESS
     }
 }
 
-/// What starts the system on a raw `disk`, if no kernel can be taken out of it. `None` also if that was not found out.
-pub(super) fn startup(disk: &File) -> Option<Startup> {
+/// Inspects a raw `disk` in a jail. Returns how it boots, if direct kernel boot is known not to work, and how it configures
+/// itself.
+pub(super) fn look_at(disk: &File) -> (Option<Startup>, Provisioning) {
+    let report = report(disk).unwrap_or_default();
+    let (startup, provisioning) = report.split_once('\n').unwrap_or_default();
+    let mut provisioning: Provisioning = serde_json::from_str(provisioning).unwrap_or_default();
+    provisioning
+        .default_user
+        .take_if(|name| !Provisioning::is_user_name(name));
+    (Startup::named(startup), provisioning)
+}
+
+fn report(disk: &File) -> Option<String> {
     let looked = Command::new(std::env::current_exe().ok()?)
         .arg("look-at-disk")
         .stdin(disk.try_clone().ok()?)
         .stderr(Stdio::null())
         .output();
-    Startup::named(String::from_utf8_lossy(&looked.ok()?.stdout).trim())
+    String::from_utf8(looked.ok()?.stdout).ok()
 }

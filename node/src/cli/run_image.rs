@@ -15,8 +15,9 @@ use godwit_system::random;
 use godwit_system::size::{Size, bytes};
 
 use super::images::{LARGEST, scratch as scratch_folder};
-use super::login::Login;
+use super::look_at_disk::look_at;
 use super::output::Output;
+use super::seed_args::SeedArgs;
 
 /// The smallest disk that a system gets, since images are made as small as they can be. Only what is written takes room.
 pub(super) const SMALLEST: u64 = 10 << 30;
@@ -38,14 +39,8 @@ pub(super) struct ImageArgs {
     /// Disk size; only written data uses space [default: the image size, at least 10G]
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Size>,
-    /// SSH public key to authorize for the image's default user; repeatable
-    #[arg(long = "ssh-key", value_name = "FILE")]
-    ssh_keys: Vec<PathBuf>,
-    /// User data for cloud-init
-    #[arg(long, value_name = "FILE")]
-    user_data: Option<PathBuf>,
     #[command(flatten)]
-    login: Login,
+    seed: SeedArgs,
 }
 
 /// The open files of a guest's disks. A disk without a name is gone with the last descriptor.
@@ -85,15 +80,9 @@ impl ImageArgs {
             return Ok(Some(Disks(vec![file])));
         }
         // Asked for and checked before the copy, which can take long.
-        let volume = match self.is_given() {
-            true => {
-                let seed = self.seed(spec)?;
-                for warning in seed.warnings() {
-                    output.say(&format!("warning: {warning}"));
-                }
-                seed.volume()?
-            }
-            false => Vec::new(),
+        let mut seed = match self.is_given() {
+            true => self.seed(spec)?,
+            false => Seed::default(),
         };
         let (system, path) = match (&self.image, &self.keep) {
             (_, Some(keep)) => (self.kept(keep, output)?, text(keep)?),
@@ -103,19 +92,18 @@ impl ImageArgs {
                 let path = path_of(&file);
                 (file, path)
             }
-            (None, None) => {
-                let is_alone = !self.ssh_keys.is_empty()
-                    || self.user_data.is_some()
-                    || self.login.is_given()
-                    || self.disk_size.is_some();
-                return match is_alone {
-                    true => Err(no_image(
-                        "--ssh-key, --user-data, --disk-size, --hostname and --password require an image",
-                    )),
-                    false => Ok(None),
-                };
+            (None, None) if self.seed.is_given() => return Err(no_image(SeedArgs::NEED_IMAGE)),
+            (None, None) if self.disk_size.is_some() => {
+                return Err(no_image("--disk-size requires an image"));
             }
+            (None, None) => return Ok(None),
         };
+        let (_, detected) = look_at(&system);
+        seed.provisioner = self.seed.provisioner(detected.provisioner, spec.nets.len());
+        for warning in seed.check()? {
+            output.say(&format!("warning: {warning}"));
+        }
+        let volume = seed.volume()?;
         let (seed, seed_path) = match &self.keep {
             Some(keep) => kept_seed(keep, &volume)?,
             None => {
@@ -233,22 +221,7 @@ impl ImageArgs {
     }
 
     fn seed(&self, spec: &GuestSpec) -> Result<Seed, CodedError> {
-        let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| {
-                let text = format!("cannot read {}: {error}", path.display());
-                CodedError::new(ErrorCode::Usage, text)
-                    .with_fix("check the path and its permissions")
-            })
-        };
-        let keys = self.ssh_keys.iter().map(|path| {
-            let key = read(path)?;
-            let key = godwit_system::encoding::decode(&key);
-            let key = key.map_err(|error| {
-                let text = format!("{} is not a valid public key: {error}", path.display());
-                CodedError::new(ErrorCode::ConfigInvalid, text)
-            });
-            Ok(key?.into_owned())
-        });
+        let seed = self.seed.read(&spec.name)?;
         // A disk that is kept has the same id at each start, or cloud-init would make new host keys.
         let instance_id = match &self.keep {
             Some(keep) => {
@@ -263,12 +236,9 @@ impl ImageArgs {
         };
         Ok(Seed {
             instance_id,
-            hostname: self.login.hostname(&spec.name)?,
-            password: self.login.password()?,
-            ssh_keys: keys.collect::<Result<_, CodedError>>()?,
-            user_data: self.user_data.as_ref().map(read).transpose()?,
+            password: self.seed.login.prompt()?.or(seed.password),
             console_login: true,
-            ..Seed::default()
+            ..seed
         })
     }
 }

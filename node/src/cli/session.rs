@@ -12,6 +12,7 @@ use godwit_client::{Address, Call, Client, Document, Endpoint, is_transient, par
 use godwit_daemon::host::not_running;
 use godwit_peers::identity::{ClientIdentity, KnownNodes};
 use godwit_proto::api::{Resource, Written};
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -179,6 +180,12 @@ impl Session {
     /// Fetches an object by name or ID.
     pub(super) fn get<T: Resource>(&self, name: &str) -> Result<T, CodedError> {
         self.fetch(self.client.show(name))
+    }
+
+    /// The cluster's feature level. Released versions do not report one.
+    pub(super) fn feature_level(&self) -> Result<FeatureLevel, CodedError> {
+        let level = self.client.cluster_status().wait()?.feature_level;
+        Ok(level.map_or(FeatureLevel::INITIAL, FeatureLevel))
     }
 
     /// Sends a write, prints its warnings, and returns the response as JSON.

@@ -10,7 +10,9 @@ mod new_volumes;
 mod screen;
 mod set;
 mod ssh;
+mod ssh_user;
 mod stop;
+mod wait_for_port;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

@@ -65,6 +65,23 @@ fn a_system_boots_its_own_kernel_at_each_start_and_leaves_nothing() {
 }
 
 #[test]
+fn the_seed_is_written_for_the_provisioner_in_the_image() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir(dir.path().join("root")).unwrap();
+    fs::write(dir.path().join("root/ignition.firstboot"), "").unwrap();
+    let Some(image) = image(dir.path()) else {
+        return;
+    };
+    let mut guest = started(
+        dir.path(),
+        &[&image, "--memory", "64M", "--keep", "web.img"],
+    );
+    guest.line("godwit-payload");
+    let seed = fs::read(dir.path().join("web.img.seed")).unwrap();
+    assert!(String::from_utf8_lossy(&seed).contains("{\"ignition\":"));
+}
+
+#[test]
 fn a_disk_that_is_kept_is_used_again() {
     let dir = tempfile::tempdir().unwrap();
     let Some(image) = image(dir.path()) else {

@@ -4,7 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Named, Time};
+use super::{Named, Provisioner, Provisioning, Time};
+use crate::cluster::FeatureLevel;
+use crate::codes::{CodedError, ErrorCode};
+use crate::field::{self, Required};
 
 /// A disk image from which volumes are created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +31,9 @@ pub struct Image {
     /// How VMs boot from the image. Present if the image is known not to support direct kernel boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub startup: Option<Startup>,
+    /// How the image configures itself at first boot, if that is known.
+    #[serde(default, skip_serializing_if = "Provisioning::is_empty")]
+    pub provisioning: Provisioning,
 }
 
 /// The boot method for an image from which no Linux kernel can be extracted.
@@ -70,7 +76,7 @@ impl Startup {
     }
 }
 
-/// The cloud-init data for a VM's first boot. It can contain secrets, so it is stored only in the volume and omitted from
+/// The configuration for a VM's first boot. It can contain secrets, so it is stored only in the volume and omitted from
 /// debug output.
 #[derive(
     rkyv::Archive,
@@ -92,12 +98,39 @@ pub struct Seed {
     /// SSH public keys authorized for the image's default user.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
-    /// The cloud-init user data, such as a document that starts with `#cloud-config`.
+    /// The user data: any text format of cloud-init, an Ignition config or a Talos machine configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_data: Option<String>,
     /// A password for the image's default user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
+    /// The network configuration, in cloud-init's format. Defaults to DHCP. Requires feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[rkyv(with = Required<{ field::name("seed.network") }, 3>)]
+    pub network_config: Option<String>,
+    /// The program that reads the seed; see the image's `provisioning`. Defaults to the one that the user data is written
+    /// for, or cloud-init. Requires feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[rkyv(with = Required<{ field::name("seed.provisioner") }, 3>)]
+    pub provisioner: Option<Provisioner>,
+}
+
+impl Seed {
+    /// Checks that every node of a cluster at `level` can write this seed. The leader's check does not cover it, because a
+    /// seed is never part of a command.
+    ///
+    /// # Errors
+    /// An older node would silently ignore a field.
+    pub fn check_level(&self, level: FeatureLevel) -> Result<(), CodedError> {
+        let needed = FeatureLevel::COMMITTED;
+        if level >= needed || self.network_config.is_none() && self.provisioner.is_none() {
+            return Ok(());
+        }
+        let text = format!(
+            "setting the network configuration or provisioner requires feature level {needed}, but the cluster is at level {level}"
+        );
+        Err(CodedError::new(ErrorCode::FeatureLevel, text).with_fix("upgrade all nodes"))
+    }
 }
 
 impl fmt::Debug for Seed {
@@ -119,6 +152,8 @@ mod tests {
             ssh_keys: vec!["ssh-ed25519 AAAA eve".into()],
             user_data: Some("#cloud-config\n# hidden-1".into()),
             password: Some("hidden-2".into()),
+            network_config: Some("hidden-3".into()),
+            provisioner: None,
         };
         let shown = format!("{seed:?}");
         assert!(

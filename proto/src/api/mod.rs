@@ -32,6 +32,7 @@ mod node;
 mod operation;
 mod page;
 mod placement;
+mod provisioning;
 mod resource;
 mod rule;
 #[cfg(feature = "schema")]
@@ -70,6 +71,7 @@ pub use node::{
 pub use operation::{Blocker, Departure, Operation, OperationState};
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
+pub use provisioning::{Provisioner, Provisioning};
 pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use stall::{Stall, StallReason};

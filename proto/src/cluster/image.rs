@@ -6,7 +6,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Meta;
-use crate::api::Startup;
+use crate::api::{Provisioning, Startup};
 use crate::field::{self, Required};
 use crate::id::{ImageId, NodeId};
 use crate::record;
@@ -28,6 +28,9 @@ pub struct Image {
     /// How VMs boot from it, if it is known not to support direct kernel boot.
     #[rkyv(with = Required<{ field::name("image.startup") }, 3>)]
     pub startup: Option<Startup>,
+    /// How it configures itself at first boot.
+    #[rkyv(with = Required<{ field::name("image.provision") }, 3>)]
+    pub provisioning: Provisioning,
 }
 record!(Image, Kind::Image, version = 1; converted);
 
@@ -46,6 +49,9 @@ pub enum ImageCommand {
         digest: [u8; 32],
         /// The node that has it.
         home: NodeId,
+        /// How it configures itself at first boot.
+        #[rkyv(with = Required<{ field::name("import.provision") }, 3>)]
+        provisioning: Provisioning,
     },
     /// Remove an image from the cluster's state. The nodes then remove their copies; volumes that were made from it stay.
     Delete {

@@ -10,6 +10,7 @@ mod disk;
 mod error;
 mod ext;
 mod fat;
+pub mod first_boot;
 pub mod gpt;
 mod grub;
 mod kernel;

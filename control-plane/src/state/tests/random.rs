@@ -318,6 +318,7 @@ impl Commands {
                 size_bytes: self.random.below(1 << 30),
                 digest: [7; 32],
                 home: self.node(state),
+                provisioning: Default::default(),
             },
             false => ImageCommand::Delete {
                 id: self.random.one_of(&images),

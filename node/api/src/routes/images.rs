@@ -76,6 +76,12 @@ struct Import {
     /// How VMs boot from the image, if no Linux kernel can be extracted from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     startup: Option<api::Startup>,
+    /// The program in the image that reads the seed volume. Requires feature level 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    provisioner: Option<api::Provisioner>,
+    /// The image's default user. Requires feature level 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    default_user: Option<String>,
 }
 
 /// Takes the raw content of an image as the body of the request.
@@ -150,6 +156,10 @@ async fn take(
             size_bytes: size,
             digest,
             home,
+            provisioning: api::Provisioning {
+                provisioner: import.provisioner,
+                default_user: import.default_user.clone(),
+            },
         };
         Ok(Decision::again(Command::Image(create)))
     });

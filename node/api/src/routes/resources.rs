@@ -97,7 +97,14 @@ pub(super) fn routes(routes: Routes) -> Routes {
             "With `image` or `seed`, the response is sent after the volume's content has been \
              written.",
         )
-        .fails(&[NotFound, NodeNotReady, Disk, ConfigInvalid, PeerProtocol])
+        .fails(&[
+            NotFound,
+            NodeNotReady,
+            Disk,
+            ConfigInvalid,
+            PeerProtocol,
+            ErrorCode::FeatureLevel,
+        ])
         .list_objects::<Network>("Lists networks.")
         .note("A network's `nodes` lists the nodes that have it.")
         .show_object::<Network>("Shows a network and the nodes that have it.")
@@ -219,7 +226,12 @@ async fn create_volume(
     // Every replica keeps the request's digest, against which guesses of a password could be tested.
     let mut public = request.clone();
     if let Some(seed) = &mut public.seed {
-        for secret in seed.password.iter_mut().chain(&mut seed.user_data) {
+        let secrets = [
+            &mut seed.password,
+            &mut seed.user_data,
+            &mut seed.network_config,
+        ];
+        for secret in secrets.into_iter().flatten() {
             secret.clear();
         }
     }

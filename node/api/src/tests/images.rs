@@ -134,6 +134,20 @@ async fn an_image_that_does_not_arrive_whole_is_none() {
 }
 
 #[tokio::test]
+async fn seed_fields_that_old_nodes_would_ignore_need_level_3() {
+    let world = World::new();
+    for seed in [
+        json!({"network_config": "version: 2"}),
+        json!({"provisioner": "talos"}),
+    ] {
+        let volume = json!({"name": "seed", "pool": "shared", "seed": seed});
+        let answer = world.post("/v1/volumes", volume).await;
+        assert!(answer.error().contains("feature level 3"));
+    }
+    assert_eq!(files(&world), 0);
+}
+
+#[tokio::test]
 async fn a_caller_imports_one_image_at_a_time() {
     let world = World::new();
     let stalls = parts(&[b"ima"], End::Never);

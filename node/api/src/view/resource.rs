@@ -47,6 +47,7 @@ pub(in super::super) fn image(state: &State, image: &Image) -> api::Image {
         sha256: image.digest.map(|byte| format!("{byte:02x}")).concat(),
         home: named_node(state, image.home),
         startup: image.startup,
+        provisioning: image.provisioning.clone(),
     }
 }
 

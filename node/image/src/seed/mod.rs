@@ -1,18 +1,31 @@
-//! The volume that cloud-init reads at a guest's first start: its NoCloud data source takes a FAT file system called CIDATA.
+//! The seed: a FAT volume in cloud-init's NoCloud layout, which configures a guest at its first boot. Other provisioners
+//! read the same volume, but need different contents.
 
+mod cloud_init;
+mod detect;
+mod ignition;
 mod keys;
+mod nuageinit;
+#[cfg(test)]
+mod tests;
+mod tiny_cloud;
 mod user_data;
-mod warnings;
 mod yaml;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Cursor, Write};
 
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions, format_volume};
+use godwit_proto::api::{Provisioner, Provisioning};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::random;
+use sha_crypt::{PasswordHasher, ShaCrypt};
 
-pub use user_data::plain_text;
-use yaml::quoted;
+pub use detect::detect;
+pub use user_data::{decode_user_data, plain_text};
+use user_data::{is_cloud_config, written_for};
+use yaml::{Node, quoted};
 
 /// The smallest volume, in bytes. Its size is a multiple of this.
 const STEP: usize = 1 << 20;
@@ -41,9 +54,10 @@ pub struct Seed {
     pub user_data: Option<Vec<u8>>,
     /// Configuration of the networks, as cloud-init has it.
     pub network_config: Option<String>,
-    /// The addresses of the network cards. Without `network_config`, each gets DHCP; of cards that are not listed, cloud-init
-    /// asks on the first alone.
-    pub cards: Vec<[u8; 6]>,
+    /// Whether the disk may later boot with this seed and another MAC address.
+    pub mac_may_change: bool,
+    /// The program that reads the seed. Defaults to the one that the user data is written for, or cloud-init.
+    pub provisioner: Option<Provisioner>,
 }
 
 impl fmt::Debug for Seed {
@@ -89,11 +103,16 @@ pub enum SeedError {
         what: String,
     },
     /// There is too much.
-    #[error("the user data is {size} bytes, which exceeds the limit of {MOST_USER_DATA} bytes")]
-    TooLong {
-        /// Its length.
-        size: usize,
-    },
+    #[error("the user data exceeds the limit of {MOST_USER_DATA} bytes")]
+    TooLong,
+    /// The user data is a damaged gzip file.
+    #[error("cannot decompress the user data")]
+    Gzip(#[source] io::Error),
+    /// Ignition would stop the boot.
+    #[error(
+        "the image uses Ignition, but the user data is not valid JSON with an `ignition.version`"
+    )]
+    NotIgnition,
     /// The password cannot be hashed.
     #[error("cannot hash the password: {0}")]
     Password(String),
@@ -116,10 +135,13 @@ impl From<SeedError> for CodedError {
             SeedError::NoKey { .. } => coded
                 .with_fix("put each key on one line, for example: ssh-ed25519 AAAAC3Nza... name"),
             SeedError::NoYaml { .. } => coded.with_fix("fix that line; indent YAML with spaces"),
-            SeedError::TooLong { .. } => coded.with_fix(
+            SeedError::TooLong => coded.with_fix(
                 "have the guest download it: put #include on line 1 and the URL on line 2",
             ),
-            SeedError::Password(_) | SeedError::Volume(_) => coded,
+            SeedError::NotIgnition => {
+                coded.with_fix("convert a Butane config first: butane --strict FILE")
+            }
+            SeedError::Gzip(_) | SeedError::Password(_) | SeedError::Volume(_) => coded,
         }
     }
 }
@@ -130,53 +152,157 @@ impl Seed {
     /// # Errors
     /// A key, the user data or the network configuration would do nothing in the guest.
     pub fn volume(&self) -> Result<Vec<u8>, SeedError> {
-        let mut files = vec![
-            ("meta-data", self.meta_data().into_bytes()),
-            ("user-data", user_data::write(self)?),
-        ];
-        if let Some(config) = self.networks()? {
-            files.push(("network-config", config.into_bytes()));
-        }
-        write(&files, crc32c::crc32c(self.instance_id.as_bytes())).map_err(SeedError::Volume)
+        let id = crc32c::crc32c(self.instance_id.as_bytes());
+        write(&self.contents()?.files, id).map_err(SeedError::Volume)
     }
 
-    fn meta_data(&self) -> String {
-        let (id, name) = (quoted(&self.instance_id), quoted(&self.hostname));
-        format!("instance-id: {id}\nlocal-hostname: {name}\n")
+    /// Validates the seed, and returns a warning for each setting that will not have the expected effect.
+    ///
+    /// # Errors
+    /// As for [`Seed::volume`].
+    pub fn check(&self) -> Result<Vec<String>, SeedError> {
+        Ok(self.contents()?.warnings)
     }
 
-    /// The user's text, or DHCP for each card. Cards are matched by address, since only some of the systems that cloud-init
-    /// configures can match names. A guest does not wait for the second card when it starts.
-    fn networks(&self) -> Result<Option<String>, SeedError> {
-        if let Some(config) = &self.network_config {
-            let config = config.trim_start_matches('\u{feff}');
-            yaml::check("network configuration", config)?;
-            return Ok(Some(config.into()));
-        }
-        if self.cards.is_empty() {
-            return Ok(None);
-        }
-        let mut text = String::from("version: 2\nethernets:\n");
-        for (index, card) in self.cards.iter().enumerate() {
-            let address: Vec<_> = card.iter().map(|byte| format!("{byte:02x}")).collect();
-            text += &format!(
-                "  card{index}:\n    match:\n      macaddress: \"{}\"\n    dhcp4: true\n",
-                address.join(":")
-            );
-            if index > 0 {
-                text += "    optional: true\n";
+    /// The user who gets the keys, if the seed determines that instead of the image.
+    #[must_use]
+    pub fn user(&self) -> Option<String> {
+        let data = self.decoded_user_data().ok()?;
+        let text = String::from_utf8_lossy(&data);
+        match self.provisioner.or_else(|| written_for(&text)) {
+            Some(Provisioner::Ignition) => Some(ignition::USER.into()),
+            Some(Provisioner::Nuageinit) => Some(nuageinit::USER.into()),
+            _ if is_cloud_config(&text) || text.starts_with("#alpine-config") => {
+                let config = Node::parse(&text)?;
+                let name = config.get("user")?.name()?;
+                Provisioning::is_user_name(name).then(|| name.into())
             }
+            _ => None,
         }
-        Ok(Some(text))
+    }
+
+    fn decoded_user_data(&self) -> Result<Vec<u8>, SeedError> {
+        decode_user_data(self.user_data.as_deref().unwrap_or_default())
+    }
+
+    fn contents(&self) -> Result<Contents, SeedError> {
+        let data = self.decoded_user_data()?;
+        let text = &*String::from_utf8_lossy(&data);
+        let input = Input {
+            seed: self,
+            data: &data,
+            text,
+            keys: keys::read(&self.ssh_keys)?,
+            password_hash: self.password.as_deref().map(hash).transpose()?,
+        };
+        let mut contents = Contents::default();
+        if is_cloud_config(text) {
+            yaml::check("user data", text)?;
+        }
+        let first = text.trim_start().split('\n').next().unwrap_or_default();
+        if first.starts_with("#!") && first.ends_with('\r') {
+            contents.warn("the user data script has Windows line endings and may not run: convert it with dos2unix");
+        }
+        // tiny-cloud and Talos read `hostname`.
+        let (id, name) = (quoted(&self.instance_id), quoted(&self.hostname));
+        contents.add(
+            "meta-data",
+            format!("instance-id: {id}\nlocal-hostname: {name}\nhostname: {name}\n"),
+        );
+        if let Some(config) = &self.network_config {
+            network_config(config.trim_start_matches('\u{feff}'), &mut contents)?;
+        }
+        match self.provisioner.or_else(|| written_for(text)) {
+            None | Some(Provisioner::CloudInit | Provisioner::CloudInitNetplan) => {
+                cloud_init::write(&input, &mut contents);
+            }
+            Some(Provisioner::Nuageinit) => nuageinit::write(&input, &mut contents),
+            Some(Provisioner::TinyCloud) => tiny_cloud::write(&input, &mut contents),
+            Some(Provisioner::Ignition) => ignition::write(&input, &mut contents)?,
+            Some(Provisioner::Talos) => talos(&input, &mut contents),
+        }
+        Ok(contents)
     }
 }
 
+/// A seed's validated settings.
+struct Input<'a> {
+    seed: &'a Seed,
+    /// The decoded user data, which is empty if there is none.
+    data: &'a [u8],
+    /// The same as text, with invalid UTF-8 replaced.
+    text: &'a str,
+    keys: Vec<String>,
+    password_hash: Option<String>,
+}
+
+impl Input<'_> {
+    const fn has_login(&self) -> bool {
+        !self.keys.is_empty() || self.password_hash.is_some()
+    }
+}
+
+/// The files of a seed, and the warnings about them.
+#[derive(Default)]
+struct Contents {
+    files: BTreeMap<&'static str, Vec<u8>>,
+    warnings: Vec<String>,
+}
+
+impl Contents {
+    /// Appends to a file.
+    fn add(&mut self, name: &'static str, data: impl AsRef<[u8]>) {
+        self.files.entry(name).or_default().extend(data.as_ref());
+    }
+
+    fn warn(&mut self, text: &str) {
+        self.warnings.push(text.into());
+    }
+}
+
+fn network_config(text: &str, contents: &mut Contents) -> Result<(), SeedError> {
+    yaml::check("network configuration", text)?;
+    let is_known = Node::parse(text).is_some_and(|config| {
+        let setting = |key| config.get("network").unwrap_or(&config).get(key)?.text();
+        matches!(setting("version"), Some("1" | "2")) || setting("config") == Some("disabled")
+    });
+    if !is_known {
+        contents.warn("the guest may have no network: the network configuration needs `version: 1` or `version: 2`");
+    }
+    contents.add("network-config", text);
+    Ok(())
+}
+
+/// Talos takes the user data as its machine configuration. Without the file, it waits in maintenance mode.
+fn talos(input: &Input<'_>, contents: &mut Contents) {
+    if input.has_login() {
+        contents.warn("the SSH key and password are ignored: Talos has no login, so use talosctl");
+    }
+    if !input.data.is_empty() {
+        contents.add("user-data", input.data);
+    }
+}
+
+/// The password as `/etc/shadow` has it: SHA-512 with 5000 rounds, which every image understands.
+fn hash(password: &str) -> Result<String, SeedError> {
+    let failed = |error: &dyn std::fmt::Display| SeedError::Password(error.to_string());
+    if password.is_empty() || password.contains(['\n', '\r', '\0']) {
+        return Err(failed(&"it must be a single, non-empty line"));
+    }
+    // 16 characters, the longest salt.
+    let salt = random::bytes::<12>().map_err(|error| failed(&error))?;
+    let hash = ShaCrypt::SHA512.hash_password_with_salt(password.as_bytes(), &salt);
+    hash.map(|hash| hash.to_string())
+        .map_err(|error| failed(&error))
+}
+
 /// A file system with `files`.
-fn write(files: &[(&str, Vec<u8>)], id: u32) -> io::Result<Vec<u8>> {
-    let length: usize = files.iter().map(|file| file.1.len()).sum();
+fn write(files: &BTreeMap<&str, Vec<u8>>, id: u32) -> io::Result<Vec<u8>> {
+    let length: usize = files.values().map(Vec::len).sum();
     let mut volume = vec![0; (length + TABLES).next_multiple_of(STEP)];
     let options = FormatVolumeOptions::new();
-    let options = options.volume_label(*b"CIDATA     ").volume_id(id);
+    // Ignition and older versions of nuageinit find only the lowercase label.
+    let options = options.volume_label(*b"cidata     ").volume_id(id);
     format_volume(Cursor::new(&mut volume[..]), options)?;
     let system = FileSystem::new(Cursor::new(&mut volume[..]), FsOptions::new())?;
     for (name, bytes) in files {
@@ -184,114 +310,4 @@ fn write(files: &[(&str, Vec<u8>)], id: u32) -> io::Result<Vec<u8>> {
     }
     system.unmount()?;
     Ok(volume)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::Read;
-
-    use super::*;
-
-    const KEY: &str =
-        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f joan";
-
-    fn read(volume: &mut [u8], name: &str) -> Option<String> {
-        let system = FileSystem::new(Cursor::new(volume), FsOptions::new()).unwrap();
-        let mut text = String::new();
-        let file = system.root_dir().open_file(name);
-        file.ok()?.read_to_string(&mut text).unwrap();
-        Some(text)
-    }
-
-    #[test]
-    fn a_guest_gets_its_name_and_dhcp_without_any_option() {
-        let seed = Seed {
-            instance_id: "6f1c".into(),
-            hostname: "web".into(),
-            cards: vec![[0x52, 0x54, 0, 0, 0, 1], [0x52, 0x54, 0, 0, 0, 0xab]],
-            ..Seed::default()
-        };
-        let mut volume = seed.volume().unwrap();
-        assert_eq!(volume.len(), 1 << 20);
-        let system = FileSystem::new(Cursor::new(&mut volume[..]), FsOptions::new()).unwrap();
-        assert_eq!(system.volume_label(), "CIDATA");
-        let label = system.read_volume_label_from_root_dir().unwrap();
-        assert_eq!(label.as_deref(), Some("CIDATA"));
-        drop(system);
-        assert_eq!(
-            read(&mut volume, "meta-data").unwrap(),
-            "instance-id: \"6f1c\"\nlocal-hostname: \"web\"\n"
-        );
-        assert_eq!(
-            read(&mut volume, "user-data").unwrap(),
-            "#cloud-config\n{}\n"
-        );
-        let networks = read(&mut volume, "network-config").unwrap();
-        yaml::check("", &networks).unwrap();
-        for address in ["52:54:00:00:00:01", "52:54:00:00:00:ab"] {
-            assert!(networks.contains(address), "{networks}");
-        }
-        assert_eq!(networks.matches("dhcp4: true").count(), 2);
-        // Without addresses cloud-init finds the first card by itself.
-        let mut volume = Seed::default().volume().unwrap();
-        assert_eq!(read(&mut volume, "network-config"), None);
-    }
-
-    #[test]
-    fn long_texts_get_a_larger_volume() {
-        let script = format!("#!/bin/sh\n{}", "# a line\n".repeat(300_000));
-        let seed = Seed {
-            user_data: Some(script.clone().into_bytes()),
-            network_config: Some("\u{feff}version: 2\r\nethernets: {}\r\n".into()),
-            ..Seed::default()
-        };
-        let mut volume = seed.volume().unwrap();
-        assert!(read(&mut volume, "user-data").unwrap() == script);
-        let networks = read(&mut volume, "network-config").unwrap();
-        assert!(networks.starts_with("version"), "{networks}");
-    }
-
-    #[test]
-    fn errors_tell_what_to_do_and_no_secret_is_shown() {
-        let mut seed = Seed {
-            ssh_keys: vec!["-----BEGIN OPENSSH PRIVATE KEY-----\nb3BlbnNz\n".into()],
-            password: Some("hunter2".into()),
-            ..Seed::default()
-        };
-        let text = CodedError::from(seed.volume().unwrap_err()).to_string();
-        assert!(
-            text.contains("private key") && text.contains(".pub"),
-            "{text}"
-        );
-        assert!(!format!("{seed:?}").contains("hunter2"));
-        seed.ssh_keys = vec![KEY.into()];
-        seed.network_config = Some("version: 2\nethernets: [\n".into());
-        let text = seed.volume().unwrap_err().to_string();
-        assert!(text.contains("line ") && text.contains("network"), "{text}");
-    }
-
-    /// `mtools` reads the volume as it reads a floppy disk.
-    #[test]
-    fn mtools_reads_the_volume() {
-        use std::process::Command;
-        let seed = Seed {
-            ssh_keys: vec![KEY.into()],
-            ..Seed::default()
-        };
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), seed.volume().unwrap()).unwrap();
-        let said = Command::new("mtype")
-            .arg("-i")
-            .arg(file.path())
-            .arg("::user-data")
-            .output();
-        let Ok(said) = said else {
-            return godwit_testkit::skipped!("mtools is not installed");
-        };
-        let text = String::from_utf8_lossy(&said.stdout);
-        assert!(
-            text.starts_with("#cloud-config\n") && text.contains(KEY),
-            "{said:?}"
-        );
-    }
 }

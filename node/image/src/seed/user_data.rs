@@ -1,49 +1,71 @@
-//! The configuration of the user, and Godwit's beside it.
+//! Decodes user data, and recognizes its format.
 
-use data_encoding::BASE64_MIME;
-use godwit_system::random;
-use sha_crypt::{PasswordHasher, ShaCrypt};
+use std::io::Read;
 
-use super::yaml::{self, quoted};
-use super::{MOST_USER_DATA, Seed, SeedError, keys};
+use flate2::read::MultiGzDecoder;
+use godwit_proto::api::Provisioner;
+use serde_json::Value;
 
-/// With what configuration begins that is YAML.
-const CLOUD_CONFIG: &str = "#cloud-config";
-/// The second part adds to lists and leaves everything else as the first has it.
-const MERGE: &str = "list(append)+dict(no_replace,recurse_list)+str()";
+use super::{MOST_USER_DATA, SeedError};
 
-/// Makes systemd log in on the serial console. It runs at each start, before there is a login there; systems without
-/// systemd ask for a password.
-const CONSOLE_LOGIN: &str = r#"bootcmd:
-  - - sh
-    - -c
-    - |
-      unit=/run/systemd/system/serial-getty@ttyS0.service.d
-      [ -d /run/systemd/system ] && mkdir -p "$unit" || exit 0
-      printf '[Service]\nExecStart=\nExecStart=-/sbin/agetty --autologin root --noclear --keep-baud 115200,57600,38400,9600 - $TERM\n' >"$unit/godwit.conf"
-      systemctl daemon-reload
-"#;
+/// The first line of cloud-init's YAML format.
+pub(super) const CLOUD_CONFIG: &str = "#cloud-config";
 
-/// The file `user-data`.
-pub(super) fn write(seed: &Seed) -> Result<Vec<u8>, SeedError> {
-    let own = own(seed)?;
-    let Some(data) = &seed.user_data else {
-        let own = own.unwrap_or_else(|| "{}\n".into());
-        return Ok(format!("{CLOUD_CONFIG}\n{own}").into_bytes());
+/// Decompresses user data if necessary, and converts text to UTF-8.
+///
+/// # Errors
+/// The data is too long, or is a damaged gzip file.
+pub fn decode_user_data(data: &[u8]) -> Result<Vec<u8>, SeedError> {
+    let mut unpacked = Vec::new();
+    let data = match data.starts_with(b"\x1f\x8b") {
+        true => {
+            let mut decoder = MultiGzDecoder::new(data).take(MOST_USER_DATA as u64 + 1);
+            decoder
+                .read_to_end(&mut unpacked)
+                .map_err(SeedError::Gzip)?;
+            &unpacked
+        }
+        false => data,
     };
-    if data.len() > MOST_USER_DATA {
-        return Err(SeedError::TooLong { size: data.len() });
+    match data.len() > MOST_USER_DATA {
+        true => Err(SeedError::TooLong),
+        false => Ok(plain_text(data)),
     }
-    let data = plain_text(data);
-    if let Ok(text) = std::str::from_utf8(&data)
-        && is_cloud_config(text)
+}
+
+/// The provisioner for a format that cloud-init does not read.
+pub(super) fn written_for(text: &str) -> Option<Provisioner> {
+    let has_line = |start| text.lines().any(|line| line.starts_with(start));
+    if text.starts_with("#alpine-config") {
+        Some(Provisioner::TinyCloud)
+    } else if has_cloud_init_header(text) {
+        None
+    } else if serde_json::from_str::<Value>(text)
+        .is_ok_and(|json| json["ignition"]["version"].is_string())
     {
-        yaml::check("user data", text)?;
+        Some(Provisioner::Ignition)
+    } else {
+        (has_line("version: v1alpha1") && has_line("machine:")).then_some(Provisioner::Talos)
     }
-    Ok(match own {
-        None => data,
-        Some(own) => join(&data, &format!("{CLOUD_CONFIG}\n{own}")),
-    })
+}
+
+/// Whether `text` starts like one of cloud-init's formats (its documentation, "User-data formats").
+pub(super) fn has_cloud_init_header(text: &str) -> bool {
+    const HEADERS: [&str; 6] = [
+        CLOUD_CONFIG,
+        "#!",
+        "#include",
+        "#cloud-boothook",
+        "#part-handler",
+        "## template: jinja",
+    ];
+    let first = text
+        .trim_start()
+        .lines()
+        .next()
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    HEADERS.iter().any(|header| first.starts_with(header)) || is_message(text.as_bytes())
 }
 
 /// Whether cloud-init takes `text` for YAML. It also knows `#cloud-config-archive` and `#cloud-config-jsonp`.
@@ -52,42 +74,6 @@ pub(super) fn is_cloud_config(text: &str) -> bool {
     let rest = first.get(CLOUD_CONFIG.len()..);
     first.to_ascii_lowercase().starts_with(CLOUD_CONFIG)
         && rest.is_some_and(|rest| !rest.starts_with('-'))
-}
-
-/// What Godwit was told, without the first line; `None` if that is nothing.
-fn own(seed: &Seed) -> Result<Option<String>, SeedError> {
-    let mut text = String::new();
-    let keys = keys::read(&seed.ssh_keys)?;
-    if !keys.is_empty() {
-        text += "ssh_authorized_keys:\n";
-        keys.iter()
-            .for_each(|key| text += &format!("  - {}\n", quoted(key)));
-    }
-    if let Some(password) = &seed.password {
-        // Or it would have to be changed at the first login.
-        text += &format!(
-            "password: {}\nchpasswd:\n  expire: false\nssh_pwauth: {}\n",
-            quoted(&hash(password)?),
-            seed.ssh_password
-        );
-    }
-    if seed.console_login {
-        text += CONSOLE_LOGIN;
-    }
-    Ok((!text.is_empty()).then_some(text))
-}
-
-/// The password as `/etc/shadow` has it: SHA-512 with 5000 rounds, which every image understands.
-fn hash(password: &str) -> Result<String, SeedError> {
-    let failed = |error: &dyn std::fmt::Display| SeedError::Password(error.to_string());
-    if password.is_empty() || password.contains(['\n', '\r', '\0']) {
-        return Err(failed(&"it must be a single, non-empty line"));
-    }
-    // 16 characters, the longest salt.
-    let salt = random::bytes::<12>().map_err(|error| failed(&error))?;
-    let hash = ShaCrypt::SHA512.hash_password_with_salt(password.as_bytes(), &salt);
-    hash.map(|hash| hash.to_string())
-        .map_err(|error| failed(&error))
 }
 
 /// The text of a file in UTF-8, which guests read. Editors and shells on Windows write a byte-order mark, or UTF-16. What is no
@@ -108,41 +94,6 @@ pub fn plain_text(data: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Both as the parts of a MIME message, which cloud-init takes one after the other (RFC 2046, section 5.1).
-fn join(data: &[u8], own: &str) -> Vec<u8> {
-    let boundaries = (0..).map(|number| format!("==godwit{number}=="));
-    let is_free = |boundary: &String| !has(data, boundary.as_bytes());
-    let boundary = boundaries.into_iter().find(is_free).unwrap_or_default();
-    let mut message = format!(
-        "Content-Type: multipart/mixed; boundary=\"{boundary}\"\nMIME-Version: 1.0\n\n--{boundary}\n"
-    )
-    .into_bytes();
-    match is_message(data) {
-        // It has a header of its own, and so is a part as it is.
-        true => message.extend(data),
-        false => {
-            // By its first line cloud-init finds out what this is.
-            let kind = match data.starts_with(b"\x1f\x8b") {
-                true => "application/gzip",
-                false => "text/plain",
-            };
-            message.extend(part(kind, "user-data", data).bytes());
-        }
-    }
-    message.extend(format!("\n--{boundary}\nMerge-Type: {MERGE}\n").bytes());
-    message.extend(part("text/cloud-config", "godwit", own.as_bytes()).bytes());
-    message.extend(format!("\n--{boundary}--\n").bytes());
-    message
-}
-
-fn part(kind: &str, name: &str, data: &[u8]) -> String {
-    format!(
-        "Content-Type: {kind}\nContent-Transfer-Encoding: base64\n\
-         Content-Disposition: attachment; filename=\"{name}\"\n\n{}",
-        BASE64_MIME.encode(data).replace('\r', "")
-    )
-}
-
 /// Whether `data` is a MIME message itself, as cloud-init recognises one.
 pub(super) fn is_message(data: &[u8]) -> bool {
     has(
@@ -151,13 +102,20 @@ pub(super) fn is_message(data: &[u8]) -> bool {
     )
 }
 
-fn has(data: &[u8], what: &[u8]) -> bool {
+pub(super) fn has(data: &[u8], what: &[u8]) -> bool {
     data.windows(what.len()).any(|part| part == what)
 }
 
 #[cfg(test)]
 mod tests {
+    use data_encoding::BASE64_MIME;
+
     use super::*;
+    use crate::Seed;
+
+    fn write(seed: &Seed) -> Result<Vec<u8>, SeedError> {
+        Ok(seed.contents()?.files["user-data"].clone())
+    }
 
     const KEY: &str =
         "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f";

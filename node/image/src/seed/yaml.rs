@@ -48,6 +48,93 @@ pub(super) fn check(part: &'static str, text: &str) -> Result<(), SeedError> {
     Ok(())
 }
 
+/// Nesting beyond this depth is not parsed, which bounds the recursion.
+const MAX_DEPTH: usize = 64;
+
+/// A node of a document, and the number of its first line, from 1.
+#[derive(Debug)]
+pub(super) struct Node {
+    pub(super) line: usize,
+    value: Value,
+}
+
+#[derive(Debug)]
+enum Value {
+    Scalar(String),
+    List(Vec<Node>),
+    /// Keys and values alternate.
+    Mapping(Vec<Node>),
+    /// Aliases are not expanded, because the result can be exponentially large.
+    Alias,
+}
+
+impl Node {
+    /// The first document of `text`, if it is valid.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let mut open: Vec<(usize, Vec<Self>)> = Vec::new();
+        for event in Parser::new_from_str(text) {
+            let (event, span) = event.ok()?;
+            let line = span.start.line();
+            let (line, value) = match event {
+                Event::MappingStart(..) | Event::SequenceStart(..) => {
+                    (open.len() < MAX_DEPTH).then(|| open.push((line, Vec::new())))?;
+                    continue;
+                }
+                Event::MappingEnd => open.pop().map(|(line, all)| (line, Value::Mapping(all)))?,
+                Event::SequenceEnd => open.pop().map(|(line, all)| (line, Value::List(all)))?,
+                Event::Scalar(text, ..) => (line, Value::Scalar(text.into_owned())),
+                Event::Alias(_) => (line, Value::Alias),
+                _ => continue,
+            };
+            match open.last_mut() {
+                Some((_, siblings)) => siblings.push(Self { line, value }),
+                None => return Some(Self { line, value }),
+            }
+        }
+        None
+    }
+
+    /// The keys and values of a mapping.
+    pub(super) fn entries(&self) -> &[[Self; 2]] {
+        match &self.value {
+            Value::Mapping(nodes) => nodes.as_chunks().0,
+            _ => &[],
+        }
+    }
+
+    /// The value of a key. As in PyYAML, the last duplicate wins.
+    pub(super) fn get(&self, key: &str) -> Option<&Self> {
+        let entry = self
+            .entries()
+            .iter()
+            .rfind(|[name, _]| name.text() == Some(key));
+        entry.map(|[_, value]| value)
+    }
+
+    pub(super) fn text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Scalar(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    pub(super) fn list(&self) -> Option<&[Self]> {
+        match &self.value {
+            Value::List(items) => Some(items),
+            _ => None,
+        }
+    }
+
+    /// The name of a user, who is written as a string or as a mapping.
+    pub(super) fn name(&self) -> Option<&str> {
+        self.get("name").unwrap_or(self).text()
+    }
+
+    pub(super) const fn is_alias(&self) -> bool {
+        matches!(self.value, Value::Alias)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

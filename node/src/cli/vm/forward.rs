@@ -17,7 +17,7 @@ use super::super::console;
 use super::super::find::Purpose;
 use super::super::output::Output;
 use super::super::session::{Reach, Session};
-use super::Name;
+use super::{Name, wait_for_port};
 
 /// The most connections at a time. Others wait.
 const MOST: usize = 128;
@@ -35,6 +35,9 @@ pub(super) struct Forward {
     /// VM port, optionally preceded by a local port; local port 0 picks a free port
     #[arg(value_name = "[[ADDRESS:]LOCAL:]PORT")]
     port: Ports,
+    /// Seconds to wait for the guest to open the port; applies only without a local port
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    wait: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +75,8 @@ impl Forward {
         let named = self.guest.find(session, Purpose::Use)?;
         let channel = Channel::Tcp(self.port.guest);
         let Some(local) = self.port.local else {
-            return console::attach(&session.client, &named, channel);
+            let timeout = Duration::from_secs(self.wait.into());
+            return wait_for_port::attach(session, &named, self.port.guest, timeout);
         };
         let guest: Guest = session.get(&named)?;
         let failed = |error: io::Error| {

@@ -1,13 +1,11 @@
 //! `godwit vm create --image`, `--cdrom` and `--firmware`: makes the disks of a guest that runs a whole system.
 
-use std::path::PathBuf;
 use std::time::Instant;
 
 use clap::Args;
-use godwit_image::seed::plain_text;
 use godwit_proto::api::{
-    Boot, CreateGuest, CreateVolume, Disk, Image, Network, NewDisk, NewNetworkCard, Seed, Startup,
-    Volume,
+    Boot, CreateGuest, CreateVolume, Disk, Image, MAX_BODY_BYTES, Network, NewDisk, NewNetworkCard,
+    Seed, Startup, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -15,20 +13,23 @@ use godwit_proto::guest::{DiskSpec, Kernel};
 use godwit_system::size::Size;
 
 use super::super::find::Purpose;
-use super::super::login::Login;
 use super::super::resource::{DEFAULT, DISCOVERY_TIMEOUT};
 use super::super::run_image::SMALLEST;
+use super::super::seed_args::SeedArgs;
 use super::super::session::{LOOK_EVERY, Session};
 use super::super::text::seconds_since;
 use super::absolute;
 use super::new_volumes::{Place, delete, make, make_for};
-use super::ssh::IMAGE_LABEL;
+use super::ssh_user::{IMAGE_LABEL, USER_LABEL};
 
 /// The memory of a guest that runs a whole distribution, if no size is given, in bytes.
 pub(super) const MEMORY: u64 = 1 << 30;
 
 /// The size of the volume for a guest's UEFI variables, in bytes.
 const VARIABLES: u64 = 1 << 20;
+
+/// The size limit of a seed as JSON, which leaves space for the rest of its request.
+const MAX_SEED_BYTES: usize = MAX_BODY_BYTES - 256;
 
 /// For so many seconds a network may be one that the nodes have not looked for.
 const NEW: u64 = 10;
@@ -56,21 +57,15 @@ pub(super) struct FromImage {
     /// Disk size; only written data uses space [default: the image size, at least 10G]
     #[arg(long, value_name = "SIZE")]
     disk_size: Option<Size>,
-    /// SSH public key to authorize for the image's default user; repeatable
-    #[arg(long = "ssh-key", value_name = "FILE", requires = "image")]
-    ssh_keys: Vec<PathBuf>,
-    /// User data for cloud-init
-    #[arg(long, value_name = "FILE", requires = "image")]
-    user_data: Option<PathBuf>,
     #[command(flatten)]
-    login: Login,
+    seed: SeedArgs,
 }
 
 /// The images from which a guest's disks are made.
 pub(super) struct Images {
     system: Option<Image>,
     cdroms: Vec<Image>,
-    /// The configuration for cloud-init, without the password, which a dry run does not prompt for.
+    /// The first-boot configuration, without a typed password, which a dry run does not prompt for.
     seed: Option<Seed>,
 }
 
@@ -120,14 +115,19 @@ impl FromImage {
         } else if self.image.is_some() {
             guest.boot.kernel = Some(Kernel::FIRST_DISK.into());
         }
-        let seed = self.image.as_ref().map(|_| self.seed(session, &guest.name));
+        let seed = self.image.as_ref().map(|_| self.seed.read(&guest.name));
         let seed = seed.transpose()?;
         let find = |image: &String| {
             let image = session.find::<Image>(image, Purpose::Use)?;
             session.get(&image)
         };
+        let system = self.image.as_ref().map(find).transpose()?;
+        let seed = seed
+            .zip(system.as_ref())
+            .map(|(seed, image)| self.seed_request(session, guest, seed, image))
+            .transpose()?;
         let found = Images {
-            system: self.image.as_ref().map(find).transpose()?,
+            system,
             cdroms: self.cdroms.iter().map(find).collect::<Result<_, _>>()?,
             seed,
         };
@@ -147,13 +147,16 @@ impl FromImage {
         if !self.is_given() {
             return Ok(Vec::new());
         }
-        if let Some(seed) = &mut images.seed {
-            seed.password = self.login.password()?;
-        }
         if guest.networks.is_empty() {
             guest
                 .networks
                 .extend(default_network(session, &guest.name)?);
+        }
+        if let Some(seed) = &mut images.seed {
+            seed.password = self.seed.login.prompt()?.or(seed.password.take());
+            seed.provisioner = self
+                .seed
+                .provisioner(seed.provisioner, guest.networks.len());
         }
         if let Some(image) = &images.system {
             let label = image.name.clone();
@@ -180,9 +183,8 @@ impl FromImage {
     fn check(&self, guest: &CreateGuest) -> Result<(), CodedError> {
         let usage =
             |text: &str, fix: &str| Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
-        if self.image.is_none() && self.login.is_given() {
-            let text = "--hostname and --password require an image";
-            return usage(text, "specify one with --image");
+        if self.image.is_none() && self.seed.is_given() {
+            return usage(SeedArgs::NEED_IMAGE, "specify one with --image");
         }
         if !self.is_given() && (self.pool.is_some() || self.disk_size.is_some()) {
             let text = "--pool and --disk-size apply only to a VM's system disk";
@@ -262,34 +264,51 @@ impl FromImage {
         Ok(disks)
     }
 
-    fn seed(&self, session: &Session, guest: &str) -> Result<Seed, CodedError> {
-        let text = |path: &PathBuf| {
-            let bytes = std::fs::read(path).map_err(|error| {
-                let text = format!("cannot read {}: {error}", path.display());
-                CodedError::new(ErrorCode::Usage, text)
-                    .with_fix("check the path and its permissions")
+    /// Checks the seed against the image and the cluster, and labels the VM with the user who gets the keys.
+    fn seed_request(
+        &self,
+        session: &Session,
+        guest: &mut CreateGuest,
+        mut seed: godwit_image::Seed,
+        image: &Image,
+    ) -> Result<Seed, CodedError> {
+        seed.provisioner = seed.provisioner.or(image.provisioning.provisioner);
+        let password = seed.password.take();
+        // The warnings depend only on whether there is a password.
+        seed.password = self.seed.login.has_password().then(|| "placeholder".into());
+        session.warn(&seed.check()?);
+        if let Some(user) = seed
+            .user()
+            .or_else(|| image.provisioning.default_user.clone())
+        {
+            guest.labels.entry(USER_LABEL.into()).or_insert(user);
+        }
+        let user_data = seed
+            .user_data
+            .map(String::from_utf8)
+            .transpose()
+            .map_err(|_| {
+                CodedError::new(ErrorCode::Usage, "the user data is not a text file")
+                    .with_fix("encode binary content in base64")
             })?;
-            String::from_utf8(plain_text(&bytes)).map_err(|_| {
-                let text = format!("{} is not a text file", path.display());
-                CodedError::new(ErrorCode::Usage, text).with_fix("specify a text file")
-            })
+        let request = Seed {
+            hostname: Some(seed.hostname),
+            ssh_keys: seed.ssh_keys,
+            user_data,
+            password,
+            network_config: seed.network_config,
+            provisioner: seed.provisioner,
         };
-        let seed = Seed {
-            hostname: Some(self.login.hostname(guest)?),
-            ssh_keys: self.ssh_keys.iter().map(text).collect::<Result<_, _>>()?,
-            user_data: self.user_data.as_ref().map(text).transpose()?,
-            password: None,
-        };
-        // A mistake is told before an image is copied, and before a password is asked for.
-        let mut preview = godwit_image::Seed {
-            ssh_keys: seed.ssh_keys.clone(),
-            user_data: seed.user_data.clone().map(String::into_bytes),
-            ..godwit_image::Seed::default()
-        };
-        preview.volume()?;
-        preview.password = self.login.has_password().then(String::new);
-        session.warn(&preview.warnings());
-        Ok(seed)
+        let size = serde_json::json!(request).to_string().len();
+        if size > MAX_SEED_BYTES {
+            let text = format!(
+                "the user data, keys and network configuration take {size} bytes, but the API accepts only {MAX_SEED_BYTES}"
+            );
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text)
+                .with_fix("have the guest download the user data, for example with #include"));
+        }
+        request.check_level(session.feature_level()?)?;
+        Ok(request)
     }
 }
 

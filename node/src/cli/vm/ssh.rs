@@ -11,23 +11,21 @@ use godwit_system::shell;
 
 use super::super::find::Purpose;
 use super::super::session::{Reach, Session};
-use super::Name;
-
-/// The label of a guest that names its image.
-pub(super) const IMAGE_LABEL: &str = godwit_proto::cluster::GuestOptions::IMAGE_LABEL;
-
-/// The options of ssh(1) that take a value.
-const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
+use super::{Name, ssh_user};
 
 /// Log in to a VM over SSH
 ///
-/// The connection is tunneled through the cluster, so the VM does not need an address reachable from this machine.
+/// The connection is tunneled through the cluster, so the VM does not need an address reachable from this machine. If the
+/// guest is still booting, the command waits for its SSH server.
 #[derive(Args, Debug)]
 pub(super) struct Ssh {
     #[command(flatten)]
     guest: Name,
-    /// Arguments for ssh: options, and a command to run in the guest. Without `-l`, logs in as the image's default user,
-    /// such as debian or ubuntu
+    /// Seconds to wait for the guest's SSH server
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    wait: u32,
+    /// Arguments for ssh: options, and a command to run in the guest. Unless `-l` or ssh_config sets a user, logs in as the
+    /// user in the VM's `ssh-user` label, or as the image's default user
     #[arg(
         value_name = "ARGUMENTS",
         trailing_var_arg = true,
@@ -53,16 +51,17 @@ impl Ssh {
         let program = program.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
         // ssh expands `%` before it passes the command to a shell.
         let program = shell::word(&program.display().to_string()).replace('%', "%%");
+        // The proxy does the waiting, because sshd penalizes probes that connect without logging in.
+        let proxy = format!("{program} vm forward --wait {} {id} %p", self.wait);
         let mut ssh = Command::new("ssh");
         ssh.envs(reach.variables())
-            .args(["-o", &format!("ProxyCommand={program} vm forward {id} %p")])
+            .args(["-o", &format!("ProxyCommand={proxy}")])
             // The name may belong to another guest later, the id never does.
             .args(["-o", &format!("HostKeyAlias=godwit-{id}")])
             .args(["-o", "StrictHostKeyChecking=accept-new"]);
         // ssh uses the first user that it is given, so the default must be left out for the caller's to apply.
-        if !names_user(&self.arguments)
-            && let Some(image) = guest.labels.get(IMAGE_LABEL)
-            && let Some(user) = user_of(image)
+        if !ssh_user::is_chosen(host, &self.arguments)
+            && let Some(user) = ssh_user::default(session, &guest)
         {
             ssh.args(["-o", &format!("User={user}")]);
         }
@@ -90,65 +89,9 @@ fn checked_names<'a>(id: &str, name: &'a str) -> Result<(GuestId, &'a str), Code
     }
 }
 
-/// Whether ssh's `arguments` choose the user, with `-l` or `-o User`. Options end where the remote command begins.
-fn names_user(arguments: &[String]) -> bool {
-    let mut arguments = arguments.iter().map(String::as_str);
-    while let Some(flags) = arguments.next().and_then(|word| word.strip_prefix('-')) {
-        if flags.is_empty() || flags == "-" {
-            break;
-        }
-        let Some(at) = flags.find(|flag| SSH_OPTIONS_WITH_VALUE.contains(flag)) else {
-            continue;
-        };
-        let (option, value) = match flags[at..].split_at(1) {
-            (option, "") => (option, arguments.next().unwrap_or_default()),
-            attached => attached,
-        };
-        let keyword = value.trim_start().split(['=', ' ', '\t']).next();
-        let is_user = keyword.is_some_and(|keyword| keyword.eq_ignore_ascii_case("user"));
-        if option == "l" || option == "o" && is_user {
-            return true;
-        }
-    }
-    false
-}
-
-/// The user of a distribution's cloud image, from the name of the image.
-fn user_of(image: &str) -> Option<&str> {
-    let end = image.find(|c: char| !c.is_ascii_lowercase());
-    match &image[..end.unwrap_or(image.len())] {
-        "" => None,
-        "centos" | "rhel" => Some("cloud-user"),
-        "alma" => Some("almalinux"),
-        user => Some(user),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_user_among_the_options_wins_and_the_remote_command_names_none() {
-        for (arguments, expected) in [
-            ("-l root", true),
-            ("-lroot uptime", true),
-            ("-tvl root", true),
-            ("-i key -p 22 -l root", true),
-            ("-o User=root", true),
-            ("-ouser=root", true),
-            ("", false),
-            ("ls -l", false),
-            ("-t ls -l /", false),
-            ("-- -l", false),
-            ("-i -l", false),
-            ("-ilocal.key", false),
-            ("-o UserKnownHostsFile=/dev/null", false),
-        ] {
-            let words: Vec<_> = arguments.split_whitespace().map(String::from).collect();
-            assert_eq!(names_user(&words), expected, "{arguments}");
-        }
-    }
 
     #[test]
     fn text_from_the_server_becomes_neither_a_command_nor_an_option() {
@@ -164,19 +107,6 @@ mod tests {
             (&*text, ""),
         ] {
             assert!(checked_names(id, name).is_err(), "{id} {name}");
-        }
-    }
-
-    #[test]
-    fn images_of_distributions_name_their_users() {
-        for (image, user) in [
-            ("debian-13", Some("debian")),
-            ("ubuntu-24.04", Some("ubuntu")),
-            ("fedora", Some("fedora")),
-            ("centos-10", Some("cloud-user")),
-            ("9lives", None),
-        ] {
-            assert_eq!(user_of(image), user);
         }
     }
 }

@@ -94,6 +94,9 @@ fn cloud_init_seed(seed: Seed, volume: VolumeId) -> godwit_image::Seed {
         ssh_keys: seed.ssh_keys,
         password: seed.password,
         user_data: seed.user_data.map(String::into_bytes),
+        network_config: seed.network_config,
+        provisioner: seed.provisioner,
+        mac_may_change: true,
         ..godwit_image::Seed::default()
     }
 }

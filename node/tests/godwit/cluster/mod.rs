@@ -9,6 +9,7 @@ mod drains;
 mod failing;
 mod feature_level;
 mod firmware;
+mod first_boot;
 mod full_disks;
 mod full_pools;
 mod histories;

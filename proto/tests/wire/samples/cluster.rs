@@ -372,6 +372,7 @@ fn objects() -> Vec<Sample> {
                 digest: [0xcd; 32],
                 home: NODE,
                 startup: None,
+                provisioning: Default::default(),
             },
         ),
         record(

@@ -68,7 +68,7 @@ fn requests() -> Vec<PeerRequest> {
                 hostname: Some("web".into()),
                 ssh_keys: vec!["ssh-ed25519 AAAA eve".into()],
                 user_data: Some("#cloud-config".into()),
-                password: None,
+                ..Seed::default()
             }),
         })),
         PeerRequest::SettleVolume {

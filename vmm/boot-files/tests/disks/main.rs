@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "these are tests")]
 
+mod first_boot;
 mod grub;
 mod hostile;
 mod image;
@@ -15,17 +16,19 @@ mod syslinux;
 
 use godwit_boot_files::{BootFiles, BootFilesError, Limits, ReadAt, find};
 
+struct Memory<'a>(&'a [u8]);
+
+impl ReadAt for Memory<'_> {
+    fn size(&self) -> u64 {
+        self.0.size()
+    }
+    fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()> {
+        self.0.read_exact_at(buffer, offset)
+    }
+}
+
 /// Finds the boot files of an image in memory.
 fn find_in(image: &[u8]) -> Result<BootFiles, BootFilesError> {
-    struct Memory<'a>(&'a [u8]);
-    impl ReadAt for Memory<'_> {
-        fn size(&self) -> u64 {
-            self.0.size()
-        }
-        fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> std::io::Result<()> {
-            self.0.read_exact_at(buffer, offset)
-        }
-    }
     find(&Memory(image), &Limits::default())
 }
 

@@ -1,6 +1,6 @@
 //! Samples with added fields, and their conversion to and from the formats below feature level 3.
 
-use godwit_proto::api::Startup;
+use godwit_proto::api::{Provisioner, Provisioning, Startup};
 use godwit_proto::cluster::{
     ArchCapabilities, BootCpu, ClusterCommand, CpuDetails, Desired, GuestCommand, GuestNote,
     GuestOptions, GuestReport, HeartbeatAnswer, HostTsc, NewGuest, Protocol, PublishedPort,
@@ -24,6 +24,16 @@ pub(super) fn records() -> Vec<Sample> {
         record("node-with-cpu-details", node_with_cpu_details()),
         record("volume-with-fields", volume()),
         record("image-with-fields", image()),
+        record(
+            "image-with-provisioning",
+            Image {
+                provisioning: Provisioning {
+                    provisioner: Some(Provisioner::Nuageinit),
+                    default_user: Some("freebsd".into()),
+                },
+                ..image()
+            },
+        ),
         record("settings-with-fields", settings),
         record(
             "network-with-fields",
@@ -133,6 +143,7 @@ fn image() -> Image {
         digest: [0xcd; 32],
         home: NODE,
         startup: Some(Startup::Firmware),
+        provisioning: Default::default(),
     }
 }
 

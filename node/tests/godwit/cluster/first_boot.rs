@@ -1,0 +1,181 @@
+//! First-boot configuration of VMs from images, and `godwit vm ssh`.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+
+use super::Cluster;
+use crate::reach::in_own_namespaces;
+use crate::run_image;
+use crate::support::{GODWIT, say_skipped};
+
+#[test]
+fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
+    if !in_own_namespaces() {
+        return;
+    }
+    if ["nft", "ssh"]
+        .iter()
+        .any(|tool| Command::new(tool).arg("-V").output().is_err())
+    {
+        return say_skipped("nftables or ssh is not installed");
+    }
+    let ip = |words: &str| {
+        assert!(
+            Command::new("ip")
+                .args(words.split(' '))
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    ip("link set lo up");
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str, text: &str| {
+        let path = dir.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, text).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    file(
+        "root/etc/cloud/cloud.cfg",
+        "system_info: {default_user: {name: ops}}",
+    );
+    file("root/usr/sbin/netplan", "");
+    let Some(image) = run_image::image(dir.path()) else {
+        return;
+    };
+    let cluster = Cluster::of(1);
+    cluster.until("the cluster has its level and network", |cluster| {
+        let level = cluster.done(0, &["cluster", "status"])["feature_level"].as_u64()?;
+        let networks = cluster.done(0, &["network", "list"]);
+        (level >= 3 && !networks["items"][0]["nodes"][0].is_null()).then_some(())
+    });
+    let imported = cluster.done(0, &["image", "import", &image, "--name", "noble"]);
+    let expected = json!({"provisioner": "cloud-init-netplan", "default_user": "ops"});
+    assert_eq!(imported["object"]["provisioning"], expected);
+
+    let create = [
+        "vm",
+        "create",
+        "--image",
+        "noble",
+        "--memory",
+        "64M",
+        "--disk-size",
+        "32M",
+    ];
+    for (option, text, cause) in [
+        ("--password-file", "", "is empty"),
+        ("--password-file", "a\0b", "cannot hash"),
+        ("--network-config", "a: [", "not valid YAML"),
+        ("--user-data", &"#!".repeat(40_000), "the API accepts only"),
+    ] {
+        let dry = cluster.answered(
+            0,
+            &[
+                &create[..],
+                &["dry", "--dry-run", option, &file("input", text)],
+            ]
+            .concat(),
+        );
+        assert!(
+            dry.code != Some(0) && dry.stderr.contains(cause),
+            "{}",
+            dry.stderr
+        );
+    }
+    let seed_of = |more: &[&str]| {
+        let vm = cluster.done(0, &[&create[..], more].concat());
+        let id = vm["disks"][1]["volume"]["id"].as_str().unwrap();
+        let seed = fs::read(cluster.nodes[0].dir.join("guest-volumes").join(id));
+        String::from_utf8_lossy(&seed.unwrap()).into_owned()
+    };
+    let (network, data) = (
+        file("network", "version: 2 # custom"),
+        file("data", "#cloud-config\nuser: {name: eve}"),
+    );
+    assert!(
+        seed_of(&[
+            "db",
+            "--no-start",
+            "--network-config",
+            &network,
+            "--user-data",
+            &data
+        ])
+        .contains("# custom")
+    );
+    assert!(
+        seed_of(&[
+            "router",
+            "--no-start",
+            "--net",
+            "default",
+            "--net",
+            "default"
+        ])
+        .contains("updates:")
+    );
+    assert!(seed_of(&["web"]).contains("driver: virtio_net"));
+
+    let ssh = |words: &[&str], config: &str| {
+        let mut ssh = Command::new(GODWIT);
+        ssh.args(["vm", "ssh", "--socket"])
+            .arg(cluster.socket(0))
+            .args(words);
+        ssh.args(["-F", &file("config", config)])
+            .stdin(Stdio::null());
+        ssh
+    };
+    for (words, config, user) in [
+        (&["web"][..], "", "ops"),
+        (&["db"], "", "eve"),
+        (&["web", "-l", "joan"], "User eve", "joan"),
+        (&["web"], "Host web\n User joan", "joan"),
+        (&["web"], "User root", "root"),
+        (&["web"], "Host other\n User joan", "ops"),
+    ] {
+        let output = ssh(words, config).arg("-G").output().unwrap();
+        let settings = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            settings.contains(&format!("user {user}\n")),
+            "{config}: {output:?}"
+        );
+    }
+
+    // The test guest has no TCP, so this namespace takes over its address.
+    let vm = cluster.done(0, &["vm", "show", "web"]);
+    let address = vm["networks"][0]["address"].as_str().unwrap();
+    ip(&format!("address add {address}/32 dev lo"));
+    for (words, cause) in [
+        (&["db"][..], "not running"),
+        (&["web", "--wait", "1"], "cannot connect"),
+    ] {
+        let output = ssh(words, "").output().unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains(cause),
+            "{output:?}"
+        );
+    }
+    let mut waiting = ssh(&["web", "-v"], "")
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(waiting.stderr.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    assert!(lines.any(|line| line.contains("waiting for port 22 of VM web")));
+    let server = TcpListener::bind((address, 22)).unwrap();
+    let server = std::thread::spawn(move || {
+        let (mut connection, _) = server.accept().unwrap();
+        connection.write_all(b"SSH-2.0-booted\r\n").unwrap();
+        connection
+    });
+    assert!(lines.any(|line| line.contains("version booted")));
+    drop(server.join().unwrap());
+    waiting.wait().unwrap();
+}
