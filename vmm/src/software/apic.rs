@@ -97,7 +97,7 @@ impl LocalApic {
         }
     }
 
-    pub(super) fn any_requested(&self) -> bool {
+    fn any_requested(&self) -> bool {
         self.requested != [0; 4]
     }
 

@@ -182,9 +182,12 @@ pub(super) struct Cpu {
     /// Whether code was fetched from such a page.
     pub(super) local_code: bool,
     pub(super) halted: bool,
-    /// Whether STI was the last instruction. No interrupt is delivered before the next instruction, so that the HLT
-    /// which usually follows does not miss it.
-    pub(super) shadow: bool,
+    /// Whether a kick hypercall has yet to end a HLT. A guest that waits for a spinlock checks the lock and then halts,
+    /// and the kick can arrive in between.
+    pub(super) unhalt: bool,
+    /// The address after the last STI. No interrupt is delivered there, so that the HLT which usually follows does not
+    /// miss it.
+    pub(super) shadow: Option<u64>,
     /// The processor's index, which is also its APIC id.
     pub(super) id: usize,
     /// Whether the processor waits for a start-up interrupt after INIT.
@@ -258,7 +261,8 @@ impl Cpu {
             local: false,
             local_code: false,
             halted: false,
-            shadow: false,
+            unhalt: false,
+            shadow: None,
             id,
             dormant: id != 0,
             injected: None,
@@ -316,7 +320,7 @@ impl Cpu {
         self.set_cpl(0);
         self.bits = 16;
         self.flush(true);
-        (self.halted, self.dormant) = (false, true);
+        (self.halted, self.unhalt, self.dormant) = (false, false, true);
     }
 
     /// Starts in real mode at the page of a start-up interrupt.
@@ -340,9 +344,15 @@ impl Cpu {
             self.halted = false;
             let _ = self.interrupt(2, None, false);
         }
-        if events & event::KICK != 0 {
-            self.halted = false;
+        self.unhalt |= events & event::KICK != 0;
+        if self.halted {
+            self.halt();
         }
+    }
+
+    /// Halts, unless a kick is pending.
+    pub(super) fn halt(&mut self) {
+        self.halted = !std::mem::take(&mut self.unhalt);
     }
 
     /// Runs the guest until its owner, a device or the guest itself ends the run. Adds the number of accesses to
@@ -493,18 +503,18 @@ impl Cpu {
             self.apic.collect(&self.machine);
             self.apic.tick(&self.tsc);
             self.budget = BUDGET;
-            let shadowed = std::mem::take(&mut self.shadow) && !self.halted;
+            let shadowed = self.shadow.take() == Some(self.rip) && !self.halted;
             let vector = match self.injected.take() {
                 Some(Injected::Exception(exception)) => {
                     self.fault = exception;
                     return self.deliver_fault();
                 }
                 Some(Injected::Interrupt(vector)) => Some(vector),
-                None if shadowed => {
-                    // Check again after the next block.
-                    self.budget = 0;
-                    None
-                }
+                // Not the whole block, which may disable interrupts again.
+                None if shadowed => match self.step() {
+                    Ok(()) => continue,
+                    Err(Fault) => return self.deliver_fault(),
+                },
                 None if self.system_flags & IF != 0 => self.apic.deliverable(self.cr8),
                 None => None,
             };
@@ -521,6 +531,24 @@ impl Cpu {
             }
             mailbox.wait(self.tsc.until(self.apic.deadline));
         }
+    }
+
+    /// Runs one instruction.
+    fn step(&mut self) -> Result<(), Fault> {
+        let block = self.follow(None)?;
+        // SAFETY: every block has an operation, and a dropped block stays allocated until the next call of `attend`.
+        let op = unsafe { &*(*block).first };
+        self.regs[BLOCK] = self.rip;
+        self.instructions += 1;
+        match (op.run)(self, op) {
+            Flow::Next => self.rip = self.next(op),
+            Flow::Jump | Flow::Link | Flow::Far => {}
+            Flow::Fault => {
+                self.rip = self.regs[BLOCK];
+                return Err(Fault);
+            }
+        }
+        Ok(())
     }
 
     /// Enters the handler of [`Cpu::fault`].

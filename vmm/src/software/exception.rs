@@ -141,11 +141,11 @@ impl Cpu {
         self.rip = base.wrapping_add(offset);
     }
 
-    /// Call this when interrupts may have been enabled. A pending one is delivered after the next block, so
-    /// that the instruction after STI runs first.
+    /// Call this when interrupts may have been enabled. If one is pending, no further block runs, because it could
+    /// disable them again.
     pub(super) fn notice_interrupts(&mut self) {
-        if self.system_flags & IF != 0 && self.apic.any_requested() {
-            self.budget = 1;
+        if self.system_flags & IF != 0 && self.apic.deliverable(self.cr8).is_some() {
+            self.budget = -1;
         }
     }
 

@@ -207,7 +207,7 @@ impl Compiler<'_> {
         // An additional operation that is not an instruction: the block falls through to the next one.
         if self.block.ops.len() > count {
             self.save_flags();
-            // If the block ends so that an interrupt can be delivered, the next block checks the budget.
+            // These two return to the run loop themselves if an interrupt is pending.
             let last = self.block.instructions.last().map(Instruction::mnemonic);
             let plain = matches!(last, Some(Mnemonic::Sti | Mnemonic::Popfq))
                 || self

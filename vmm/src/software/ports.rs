@@ -173,7 +173,7 @@ pub(super) extern "sysv64" fn hypercall(cpu: &mut Cpu, _: &Op) -> Flow {
 
 pub(super) extern "sysv64" fn hlt(cpu: &mut Cpu, op: &Op) -> Flow {
     tri!(cpu.privileged());
-    cpu.halted = true;
+    cpu.halt();
     cpu.budget = 0;
     cpu.rip = cpu.next(op);
     Flow::Jump

@@ -212,7 +212,7 @@ impl Cpu {
             ..Default::default()
         };
         events.nmi.pending = has_nmi.into();
-        if self.shadow && !self.halted {
+        if self.shadow == Some(self.rip) && !self.halted {
             events.interrupt.shadow = SHADOW_OF_STI;
         }
         match self.injected {
@@ -281,7 +281,8 @@ impl Cpu {
         self.dormant = matches!(state.mp_state, UNINITIALIZED | INIT_RECEIVED);
         self.halted = state.mp_state == HALTED;
         self.injected = injected(&events);
-        self.shadow = events.interrupt.shadow != 0;
+        self.shadow = (events.interrupt.shadow != 0).then_some(self.rip);
+        self.unhalt = false;
         let tsc = state.msrs.iter().find(|msr| msr.index == msr::TSC);
         if let Some(tsc) = tsc {
             let clock = &self.machine.clock;

@@ -252,7 +252,7 @@ impl Stubs {
         load_registers(&mut a);
         a.lea(RSP, at(RSP, 8));
         a.bytes(&[0xc3]);
-        // The operation has changed code, which may include this block.
+        // The operation has enabled a pending interrupt, or changed code, which may include this block.
         a.land(changed);
         a.load(RDX, at(RSP, 0));
         a.memory(

@@ -381,9 +381,9 @@ pub(super) extern "sysv64" fn cli(cpu: &mut Cpu, _: &Op) -> Flow {
     Flow::Next
 }
 
-pub(super) extern "sysv64" fn sti(cpu: &mut Cpu, _: &Op) -> Flow {
+pub(super) extern "sysv64" fn sti(cpu: &mut Cpu, op: &Op) -> Flow {
     tri!(cpu.privileged());
-    cpu.shadow = cpu.system_flags & IF == 0;
+    cpu.shadow = (cpu.system_flags & IF == 0).then(|| cpu.next(op));
     cpu.system_flags |= IF;
     cpu.notice_interrupts();
     Flow::Next

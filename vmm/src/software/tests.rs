@@ -108,6 +108,24 @@ impl Guest {
         self.cpu.run(&self.outside, &AtomicU64::new(0))
     }
 
+    /// Runs `code`, and fails if it has not ended after a generous timeout.
+    fn finish(&mut self, code: &[u8]) {
+        self.ram.write(CODE, code).unwrap();
+        let machine = self.cpu.machine.clone();
+        let (done, ended) = std::sync::mpsc::channel();
+        let exit = scope(|threads| {
+            threads.spawn(|| done.send(self.run()));
+            let exit = ended.recv_timeout(Duration::from_secs(20));
+            super::Kicker { machine, id: 0 }.raise();
+            exit
+        });
+        assert_eq!(
+            exit,
+            Ok(Exit::Stopped(CrashCause::TripleFault)),
+            "{code:x?}"
+        );
+    }
+
     /// Continues in a new machine with the current state of this one.
     fn moved(mut self) -> Self {
         let state = self.cpu.save(None);
@@ -130,6 +148,37 @@ impl Guest {
 #[test]
 fn an_interrupt_between_sti_and_hlt_ends_the_sleep() {
     assert_eq!(Guest::new(false).interrupted_at(), WOKEN);
+}
+
+#[test]
+fn a_spinlock_kick_that_arrives_before_hlt_ends_the_sleep() {
+    // `mov eax, 5; vmcall` kicks vCPU 0 itself. Then `jmp` to the next block: `hlt; ud2`, with interrupts disabled.
+    Guest::new(false).finish(b"\xb8\x05\x00\x00\x00\x0f\x01\xc1\xeb\x00\xf4\x0f\x0b");
+}
+
+#[test]
+fn a_loop_that_enables_interrupts_briefly_is_interrupted() {
+    // `sti; nop; cli` and `push 0x202; popf; cli`, each with the offset of its `cli`.
+    for (window, offset) in [
+        (&b"\xfb\x90\xfa"[..], 2),
+        (b"\x68\x02\x02\x00\x00\x9d\xfa", 6),
+    ] {
+        // The loop is interpreted at first, and compiled later.
+        for rounds in [1, 1000] {
+            // `dec ecx; jnz` back; a write to the device; `jmp` back.
+            let mut code = [window, b"\xff\xc9\x75"].concat();
+            code.push(!(code.len() as u8));
+            code.extend([&SLEEPS[..9], b"\xeb"].concat());
+            code.push(!(code.len() as u8));
+            let mut guest = Guest::new(false);
+            guest.cpu.regs[RCX] = rounds;
+            guest.finish(&code);
+            assert_eq!(
+                (guest.cpu.regs[RAX], guest.cpu.regs[RCX]),
+                (CODE + offset, 0)
+            );
+        }
+    }
 }
 
 #[test]
