@@ -127,6 +127,11 @@ impl<T> IoRing<T> {
         self.slots.len() - self.free.len()
     }
 
+    /// Whether requests wait for [`IoRing::submit`]. [`IoRing::next_done`] queues the rest of a short transfer.
+    pub(crate) fn has_queued(&self) -> bool {
+        self.queued > 0
+    }
+
     /// Queues a request; [`IoRing::next_done`] will return its `tag`. The next [`IoRing::submit`]
     /// passes it to the kernel.
     ///

@@ -148,6 +148,11 @@ impl<T> Engine<T> {
         self.disk.write_zeroes(offset, len, unmap)
     }
 
+    /// Whether requests wait for [`Engine::submit`].
+    pub(super) fn has_queued(&self) -> bool {
+        self.ring.as_ref().is_some_and(IoRing::has_queued)
+    }
+
     /// Submits the started requests to the kernel.
     ///
     /// # Errors

@@ -215,9 +215,12 @@ impl BlockWorker {
             if let Err(error) = self.engine.submit() {
                 tracing::warn!(disk = self.shared.id, %error, "the kernel is not accepting disk I/O");
                 std::thread::sleep(Duration::from_millis(1));
-                poller.again(KICK);
             }
             self.answer_finished()?;
+            // No event announces a request that the kernel rejected or completed only in part.
+            if self.engine.has_queued() {
+                poller.again(KICK);
+            }
             if self.lacks_space() {
                 return Ok(self.retry_later(poller)?);
             }

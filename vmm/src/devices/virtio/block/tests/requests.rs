@@ -266,3 +266,18 @@ fn hostile_range_lists_are_refused() {
     let seen = std::fs::read(&rig.path).unwrap();
     assert!(seen[8 * 512..].iter().all(|b| *b == 7));
 }
+
+#[test]
+fn a_short_transfer_is_continued_without_another_notification() {
+    for mode in modes() {
+        let mut rig = Rig::new(mode);
+        assert_eq!(rig.write(0, &[7; 8192]), VIRTIO_BLK_S_OK);
+        // The kernel reads half of the request. Only the attempt to read the rest finds the end of the file.
+        let file = File::options().write(true).open(&rig.path).unwrap();
+        file.set_len(4096).unwrap();
+        // Repeated, because a late notification can hide the stall.
+        for _ in 0..4 {
+            assert_eq!(rig.read(0, 8192).0, VIRTIO_BLK_S_IOERR, "{mode:?}");
+        }
+    }
+}
