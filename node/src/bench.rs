@@ -83,6 +83,8 @@ impl Workload {
             rng: true,
             console: None,
             slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
         }
     }
 }

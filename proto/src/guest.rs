@@ -5,8 +5,9 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::device::Slots;
-use crate::field::{self, Required};
+use crate::device::{DeviceError, Slots};
+use crate::field::{self, Optional, Required};
+use crate::id::GuestId;
 use crate::record::{Kind, Record, RecordError, support};
 
 /// The specification of a guest, unvalidated. Saved with a snapshot, so that a restore builds the
@@ -36,6 +37,12 @@ pub struct GuestSpec {
     /// The PCI slots of the devices. Read them with [`GuestSpec::devices`].
     #[rkyv(with = Required<{ field::name("spec.devices") }, 3>)]
     pub slots: Slots,
+    /// The system UUID in the SMBIOS tables. Without it, the VM has no such tables.
+    #[rkyv(with = Optional<{ field::name("spec.uuid") }>)]
+    pub uuid: Option<GuestId>,
+    /// The host's OVMF file, for a [boot disk](GuestSpec::boot_disks) whose kernel cannot be booted directly.
+    #[rkyv(with = Optional<{ field::name("spec.fallback") }>)]
+    pub fallback_firmware: Option<String>,
 }
 /// All versions have the same bytes. They differ in the kernels that a build of that version knows, so a value is written in
 /// the oldest version that has its kernel.
@@ -67,6 +74,36 @@ impl GuestSpec {
         self.boot.kernel.firmware()?;
         let mut disks = self.disks.iter();
         disks.find(|disk| disk.id == DiskSpec::UEFI_VARIABLES)
+    }
+
+    /// The disks that are searched for an OS when the VM starts: the one that is named as the kernel, or all of them if
+    /// there is neither a kernel nor a command line for the test guest.
+    pub fn boot_disks(&self) -> impl Iterator<Item = &DiskSpec> {
+        let boot = &self.boot;
+        self.disks
+            .iter()
+            .filter(move |disk| match (&boot.kernel, &boot.initrd) {
+                (Kernel::BuiltIn, None) => boot.cmdline.is_none(),
+                (Kernel::File(path), None) => *path == disk.path,
+                _ => false,
+            })
+    }
+
+    /// Whether the content of the disks decides if the VM boots with firmware, which takes no command line.
+    #[must_use]
+    pub fn may_fall_back(&self) -> bool {
+        self.boot.cmdline.is_none() && self.boot_disks().next().is_some()
+    }
+
+    /// The same VM with another boot source. Devices with stored slots keep them.
+    ///
+    /// # Errors
+    /// The devices do not fit the machine that `kernel` needs.
+    pub fn with_kernel(&self, kernel: Kernel) -> Result<Self, DeviceError> {
+        let mut spec = self.clone();
+        spec.boot.kernel = kernel;
+        spec.slots = spec.device_set().keep(self.slots.stored())?;
+        Ok(spec)
     }
 
     /// Names another file for the disk `id`, and for the kernel if that is installed on this disk. Returns whether the
@@ -119,7 +156,7 @@ pub struct BootSpec {
 /// The source of the kernel.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum Kernel {
-    /// The test guest embedded in the program.
+    /// The test guest embedded in the program, unless a [boot disk](GuestSpec::boot_disks) has an OS.
     BuiltIn,
     /// A file: ELF (PVH or 64-bit Linux entry) or bzImage. The path of one of the guest's disks: the kernel that is
     /// installed there.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use godwit_proto::device::{DeviceError, DeviceKind, DeviceList};
 use godwit_proto::guest::{self as spec, GuestSpec, Kernel};
+use godwit_proto::id::GuestId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::boot::{BootError, Cmdline};
@@ -134,6 +135,8 @@ pub(crate) struct GuestConfig {
     pub cpu: CpuProfile,
     /// The kernel to boot.
     pub kernel: KernelConfig,
+    /// The system UUID for SMBIOS.
+    pub uuid: Option<GuestId>,
     /// The machine that the kernel or the firmware needs.
     pub platform: Platform,
     /// The kernel command line; what is added to the disk's own if the kernel is on a disk.
@@ -199,6 +202,7 @@ impl TryFrom<&GuestSpec> for GuestConfig {
             huge_pages,
             cpu: spec.cpu_profile.parse()?,
             kernel,
+            uuid: spec.uuid,
             platform: Platform::of(&spec.boot.kernel),
             cmdline,
             devices,
@@ -349,6 +353,8 @@ mod tests {
             rng: true,
             console: None,
             slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
         }
     }
 

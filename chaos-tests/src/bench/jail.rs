@@ -136,6 +136,8 @@ fn spec(dir: &Path) -> GuestSpec {
         rng: true,
         console: None,
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

@@ -10,6 +10,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{
     BootSpec, DiskSpec, GuestSpec, HugePages, Kernel, MemorySpec, NetSpec, SerialSpec,
 };
+use godwit_proto::id::GuestId;
 
 use godwit_image::disk_format;
 use godwit_system::size::Size;
@@ -20,7 +21,8 @@ const MEMORY: u64 = 512 << 20;
 /// Options that describe a guest.
 #[derive(Args, Clone, Debug)]
 pub(super) struct GuestArgs {
-    /// Kernel: an x86-64 ELF (PVH or 64-bit Linux entry point) or a bzImage [default: the built-in test guest]
+    /// Kernel: an x86-64 ELF (PVH or 64-bit Linux entry point) or a bzImage [default: the OS on the disks; the built-in
+    /// test guest if they have none, or with --cmdline]
     #[arg(long, value_name = "FILE")]
     kernel: Option<String>,
     /// Initrd for the kernel
@@ -57,6 +59,9 @@ pub(super) struct GuestArgs {
     /// VM name
     #[arg(long, value_name = "NAME", default_value = "guest")]
     name: String,
+    /// System UUID that the guest reads from SMBIOS [default: random]
+    #[arg(long, value_name = "UUID")]
+    uuid: Option<GuestId>,
     /// Backend of the first serial port: stdio, null, file:PATH or socket:PATH
     #[arg(long, value_name = "BACKEND", default_value = "stdio")]
     serial: SerialArg,
@@ -113,6 +118,8 @@ impl GuestArgs {
             rng: !self.no_rng,
             console: self.console.as_ref().map(|end| end.0.clone()),
             slots: Default::default(),
+            uuid: self.uuid,
+            fallback_firmware: godwit_system::firmware::fallback(),
         }
     }
 

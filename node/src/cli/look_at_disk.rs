@@ -7,7 +7,7 @@ use std::os::fd::AsFd;
 use std::process::{Command, ExitCode, Stdio};
 
 use clap::Args;
-use godwit_boot_files::{Limits, find, has_uefi_loader};
+use godwit_boot_files::{BootMethod, Limits, detect};
 use godwit_proto::api::{Provisioning, Startup};
 use godwit_vmm::jail::{self, Room};
 use godwit_vmm::processor::Processor;
@@ -32,10 +32,10 @@ impl LookAtDisk {
         let Ok(disk) = disk else {
             return ExitCode::FAILURE;
         };
-        let found = match (find(&disk, &Limits::default()), has_uefi_loader(&disk)) {
-            (Ok(_), _) => KERNEL,
-            (Err(_), Ok(true)) => Startup::Firmware.name(),
-            (Err(_), _) => Startup::Nothing.name(),
+        let found = match detect(&disk, &Limits::default()) {
+            BootMethod::Kernel => KERNEL,
+            BootMethod::Firmware(_) | BootMethod::FirmwarePreferred => Startup::Firmware.name(),
+            BootMethod::Broken | BootMethod::Nothing => Startup::Nothing.name(),
         };
         println!("{found}");
         println!("{}", serde_json::json!(godwit_image::seed::detect(&disk)));

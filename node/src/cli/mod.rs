@@ -53,6 +53,7 @@ mod rule;
 mod run;
 mod run_firmware;
 mod run_image;
+mod run_uuid;
 mod seed_args;
 mod session;
 pub(crate) mod table;

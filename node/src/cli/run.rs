@@ -116,6 +116,7 @@ impl Run {
             .image
             .prepare(&mut spec, self.firmware.has_cdrom(), output)?;
         self.firmware.prepare(&mut spec, self.image.keep())?;
+        super::run_uuid::assign(&mut spec, self.image.keep())?;
         self.guest.assign_slots(&mut spec)?;
         Ok((spec, disks))
     }

@@ -32,8 +32,8 @@ pub(super) struct ImageArgs {
     /// Also read the image's qcow2 backing files, from its directory. Use this only for images that you trust
     #[arg(long, requires = "image")]
     follow_backing: bool,
-    /// Persist the VM's disk in this file, its cloud-init configuration in FILE.seed, and its UEFI variables in
-    /// FILE.uefi. If the file exists, the VM boots from it and IMAGE is not needed
+    /// Persist the VM's disk in this file, its cloud-init configuration in FILE.seed, its UUID in FILE.uuid, and its
+    /// UEFI variables in FILE.uefi. If the file exists, the VM boots from it and IMAGE is not needed
     #[arg(long, value_name = "FILE", conflicts_with_all = ["kernel", "initrd"])]
     keep: Option<PathBuf>,
     /// Disk size; only written data uses space [default: the image size, at least 10G]
@@ -274,7 +274,7 @@ fn kept_seed(keep: &Path, volume: &[u8]) -> Result<(File, String), CodedError> {
     Ok((file, text(&path)?))
 }
 
-fn folder_of(path: &Path) -> &Path {
+pub(super) fn folder_of(path: &Path) -> &Path {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder,
         _ => Path::new("."),

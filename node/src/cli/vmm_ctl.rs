@@ -107,6 +107,7 @@ impl VmmCtl {
             Request::Create(guest) => {
                 guest.check_disks()?;
                 let mut spec = guest.spec();
+                super::run_uuid::assign(&mut spec, None)?;
                 guest.assign_slots(&mut spec)?;
                 client.create(&spec)
             }

@@ -40,6 +40,12 @@ pub fn installed() -> Result<PathBuf, CodedError> {
     })
 }
 
+/// The installed firmware, if any, for [`GuestSpec::fallback_firmware`](godwit_proto::guest::GuestSpec::fallback_firmware).
+#[must_use]
+pub fn fallback() -> Option<String> {
+    installed().ok()?.to_str().map(str::to_owned)
+}
+
 /// The firmware in the file at `path`, of the kind that its content shows: the build for Cloud Hypervisor is an ELF. A file
 /// that is something else, or cannot be read, is refused when the guest is built.
 #[must_use]

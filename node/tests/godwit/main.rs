@@ -33,6 +33,7 @@ mod private;
 mod protocol;
 mod reach;
 mod relay;
+mod run_boot_source;
 mod run_cdrom;
 mod run_image;
 mod support;

@@ -48,6 +48,8 @@ fn spec() -> GuestSpec {
         rng: false,
         console: None,
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

@@ -35,6 +35,8 @@ fn spec() -> GuestSpec {
         rng: true,
         console: None,
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

@@ -204,7 +204,7 @@ pub enum Cpu {
 #[serde(deny_unknown_fields)]
 pub struct Boot {
     /// The path of the kernel (ELF or bzImage), or `disk` for the kernel installed on the VM's first disk. If omitted,
-    /// the VM boots the built-in test guest.
+    /// the VM boots the OS on its disks, or the built-in test guest if they have none or `cmdline` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<String>,
     /// The path of the initrd.

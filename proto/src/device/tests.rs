@@ -40,6 +40,8 @@ fn spec() -> GuestSpec {
         rng: true,
         console: Some(SerialSpec::Null),
         slots: Slots::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

@@ -110,6 +110,8 @@ fn guest_spec() -> impl Strategy<Value = GuestSpec> {
                 rng,
                 console,
                 slots: Default::default(),
+                uuid: None,
+                fallback_firmware: None,
             }
         })
 }

@@ -74,6 +74,7 @@ fn machine_records() -> Vec<Sample> {
         record("guest-spec-stdio", stdio_guest_spec()),
         record("guest-spec-firmware", firmware_guest_spec()),
         record("guest-spec-cloudhv", cloudhv_guest_spec()),
+        record("guest-spec-uuid", guest_spec_with_uuid()),
         record("memory-layout", memory_layout()),
         record("snapshot-memory", snapshot_memory()),
         record("vcpu", vcpu()),
@@ -451,6 +452,8 @@ pub(crate) fn guest_spec() -> GuestSpec {
         rng: true,
         console: Some(SerialSpec::Socket("/run/godwit/web-1.console".into())),
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 
@@ -458,6 +461,14 @@ fn guest_spec_with_slots() -> GuestSpec {
     let mut spec = guest_spec();
     spec.slots = spec.device_set().request(&[(&spec.nets[0].id, 9)]).unwrap();
     spec
+}
+
+fn guest_spec_with_uuid() -> GuestSpec {
+    GuestSpec {
+        uuid: "00112233-4455-6677-8899-aabbccddeeff".parse().ok(),
+        fallback_firmware: Some("/usr/share/OVMF/OVMF_CODE_4M.fd".into()),
+        ..minimal_guest_spec()
+    }
 }
 
 fn minimal_guest_spec() -> GuestSpec {
@@ -480,6 +491,8 @@ fn minimal_guest_spec() -> GuestSpec {
         rng: false,
         console: None,
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

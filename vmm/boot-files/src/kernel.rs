@@ -6,6 +6,9 @@ use crate::disk::{le16, le32};
 use crate::volumes::Volumes;
 use crate::{BootFiles, BootFilesError, Limits};
 
+/// The start of a kernel, with all headers that [`check`] reads.
+const HEADER_BYTES: u64 = 4096;
+
 /// A file on a volume, by the volume's place in the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FilePath {
@@ -38,9 +41,49 @@ pub(crate) struct Choice {
     pub(crate) kernel: FilePath,
     pub(crate) initrds: Vec<FilePath>,
     pub(crate) cmdline: String,
+    /// Whether this is a systemd-boot entry or a unified kernel image. Both are designed for UEFI.
+    pub(crate) is_systemd_boot: bool,
 }
 
 impl Choice {
+    /// Makes the checks of [`Choice::load`], but reads only the start of each file.
+    pub(crate) fn verify(
+        &self,
+        volumes: &Volumes<'_>,
+        limits: &Limits,
+    ) -> Result<(), BootFilesError> {
+        let mut left = limits.files_bytes;
+        let mut header = |file: &FilePath| {
+            let missing = || self.missing(file);
+            let volume = volumes.all.get(file.volume).ok_or_else(missing)?;
+            let Range { start, end } = file.part.clone().unwrap_or(0..u64::MAX);
+            let end = end.min(volume.size(&file.path)?.ok_or_else(missing)?);
+            let size = end.saturating_sub(start);
+            left = left
+                .checked_sub(size)
+                .ok_or_else(|| BootFilesError::TooLarge {
+                    path: file.path.clone(),
+                    size,
+                    most: left,
+                })?;
+            let range = start..start + size.min(HEADER_BYTES);
+            volume
+                .read_part(&file.path, range, HEADER_BYTES)?
+                .ok_or_else(missing)
+        };
+        check(&header(&self.kernel)?, &self.kernel.path)?;
+        self.initrds
+            .iter()
+            .try_for_each(|file| header(file).map(drop))
+    }
+
+    fn missing(&self, file: &FilePath) -> BootFilesError {
+        BootFilesError::Missing {
+            entry: self.entry.clone(),
+            path: file.path.clone(),
+        }
+    }
+
     pub(crate) fn load(
         self,
         volumes: &Volumes<'_>,
@@ -52,10 +95,7 @@ impl Choice {
             let part = file.part.clone().unwrap_or(0..u64::MAX);
             let bytes = volume.map(|volume| volume.read_part(&file.path, part, left));
             let bytes = bytes.transpose()?.flatten();
-            let bytes = bytes.ok_or_else(|| BootFilesError::Missing {
-                entry: self.entry.clone(),
-                path: file.path.clone(),
-            })?;
+            let bytes = bytes.ok_or_else(|| self.missing(file))?;
             left -= bytes.len() as u64;
             Ok::<_, BootFilesError>(bytes)
         };

@@ -14,6 +14,7 @@ pub mod first_boot;
 pub mod gpt;
 mod grub;
 mod kernel;
+mod method;
 mod partitions;
 mod specification;
 mod syslinux;
@@ -23,6 +24,7 @@ mod xfs;
 
 pub use disk::ReadAt;
 pub use error::BootFilesError;
+pub use method::{BootMethod, detect};
 
 use disk::Meter;
 use kernel::Choice;
@@ -72,13 +74,22 @@ impl Default for Limits {
 
 /// Finds what the disk's own boot loader would start.
 pub fn find(disk: &dyn ReadAt, limits: &Limits) -> Result<BootFiles, BootFilesError> {
+    search(disk, limits, |choice, volumes| choice.load(volumes, limits))
+}
+
+/// Passes each boot loader's default entry to `accept`, until that succeeds.
+fn search<T>(
+    disk: &dyn ReadAt,
+    limits: &Limits,
+    accept: impl Fn(Choice, &Volumes<'_>) -> Result<T, BootFilesError>,
+) -> Result<T, BootFilesError> {
     let meter = Meter::new(disk, limits);
     let volumes = Volumes::open(&meter)?;
     let mut first_error = None;
     for loader in LOADERS {
         match loader(&volumes) {
-            Ok(Some(choice)) => match choice.load(&volumes, limits) {
-                Ok(files) => return Ok(files),
+            Ok(Some(choice)) => match accept(choice, &volumes) {
+                Ok(accepted) => return Ok(accepted),
                 Err(error) => drop(first_error.get_or_insert(error)),
             },
             Ok(None) => {}
@@ -87,20 +98,6 @@ pub fn find(disk: &dyn ReadAt, limits: &Limits) -> Result<BootFiles, BootFilesEr
     }
     Err(first_error.unwrap_or_else(|| volumes.nothing_found()))
 }
-
-/// Whether UEFI firmware finds a boot loader on the disk by itself (UEFI 2.10, section 3.5.1.1).
-pub fn has_uefi_loader(disk: &dyn ReadAt) -> Result<bool, BootFilesError> {
-    let meter = Meter::new(disk, &Limits::default());
-    let volumes = Volumes::open(&meter)?;
-    for volume in volumes.all.iter().filter(|volume| volume.is_fat()) {
-        if volume.kind(UEFI_LOADER)?.is_some() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-const UEFI_LOADER: &str = "/EFI/BOOT/BOOTX64.EFI";
 
 type Loader = fn(&Volumes<'_>) -> Result<Option<Choice>, BootFilesError>;
 

@@ -121,6 +121,7 @@ fn read(
     let initrds = initrd.split(',').filter(|path| !path.is_empty());
     let words = append.split_whitespace().filter(|word| !is_initrd(word));
     Ok(Some(Choice {
+        is_systemd_boot: false,
         entry: if label.title.is_empty() {
             label.name
         } else {

@@ -49,6 +49,14 @@ pub enum BootError {
     /// No kernel was found on the disk.
     #[error("cannot boot from the VM's disk")]
     OnDisk(#[source] godwit_boot_files::BootFilesError),
+    /// Only firmware can boot the disk, and the host has none.
+    #[error("the VM's disk needs UEFI firmware, but none is installed on this host")]
+    NoFallbackFirmware(#[source] godwit_boot_files::BootFilesError),
+    /// Only firmware can boot the disk, and the VM has a command line.
+    #[error(
+        "the VM's disk needs UEFI firmware, which takes no kernel command line; omit --cmdline"
+    )]
+    CmdlinePreventsFallback(#[source] godwit_boot_files::BootFilesError),
     /// The path is a directory, pipe or device.
     #[error("the {part} is not a regular file; specify the path of the image file")]
     NotAFile {

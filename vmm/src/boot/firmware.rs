@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{Read, Seek};
 
+use godwit_proto::id::GuestId;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::acpi::{self, AcpiError};
@@ -74,7 +75,11 @@ pub(super) fn is_volume(bytes: &[u8]) -> bool {
 ///
 /// # Errors
 /// [`AcpiError`].
-pub(crate) fn config_items(vcpus: u32, ram: &[RamRange]) -> Result<ConfigItems, AcpiError> {
+pub(crate) fn config_items(
+    vcpus: u32,
+    ram: &[RamRange],
+    uuid: Option<GuestId>,
+) -> Result<ConfigItems, AcpiError> {
     let mut map = Vec::new();
     let mut add = |start: u64, len: u64, kind: MapKind| {
         map.extend(start.to_le_bytes());
@@ -87,5 +92,6 @@ pub(crate) fn config_items(vcpus: u32, ram: &[RamRange]) -> Result<ConfigItems, 
     add(FIRMWARE_KVM_PAGES, 4 * PAGE_SIZE, MapKind::Reserved);
     let mut files = acpi::loader::files(vcpus)?;
     files.push(("etc/e820", map));
-    Ok(ConfigItems::new(vcpus, files))
+    let smbios = uuid.map(super::smbios::files).unwrap_or_default();
+    Ok(ConfigItems::new(vcpus, files, smbios))
 }

@@ -41,6 +41,7 @@ mod memory_map;
 mod on_disk;
 mod pvh;
 mod reset_vector;
+pub(crate) mod smbios;
 #[cfg(test)]
 mod tests;
 
@@ -49,7 +50,7 @@ pub(crate) use entry::{BootRegisters, DescriptorTable, Entry};
 pub(crate) use error::{BootError, Part};
 pub(crate) use image::{KernelSource, open_file, open_firmware, open_initrd, open_kernel};
 pub(crate) use memory_map::memory_map;
-pub(crate) use on_disk::find as find_on_disk;
+pub(crate) use on_disk::{detect as detect_on_disk, find as find_on_disk};
 
 use image::{Format, Image};
 

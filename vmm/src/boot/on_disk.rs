@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use godwit_boot_files::{self as boot_files, BootFiles, Limits, ReadAt};
+use godwit_boot_files::{self as boot_files, BootFiles, BootMethod, Limits, ReadAt};
 
 use super::BootError;
 use crate::opened::OpenedFiles;
@@ -24,8 +24,7 @@ const CONSOLE: &str = "console=ttyS0";
 /// # Errors
 /// The disk cannot be read, or no kernel is found on it.
 pub(crate) fn find(path: &Path, files: &OpenedFiles, room: u64) -> Result<BootFiles, BootError> {
-    let opened = files.find(path).unwrap_or_else(|| open(path));
-    let disk = opened.and_then(Disk::new).map_err(BootError::Disk)?;
+    let disk = open(path, files).map_err(BootError::Disk)?;
     let limits = Limits { files_bytes: room };
     let mut found = boot_files::find(&disk, &limits).map_err(BootError::OnDisk)?;
     if !found
@@ -43,11 +42,18 @@ pub(crate) fn find(path: &Path, files: &OpenedFiles, room: u64) -> Result<BootFi
     Ok(found)
 }
 
-fn open(path: &Path) -> io::Result<File> {
-    File::options()
-        .read(true)
-        .custom_flags(libc::O_NONBLOCK)
-        .open(path)
+/// Determines how the disk at `path` boots. The arguments are as for [`find`].
+pub(crate) fn detect(path: &Path, files: &OpenedFiles, room: u64) -> BootMethod {
+    let limits = Limits { files_bytes: room };
+    open(path, files).map_or(BootMethod::Broken, |disk| {
+        boot_files::detect(&disk, &limits)
+    })
+}
+
+fn open(path: &Path, files: &OpenedFiles) -> io::Result<Disk> {
+    let mut options = File::options();
+    options.read(true).custom_flags(libc::O_NONBLOCK);
+    Disk::new(files.find(path).unwrap_or_else(|| options.open(path))?)
 }
 
 /// A disk that may have been opened for direct I/O: each read is of whole blocks, into memory that begins at one.

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::firmware::Firmware;
 use godwit_proto::record::RecordError;
 
 use crate::boot::acpi::AcpiError;
@@ -223,6 +224,9 @@ impl GuestError {
         let error = CodedError::from_error(self.code(), self);
         match self {
             Self::Boot(BootError::OnDisk(source)) => error.with_fix(source.fix()),
+            Self::Boot(BootError::NoFallbackFirmware(_)) => {
+                error.with_fix(format!("install {}", Firmware::PACKAGE))
+            }
             _ => error,
         }
     }

@@ -24,6 +24,11 @@ pub fn open_files(spec: &GuestSpec) -> OpenedFiles {
     if let KernelConfig::Firmware(firmware) = &config.kernel {
         files.add(firmware, boot::open_file(firmware));
     }
+    if let Some(firmware) = &spec.fallback_firmware
+        && spec.may_fall_back()
+    {
+        files.add(firmware.as_ref(), boot::open_file(firmware.as_ref()));
+    }
     for disk in config.disks.iter().chain(&config.variables) {
         files.add(&disk.path, Block::open_file(disk));
     }

@@ -153,8 +153,11 @@ impl Hardware {
                 Some(Arc::new(FirmwarePorts::new(&mut pio)?))
             }
             Platform::Q35 => {
-                let items =
-                    boot::firmware::config_items(config.vcpus, &platform.ram_ranges(bytes))?;
+                let items = boot::firmware::config_items(
+                    config.vcpus,
+                    &platform.ram_ranges(bytes),
+                    config.uuid,
+                )?;
                 let keyboard = interrupts.line(KEYBOARD_IRQ)?;
                 let ports = FirmwarePorts::of_q35(items, listener, keyboard, &mut pio)?;
                 Some(Arc::new(ports))
@@ -271,6 +274,11 @@ impl Hardware {
         let rsdp = || boot::acpi::build(memory, self.config.vcpus).map(Some);
         let ranges = ram_ranges(self.ram.bytes());
         let cmdline = &self.config.cmdline;
+        if let Some(uuid) = self.config.uuid
+            && self.config.platform != Platform::Q35
+        {
+            boot::smbios::write(memory, uuid)?;
+        }
         let entry = match &self.config.kernel {
             KernelConfig::BuiltIn => {
                 let source = KernelSource::Bytes(payload::ELF);

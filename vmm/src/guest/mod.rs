@@ -15,6 +15,7 @@
 //! at a time. Pausing stops the vCPUs first and the devices after them, so that every request of the guest to a device
 //! is completed; resuming goes the other way.
 
+mod boot_source;
 mod error;
 mod event;
 mod files;
@@ -187,7 +188,8 @@ impl Guest {
     /// # Errors
     /// [`GuestError`]; everything that was created is removed.
     pub fn build(spec: &GuestSpec, attachments: Attachments) -> Result<Self, GuestError> {
-        let guest = Self::assemble(spec.clone(), attachments, Claiming::Now, Phase::Created)?;
+        let spec = boot_source::select(spec, &attachments.files)?;
+        let guest = Self::assemble(spec, attachments, Claiming::Now, Phase::Created)?;
         guest.machine.boot()?;
         Ok(guest)
     }

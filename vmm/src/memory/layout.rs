@@ -126,7 +126,10 @@ pub(crate) mod boot {
     /// Start of the ACPI tables with the RSDP, below 1 MiB where every kernel looks for it.
     pub(crate) const RSDP: u64 = 0xe_0000;
     /// End of the area for ACPI tables.
-    pub(crate) const ACPI_END: u64 = 0xf_f000;
+    pub(crate) const ACPI_END: u64 = SMBIOS;
+    /// The SMBIOS entry point, followed by the tables. Kernels search from here, and Cloud Hypervisor's firmware looks
+    /// only here.
+    pub(crate) const SMBIOS: u64 = 0xf_0000;
     /// The legacy reset vector. An operating system that wants the BIOS to restart the machine
     /// jumps to it: `f000:fff0`.
     pub(crate) const RESET_VECTOR: u64 = 0xf_fff0;

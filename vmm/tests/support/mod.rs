@@ -37,6 +37,8 @@ pub fn spec(cmdline: &str) -> GuestSpec {
         rng: false,
         console: None,
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

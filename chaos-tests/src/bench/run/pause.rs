@@ -172,6 +172,8 @@ fn spec(cmdline: &str) -> GuestSpec {
         rng: true,
         console: None,
         slots: Default::default(),
+        uuid: None,
+        fallback_firmware: None,
     }
 }
 

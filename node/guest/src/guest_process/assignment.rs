@@ -201,6 +201,8 @@ mod tests {
             rng: false,
             console: None,
             slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
         };
         let moves = vec![MigrationId::from_bytes([7; 16])];
         let described = Described { spec, moves };

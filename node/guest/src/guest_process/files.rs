@@ -75,6 +75,8 @@ mod tests {
             rng: false,
             console: Some(SerialSpec::File(path("console.log"))),
             slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
         }
     }
 

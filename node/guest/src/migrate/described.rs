@@ -9,6 +9,7 @@ use std::mem::discriminant;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::DeviceKind;
+use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{BootSpec, GuestSpec, Kernel, NetSpec};
 use godwit_proto::id::MigrationId;
 
@@ -33,6 +34,35 @@ impl Described {
     /// # Errors
     /// The guests differ in something that a guest can see.
     pub(super) fn of(&self, offered: &GuestSpec) -> Result<GuestSpec, CodedError> {
+        let started = Self {
+            spec: self.with_boot_source_of(offered)?,
+            moves: Vec::new(),
+        };
+        started.matching(offered)
+    }
+
+    /// Repeats the choice of a boot source that the VM made when it started, with this node's files.
+    fn with_boot_source_of(&self, offered: &GuestSpec) -> Result<GuestSpec, CodedError> {
+        let own = &self.spec;
+        let kernel = match &offered.boot.kernel {
+            Kernel::Firmware(_) if own.may_fall_back() => {
+                let firmware = own.fallback_firmware.clone().ok_or_else(|| {
+                    let text = "the VM was booted with UEFI firmware, but none is installed on the target node";
+                    CodedError::new(ErrorCode::KernelImage, text).with_fix(format!("install {}", Firmware::PACKAGE))
+                })?;
+                Some(Kernel::Firmware(firmware))
+            }
+            Kernel::File(_) => offered.boot_disks().next().and_then(|booted| {
+                let disk = own.boot_disks().find(|disk| disk.id == booted.id)?;
+                Some(Kernel::File(disk.path.clone()))
+            }),
+            _ => None,
+        };
+        let spec = kernel.map_or_else(|| Ok(own.clone()), |kernel| own.with_kernel(kernel));
+        spec.map_err(|error| CodedError::from_error(ErrorCode::ConfigInvalid, &error))
+    }
+
+    fn matching(&self, offered: &GuestSpec) -> Result<GuestSpec, CodedError> {
         let differing = self.differing(offered);
         if !differing.is_empty() {
             let text = format!(
@@ -156,6 +186,8 @@ mod tests {
             rng: true,
             console: None,
             slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
         }
     }
 

@@ -229,6 +229,8 @@ mod tests {
             rng: false,
             console: None,
             slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
         }
     }
 

@@ -12,6 +12,7 @@ use godwit_proto::api::{
 };
 use godwit_proto::cluster::{Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::Kernel;
 
 use super::super::guest_args::{Assignment, HugePagesArg, one_line, parse_slot, split_commas};
 use super::super::session::Session;
@@ -57,10 +58,11 @@ pub(super) struct Create {
     /// microarchitecture level
     #[arg(long, value_enum, default_value_t = CpuArg::Cluster, value_name = "CPU")]
     cpu: CpuArg,
-    /// Kernel, at the same path on every node: an x86-64 ELF or a bzImage [default: the built-in test guest]
+    /// Kernel, at the same path on every node: an x86-64 ELF or a bzImage; or `disk` for the OS on the first disk
+    /// [default: the OS on the disks; the built-in test guest if they have none, or with --cmdline]
     #[arg(long, value_name = "FILE")]
     kernel: Option<String>,
-    /// Boot the built-in test guest, which is the default without --kernel
+    /// Boot the built-in test guest, even if a disk has an OS
     #[arg(long, conflicts_with_all = ["kernel", "initrd"])]
     payload: bool,
     /// Initrd for the kernel
@@ -123,6 +125,7 @@ impl Create {
         let mut request = self.request()?;
         request.node = session.find_given::<Node>(request.node.as_deref())?;
         let images = self.from_image.find(session, &mut request)?;
+        self.explain_boot_source(session);
         if self.dry_run {
             let document = session.client.explain_new_guest(&request).raw().wait()?;
             return session.write(document, explained);
@@ -141,8 +144,38 @@ impl Create {
         session.done(&guest, &format!("created VM {}", guest.name))
     }
 
+    /// Reports that the test guest may run, because a user who attaches disks may expect an OS.
+    fn explain_boot_source(&self, session: &Session) {
+        let is_explicit = self.kernel.is_some() || self.payload || self.from_image.is_given();
+        if is_explicit || self.disks.is_empty() {
+            return;
+        }
+        let source = match self.cmdline {
+            Some(_) => {
+                "the built-in test guest because of --cmdline; add `--kernel disk` to boot from its first disk"
+            }
+            None => "the OS on its disks, or the built-in test guest if none is found",
+        };
+        session
+            .output
+            .say(&format!("VM {} boots {source}", self.name));
+    }
+
+    fn boot(&self) -> Result<Boot, CodedError> {
+        let kernel = self.kernel.as_deref().map(|kernel| match kernel {
+            Kernel::FIRST_DISK if !Path::new(kernel).is_file() => Ok(kernel.to_owned()),
+            path => absolute(path),
+        });
+        // Any command line, even an empty one, keeps the VM from searching its disks for an OS.
+        let empty = (self.payload && !self.disks.is_empty()).then(String::new);
+        Ok(Boot {
+            kernel: kernel.transpose()?,
+            initrd: self.initrd.as_deref().map(absolute).transpose()?,
+            cmdline: self.cmdline.clone().or(empty),
+        })
+    }
+
     fn request(&self) -> Result<CreateGuest, CodedError> {
-        let path = |path: &Option<String>| path.as_deref().map(absolute).transpose();
         let memory = match self.from_image.is_given() {
             true => from_image::MEMORY,
             false => MEMORY,
@@ -159,11 +192,7 @@ impl Create {
             memory_bytes: self.memory.map_or(memory, |size| size.0),
             huge_pages: HugePages::from(godwit_proto::guest::HugePages::from(self.huge_pages)),
             cpu: self.cpu.into(),
-            boot: Boot {
-                kernel: path(&self.kernel)?,
-                initrd: path(&self.initrd)?,
-                cmdline: self.cmdline.clone(),
-            },
+            boot: self.boot()?,
             firmware: None,
             disks: self.disks.iter().map(|disk| disk.0.clone()).collect(),
             networks: self.nets.iter().map(|net| net.0.clone()).collect(),

@@ -1,9 +1,11 @@
 //! ext2, ext3 and ext4, read only. Layouts are those of the kernel's documentation of ext4's data structures.
 
+mod groups;
 mod journal;
 
 use std::collections::BTreeMap;
 
+use self::groups::Descriptors;
 use crate::BootFilesError;
 use crate::disk::{Region, le16, le32};
 use crate::tree::{Entry, Kind, Node, Tree, uuid_text};
@@ -17,7 +19,6 @@ const JOURNAL: u64 = 8;
 
 const COMPAT_JOURNAL: u32 = 0x4;
 const INCOMPAT_COMPRESSION: u32 = 0x1;
-const INCOMPAT_META_GROUPS: u32 = 0x10;
 const INCOMPAT_64BIT: u32 = 0x80;
 
 const INODE_ENCRYPTED: u32 = 0x800;
@@ -36,8 +37,7 @@ pub(crate) struct Ext<'a> {
     blocks: u64,
     inode_size: u64,
     inodes_per_group: u64,
-    groups_at: u64,
-    group_size: u64,
+    descriptors: Descriptors,
     has_wide_blocks: bool,
     uuid: [u8; 16],
     label: String,
@@ -80,58 +80,65 @@ impl<'a> Ext<'a> {
         if region.size() < SUPERBLOCK + 1024 {
             return Ok(None);
         }
-        let sb: [u8; 1024] = region.read_array(PLACE, SUPERBLOCK)?;
+        let mut sb: [u8; 1024] = region.read_array(PLACE, SUPERBLOCK)?;
         if le16(&sb, 0x38) != MAGIC {
             return Ok(None);
         }
-        let log_block_size = le32(&sb, 0x18);
+        let mut ext = Self::parse(region, &sb)?;
+        if le32(&sb, 0x5c) & COMPAT_JOURNAL != 0 && le32(&sb, 0xe0) == JOURNAL as u32 {
+            ext.replayed = journal::replay(&ext)?;
+            // After online growth, only the journal may have the new size and layout.
+            ext.read_block(
+                SUPERBLOCK / ext.block_size,
+                SUPERBLOCK % ext.block_size,
+                &mut sb,
+            )?;
+            ext = Self {
+                replayed: ext.replayed,
+                ..Self::parse(region, &sb)?
+            };
+        }
+        Ok(Some(ext))
+    }
+
+    fn parse(region: Region<'a>, sb: &[u8; 1024]) -> Result<Self, BootFilesError> {
+        let log_block_size = le32(sb, 0x18);
         if log_block_size > 6 {
             return damaged("invalid block size");
         }
         let block_size = 1024 << log_block_size;
-        let incompat = le32(&sb, 0x60);
+        let incompat = le32(sb, 0x60);
         if incompat & INCOMPAT_COMPRESSION != 0 {
             return feature("compression");
         }
-        if incompat & INCOMPAT_META_GROUPS != 0 {
-            return feature("meta_bg");
-        }
         let has_wide_blocks = incompat & INCOMPAT_64BIT != 0;
-        let blocks_high = if has_wide_blocks { le32(&sb, 0x150) } else { 0 };
+        let blocks_high = if has_wide_blocks { le32(sb, 0x150) } else { 0 };
         // Revision 0 has no field for the size of an inode.
-        let inode_size = match le32(&sb, 0x4c) {
+        let inode_size = match le32(sb, 0x4c) {
             0 => 128,
-            _ => u64::from(le16(&sb, 0x58)),
+            _ => u64::from(le16(sb, 0x58)),
         };
-        let inodes_per_group = u64::from(le32(&sb, 0x28));
+        let inodes_per_group = u64::from(le32(sb, 0x28));
         if inodes_per_group == 0 || !(128..=block_size).contains(&inode_size) {
             return damaged("invalid inode size or count");
         }
         let mut uuid = [0; 16];
         uuid.copy_from_slice(&sb[0x68..0x78]);
         let label = String::from_utf8_lossy(&sb[0x78..0x88]);
-        let mut ext = Self {
+        Ok(Self {
             region,
             block_size,
             // An image that was cut off ends before its file system does.
-            blocks: (u64::from(blocks_high) << 32 | u64::from(le32(&sb, 4)))
+            blocks: (u64::from(blocks_high) << 32 | u64::from(le32(sb, 4)))
                 .min(region.size() / block_size),
             inode_size,
             inodes_per_group,
-            groups_at: (u64::from(le32(&sb, 0x14)) + 1) * block_size,
-            group_size: match has_wide_blocks {
-                true => u64::from(le16(&sb, 0xfe)).max(64),
-                false => 32,
-            },
+            descriptors: Descriptors::new(sb, block_size, has_wide_blocks)?,
             has_wide_blocks,
             uuid,
             label: label.trim_end_matches('\0').to_owned(),
             replayed: BTreeMap::new(),
-        };
-        if le32(&sb, 0x5c) & COMPAT_JOURNAL != 0 && le32(&sb, 0xe0) == JOURNAL as u32 {
-            ext.replayed = journal::replay(&ext)?;
-        }
-        Ok(Some(ext))
+        })
     }
 
     /// Reads within one block, from the journal if that has a newer one.
@@ -179,9 +186,9 @@ impl<'a> Ext<'a> {
             return damaged("a directory entry refers to inode 0");
         };
         let mut group = [0; 64];
-        let group = &mut group[..self.group_size.min(64) as usize];
-        let at = self.groups_at + index / self.inodes_per_group * self.group_size;
-        self.read_block(at / self.block_size, at % self.block_size, group)?;
+        let group = &mut group[..if self.has_wide_blocks { 64 } else { 32 }];
+        let (block, offset) = self.descriptors.locate(index / self.inodes_per_group);
+        self.read_block(block, offset, group)?;
         let high = if self.has_wide_blocks {
             le32(group, 0x28)
         } else {

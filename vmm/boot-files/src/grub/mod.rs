@@ -85,6 +85,7 @@ fn run(volumes: &Volumes<'_>, home: &FilePath) -> Result<Option<Choice>, BootFil
         return Err(BootFilesError::NoEntry { path });
     };
     Ok(Some(Choice {
+        is_systemd_boot: false,
         entry: title,
         kernel,
         initrds: shell.initrds,

@@ -180,6 +180,7 @@ fn choice(
         let initrds = entry.initrds.iter().filter(|path| is_plain(&path.as_str()));
         let options: Vec<_> = entry.options.split(' ').filter(is_plain).collect();
         return Ok(Some(Choice {
+            is_systemd_boot: true,
             entry: entry.title,
             kernel: FilePath::whole(volume, &entry.linux),
             initrds: initrds.map(|path| FilePath::whole(volume, path)).collect(),
@@ -195,6 +196,7 @@ fn choice(
     };
     let initrds = [image.microcode, image.initrd].into_iter().flatten();
     Ok(image.linux.map(|linux| Choice {
+        is_systemd_boot: true,
         kernel: part(linux),
         initrds: initrds.map(part).collect(),
         cmdline: match entry.options.is_empty() {

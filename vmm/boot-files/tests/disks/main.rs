@@ -7,6 +7,7 @@ mod grub;
 mod hostile;
 mod image;
 mod kernels;
+mod method;
 mod mutated;
 #[path = "../../../../node/network/src/mutation.rs"]
 mod mutation;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::image::{ext, fat, gpt, kernel, run};
+use crate::image::{ext, fat, gpt, kernel, lay_out, run};
 use crate::{find_in, mark};
 use godwit_boot_files::{BootFilesError, Limits, find};
 
@@ -46,6 +46,54 @@ fn each_kind_of_ext_is_read() {
         assert_eq!(found.cmdline, "root=/dev/vda1 ro");
         assert_eq!(found.kernel_path, "/boot/vmlinuz");
         assert_eq!(found.entry, "Linux");
+    }
+}
+
+#[test]
+fn ext4_with_meta_bg_is_read() {
+    // With 8 inodes per group, these files use more than two blocks of group descriptors.
+    let names: Vec<_> = (0..300)
+        .map(|n| format!("/{}/{}", n / 20, n % 20))
+        .collect();
+    let menu = format!("menuentry L {{\n linux /k\n initrd {}\n}}", names.join(" "));
+    let contents: Vec<_> = (0..300).map(|n| format!("{n:04}")).collect();
+    let kernel = kernel("meta_bg");
+    let mut files = vec![("/grub/grub.cfg", menu.as_bytes()), ("/k", &kernel[..])];
+    files.extend(
+        names
+            .iter()
+            .zip(&contents)
+            .map(|(name, text)| (name.as_str(), text.as_bytes())),
+    );
+    let folder = tempfile::tempdir().unwrap();
+    let (root, image) = (folder.path().join("root"), folder.path().join("image"));
+    lay_out(&root, &files);
+    for (first_meta_bg, options) in [
+        (0, "-O 64bit"),
+        (0, "-O ^64bit"),
+        (0, "-O ^sparse_super"),
+        // One descriptor per block, so that groups with a superblock backup hold descriptors.
+        (0, "-O 64bit -E desc_size=1024"),
+        (0, "-O 64bit,sparse_super2 -E desc_size=1024"),
+        // As after online growth.
+        (2, "-O 64bit"),
+    ] {
+        let command = format!(
+            "MKE2FS_FIRST_META_BG={first_meta_bg} mke2fs -qF -t ext4 -b 1024 -g 256 -N 384 \
+             -O meta_bg,^resize_inode {options} -d"
+        );
+        let mut arguments: Vec<_> = command.split(' ').collect();
+        arguments.extend([root.to_str().unwrap(), image.to_str().unwrap(), "12M"]);
+        if run("env", &arguments).is_none() {
+            return;
+        }
+        let found = find_in(&fs::read(&image).unwrap()).expect(&command);
+        assert_eq!(
+            found.initrd.unwrap(),
+            contents.concat().as_bytes(),
+            "{command}"
+        );
+        fs::remove_file(&image).unwrap();
     }
 }
 

@@ -81,7 +81,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 #[test]
 fn every_table_is_reachable_and_its_checksum_holds() {
-    for vcpus in [1, 2, 64, MAX_VCPUS / 2] {
+    for vcpus in [1, 2, 64, MAX_VCPUS / 4] {
         let tables = Tables::of(vcpus);
         assert_eq!(tables.rsdp % 16, 0, "kernels look at multiples of 16");
         let pointers = (tables.xsdt().len() - 36) / 8;

@@ -26,10 +26,16 @@ pub(crate) struct ConfigItems {
 }
 
 impl ConfigItems {
-    /// The items of a machine with `vcpus` processors, and `files` with their names.
-    pub(crate) fn new(vcpus: u32, mut files: Vec<(&'static str, Vec<u8>)>) -> Self {
+    /// The items of a machine with `vcpus` processors, and `files` with their names. The `optional` files come last,
+    /// so that the others keep their numbers when running firmware migrates from a version without them.
+    pub(crate) fn new(
+        vcpus: u32,
+        mut files: Vec<(&'static str, Vec<u8>)>,
+        optional: Vec<(&'static str, Vec<u8>)>,
+    ) -> Self {
         let picture = FIRST_FILE + files.len() as u16;
         files.push((picture::FILE, vec![0; picture::SETTING_BYTES]));
+        files.extend(optional);
         let vcpus = (vcpus as u16).to_le_bytes().to_vec();
         let mut directory = (files.len() as u32).to_be_bytes().to_vec();
         for (item, (name, content)) in (FIRST_FILE..).zip(&files) {

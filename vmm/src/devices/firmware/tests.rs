@@ -33,7 +33,11 @@ fn machine() -> Machine {
     let events = Arc::<Mutex<Vec<_>>>::default();
     let seen = events.clone();
     let mut pio = Bus::new();
-    let items = ConfigItems::new(3, vec![("etc/a", vec![1, 2, 3]), ("etc/b", vec![4])]);
+    let items = ConfigItems::new(
+        3,
+        vec![("etc/a", vec![1, 2, 3]), ("etc/b", vec![4])],
+        Vec::new(),
+    );
     let listener: PowerListener = Arc::new(move |event| seen.lock().unwrap().push(event));
     let interrupts = Arc::<Line>::default();
     let ports = FirmwarePorts::of_q35(items, listener, interrupts.clone(), &mut pio).unwrap();

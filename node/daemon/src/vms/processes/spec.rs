@@ -53,6 +53,8 @@ pub(super) fn spec(
         rng: machine.rng,
         console: None,
         slots: Default::default(),
+        uuid: Some(launch.guest),
+        fallback_firmware: firmware::fallback(),
     };
     let slots = spec.device_set().keep(machine.slots.stored());
     spec.slots = slots.map_err(|error| CodedError::from_error(ErrorCode::ConfigInvalid, &error))?;
