@@ -18,6 +18,9 @@ pub(super) struct Renumber {
     /// The old and the new IP address of each host that has changed, such as 10.0.0.1=192.0.2.1
     #[arg(value_name = "OLD=NEW", required = true, value_parser = parse_change)]
     changes: Vec<(IpAddr, IpAddr)>,
+    /// Apply changes that this node has applied before, for example to exchange two addresses back
+    #[arg(long)]
+    again: bool,
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
@@ -42,7 +45,10 @@ impl Renumber {
         }
         let data = DataDir::existing(&self.data_dir)?;
         let mut config = NodeConfig::load(&data)?;
-        apply(&mut config, &changes);
+        match self.again {
+            true => apply(&mut config, &changes),
+            false => apply_once(&mut config, &changes)?,
+        }
         config.check_address(&data)?;
         config.save(&data)?;
         Output::default().say(&format!(
@@ -54,19 +60,33 @@ impl Renumber {
     }
 }
 
+/// Applies `changes` unless that would repeat a recorded change with a new effect. Exchanging two addresses back looks
+/// exactly like running the command twice by mistake, so only the operator can tell.
+fn apply_once(config: &mut NodeConfig, changes: &Renumbering) -> Result<(), CodedError> {
+    let mut recorded = changes.clone();
+    recorded.retain(|old, new| config.renumbered.get(old) == Some(new));
+    let mut repeated = config.clone();
+    apply(&mut repeated, &recorded);
+    let is_chained = |new| changes.contains_key(new) && !recorded.contains_key(new);
+    if repeated != *config || recorded.values().any(is_chained) {
+        let list: Vec<_> = recorded
+            .iter()
+            .map(|(old, new)| format!("{old}={new}"))
+            .collect();
+        let text = format!(
+            "nothing was changed, because this node has already applied {}; its address is {}",
+            list.join(" "),
+            config.address()
+        );
+        return Err(CodedError::new(ErrorCode::AlreadyExists, text)
+            .with_fix("if the addresses have changed this way once more, add --again"));
+    }
+    apply(config, changes);
+    Ok(())
+}
+
 fn apply(config: &mut NodeConfig, changes: &Renumbering) {
-    // Applying a change again would move a host whose new address was another host's old one.
-    let mut changes = changes.clone();
-    let repeated: Vec<IpAddr> = changes
-        .iter()
-        .filter(|(old, new)| config.renumbered.get(old) == Some(new))
-        .map(|(_, new)| *new)
-        .collect();
-    changes.retain(|old, new| config.renumbered.get(old) != Some(new));
-    let moved = |address: IpAddr| match repeated.contains(&address) {
-        true => address,
-        false => *changes.get(&address).unwrap_or(&address),
-    };
+    let moved = |address: IpAddr| *changes.get(&address).unwrap_or(&address);
     let listeners = config
         .listen_api
         .iter_mut()
@@ -83,7 +103,7 @@ fn apply(config: &mut NodeConfig, changes: &Renumbering) {
     for earlier in config.renumbered.values_mut() {
         *earlier = moved(*earlier);
     }
-    config.renumbered.extend(&changes);
+    config.renumbered.extend(changes);
 }
 
 #[cfg(test)]
@@ -98,15 +118,20 @@ mod tests {
     }
 
     #[test]
-    fn changes_can_be_repeated_and_chained() {
+    fn changes_can_be_chained_and_an_ambiguous_repetition_is_rejected() {
         let config = json!({"name": "a", "listen": "0.0.0.0:7400", "advertise": "10.0.0.1:7400", "listen_api": "10.0.0.1:7443"});
         let mut config: NodeConfig = serde_json::from_value(config).unwrap();
+        let exchange = changes(&["10.0.0.1=10.0.0.2", "10.0.0.2=10.0.0.1"]);
+        apply_once(&mut config, &exchange).unwrap();
+        let error = apply_once(&mut config, &exchange).unwrap_err();
+        assert!(error.fix.unwrap().contains("--again"));
+        assert_eq!(config.address(), "10.0.0.2:7400");
+        let mut exchanged_back = config.clone();
+        apply(&mut exchanged_back, &exchange);
+        assert_eq!(exchanged_back.address(), "10.0.0.1:7400");
         for _ in 0..2 {
-            let exchange = changes(&["10.0.0.1=10.0.0.2", "10.0.0.2=10.0.0.1"]);
-            apply(&mut config, &exchange);
-            assert_eq!(config.address(), "10.0.0.2:7400");
+            apply_once(&mut config, &changes(&["10.0.0.2=2001:db8::2"])).unwrap();
         }
-        apply(&mut config, &changes(&["10.0.0.2=2001:db8::2"]));
         assert_eq!(config.listen.to_string(), "0.0.0.0:7400");
         assert_eq!(config.listen_api.unwrap().to_string(), "[2001:db8::2]:7443");
         let expected = changes(&["10.0.0.1=2001:db8::2", "10.0.0.2=2001:db8::2"]);
