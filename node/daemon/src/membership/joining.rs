@@ -63,7 +63,7 @@ impl Joining {
         }
         match self.membership.recorded() {
             MembershipRecord::Leaving | MembershipRecord::Left => SOON,
-            MembershipRecord::Invited if !was_removed => match self.reporter.join().await {
+            MembershipRecord::Invited if !was_removed => match self.reporter.join_new().await {
                 Ok(()) => SOON,
                 Err(error) => {
                     let error = advised(error);

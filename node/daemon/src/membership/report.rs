@@ -63,31 +63,46 @@ impl Reporter {
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            let report = match self.report().await {
-                Ok(report) => report,
-                Err(error) => {
-                    self.errors.tell(&error);
-                    continue;
-                }
-            };
-            let is_known = |state: &State| {
-                state.node(self.me).is_none_or(|node| {
-                    node.address == report.address
-                        && node.capacity == report.capacity
-                        && node.cpu == report.cpu
-                        && node.failure_domain == report.failure_domain
-                        && node.pools == report.pools
-                        && node.networks == report.networks
-                })
-            };
-            if !self.log.with_state(is_known)
-                && !self.membership.was_removed()
-                && let Err(error) = self.join().await
-            {
-                tracing::warn!(%error, "cannot update this node's inventory in the cluster; retrying");
-            }
+            self.update().await;
             self.label().await;
         }
+    }
+
+    async fn update(self: &Arc<Self>) {
+        let report = match self.report().await {
+            Ok(report) => report,
+            Err(error) => {
+                self.errors.tell(&error);
+                return;
+            }
+        };
+        let is_known = |state: &State| {
+            state.node(self.me).is_none_or(|node| {
+                node.address == report.address
+                    && node.capacity == report.capacity
+                    && node.cpu == report.cpu
+                    && node.failure_domain == report.failure_domain
+                    && node.pools == report.pools
+                    && node.networks == report.networks
+            })
+        };
+        if !self.log.with_state(is_known)
+            && !self.membership.was_removed()
+            && let Err(error) = self.join().await
+        {
+            tracing::warn!(%error, "cannot update this node's inventory in the cluster; retrying");
+        }
+    }
+
+    /// Makes this node a member. Only a member can read which pools and networks there are, so a second report follows
+    /// at once. The caller sends no heartbeat meanwhile, so the node becomes ready only with its full inventory.
+    pub(crate) async fn join_new(self: &Arc<Self>) -> Result<(), CodedError> {
+        self.join().await?;
+        // If this fails, the periodic report catches up.
+        if self.log.linearize().await.is_ok() {
+            self.update().await;
+        }
+        Ok(())
     }
 
     /// Asks the leader to make this node a member, or to update what the cluster knows of this node.
