@@ -60,6 +60,7 @@ fn subject(command: &Command) -> Subject {
             MigrationCommand::MemoryArrived { migration } => Subject::MemoryArrived(*migration),
             MigrationCommand::Prepare { .. }
             | MigrationCommand::PrepareWithVolumes { .. }
+            | MigrationCommand::PrepareOffline { .. }
             | MigrationCommand::NoteReceipt { .. } => Subject::Other,
         },
         _ => Subject::Other,

@@ -45,7 +45,7 @@ pub fn needs_space(state: &State) -> bool {
         .filter(|one| one.state == OperationState::Running);
     let leaving = running.flat_map(|drain| {
         let OperationKind::Drain { node } = drain.kind;
-        state.guests_on(node)
+        state.guests_on(node).chain(state.stopped_to_drain(node))
     });
     let restores = state
         .drain_plans()
@@ -112,10 +112,12 @@ impl Controller {
         commands: &mut Vec<Command>,
     ) {
         let OperationKind::Drain { node } = drain.kind;
+        let stopped = state.stopped_to_drain(node);
+        let remaining = || state.guests_on(node).chain(stopped.iter().copied());
         let mut later = BTreeSet::new();
         let mut failed = Vec::new();
         for ((id, way, guest), failures) in failures {
-            let is_there = state.guests_on(node).any(|there| there.id == *guest);
+            let is_there = remaining().any(|there| there.id == *guest);
             let of_drain = (*id, *way) == (drain.id, DrainWay::Out);
             if of_drain && is_there && !self.moves.is_due(*guest, failures.count, now) {
                 later.insert(*guest);
@@ -127,8 +129,7 @@ impl Controller {
         }
         let planned = state.plan_of(drain.id);
         if self.space.is_none() || self.volume_blocker.is_some() {
-            let guests = state.guests_on(node);
-            for guest in guests.filter(|guest| has_local_volumes(state, guest)) {
+            for guest in remaining().filter(|guest| has_local_volumes(state, guest)) {
                 if later.insert(guest.id)
                     && let Some(error) = &self.volume_blocker
                 {
@@ -150,6 +151,8 @@ impl Controller {
             let stays = |guest| {
                 let owner = state.guest(guest).map(|guest| guest.ownership.owner);
                 matches!(owner, Some(Owner::Node { node: owner, .. }) if owner == node)
+                    || stopped.iter().any(|vm| vm.id == guest)
+                        && state.offline_migration_of(guest).is_none()
             };
             for known in &drain.blockers {
                 let is_told = blockers.iter().any(|told| told.guest == known.guest);

@@ -64,7 +64,7 @@ impl Controller {
             }
         }
         let guest = state.guest(migration.guest)?;
-        if guest.intent == RunIntent::Stopped {
+        if guest.intent == RunIntent::Stopped && !migration.offline {
             let message = "the VM is being stopped";
             return Some(CodedError::new(ErrorCode::Cancelled, message));
         }

@@ -22,6 +22,7 @@
 
 mod desired;
 mod drains;
+mod failover;
 mod in_flight;
 mod migrations;
 mod patience;
@@ -39,7 +40,6 @@ use godwit_proto::cluster::{
 use godwit_proto::id::{GuestId, Incarnation, MigrationId, NodeId, OperationId, Revision};
 
 use crate::lease::{ClockBound, LeaseTable, RenewError};
-use crate::plan;
 use crate::scheduler::Space;
 use crate::state::State;
 use in_flight::{InFlight, Subject};
@@ -47,6 +47,7 @@ use patience::Patience;
 
 pub use desired::{desired, machine};
 pub use drains::needs_space;
+pub use failover::LeaseReading;
 
 /// The maximum number of commands that one [`Controller::tick`] returns.
 pub const MAX_COMMANDS: usize = 256;
@@ -56,7 +57,12 @@ pub const MAX_COMMANDS: usize = 256;
 pub struct Controller {
     /// The revision at which this leader's reign began.
     reign: Revision,
+    elected_at: Duration,
     table: LeaseTable,
+    /// The disk leases of the VMs on silent nodes.
+    disk_leases: BTreeMap<GuestId, failover::LeaseWatch>,
+    /// When the first postponed failover is due.
+    failover_at: Option<Duration>,
     /// Members that have sent a heartbeat to this leader.
     heard: BTreeMap<NodeId, Heard>,
     in_flight: InFlight,
@@ -97,6 +103,9 @@ impl Controller {
         Self {
             reign: state.reign(),
             table: LeaseTable::elected(now, bound, held(state)),
+            elected_at: now,
+            disk_leases: BTreeMap::new(),
+            failover_at: None,
             heard: BTreeMap::new(),
             in_flight: InFlight::default(),
             acted_on: None,
@@ -270,6 +279,7 @@ impl Controller {
             self.moves.deadline(now),
             self.unready_deadline(now),
             self.tell_at,
+            self.failover_at.map(|at| at.max(self.plan_again)),
             is_news.then_some(self.plan_again),
         ];
         let first = deadlines.into_iter().flatten().min();
@@ -283,6 +293,7 @@ impl Controller {
         let waited = [&self.restarts, &self.moves];
         waited.iter().any(|patience| patience.is_any_due(now))
             || self.in_flight.expired()
+            || self.failover_at.is_some_and(|at| now >= at)
             || self.tell_at.is_some_and(|at| now >= at)
             || self
                 .unready_deadline(Duration::ZERO)
@@ -333,19 +344,6 @@ impl Controller {
         for node in without {
             let grant = Command::Node(NodeCommand::GrantLease { node });
             self.propose(Subject::Lease(node), grant, now, state, commands);
-        }
-    }
-
-    /// Proposes the failover of guests whose node's lease has lapsed.
-    fn fail_over(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
-        let mut lost = state.nodes().filter(|node| !state.holds_lease(node.id));
-        if !lost.any(|node| state.guests_on(node.id).next().is_some()) {
-            return;
-        }
-        for step in plan::fail_over(state).steps {
-            let subject = Subject::Guest(step.guest);
-            let command = Command::Guest(step.to_fail_over());
-            self.propose(subject, command, now, state, commands);
         }
     }
 }

@@ -65,7 +65,9 @@ impl Controller {
         for step in plan::restart(state).steps {
             let failures = failures.get(&step.guest).copied().unwrap_or(0);
             let again = failures.saturating_sub(1);
-            if self.restarts.is_due(step.guest, again, now) {
+            if self.restarts.is_due(step.guest, again, now)
+                && state.offline_migration_of(step.guest).is_none()
+            {
                 let start = Command::Guest(step.to_start());
                 self.propose(Subject::Guest(step.guest), start, now, state, commands);
             }

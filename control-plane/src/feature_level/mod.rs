@@ -49,6 +49,9 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
             (LOCAL_VOLUMES.level, MIGRATING_VOLUMES)
         }
+        Command::Migration(MigrationCommand::PrepareOffline { .. }) => {
+            (FeatureLevel::COMMITTED, "migrating a stopped VM")
+        }
         Command::Node(NodeCommand::Join { report, .. })
             if report.cpu.processor != NodeProcessor::Kvm
                 && !state.node(report.id).is_some_and(is_emulated) =>

@@ -12,7 +12,8 @@ pub(super) fn check(state: &State) -> Vec<String> {
             continue;
         };
         let name = &node.meta.name;
-        let is_empty = state.guests_on(node.id).next().is_none();
+        let is_empty =
+            state.guests_on(node.id).next().is_none() && !state.drain_awaits_volumes(node.id);
         if is_empty && state.served_by(node.id).next().is_none() {
             wrong.push(format!("node {name} is empty but still draining"));
         }

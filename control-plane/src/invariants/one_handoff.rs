@@ -1,5 +1,6 @@
 //! A migrating guest has exactly one migration, which agrees with the guest's ownership. A
-//! migration that has not ended has a migrating guest.
+//! migration that has not ended has a migrating guest, or, if it is offline, one without an owner whose volumes are at
+//! its source.
 
 use godwit_proto::cluster::{MigrationPhase, Owner, Window};
 
@@ -42,7 +43,20 @@ pub(super) fn check(state: &State) -> Vec<String> {
         let owner = state
             .guest(migration.guest)
             .map(|guest| guest.ownership.owner);
-        if !matches!(owner, Some(Owner::Moving(handoff)) if handoff.migration == migration.id) {
+        let agrees = match migration.offline {
+            true => {
+                owner == Some(Owner::Nobody)
+                    && state.offline_migration_of(migration.guest) == Some(migration)
+                    && state
+                        .guest(migration.guest)
+                        .and_then(|guest| state.volume_node(guest))
+                        == Some(migration.source)
+            }
+            false => {
+                matches!(owner, Some(Owner::Moving(handoff)) if handoff.migration == migration.id)
+            }
+        };
+        if !agrees {
             wrong.push(format!(
                 "migration {} has no migrating VM",
                 migration.meta.name

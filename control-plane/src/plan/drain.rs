@@ -45,17 +45,22 @@ pub fn drain_round(
     let mut draft = Draft::with_space(state, space);
     let parallel = planned.and_then(|plan| plan.parallel).unwrap_or(u32::MAX);
     let mut changes = Changes::new(planned);
-    for guest in of_node(state, node) {
-        if !owned_by(guest, node) {
+    // Running VMs go first: the copy of a large disk would keep them waiting.
+    for guest in of_node(state, node)
+        .into_iter()
+        .chain(state.stopped_to_drain(node))
+    {
+        let is_offline = guest.ownership.owner == Owner::Nobody;
+        if !is_offline && !owned_by(guest, node) || state.offline_migration_of(guest.id).is_some() {
             continue;
         }
-        if guest.intent == RunIntent::Stopped {
-            // The guest is being stopped, so it need not be moved.
+        if !is_offline && guest.intent == RunIntent::Stopped {
+            // The guest is being stopped, so it need not be moved live.
             draft.plan.waiting += 1;
             continue;
         }
-        if !moves(guest) {
-            draft.plan.blocked.push(not_running(guest));
+        if let Some(blocker) = source_blocker(state, guest, node) {
+            draft.plan.blocked.push(blocker);
             continue;
         }
         let is_busy =
@@ -122,15 +127,27 @@ pub(super) fn is_only_busy(rejections: &[Rejection]) -> bool {
     rejections.all(|one| matches!(one, Rejection::MigrationLimit { .. }))
 }
 
-pub(super) fn not_running(guest: &Guest) -> Blocker {
-    let name = &guest.meta.name;
-    let message = format!("cannot migrate VM {name}: it has not been reported as running");
-    let error = CodedError::new(ErrorCode::WrongState, message)
-        .with_fix("wait for its node to report its state, or stop the VM");
-    Blocker {
+/// Why a VM cannot leave `node`, whatever the target.
+pub(super) fn source_blocker(state: &State, guest: &Guest, node: NodeId) -> Option<Blocker> {
+    let (code, cause, fix) = match guest.ownership.owner {
+        Owner::Nobody if state.holds_lease(node) => return None,
+        Owner::Nobody => (
+            ErrorCode::NodeNotReady,
+            "the node with its disks is down",
+            "start the node",
+        ),
+        _ if moves(guest) => return None,
+        _ => (
+            ErrorCode::WrongState,
+            "it has not been reported as running",
+            "wait for its node to report its state, or stop the VM",
+        ),
+    };
+    let message = format!("cannot migrate VM {}: {cause}", guest.meta.name);
+    Some(Blocker {
         guest: guest.id,
-        error,
-    }
+        error: CodedError::new(code, message).with_fix(fix),
+    })
 }
 
 /// A drain's plan, and what has to change in it.

@@ -7,7 +7,7 @@ use godwit_proto::cluster::{Blocker, Guest, Owner, RunIntent, limits};
 use godwit_proto::id::{GuestId, NodeId};
 
 use super::Draft;
-use super::drain::{moves, not_running, of_node};
+use super::drain::{of_node, source_blocker};
 use super::node_loss::{Survival, survival_with};
 use crate::scheduler::{Purpose, Space, explain};
 use crate::state::State;
@@ -28,6 +28,8 @@ pub struct Evacuation {
 pub struct Evacuated {
     /// The guest.
     pub guest: GuestId,
+    /// Whether it is stopped. Stopped VMs come last, so leaving them out changes no other step.
+    pub offline: bool,
     /// The node that it goes to.
     pub target: NodeId,
     /// Why it goes there rather than elsewhere, for people. Empty if the reasons were not asked for.
@@ -43,25 +45,35 @@ pub fn evacuate(state: &State, space: &Space, node: NodeId, reasons: bool) -> Ev
     draft.inventory.unlimited();
     let mut planned = Vec::new();
     let mut moved = BTreeMap::new();
-    for guest in of_node(state, node) {
+    let mut guests = of_node(state, node);
+    if state.supports_offline_migration() {
+        guests.extend(state.stopped_on(node));
+    }
+    for guest in guests {
         if planned.len() == limits::MAX_PLANNED_MOVES {
             break;
         }
-        if let Owner::Moving(handoff) = guest.ownership.owner {
-            if handoff.source == node {
+        let migration = match guest.ownership.owner {
+            Owner::Moving(handoff) => state.migration(handoff.migration),
+            _ => state.offline_migration_of(guest.id),
+        };
+        let offline = guest.ownership.owner == Owner::Nobody;
+        if let Some(migration) = migration {
+            if migration.source == node {
                 planned.push(Evacuated {
                     guest: guest.id,
-                    target: handoff.target,
+                    offline,
+                    target: migration.target,
                     reason: "already migrating to this node".into(),
                 });
             }
             continue;
         }
-        if guest.intent == RunIntent::Stopped {
+        if !offline && guest.intent == RunIntent::Stopped {
             continue;
         }
-        if !moves(guest) {
-            draft.plan.blocked.push(not_running(guest));
+        if let Some(blocker) = source_blocker(state, guest, node) {
+            draft.plan.blocked.push(blocker);
             continue;
         }
         let Some(target) = draft.target(guest) else {
@@ -73,9 +85,12 @@ pub fn evacuate(state: &State, space: &Space, node: NodeId, reasons: bool) -> Ev
             false => String::new(),
         };
         draft.take_space(guest, target);
-        moved.insert(guest.id, draft.settle(guest, target));
+        if !offline {
+            moved.insert(guest.id, draft.settle(guest, target));
+        }
         planned.push(Evacuated {
             guest: guest.id,
+            offline,
             target,
             reason,
         });

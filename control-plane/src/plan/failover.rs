@@ -12,11 +12,16 @@ use crate::state::{State, as_restarted};
 /// [`LeaseTable`](crate::lease::LeaseTable) decides when a lease has lapsed.
 #[must_use]
 pub fn fail_over(state: &State) -> Plan {
+    fail_over_except(state, |_| false)
+}
+
+/// As [`fail_over`], without the VMs that are `postponed`.
+pub fn fail_over_except(state: &State, mut postponed: impl FnMut(&Guest) -> bool) -> Plan {
     let mut draft = Draft::new(state);
     let lost = state.nodes().filter(|node| !state.holds_lease(node.id));
     let mut guests: Vec<&Guest> = lost
         .flat_map(|node| state.guests_on(node.id))
-        .filter(|guest| state.check_fail_over(guest).is_ok())
+        .filter(|guest| state.check_fail_over(guest).is_ok() && !postponed(guest))
         .collect();
     guests.sort_by_key(|guest| {
         let priority = match guest.failover {

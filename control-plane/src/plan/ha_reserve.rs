@@ -80,6 +80,7 @@ pub fn check_room_to_drain(state: &State, node: NodeId) -> Result<(), CodedError
             operation,
             plan: None,
             use_reserve: false,
+            stopped_vms: false,
         }),
     )
 }

@@ -27,7 +27,7 @@ use crate::state::{State, truncate_error};
 pub use drain::{Round, drain, drain_round};
 pub use evacuation::{Evacuated, Evacuation, evacuate};
 pub use failback::{Return, call_home, return_home, returns};
-pub use failover::fail_over;
+pub use failover::{fail_over, fail_over_except};
 pub use ha_reserve::{check_room, check_room_to_drain, check_room_to_start};
 pub use node_loss::{Survival, survival};
 pub use rebalance::rebalance;
@@ -142,9 +142,16 @@ impl<'a> Draft<'a> {
             && self.inventory.migrations() < settings.migrations_per_cluster
     }
 
-    /// Adds the migration of a running guest to the plan.
+    /// Adds the migration of a guest to the plan.
     fn migrate(&mut self, guest: &Guest, target: NodeId) {
         let Owner::Node { node, epoch } = guest.ownership.owner else {
+            if let (Owner::Nobody, Some(source)) =
+                (guest.ownership.owner, self.state.volume_node(guest))
+            {
+                self.inventory.count_offline_migration([source, target], 1);
+                self.take_space(guest, target);
+                self.step(guest, target);
+            }
             return;
         };
         self.inventory.remove_guest(guest);

@@ -150,8 +150,8 @@ impl Scheduler {
             candidates.remove(slot);
         }
         if demand.purpose.is_move() {
-            for slot in &demand.present {
-                candidates.remove(*slot);
+            for slot in demand.sources(inventory) {
+                candidates.remove(slot);
             }
         }
         if !demand.copied.is_empty() && inventory.space.is_measured() {

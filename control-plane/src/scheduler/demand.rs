@@ -1,6 +1,8 @@
 //! The requirements of a guest.
 
-use godwit_proto::cluster::{BootCpu, CpuChoice, CpuLevel, Guest, Labels, PoolKind};
+use godwit_proto::cluster::{
+    BootCpu, CpuChoice, CpuLevel, Guest, Labels, Owner, PoolKind, RunIntent,
+};
 use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
 
 use super::host::Amount;
@@ -15,7 +17,7 @@ use crate::state::State;
 pub enum Purpose {
     /// The guest is started, for the first time or again.
     Start,
-    /// The running guest is migrated, with the volumes that only its node has. It needs a node other than its
+    /// The guest is migrated, with the volumes that only its node has. It needs a node other than its
     /// current one, within the limits on migrations.
     Move,
     /// As [`Purpose::Move`], but all volumes stay where they are.
@@ -109,11 +111,17 @@ impl<'a> Demand<'a> {
             Purpose::Start => guest.observed.failed_on.as_slice(),
             Purpose::Move | Purpose::MoveWithoutVolumes => &[],
         };
+        // A VM that stays stopped needs a node that suits it, but takes no capacity and no ports there.
+        let stays_stopped = purpose == Purpose::Move
+            && (guest.intent, guest.ownership.owner) == (RunIntent::Stopped, Owner::Nobody);
         let slot = |node: &NodeId| inventory.slot(*node);
         Self {
             guest: guest.id,
             purpose,
-            amount: Amount::of_guest(template),
+            amount: match stays_stopped {
+                true => Amount::default(),
+                false => Amount::of_guest(template),
+            },
             vcpus: template.vcpus,
             cpu,
             boot_cpu: guest.boot_cpu.filter(|_| purpose.is_move()),
@@ -125,7 +133,10 @@ impl<'a> Demand<'a> {
                 Purpose::Start | Purpose::MoveWithoutVolumes => Vec::new(),
             },
             networks,
-            ports: host_ports(guest),
+            ports: match stays_stopped {
+                true => Vec::new(),
+                false => host_ports(guest),
+            },
             rules: inventory.rules.of_guest(&guest.labels()),
             present: hosts.filter_map(|node| inventory.slot(node)).collect(),
             failed: failed.iter().filter_map(slot).collect(),
@@ -157,6 +168,15 @@ impl<'a> Demand<'a> {
             ports: Vec::new(),
             ..self
         })
+    }
+
+    /// The nodes that a migration leaves: those of the VM, or that of its volumes if it is stopped.
+    pub(super) fn sources(&self, inventory: &Inventory) -> impl Iterator<Item = Slot> {
+        let volume = self.copied.first().filter(|_| self.present.is_empty());
+        self.present
+            .iter()
+            .copied()
+            .chain(volume.and_then(|volume| inventory.slot(volume.node)))
     }
 
     /// Whether the guest has a volume that only one node has, and can therefore start on that node alone.

@@ -271,7 +271,7 @@ impl Rejection {
             }
             Self::VolumeElsewhere { node: home, .. } => {
                 format!(
-                    "start the VM on node {home}; once it is running, it can migrate with its volumes"
+                    "start the VM on node {home}, or move its volumes first with `godwit vm migrate`"
                 )
             }
             Self::NoNetwork { network } => {
@@ -387,7 +387,7 @@ pub fn check(
         found.extend(check_rule(state, inventory, demand, rule, node));
     }
     if demand.purpose.is_move() {
-        if demand.present.contains(&slot) {
+        if demand.sources(inventory).any(|source| source == slot) {
             found.push(Rejection::IsSource);
         }
         let limit = inventory.settings.migrations_per_node;

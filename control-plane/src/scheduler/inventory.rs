@@ -262,6 +262,15 @@ impl Inventory {
         }
     }
 
+    /// Adds `change` to the number of migrations of both nodes and the cluster. A stopped VM has no allocation to count by.
+    pub(crate) fn count_offline_migration(&mut self, nodes: [NodeId; 2], change: i32) {
+        self.migrations = self.migrations.saturating_add_signed(change);
+        for slot in nodes.map(|node| self.slot(node)).into_iter().flatten() {
+            let count = &mut self.hosts[slot.index()].migrations;
+            *count = count.saturating_add_signed(change);
+        }
+    }
+
     /// Places nothing more on a node, in plans for the time when it is gone or drained.
     pub fn close(&mut self, node: NodeId) {
         if let Some(slot) = self.slot(node) {

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use godwit_proto::cluster::{DesiredState, Heartbeat, HeartbeatAnswer, Ledger};
-use godwit_proto::id::Revision;
+use godwit_proto::id::{MigrationId, Revision};
 
 use super::Broken;
 use super::log::Leader;
+use super::offline::Transfer;
 use super::process::Timer;
 use super::world::{Event, Message, World};
 use crate::agent::{Action, Agent, Found};
@@ -39,6 +40,7 @@ pub(super) struct Daemon {
     asked: BTreeMap<u64, Duration>,
     /// The ledger that is being written.
     writing: Option<Ledger>,
+    pub(super) transfers: BTreeMap<MigrationId, Transfer>,
 }
 
 impl World {
@@ -67,6 +69,7 @@ impl World {
             sequence: 0,
             asked: BTreeMap::new(),
             writing: None,
+            transfers: BTreeMap::new(),
         });
         let keys: Vec<_> = found.processes.keys().copied().collect();
         for process in found.processes.values_mut() {
@@ -154,6 +157,7 @@ impl World {
                     self.ping(host);
                 }
                 self.raise_level(host);
+                self.read_disk_leases(host);
                 self.lead(host);
             }
             Role::Follower | Role::Candidate { .. } => {
@@ -166,6 +170,7 @@ impl World {
         if due.is_some_and(|daemon| clock >= daemon.heartbeat_at) {
             self.beat(host);
         }
+        self.migrate_offline(host);
         if self.random.one_in(8) {
             self.reconcile_pool(host);
         }
@@ -308,7 +313,7 @@ impl World {
         }
     }
 
-    fn take_up(&mut self, host: usize, action: Action) {
+    pub(super) fn take_up(&mut self, host: usize, action: Action) {
         if !matches!(action, Action::Record(_)) {
             self.note(|| format!("host {host}: {}", shortly(&action)));
         }

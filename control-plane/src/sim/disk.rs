@@ -7,6 +7,7 @@ use std::time::Duration;
 use godwit_proto::cluster::{DiskLease, DiskOwner};
 
 use super::LEASE;
+use super::daemon::Role;
 use super::host::Key;
 use super::process::Timer;
 use super::world::{Event, World};
@@ -147,6 +148,24 @@ impl World {
             false => DiskEvent::Failed,
         };
         self.timer(host, key, Duration::ZERO, Timer::Disk(event));
+    }
+
+    /// The leader reads the leases that its controller watches. With every third seed it cannot, like an older version.
+    pub(super) fn read_disk_leases(&mut self, host: usize) {
+        if self.is_out(host) || self.setup.seed.is_multiple_of(3) {
+            return;
+        }
+        let clock = self.clock(host);
+        let found = &mut self.hosts[host];
+        if let Some(Role::Leader(leader)) = found.daemon.as_mut().map(|daemon| &mut daemon.role)
+            && let Some(controller) = &mut leader.controller
+        {
+            for guest in controller.disk_leases_to_read(clock, &found.replica) {
+                if let Some(lease) = self.sectors.get(&guest).filter(|lease| !lease.released) {
+                    controller.disk_lease_read(clock, guest, (lease.owner.epoch, lease.counter));
+                }
+            }
+        }
     }
 
     /// Whether a host cannot reach the shared disks.

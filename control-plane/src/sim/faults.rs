@@ -304,7 +304,16 @@ impl World {
 
     fn wish(&mut self) -> Option<Command> {
         let guests: Vec<Guest> = self.truth.guests().cloned().collect();
-        let guest = &guests[self.random.below(guests.len() as u64) as usize];
+        let mut guest = &guests[self.random.below(guests.len() as u64) as usize];
+        // Few VMs are stopped at any time, so offline migrations need a bias.
+        let can_move_offline = |guest: &&Guest| {
+            guest.ownership.owner == Owner::Nobody && self.local_volume(guest.id).is_some()
+        };
+        if let Some(stopped) = guests.iter().find(can_move_offline)
+            && self.random.one_in(2)
+        {
+            guest = stopped;
+        }
         let expected = None;
         let id = guest.id;
         match self.random.below(13) {
@@ -340,6 +349,7 @@ impl World {
                     operation,
                     plan: None,
                     use_reserve: false,
+                    stopped_vms: self.truth.supports_offline_migration(),
                 }))
             }
             3 => {

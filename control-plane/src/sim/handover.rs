@@ -282,6 +282,11 @@ impl World {
                 {
                     let delay = self.between(0, 3_000);
                     self.timer(host, key, delay, Timer::Served);
+                    // Random faults hit this period too rarely.
+                    if self.setup.broken == Broken::NoAdoptionWait {
+                        self.kill_daemon(host);
+                        self.after(delay / 8, super::world::Event::StartDaemon { host });
+                    }
                 }
             }
             Signal::PagesLost => {

@@ -11,6 +11,7 @@
 //! | `disk` | leases on disks that several nodes share |
 //! | `process`, `handover` | guest processes: they run as long as their runner permits, and migrate |
 //! | `pool`, `volumes` | local volumes: their files, unsynced writes, full pools and power cuts |
+//! | `offline` | migrations of stopped VMs |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
@@ -30,6 +31,7 @@ mod faults;
 mod handover;
 mod host;
 mod log;
+mod offline;
 mod pool;
 mod process;
 mod tests;
@@ -83,6 +85,10 @@ enum Broken {
     NoAdoptionWait,
     /// The leader writes commands above the cluster's feature level.
     NoLevelGate,
+    /// The target of an offline migration completes it without syncing its copy.
+    NoOfflineSync,
+    /// A restarted target copies again for an offline migration that it had claimed before.
+    RepeatedOfflineCopy,
 }
 
 /// The parameters of a run.

@@ -220,7 +220,7 @@ impl World {
             (Broken::NoDisk, Origin::FailedOver { .. }) => Origin::Fresh,
             (_, origin) => origin,
         };
-        let volume = self.open_volume(host, launch, receiving.map(|receiving| receiving.migration));
+        let volume = self.open_volume(host, key, receiving.map(|receiving| receiving.migration));
         let process = Process {
             birth: self.births,
             runner: Runner::new(launch.epoch, launch.leased, origin),

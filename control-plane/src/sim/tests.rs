@@ -217,6 +217,9 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "launches with explicit slots",
             "handovers of unknown fate",
             "moves that failed before the handover",
+            "offline copies",
+            "offline migrations found after a restart",
+            "offline migrations without space",
             "older desired states",
             "pauses for want of a proof",
             "power cuts",
@@ -236,12 +239,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
 /// Most rules are detected by one seed in ten, the rarest by one in sixty. There are enough seeds
 /// to find even that one after any change of the scheduler, which changes all runs.
 fn found(broken: Broken) -> String {
-    // This rule is rarer still. Starting at a seed that detects it saves half a minute.
-    let first = match broken {
-        Broken::NoAdoptionWait => 186,
-        _ => 0,
-    };
-    for seed in first..10 * SEEDS {
+    for seed in 0..10 * SEEDS {
         let setup = Setup {
             broken,
             ..Setup::of_seed(seed)
@@ -271,6 +269,8 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::NoTargetSync,
         Broken::NoAdoptionWait,
         Broken::NoLevelGate,
+        Broken::NoOfflineSync,
+        Broken::RepeatedOfflineCopy,
     ] {
         let what = found(broken);
         let expected: &[&str] = match broken {
@@ -279,7 +279,10 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
             Broken::NoLevelGate => &["readable log"],
             // A stale copy may also continue while the current one still runs.
             Broken::StaleCopy => &["memory fits the disks", "one runner"],
-            Broken::NoHandoverMark | Broken::NoTargetSync => &["no lost write"],
+            Broken::NoHandoverMark
+            | Broken::NoTargetSync
+            | Broken::NoOfflineSync
+            | Broken::RepeatedOfflineCopy => &["no lost write"],
             // A second runner also leaves the other copy of a local volume behind.
             Broken::NoRelinquish => &["one runner", "no lost write"],
             // The other runner may have stopped by the time that the process continues.
@@ -333,5 +336,59 @@ fn without_a_quorum_only_guests_that_have_no_other_proof_stand_still_and_none_is
         let processes = world.hosts.iter().flat_map(|host| host.processes.values());
         assert!(processes.clone().count() > 0);
         assert!(processes.into_iter().all(super::process::Process::runs));
+    }
+}
+
+#[test]
+fn a_vm_that_renews_its_disk_lease_outlives_a_partition_and_fails_over_when_it_dies() {
+    for seed in 0..9 {
+        let mut world = World::new(Setup {
+            nodes: 5,
+            voters: 5,
+            ..Setup::of_seed(seed)
+        });
+        let second = Duration::from_secs(1);
+        world.until(20 * second);
+        let guest = world.truth.guest_named("g2").unwrap().id;
+        let owner = |world: &World| {
+            world
+                .truth
+                .guest(guest)
+                .unwrap()
+                .ownership
+                .runners()
+                .next()
+                .unwrap()
+        };
+        let (node, epoch) = owner(&world);
+        let host = world.host_of(node);
+        world.cut.extend(
+            (0..5)
+                .filter(|other| *other != host)
+                .map(|other| (host.min(other), host.max(other))),
+        );
+        world.until(32 * second);
+        assert!(!world.truth.holds_lease(node), "seed {seed}");
+        // The next leader finds the lease expired, and has seen no renewal yet.
+        let leader = world.host_of(world.truth.leader().unwrap());
+        world.kill_daemon(leader);
+        world.start_daemon(leader);
+        world.until(42 * second);
+        world.cut.clear();
+        world.until(55 * second);
+        let is_kept = world
+            .process(host, (guest, epoch))
+            .is_some_and(|process| process.runs());
+        let leader_reads_leases = !seed.is_multiple_of(3);
+        assert_eq!(is_kept, leader_reads_leases, "seed {seed}");
+        if is_kept {
+            world.kill_daemon(host);
+            world.until(65 * second);
+            assert_eq!(owner(&world), (node, epoch), "seed {seed}");
+            world.cut_power(host);
+            world.until(75 * second);
+            assert_ne!(owner(&world).0, node, "seed {seed}");
+        }
+        assert_eq!(world.wrong, None, "seed {seed}");
     }
 }

@@ -9,7 +9,7 @@ use super::host::Key;
 use super::pool::File;
 use super::process::Timer;
 use super::world::World;
-use crate::agent::{End, Launch};
+use crate::agent::End;
 use crate::volumes::{self as rules, Direction, FileOp, Handover, TransitName, VolumeFiles};
 
 /// The only local pool.
@@ -29,7 +29,7 @@ impl World {
     }
 
     /// Advances the state that a host decides on to that of its desired state, and then by up to `more` entries.
-    fn advance_view(&mut self, host: usize, more: usize) {
+    pub(super) fn advance_view(&mut self, host: usize, more: usize) {
         let host = &mut self.hosts[host];
         let desired = host
             .daemon
@@ -47,7 +47,7 @@ impl World {
     }
 
     /// Whether an operation that needs space fails now. It is counted as `what`.
-    fn lacks_space(&mut self, host: usize, what: &'static str) -> bool {
+    pub(super) fn lacks_space(&mut self, host: usize, what: &'static str) -> bool {
         let is_full = self.hosts[host].pool_full_until > self.now;
         if is_full {
             self.count(what);
@@ -93,10 +93,10 @@ impl World {
     pub(super) fn open_volume(
         &mut self,
         host: usize,
-        launch: &Launch,
+        (guest, epoch): Key,
         migration: Option<MigrationId>,
     ) -> Result<Option<usize>, CodedError> {
-        let Some(volume) = self.local_volume(launch.guest) else {
+        let Some(volume) = self.local_volume(guest) else {
             return Ok(None);
         };
         self.advance_view(host, 0);
@@ -111,7 +111,7 @@ impl World {
             .expect("volumes are never deleted here");
         let (ops, name) = match migration {
             None => {
-                let ops = rules::before_boot(record, node, launch.epoch, &files);
+                let ops = rules::before_boot(record, node, epoch, &files);
                 (ops, volume.to_string())
             }
             Some(migration) => {

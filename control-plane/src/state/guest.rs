@@ -201,7 +201,9 @@ impl State {
     ) -> Result<Guest, Refusal> {
         let guest = self.guests.want_at(id, expected)?;
         match guest.ownership.hosts().next() {
-            None => Ok(guest.clone()),
+            None => self
+                .check_no_offline_migration(guest)
+                .map(|()| guest.clone()),
             Some(node) => {
                 let node = self.nodes.find(node);
                 let node = node.map_or("(removed)", |node| &node.meta.name);
@@ -224,6 +226,7 @@ impl State {
         let mut guest = self.want_stopped(id, expected, "stop it first")?;
         check_gone(&guest)?;
         self.check_template(id, template, guest.failover)?;
+        let volume_node = self.volume_node(&guest);
         self.detach(context, &guest);
         guest.template = template.clone();
         guest.baseline = self.promised(template.cpu);
@@ -231,6 +234,7 @@ impl State {
         self.attach(context, &guest);
         let message = format!("updated the configuration of VM {}", guest.meta.name);
         self.put_guest(context, guest);
+        self.end_drains(context, volume_node.as_slice());
         let object = ObjectRef::Guest(id);
         self.happened(context, object, EventKind::Updated, message);
         Ok(object)
@@ -285,6 +289,8 @@ impl State {
         let mut guest = self.want_stopped(id, expected, "it is already started")?;
         self.check_fits(&guest, node, Purpose::Start)?;
         if guest.intent == RunIntent::Stopped {
+            // An automatic restart is exempt: a VM without its port is better than one that stays down.
+            self.enforce_ports(&guest, node, Purpose::Start)?;
             guest.meta.generation = guest.meta.generation.next();
         }
         let message = format!("starting VM {} on {}", guest.meta.name, self.name_of(node));
@@ -440,6 +446,7 @@ impl State {
         check_gone(&guest)?;
         self.detach(context, &guest);
         self.remove_guest(context, id);
+        self.end_drains(context, self.volume_node(&guest).as_slice());
         let object = ObjectRef::Guest(id);
         let message = format!("deleted VM {}", guest.meta.name);
         self.happened(context, object, EventKind::Deleted, message);

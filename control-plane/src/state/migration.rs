@@ -1,7 +1,7 @@
 //! Commands about migrations.
 
 use godwit_proto::cluster::{
-    AbortCause, EventKind, FailoverPolicy, Handoff, Meta, Migration, MigrationCommand,
+    AbortCause, EventKind, FailoverPolicy, Guest, Handoff, Meta, Migration, MigrationCommand,
     MigrationPhase, MigrationReason, NodeState, ObjectRef, ObservedState, Owner, RunIntent, Window,
     limits,
 };
@@ -28,7 +28,7 @@ impl State {
                 terms,
                 expected,
             } => {
-                let how = (reason, terms, Purpose::MoveWithoutVolumes);
+                let how = (reason, terms, Purpose::MoveWithoutVolumes, false);
                 self.prepare(context, *migration, *guest, *target, how, *expected)
             }
             MigrationCommand::PrepareWithVolumes {
@@ -38,8 +38,17 @@ impl State {
                 reason,
                 terms,
                 expected,
+            }
+            | MigrationCommand::PrepareOffline {
+                migration,
+                guest,
+                target,
+                reason,
+                terms,
+                expected,
             } => {
-                let how = (reason, terms, Purpose::Move);
+                let offline = matches!(command, MigrationCommand::PrepareOffline { .. });
+                let how = (reason, terms, Purpose::Move, offline);
                 self.prepare(context, *migration, *guest, *target, how, *expected)
             }
             MigrationCommand::TargetReady { migration, token } => {
@@ -71,7 +80,7 @@ impl State {
         id: MigrationId,
         guest: GuestId,
         target: NodeId,
-        (reason, terms, purpose): (&MigrationReason, &Terms, Purpose),
+        (reason, terms, purpose, offline): (&MigrationReason, &Terms, Purpose, bool),
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
         let object = ObjectRef::Migration(id);
@@ -79,39 +88,14 @@ impl State {
             return Err(Refusal::Exists { object });
         }
         let mut guest = self.guests.want_at(guest, expected)?.clone();
-        let refuse = |found: &str, fix| {
-            Err(Refusal::GuestState {
-                name: guest.meta.name.clone(),
-                found: found.into(),
-                fix,
-            })
+        let (source, epoch) = match offline {
+            true => (self.offline_source(&guest)?, guest.ownership.highest),
+            false => live_source(&guest)?,
         };
-        let (source, epoch) = match guest.ownership.owner {
-            Owner::Node { node, epoch } => (node, epoch),
-            Owner::Nobody => return refuse("is not running", "start it with `godwit vm start`"),
-            Owner::Moving(_) => {
-                return refuse(
-                    "is already being migrated",
-                    "wait for the migration to finish",
-                );
-            }
-        };
-        if guest.intent == RunIntent::Stopped {
-            return refuse("is being stopped", "");
-        }
-        let moves = matches!(
-            guest.observed.state,
-            ObservedState::Running | ObservedState::Paused
-        );
-        if !moves {
-            return refuse(
-                "has not been reported as running",
-                "wait for its node to report its state",
-            );
-        }
         self.want_ready(source)?;
         self.check_migration_limits(source)?;
         self.check_fits(&guest, target, purpose)?;
+        self.enforce_ports(&guest, target, purpose)?;
         let successor = guest.ownership.highest.next();
         let target_node = self.nodes.want(target)?;
         let migration = Migration {
@@ -134,6 +118,7 @@ impl State {
             phase: MigrationPhase::Prepared,
             receipt: None,
             memory_follows: false,
+            offline,
         };
         let message = format!(
             "migrating VM {} from {} to {}",
@@ -143,14 +128,16 @@ impl State {
         );
         guest.ownership.highest = successor;
         guest.ownership.revives = None;
-        guest.ownership.owner = Owner::Moving(Handoff {
-            migration: id,
-            source,
-            epoch,
-            target,
-            successor,
-            window: Window::Closed,
-        });
+        if !offline {
+            guest.ownership.owner = Owner::Moving(Handoff {
+                migration: id,
+                source,
+                epoch,
+                target,
+                successor,
+                window: Window::Closed,
+            });
+        }
         self.put_guest(context, guest);
         self.put_migration(context, migration);
         self.happened(context, object, EventKind::MigrationPrepared, message);
@@ -209,8 +196,11 @@ impl State {
         id: MigrationId,
         token: &str,
     ) -> Result<ObjectRef, Refusal> {
-        let (migration, handoff) = self.want_moving(id)?;
-        if handoff.window == Window::Open {
+        let migration = match self.offline_migration(id) {
+            Some(migration) => migration,
+            None => self.want_moving(id)?.0,
+        };
+        if migration.phase == MigrationPhase::WindowOpen {
             return Err(Refusal::MigrationPhase {
                 phase: migration.phase.clone(),
             });
@@ -271,6 +261,9 @@ impl State {
         epoch: Epoch,
         receipt: Option<&str>,
     ) -> Result<ObjectRef, Refusal> {
+        if self.offline_migration(id).is_some() {
+            return self.complete_offline(context, id, epoch);
+        }
         let (migration, handoff) = self.want_moving(id)?;
         let mut migration = migration.clone();
         let mut guest = self.guests.want(migration.guest)?.clone();
@@ -367,6 +360,9 @@ impl State {
         cause: AbortCause,
         error: &CodedError,
     ) -> Result<ObjectRef, Refusal> {
+        if self.offline_migration(id).is_some() {
+            return self.abort_offline(context, id, cause, error);
+        }
         let (migration, handoff) = self.want_moving(id)?;
         let possible = match (cause, handoff.window) {
             (AbortCause::NotOpened, Window::Closed) | (AbortCause::SourceKept, _) => true,
@@ -399,6 +395,41 @@ impl State {
     }
 }
 
+/// The source of a new live migration, and its epoch.
+fn live_source(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
+    let refuse = |found: &str, fix| {
+        Err(Refusal::GuestState {
+            name: guest.meta.name.clone(),
+            found: found.into(),
+            fix,
+        })
+    };
+    let (source, epoch) = match guest.ownership.owner {
+        Owner::Node { node, epoch } => (node, epoch),
+        Owner::Nobody => return refuse("is not running", "start it with `godwit vm start`"),
+        Owner::Moving(_) => {
+            return refuse(
+                "is already being migrated",
+                "wait for the migration to finish",
+            );
+        }
+    };
+    if guest.intent == RunIntent::Stopped {
+        return refuse("is being stopped", "");
+    }
+    let moves = matches!(
+        guest.observed.state,
+        ObservedState::Running | ObservedState::Paused
+    );
+    if !moves {
+        return refuse(
+            "has not been reported as running",
+            "wait for its node to report its state",
+        );
+    }
+    Ok((source, epoch))
+}
+
 const MAX_ERROR_CAUSES: usize = 16;
 
 /// Checks an error that was reported by a node. It is shown to users, so its size must be bounded.
@@ -414,8 +445,9 @@ pub(super) fn check_error(error: &CodedError) -> Result<(), Refusal> {
         .try_for_each(|text| check::longest("error", text, max))
 }
 
-/// Truncates an error so that [`check_error`] accepts it. A rejected command would be proposed again without end.
-pub(crate) fn truncate_error(mut error: CodedError) -> CodedError {
+/// Truncates an error so that the state accepts it. A rejected command would be proposed again without end.
+#[must_use]
+pub fn truncate_error(mut error: CodedError) -> CodedError {
     error.causes.truncate(MAX_ERROR_CAUSES);
     let texts = error.causes.iter_mut().chain(&mut error.fix);
     for text in texts.chain([&mut error.message]) {

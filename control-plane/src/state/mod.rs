@@ -30,6 +30,7 @@ mod migration;
 mod nat_addresses;
 mod node;
 mod objects;
+mod offline_migration;
 mod ownership;
 mod refusal;
 mod resource;
@@ -61,7 +62,7 @@ pub use admission::TIME_TO_JOIN;
 pub use guest::check_new_guest;
 pub use image::check_image_name;
 pub use journal::Watch;
-pub(crate) use migration::truncate_error;
+pub use migration::truncate_error;
 pub use node::check_identity;
 pub(crate) use ownership::as_restarted;
 pub use refusal::{JOIN_ANEW, Refusal};
@@ -109,6 +110,8 @@ struct Index {
     told_before: Revision,
     /// Migrations whose guests may still need memory from the source, by source.
     serving: BTreeSet<(NodeId, MigrationId)>,
+    /// The offline migrations in progress, by VM.
+    offline: BTreeMap<GuestId, MigrationId>,
     /// Finished migrations, the oldest first.
     finished_migrations: BTreeSet<(Revision, MigrationId)>,
     /// Finished operations, the oldest first.
@@ -157,6 +160,7 @@ impl State {
                 told: BTreeMap::new(),
                 told_before: Revision::new(0),
                 serving: BTreeSet::new(),
+                offline: BTreeMap::new(),
                 finished_migrations: BTreeSet::new(),
                 finished_operations: BTreeSet::new(),
             },
@@ -532,7 +536,10 @@ impl State {
     /// Ends the drains of those nodes that are empty now.
     fn end_drains(&mut self, context: &Context<'_>, nodes: &[NodeId]) {
         for node in nodes {
-            if !self.index.residents.contains_key(node) && self.served_by(*node).next().is_none() {
+            if !self.index.residents.contains_key(node)
+                && self.served_by(*node).next().is_none()
+                && !self.drain_awaits_volumes(*node)
+            {
                 self.end_drain_of_empty(context, *node);
             }
         }
@@ -597,6 +604,7 @@ impl Index {
             lines.push(format!("guests of {node}: {guests:?}"));
         }
         lines.push(format!("{:?}", self.serving));
+        lines.push(format!("{:?}", self.offline));
         lines.push(format!("{:?}", self.finished_migrations));
         lines.push(format!("{:?}", self.finished_operations));
         lines
@@ -609,10 +617,19 @@ impl Index {
         if migration.phase.is_finished() {
             let finished = (migration.meta.revision, migration.id);
             self.finished_migrations.insert(finished);
+        } else if migration.offline {
+            self.offline.insert(migration.guest, migration.id);
+            self.inventory
+                .count_offline_migration([migration.source, migration.target], 1);
         }
     }
 
     fn remove_migration(&mut self, migration: &Migration) {
+        if migration.offline && !migration.phase.is_finished() {
+            self.offline.remove(&migration.guest);
+            self.inventory
+                .count_offline_migration([migration.source, migration.target], -1);
+        }
         self.serving.remove(&(migration.source, migration.id));
         let finished = (migration.meta.revision, migration.id);
         self.finished_migrations.remove(&finished);

@@ -61,13 +61,14 @@ impl State {
                 node,
                 operation,
                 plan,
+                stopped_vms,
                 ..
             } => self.with_plan(
                 plan.as_deref(),
                 |_, plan| {
                     (plan.node, plan.operation, plan.way) == (*node, *operation, DrainWay::Out)
                 },
-                |state| state.drain(context, *node, *operation),
+                |state| state.drain(context, *node, *operation, *stopped_vms),
             ),
             NodeCommand::Remove { node, force } => self.remove_node(context, *node, *force),
         }
@@ -395,6 +396,7 @@ impl State {
         context: &Context<'_>,
         id: NodeId,
         operation: OperationId,
+        stopped_vms: bool,
     ) -> Result<ObjectRef, Refusal> {
         let mut node = self.nodes.want(id)?.clone();
         if let Scheduling::Draining { operation } = node.scheduling {
@@ -428,6 +430,7 @@ impl State {
             kind: OperationKind::Drain { node: id },
             state: OperationState::Running,
             blockers: Vec::new(),
+            stopped_vms,
         };
         self.drain_plans.remove(&id);
         self.put_operation(context, drain);
@@ -508,6 +511,7 @@ impl State {
             node.scheduling = Scheduling::Enabled;
             self.put_node(context, node.clone());
         }
+        self.abort_offline_of_node(context, id);
         for guest in residents {
             self.release_from_removed(context, guest, id);
         }

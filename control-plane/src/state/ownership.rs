@@ -3,8 +3,9 @@
 //! `guest` or `migration` that calls one.
 
 use godwit_proto::cluster::{
-    CpuChoice, EventKind, FailoverPolicy, Guest, Handoff, MigrationCommand, MigrationPhase,
-    NodeState, ObjectRef, Observed, ObservedState, Owner, Ownership, PoolKind, RunIntent, Window,
+    CpuChoice, EventKind, FailoverPolicy, FeatureLevel, Guest, Handoff, MigrationCommand,
+    MigrationPhase, NodeState, ObjectRef, Observed, ObservedState, Owner, Ownership, PoolKind,
+    RunIntent, Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -47,6 +48,20 @@ impl State {
         purpose: Purpose,
     ) -> Result<(), Refusal> {
         self.check_rejections(guest, node, purpose, true)
+    }
+
+    /// [`State::check_ports`] for a command in the log. Entries below level 3 keep the result that released versions give them.
+    pub(super) fn enforce_ports(
+        &self,
+        guest: &Guest,
+        node: NodeId,
+        purpose: Purpose,
+    ) -> Result<(), Refusal> {
+        if self.feature_level < FeatureLevel::COMMITTED || guest.published_ports().next().is_none()
+        {
+            return Ok(());
+        }
+        self.check_ports(guest, node, purpose)
     }
 
     fn check_rejections(
@@ -186,18 +201,19 @@ impl State {
         Ok(())
     }
 
-    /// Records that the volumes of a guest that only one node has are on `node`, which runs the guest. They are
+    /// Records that the volumes of a guest that only one node has are on `node`. They are
     /// elsewhere only if they came with a migration.
     pub(super) fn settle_volumes(&mut self, context: &Context<'_>, guest: &Guest, node: NodeId) {
         for attachment in &guest.template.volumes {
             let volume = self.volumes.find(attachment.volume).cloned();
             let moved = volume.filter(|volume| volume.node.is_some_and(|home| home != node));
             if let Some(mut volume) = moved {
-                volume.node = Some(node);
+                let source = volume.node.replace(node);
                 volume.meta.revision = context.revision;
                 volume.meta.generation = volume.meta.generation.next();
                 self.changed(context, ObjectRef::Volume(volume.id));
                 self.volumes.put(volume);
+                self.end_drains(context, source.as_slice());
             }
         }
     }
@@ -209,14 +225,16 @@ impl State {
         let guest = self.guests.find(guest);
         let mut volumes = guest.into_iter().flat_map(|guest| &guest.template.volumes);
         let is_local = |id| self.volume(id).is_some_and(|volume| volume.node.is_some());
+        let is_stopped = guest.is_some_and(|guest| guest.ownership.owner == Owner::Nobody);
         match volumes.any(|attachment| is_local(attachment.volume)) {
+            true if is_stopped => prepare.offline(),
             true => prepare.with_volumes(),
             false => prepare,
         }
     }
 
     /// Whether a guest has a lease on a shared disk.
-    pub(super) fn has_disk_lease(&self, guest: &Guest) -> bool {
+    pub(crate) fn has_disk_lease(&self, guest: &Guest) -> bool {
         let mut volumes = guest.template.volumes.iter();
         volumes.any(|attachment| {
             let volume = self.volume(attachment.volume);

@@ -511,6 +511,25 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
             ));
         }
     }
+    for migration in state
+        .migrations()
+        .filter(|found| found.offline && !found.phase.is_finished())
+    {
+        let owner = state
+            .guest(migration.guest)
+            .map(|guest| guest.ownership.owner);
+        if owner != Some(Owner::Nobody)
+            || state
+                .node(migration.source)
+                .and(state.node(migration.target))
+                .is_none()
+        {
+            return Err(wrong(
+                ObjectRef::Migration(migration.id),
+                "lacks its stopped VM or one of its nodes",
+            ));
+        }
+    }
     for machine in state.admitted() {
         let id = machine.id;
         if state.node(id).is_some() || state.former_node(id).is_some() {
@@ -538,6 +557,7 @@ impl Index {
             told: BTreeMap::new(),
             told_before: state.revision(),
             serving: BTreeSet::new(),
+            offline: BTreeMap::new(),
             finished_migrations: BTreeSet::new(),
             finished_operations: BTreeSet::new(),
         };

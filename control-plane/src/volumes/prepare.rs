@@ -18,6 +18,8 @@ pub enum VolumeError {
     Outdated,
     /// A process uses a file of the volume in the directory to which it should migrate.
     InUse,
+    /// The directory to which a stopped VM should migrate has a file of the volume, which may be the source's own.
+    Occupied,
 }
 
 impl VolumeError {
@@ -48,6 +50,10 @@ impl VolumeError {
             Self::Outdated => (
                 format!("volume {name} is no longer assigned to this node"),
                 "try again".into(),
+            ),
+            Self::Occupied => (
+                format!("volume {name} cannot migrate to this node: {path} already exists"),
+                "if both nodes use the same directory, create a shared pool for it; otherwise move that leftover file away".into(),
             ),
             Self::InUse => (
                 format!("volume {name} cannot migrate to this node: {path} exists and is in use"),
@@ -102,11 +108,11 @@ pub fn before_arrival(
 ) -> Result<Vec<FileOp>, VolumeError> {
     let is_pending =
         |found: &&Migration| found.target == me && found.phase == MigrationPhase::Prepared;
-    let source = state.migration(migration).filter(is_pending);
-    let source = source.ok_or(VolumeError::Outdated)?.source;
+    let pending = state.migration(migration).filter(is_pending);
+    let pending = pending.ok_or(VolumeError::Outdated)?;
     // Only this makes every copy here outdated.
     let volume = state.volume(files.volume);
-    let volume = volume.filter(|volume| volume.node == Some(source));
+    let volume = volume.filter(|volume| volume.node == Some(pending.source));
     let volume = volume.ok_or(VolumeError::Outdated)?;
 
     let mut ops = Vec::new();
@@ -116,6 +122,10 @@ pub fn before_arrival(
     } else if files.main.is_some() {
         if is_main_locked {
             return Err(VolumeError::InUse);
+        }
+        // No process locks the disk of a stopped VM.
+        if pending.offline {
+            return Err(VolumeError::Occupied);
         }
         // Nothing says where this file came from, so it is kept for the operator.
         let aside = format!("{}.stale.{migration}", volume.id);

@@ -1,7 +1,7 @@
 //! What stopping a node costs even after it was drained.
 
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{NodeState, Owner, Scheduling};
+use godwit_proto::cluster::{NodeState, Scheduling};
 use godwit_proto::id::NodeId;
 
 use crate::cluster::ClusterStatus;
@@ -36,15 +36,24 @@ pub(crate) fn warnings(state: &State, status: &ClusterStatus, node: NodeId) -> V
             "the cluster loses its quorum if node {name} stops, and HA VMs may pause; start the other voters or add a node first"
         ));
     }
-    let mut stopped = stopped_vms(state, node);
-    if !stopped.is_empty() {
+    let fix = if !state.supports_offline_migration() {
+        Some("upgrade all nodes, or start the VMs before the drain")
+    } else {
+        let were_skipped = state.is_drained(node) && state.stopped_to_drain(node).is_empty();
+        were_skipped.then_some("drain the node without --skip-stopped")
+    };
+    let stopped = state.stopped_on(node).into_iter();
+    let mut stopped: Vec<&str> = stopped.map(|vm| vm.meta.name.as_str()).collect();
+    if let Some(fix) = fix
+        && !stopped.is_empty()
+    {
         stopped.sort_unstable();
         let more = match stopped.split_off(stopped.len().min(MAX_NAMED)).len() {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
         warnings.push(format!(
-            "the disks of these stopped VMs stay on node {name}: {}{more}; to migrate them, start the VMs before the drain",
+            "the disks of these stopped VMs stay on node {name}: {}{more}; to migrate them, {fix}",
             stopped.join(", ")
         ));
     }
@@ -60,18 +69,4 @@ fn loses_quorum(state: &State, status: &ClusterStatus, node: NodeId) -> bool {
         && voters().any(|voter| voter == node)
         && others.count() <= voters().count() / 2
         && !moves_vote(state, status, node)
-}
-
-/// The names of the stopped VMs that have a local disk on `node`.
-pub(crate) fn stopped_vms(state: &State, node: NodeId) -> Vec<&str> {
-    let stopped = state.guests().filter(|guest| {
-        let mut volumes = guest.template.volumes.iter();
-        guest.ownership.owner == Owner::Nobody
-            && volumes.any(|disk| {
-                state
-                    .volume(disk.volume)
-                    .is_some_and(|volume| volume.node == Some(node))
-            })
-    });
-    stopped.map(|guest| guest.meta.name.as_str()).collect()
 }

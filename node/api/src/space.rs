@@ -10,9 +10,7 @@ use super::usage::ask_nodes;
 /// The space for a migration of the VM with this name.
 pub(super) async fn for_guest(api: &Api, name: &str) -> Space {
     measure(api, |state| {
-        find::guest(state, name).is_ok_and(|guest| {
-            guest.ownership.hosts().next().is_some() && has_local_volumes(state, guest)
-        })
+        find::guest(state, name).is_ok_and(|guest| has_local_volumes(state, guest))
     })
     .await
 }
@@ -21,7 +19,7 @@ pub(super) async fn for_guest(api: &Api, name: &str) -> Space {
 pub(super) async fn for_drain(api: &Api, name: &str) -> Space {
     measure(api, |state| {
         find::node(state, name).is_ok_and(|node| {
-            let mut guests = state.guests_on(node.id);
+            let mut guests = state.guests_on(node.id).chain(state.stopped_on(node.id));
             guests.any(|guest| has_local_volumes(state, guest))
         })
     })

@@ -172,6 +172,15 @@ impl Workload {
             };
             require(intent == wanted || self.in_doubt.contains(name), problem)?;
         }
+        // A stopped VM does not show that it is migrating.
+        if vms.iter().any(|vm| vm.intent == Intent::Stopped) {
+            for migration in api.list::<Migration>().wait()?.items {
+                require(
+                    migration.phase.is_finished() || !self.is_ours(&migration.guest.name),
+                    || format!("migration {} is still in progress", migration.name),
+                )?;
+            }
+        }
         let mut stalled = None;
         for vm in &vms {
             if vm.intent != Intent::Running {

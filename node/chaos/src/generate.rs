@@ -10,12 +10,12 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
 /// Makes the steps of a migration long enough to be hit.
 const SLOW: &str = "bandwidth=4M";
 
-/// A seed, written `7` or with the generator's version as `7@1`.
+/// A seed, written `7` or with the generator's version as `7@2`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(pub u64);
 
@@ -31,7 +31,7 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@1")?;
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@2")?;
         match version.is_none_or(|version| version.parse() == Ok(VERSION)) {
             true => Ok(Self(number)),
             false => Err(format!(
@@ -93,8 +93,14 @@ impl Generator {
         for _ in 0..self.random.below(8) {
             self.operation();
         }
-        let (_, vm, mode) = self.vm();
-        if self.random.one_in(3) {
+        let (index, vm, mode) = self.vm();
+        let is_offline = self.is_local[index] && self.random.one_in(4);
+        if is_offline {
+            let until = self.random.one_of(&["started", "copying", "finished"]);
+            self.push(&format!("stop {vm}"));
+            self.push(&format!("migrate {vm} bandwidth=256K until={until}"));
+            self.faults(&vm, &[format!("source:{vm}"), format!("target:{vm}")]);
+        } else if self.random.one_in(3) {
             self.faults(&vm, &[format!("host:{vm}")]);
             self.push(&format!("migrate {vm} mode={mode} until=started"));
         } else {
@@ -114,6 +120,11 @@ impl Generator {
         if self.random.one_in(2) {
             self.lines.push_back("heal".into());
             self.operation();
+        }
+        if is_offline {
+            // The boot verifies the disk, wherever it is now.
+            self.lines.push_back("check".into());
+            self.push(&format!("start {vm}"));
         }
     }
 

@@ -191,6 +191,15 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let space = SpaceGuard::new(me, node.log.clone(), node.vm_requests.clone());
     agent.space.get_or_init(|| space.clone());
     tasks.spawn(space.clone().watch_arrivals());
+    let offline = storage::offline_target::OfflineTarget {
+        me,
+        log: node.log.clone(),
+        peers: peers.clone(),
+        storage: storage.clone(),
+        space: space.clone(),
+    };
+    tasks.spawn(offline.run());
+    tasks.spawn(node.disk_leases.clone().run(node.leadership.clone()));
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
     tasks.spawn(stalls::run(me, node.log.clone(), guests));
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));

@@ -10,6 +10,7 @@ use godwit_storage::Storage;
 
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::disk_leases::DiskLeases;
 use crate::consensus::feature_level::LevelGate;
 use crate::consensus::leader::Leadership;
 use crate::consensus::leader_client::LeaderClient;
@@ -29,6 +30,7 @@ use crate::rpc::peer_trust::PeerTrust;
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::rpc::vm_requests::VmRequests;
 use crate::storage::images::Images;
+use crate::storage::offline_source::OfflineSource;
 use crate::storage::pools::Pools;
 use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
@@ -77,6 +79,7 @@ pub(crate) struct Node {
     pub(crate) vm_requests: Arc<VmRequests>,
     pub(crate) images: Arc<Images>,
     pub(crate) volumes: Arc<Volumes>,
+    pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) peer_rpc: Arc<PeerRpc>,
     /// The way to guests on other nodes.
     pub(crate) mesh: Arc<Mesh>,
@@ -165,10 +168,17 @@ impl Node {
             storage.clone(),
         );
         let volumes = Volumes::new(id, log.clone(), storage.clone());
+        let offline = OfflineSource::new(id, log.clone(), storage.clone());
+        let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
         let links = Links::new(peers.clone(), replica.clone());
         let mesh = Mesh::new(links.clone());
-        let vm_handlers =
-            VmHandlers::new(opened.guests, pools.clone(), replica.clone(), peers.clone());
+        let vm_handlers = VmHandlers::new(
+            opened.guests,
+            offline.clone(),
+            pools.clone(),
+            replica.clone(),
+            peers.clone(),
+        );
         let vm_requests = Arc::new(VmRequests::new(
             id,
             replica.clone(),
@@ -187,6 +197,8 @@ impl Node {
             key: key.clone(),
             admission: admission.clone(),
             images: images.clone(),
+            offline,
+            disk_leases: disk_leases.clone(),
             mesh: mesh.clone(),
             links,
         });
@@ -211,6 +223,7 @@ impl Node {
             vm_requests,
             images,
             volumes,
+            disk_leases,
             peer_rpc,
             mesh,
         })

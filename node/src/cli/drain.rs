@@ -8,6 +8,7 @@ use godwit_proto::api::{
     DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, ReturnState, Scheduling,
     StartDrain, StartRestore, Survival, Written,
 };
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
 
@@ -50,6 +51,9 @@ pub(super) struct Drain {
     /// Drain the node even if this uses capacity reserved for failover (N+1)
     #[arg(long, conflicts_with = "what")]
     force: bool,
+    /// Leave the local disks of stopped VMs on the node
+    #[arg(long, conflicts_with = "what")]
+    skip_stopped: bool,
     /// Return once the drain has started, without waiting for the node to be empty
     #[arg(long, alias = "no-wait", conflicts_with_all = ["wait", "timeout"])]
     detach: bool,
@@ -115,6 +119,7 @@ impl Drain {
         let request = StartDrain {
             plan: None,
             parallel: self.parallel,
+            skip_stopped: self.skip_stopped && migrates_stopped_vms(&session.client)?,
             terms: Terms {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
                 retain_ms: (self.retain > 0).then_some(self.retain * 1000),
@@ -158,17 +163,33 @@ impl Drain {
         let _words = tell_on_interrupt(session.output, how);
         let begun = Instant::now();
         let (mut told, mut moved_at) = (String::new(), begun);
+        let mut followed: Option<String> = None;
         loop {
-            let now: Node = session.poll(&session.client.show(name), || {})?;
-            if now.guests == 0 && now.serves == 0 {
-                return Ok(());
-            }
+            let mut now: Node = session.poll(&session.client.show(name), || {})?;
             let Scheduling::Draining { operation } = &now.scheduling else {
+                let drain =
+                    followed.map(|id| session.poll(&session.client.show::<Operation>(&id), || {}));
+                let is_done = drain
+                    .transpose()?
+                    .is_none_or(|drain| drain.state == OperationState::Done);
+                if is_done && now.guests == 0 && now.serves == 0 {
+                    return Ok(());
+                }
                 let message = format!("node {name} is no longer being drained");
                 return Err(CodedError::new(ErrorCode::Cancelled, message)
                     .with_fix("see `godwit event watch` for the user who ended the drain"));
             };
             let operation: Operation = session.poll(&session.client.show(operation), || {})?;
+            followed = Some(operation.id.clone());
+            if operation.ended.is_some() {
+                continue;
+            }
+            // Only the operation counts stopped VMs.
+            let running = now.guests;
+            let left = operation.guests_total.zip(operation.guests_moved);
+            now.guests = left
+                .map_or(0, |(total, moved)| total.saturating_sub(moved))
+                .max(now.guests);
             let standing = left_of(&now, Some(&operation));
             if standing != told {
                 session.output.say(&standing);
@@ -191,7 +212,7 @@ impl Drain {
             // First, so that a short --timeout has its exit code also when the answers were slow.
             time_is_up(begun, self.timeout, &format!("node {name} is not empty"))?;
             if !self.wait && moved_at.elapsed() >= patience {
-                return Err(held_up(name, &now, &operation));
+                return Err(held_up(name, &now, running, &operation));
             }
             std::thread::sleep(LOOK_EVERY);
         }
@@ -219,6 +240,11 @@ fn warn_before_stop(session: &Session, name: &str) -> u64 {
     0
 }
 
+/// Whether drains migrate stopped VMs. If not, the daemon may be too old to accept `skip_stopped`.
+pub(super) fn migrates_stopped_vms(client: &Client) -> Result<bool, CodedError> {
+    Ok(client.cluster_status().wait()?.feature_level >= Some(FeatureLevel::COMMITTED.0))
+}
+
 /// The operation that drains a node.
 fn drained_by(session: &mut Session, name: &str) -> Result<String, CodedError> {
     let node: Node = session.get(name)?;
@@ -232,7 +258,7 @@ fn drained_by(session: &mut Session, name: &str) -> Result<String, CodedError> {
 }
 
 /// The error for a drain that cannot go on by itself.
-fn held_up(name: &str, node: &Node, operation: &Operation) -> CodedError {
+fn held_up(name: &str, node: &Node, running: u64, operation: &Operation) -> CodedError {
     let left = node.guests;
     let total = operation.guests_total.unwrap_or(left);
     if operation.state == OperationState::Paused {
@@ -249,12 +275,19 @@ fn held_up(name: &str, node: &Node, operation: &Operation) -> CodedError {
     }
     let code = operation.blockers.first().map(|first| first.failure.code);
     let code = code.and_then(ErrorCode::from_number);
-    let text = format!("{left} of {total} VMs are still running on node {name}");
+    let (state, skip) = match running == left {
+        true => ("still running", ""),
+        false => (
+            "still",
+            ". A new drain with --skip-stopped leaves stopped VMs in place",
+        ),
+    };
+    let text = format!("{left} of {total} VMs are {state} on node {name}");
     let mut error = CodedError::new(code.unwrap_or(ErrorCode::Unschedulable), text);
     error.causes = held_up_by(Some(operation)).collect();
     error.with_fix(format!(
         "resolve the blockers; the drain then continues automatically. Follow it with \
-         `godwit node drain {name}`, or add --abort to abort it"
+         `godwit node drain {name}`, or add --abort to abort it{skip}"
     ))
 }
 
@@ -321,6 +354,9 @@ fn plan_text(plan: &DrainPlan) -> String {
         Some(total) if !plan.steps.is_empty() => {
             text.push_str(&format!("estimated total time: {}\n", span(total)));
         }
+        None if plan.steps.iter().any(|step| step.offline) => {
+            text.push_str("no time estimate for copying the disks of stopped VMs\n");
+        }
         None => text.push_str("no time estimates until a VM in this cluster has migrated\n"),
         Some(_) => {}
     }
@@ -347,6 +383,7 @@ fn step_row(step: &DrainStep) -> Vec<String> {
     let forecast = step.forecast.as_ref();
     let about = |ms: Option<f64>| ms.map_or_else(|| "-".into(), |ms| format!("~{}", span(ms)));
     let risk = match forecast {
+        None if step.offline => "none (stopped)".into(),
         None => "-".into(),
         Some(one) if one.ending == "post-copy" => "post-copy: temporarily needs both nodes".into(),
         Some(one) if one.ending == "time-up" => "dirty rate exceeds link bandwidth".into(),

@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use godwit_image::write_sparse;
@@ -23,7 +23,7 @@ const PARTIAL: &str = ".partial-";
 /// A block of zeros, for hashing holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// A complete image, open for reading. It remains readable if the image is deleted.
+/// A complete image or a stopped VM's volume, open for reading. It remains readable if it is deleted.
 #[derive(Debug)]
 pub struct ImageReader(pub(crate) File);
 
@@ -167,6 +167,21 @@ impl ImageReader {
     /// The file system fails.
     pub fn size_bytes(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+
+    /// The space that the file takes, or 0 if that is unknown.
+    #[must_use]
+    pub fn allocated_bytes(&self) -> u64 {
+        self.0.metadata().map_or(0, |file| file.blocks() * 512)
+    }
+
+    /// The first offset from `offset` on that may have data. `None` if only a hole follows.
+    #[must_use]
+    pub fn next_data(&self, offset: u64) -> Option<u64> {
+        match rustix::fs::seek(&self.0, rustix::fs::SeekFrom::Data(offset)) {
+            Err(rustix::io::Errno::NXIO) => None,
+            found => Some(found.unwrap_or(offset)),
+        }
     }
 
     /// Fills `buffer` with the bytes at `offset`.

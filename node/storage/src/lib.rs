@@ -33,7 +33,7 @@ use ring::digest::{SHA256, digest};
 use self::allowed_paths::AllowedPaths;
 pub use self::images::{ImageReader, ImageWriter};
 pub use self::pool_space::AvailablePool;
-pub use self::volumes::{InitialContent, LocalCopy};
+pub use self::volumes::{InitialContent, LocalCopy, VolumeWriter};
 
 /// The storage of one node. A daemon must open only one, because it holds the lock for the local volumes.
 #[derive(Debug)]

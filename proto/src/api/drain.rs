@@ -30,7 +30,7 @@ pub struct DrainPlan {
     /// Whether the node is a voter, and the drain moves its vote to another node. Do not stop the node while this is true.
     #[serde(default)]
     pub moves_vote: bool,
-    /// The number of stopped VMs whose local disks stay on the node.
+    /// The number of stopped VMs with local disks on the node.
     #[serde(default)]
     pub stopped_guests: u64,
     /// What to consider before stopping the node, such as a loss of the quorum or stopped VMs whose disks stay on it.
@@ -46,6 +46,9 @@ pub struct DrainStep {
     pub guest: Named,
     /// The VM's memory size, in bytes.
     pub memory_bytes: u64,
+    /// Whether the VM is stopped, and only its local disks migrate. Such a step has no forecast.
+    #[serde(default)]
+    pub offline: bool,
     /// The target node.
     pub target: Named,
     /// The reasons for choosing the target.
@@ -107,6 +110,9 @@ pub struct StartDrain {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1)))]
     pub parallel: Option<u32>,
+    /// Leave the local disks of stopped VMs on the node. Below feature level 3, they always stay.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skip_stopped: bool,
     /// Options for every migration.
     pub terms: Terms,
 }

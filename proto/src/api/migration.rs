@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{Failure, Named, Time};
 use crate::migrate::Terms;
 
-/// A live migration.
+/// A migration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Migration {
@@ -53,6 +53,9 @@ pub struct Migration {
     pub sent_bytes: Option<u64>,
     /// Whether the VM is running on the target and may still need memory from the source (post-copy).
     pub memory_follows: bool,
+    /// Whether the VM is stopped, and only its local disks migrate. Such a migration has no report.
+    #[serde(default)]
+    pub offline: bool,
 }
 
 /// The reason for a migration: `"asked"`, `"rebalance"` or `{"drain": {"operation": "..."}}`.
@@ -81,7 +84,7 @@ pub enum MigrationPhase {
     Prepared,
     /// The handover can happen at any time.
     WindowOpen,
-    /// The VM is running on the target.
+    /// The VM is on the target.
     Completed,
     /// The migration finished without a handover.
     Aborted,

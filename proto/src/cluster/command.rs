@@ -197,6 +197,9 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         /// Whether the capacity that is reserved for failover (N+1) may be used.
         #[rkyv(with = Required<{ field::name("drain.reserve") }, 3>)]
         use_reserve: bool,
+        /// Whether the local volumes of stopped VMs migrate too.
+        #[rkyv(with = Required<{ field::name("drain.stopped") }, 3>)]
+        stopped_vms: bool,
     },
     /// Remove a node.
     Remove {
@@ -412,10 +415,48 @@ pub enum MigrationCommand {
         /// The revision of the guest that the author read.
         expected: Option<Revision>,
     },
+    /// Begin an [offline](super::Migration::offline) migration. Requires feature level 3.
+    PrepareOffline {
+        /// The ID of the new migration.
+        migration: MigrationId,
+        /// The VM, which must have no owner.
+        guest: GuestId,
+        /// The target, chosen by the scheduler; the state machine checks it again.
+        target: NodeId,
+        /// The reason for the migration.
+        reason: MigrationReason,
+        /// The options. Only the bandwidth limit and the timeout apply.
+        terms: Terms,
+        /// The revision of the VM that the author read.
+        expected: Option<Revision>,
+    },
 }
 record!(MigrationCommand, Kind::MigrationCommand, version = 1);
 
 impl MigrationCommand {
+    /// Converts [`MigrationCommand::Prepare`] to [`MigrationCommand::PrepareOffline`]. Other commands are unchanged.
+    #[must_use]
+    pub fn offline(self) -> Self {
+        match self {
+            Self::Prepare {
+                migration,
+                guest,
+                target,
+                reason,
+                terms,
+                expected,
+            } => Self::PrepareOffline {
+                migration,
+                guest,
+                target,
+                reason,
+                terms,
+                expected,
+            },
+            other => other,
+        }
+    }
+
     /// Makes [`MigrationCommand::Prepare`] a [`MigrationCommand::PrepareWithVolumes`]; any other command stays.
     #[must_use]
     pub fn with_volumes(self) -> Self {

@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Meta;
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{Epoch, GuestId, MigrationId, NodeId, OperationId, Timestamp};
 use crate::migrate::Terms;
 use crate::record;
@@ -44,6 +45,10 @@ pub struct Migration {
     pub receipt: Option<String>,
     /// Whether the guest runs at the target and may still need memory from the source.
     pub memory_follows: bool,
+    /// Whether the VM is stopped, and only its local volumes migrate. The VM has no owner, neither epoch is ever used, and
+    /// no handover window opens. The token only records that the target has begun its one attempt.
+    #[rkyv(with = Required<{ field::name("migration.cold") }, 3>)]
+    pub offline: bool,
 }
 record!(Migration, Kind::Migration, version = 1);
 

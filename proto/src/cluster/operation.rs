@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::Meta;
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{GuestId, NodeId, OperationId, Timestamp};
 use crate::record;
 use crate::record::Kind;
@@ -21,6 +22,9 @@ pub struct Operation {
     pub state: OperationState,
     /// The first few guests that block the operation, each with the reason.
     pub blockers: Vec<Blocker>,
+    /// Whether the drain also migrates the local volumes of stopped VMs.
+    #[rkyv(with = Required<{ field::name("op.stopped") }, 3>)]
+    pub stopped_vms: bool,
 }
 record!(Operation, Kind::Operation, version = 1);
 

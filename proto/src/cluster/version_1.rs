@@ -140,11 +140,13 @@ impl<Cpu> NodeCommand<Cpu> {
                 operation,
                 plan,
                 use_reserve,
+                stopped_vms,
             } => NodeCommand::Drain {
                 node,
                 operation,
                 plan,
                 use_reserve,
+                stopped_vms,
             },
             Self::Remove { node, force } => NodeCommand::Remove { node, force },
         })

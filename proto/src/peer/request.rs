@@ -113,6 +113,20 @@ pub enum PeerRequest {
     /// A request for the leader that goes through a voter: from its origin to the voter, and from the voter to the leader.
     /// The response is that of the request. Released versions reject it.
     Relay(Box<Relayed>),
+    /// Read a local volume of the receiver, in the format of [`PeerRequest::ReadImage`]. Only the target of an offline
+    /// migration in progress may send this.
+    ReadVolume {
+        /// The migration.
+        migration: MigrationId,
+        /// A volume of its VM.
+        volume: VolumeId,
+    },
+    /// Read a VM's disk lease, for a leader without access to the pool: [`PeerResponse::Text`] with the JSON array
+    /// `[epoch, counter]`, unless the lease is unreadable or released.
+    ReadDiskLease {
+        /// The VM.
+        guest: GuestId,
+    },
 }
 
 /// A request of a node that cannot reach the leader.

@@ -32,6 +32,7 @@ impl Drained {
             operation,
             plan: None,
             use_reserve: false,
+            stopped_vms: false,
         }));
         Self {
             world,
@@ -126,6 +127,7 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
         operation,
         plan: None,
         use_reserve: false,
+        stopped_vms: false,
     }));
     world.pass(8, &[]);
     let state = &world.workload.state;
@@ -147,6 +149,7 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
         operation,
         plan: None,
         use_reserve: false,
+        stopped_vms: false,
     }));
     world.pass(8, &[]);
     let state = &world.workload.state;

@@ -309,6 +309,7 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
         operation,
         plan: None,
         use_reserve: false,
+        stopped_vms: false,
     }));
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
@@ -357,6 +358,7 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
         operation,
         plan: None,
         use_reserve: false,
+        stopped_vms: false,
     }));
     world.settle();
     let moving = |world: &World| -> Vec<(GuestId, MigrationId)> {

@@ -40,6 +40,7 @@ fn begin(workload: &mut Workload, node: NodeId, planned: &Evacuation) {
         operation: DRAIN,
         plan: Some(Box::new(plan)),
         use_reserve: false,
+        stopped_vms: false,
     });
     workload.apply(begin).unwrap();
 }

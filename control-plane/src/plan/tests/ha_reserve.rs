@@ -97,6 +97,7 @@ impl Trio {
             operation: OperationId::from_bytes([9; 16]),
             plan: None,
             use_reserve: false,
+            stopped_vms: false,
         })
     }
 

@@ -54,6 +54,7 @@ pub(super) fn cluster(seed: u64) -> Workload {
                 operation: OperationId::from_bytes(*node.as_bytes()),
                 plan: None,
                 use_reserve: false,
+                stopped_vms: false,
             },
             2 => NodeCommand::LapseLease {
                 node,

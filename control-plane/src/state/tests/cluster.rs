@@ -39,6 +39,7 @@ fn drain(workload: &mut Workload, node: NodeId) -> Result<(), Refusal> {
             operation,
             plan: None,
             use_reserve: false,
+            stopped_vms: false,
         },
     )
 }

@@ -77,7 +77,7 @@ impl World {
     }
 
     /// The node that has the volume.
-    fn home(&self) -> Option<NodeId> {
+    pub(super) fn home(&self) -> Option<NodeId> {
         self.workload.state.volume(VOLUME).unwrap().node
     }
 }

@@ -169,6 +169,7 @@ impl Commands {
                 operation: OperationId::from_bytes(self.id()),
                 plan: None,
                 use_reserve: false,
+                stopped_vms: false,
             },
             _ => NodeCommand::Remove {
                 node,

@@ -102,7 +102,12 @@ pub(in super::super) async fn begin(
             );
             return Err(error.with_fix("review the new plan"));
         }
-        let moves = planned.moves.iter().map(|one| PlannedMove {
+        let stopped_vms = !request.skip_stopped && state.supports_offline_migration();
+        let moves = planned
+            .moves
+            .iter()
+            .filter(|one| stopped_vms || !one.offline);
+        let moves = moves.map(|one| PlannedMove {
             guest: one.guest,
             target: one.target,
             epoch: None,
@@ -121,6 +126,7 @@ pub(in super::super) async fn begin(
             operation,
             plan: Some(Box::new(plan)),
             use_reserve: query.force,
+            stopped_vms,
         };
         Ok(Decision::again(Command::Node(drain)))
     };

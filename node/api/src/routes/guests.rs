@@ -164,6 +164,9 @@ async fn start_guest(
             let message = format!("VM {} is already started", guest.meta.name);
             return Err(CodedError::new(ErrorCode::WrongState, message));
         }
+        state
+            .check_no_offline_migration(guest)
+            .map_err(|refusal| refusal.to_coded_error())?;
         let start = GuestCommand::Start {
             guest: guest.id,
             node: placing::node(state, guest, Purpose::Start, node)?,

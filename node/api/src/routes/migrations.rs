@@ -58,7 +58,12 @@ pub(in super::super) async fn begin(
     let turn = api.turns.wait(target).await;
     let applied = api.commit(&asked, 0, |state| {
         let guest = find::guest(state, &name)?;
-        movable(guest)?;
+        state
+            .check_no_offline_migration(guest)
+            .map_err(|refusal| refusal.to_coded_error())?;
+        if guest.ownership.owner != Owner::Nobody || state.volume_node(guest).is_none() {
+            movable(guest)?;
+        }
         let prepare = MigrationCommand::Prepare {
             migration: id,
             guest: guest.id,

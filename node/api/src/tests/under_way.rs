@@ -236,6 +236,7 @@ async fn operations_are_shown() {
         operation: OperationId::from_bytes([7; 16]),
         plan: None,
         use_reserve: false,
+        stopped_vms: false,
     };
     world.fake.apply(Command::Node(drain)).unwrap();
     let page = world.get("/v1/operations").await.ok();

@@ -13,7 +13,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 
 use super::super::cluster::ClusterStatus;
-use super::super::drain_warnings::{moves_vote, stopped_vms, warnings};
+use super::super::drain_warnings::{moves_vote, warnings};
 use super::super::forecast::{PastMoves, together};
 use super::{named_guest, named_node};
 
@@ -39,9 +39,12 @@ pub(in super::super) fn drain_plan(
         DrainStep {
             guest: named_guest(state, one.guest),
             memory_bytes,
+            offline: one.offline,
             target: named_node(state, one.target),
             reasons: vec![one.reason.clone()],
-            forecast: past.forecast((one.guest, memory_bytes), (node, one.target), written),
+            forecast: past
+                .forecast((one.guest, memory_bytes), (node, one.target), written)
+                .filter(|_| !one.offline),
         }
     });
     let steps: Vec<DrainStep> = steps.collect();
@@ -56,7 +59,7 @@ pub(in super::super) fn drain_plan(
         steps,
         blocked: blockers(state, &planned.blocked),
         moves_vote: moves_vote(state, status, node),
-        stopped_guests: stopped_vms(state, node).len() as u64,
+        stopped_guests: state.stopped_on(node).len() as u64,
         warnings: warnings(state, status, node),
         after: survival(state, &planned.after),
         refused: plan::check_room_to_drain(state, node)

@@ -51,6 +51,7 @@ pub(in super::super) fn migration(state: &State, migration: &Migration) -> api::
         blackout_ms: figures.blackout.map(|blackout| blackout.total_ms),
         sent_bytes: figures.bytes.map(|bytes| bytes.values().sum()),
         memory_follows: migration.memory_follows,
+        offline: migration.offline,
     }
 }
 
@@ -88,12 +89,15 @@ pub(in super::super) fn operation(state: &State, operation: &Operation) -> api::
     let moves = plan.map_or(&[][..], |plan| plan.moves.as_slice());
     let is_there = |one: &PlannedMove| {
         let guest = state.guest(one.guest);
-        guest.is_some_and(|guest| guest.ownership.hosts().next() == Some(node))
+        guest.is_some_and(|guest| {
+            let disks = || state.volume_node(guest).filter(|_| operation.stopped_vms);
+            guest.ownership.hosts().next().or_else(disks) == Some(node)
+        })
     };
     let moved = moves.iter().filter(|one| !is_there(one)).count() as u64;
     let left = match operation.state.is_finished() {
         true => moves.len() as u64 - moved,
-        false => state.guests_on(node).count() as u64,
+        false => (state.guests_on(node).count() + state.stopped_to_drain(node).len()) as u64,
     };
     let departures = moves.iter().filter_map(|one| {
         let departure = one.departure.as_ref()?;

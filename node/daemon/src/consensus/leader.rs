@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use godwit_control_plane::controller::Controller;
+use godwit_control_plane::controller::{Controller, LeaseReading};
 use godwit_control_plane::feature_level::Reports;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::raft::{Committed, ProposeError, Replica, Role};
@@ -15,7 +15,7 @@ use godwit_proto::cluster::{
     ClusterCommand, Command, Desired, Entry, EntryHeader, Heartbeat, HeartbeatAnswer, LeaseAnswer,
     LeaseProfile, Response,
 };
-use godwit_proto::id::{NodeId, Revision};
+use godwit_proto::id::{GuestId, NodeId, Revision};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -102,6 +102,22 @@ impl Leadership {
         }
         if is_measured {
             self.looked.notify_one();
+        }
+    }
+
+    /// The VMs whose disk leases the controller watches. Empty if this node does not lead.
+    pub(crate) fn disk_leases_to_read(&self) -> BTreeSet<GuestId> {
+        self.reign().as_mut().map_or_else(BTreeSet::new, |reign| {
+            self.replica
+                .with_state(|state| reign.controller.disk_leases_to_read(boot_time(), state))
+        })
+    }
+
+    pub(crate) fn disk_lease_read(&self, guest: GuestId, reading: LeaseReading) {
+        if let Some(reign) = self.reign().as_mut() {
+            reign
+                .controller
+                .disk_lease_read(boot_time(), guest, reading);
         }
     }
 

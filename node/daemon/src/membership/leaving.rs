@@ -119,6 +119,7 @@ impl Leaving {
             operation: OperationId::from_bytes(random::id()?),
             plan: None,
             use_reserve: false,
+            stopped_vms: false,
         };
         self.log
             .propose_as_node(Command::Node(drain))

@@ -115,7 +115,17 @@ impl Cluster for ApiBackend {
     }
 
     fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>> {
-        Box::pin(self.0.vm_requests.cancel(migration))
+        let log = &self.0.log;
+        if log.with_state(|state| state.offline_migration(migration).is_none()) {
+            return Box::pin(self.0.vm_requests.cancel(migration));
+        }
+        // Only the log decides an offline migration, so this works while its source or target is down.
+        let error = CodedError::new(
+            godwit_proto::codes::ErrorCode::Cancelled,
+            "the migration was canceled",
+        );
+        let abort = crate::storage::space_guard::abort(migration, error);
+        Box::pin(async move { log.propose_as_node(abort).await.map(drop) })
     }
 
     fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {

@@ -18,6 +18,7 @@ use godwit_proto::peer::{PeerRequest, PeerResponse, Relayed};
 use godwit_proto::record::RecordReader;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::consensus::disk_leases::DiskLeases;
 use crate::consensus::relay;
 use crate::membership::admission::Admission;
 use crate::membership::ca_key::CaKey;
@@ -28,6 +29,7 @@ use crate::rpc::peer_clocks::PeerClocks;
 use crate::rpc::peer_trust::{PeerTrust, no_member};
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::images::Images;
+use crate::storage::offline_source::OfflineSource;
 use crate::vms::agent::AgentLoop;
 use godwit_peers::peers::{BoxFuture, Handler, Peers, Reply};
 
@@ -44,6 +46,8 @@ pub(crate) struct PeerRpc {
     pub(crate) key: Arc<CaKey>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) images: Arc<Images>,
+    pub(crate) offline: Arc<OfflineSource>,
+    pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) links: Arc<Links>,
 }
@@ -113,6 +117,17 @@ impl PeerRpc {
             | PeerRequest::MakeVolume(_)
             | PeerRequest::SettleVolume { .. }) => match self.trust.check_member(from).await {
                 Ok(()) => return self.images.answer(request).await,
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::ReadVolume { migration, volume } => match self.trust.check_member(from).await {
+                Ok(()) => match self.offline.send(from, migration, volume).await {
+                    Ok(stream) => return Reply::Stream(stream),
+                    Err(error) => PeerResponse::Error(error),
+                },
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::ReadDiskLease { guest } => match self.trust.check_member(from).await {
+                Ok(()) => self.disk_leases.respond(guest).await,
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::TakeFrames => match self.trust.check_member(from).await {

@@ -22,6 +22,7 @@ use crate::host::clock::now_millis;
 use crate::host::resources;
 use crate::network::nat;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
+use crate::storage::offline_source::OfflineSource;
 use crate::storage::pools::Pools;
 use crate::vms::migrations;
 use crate::vms::processes::usage::Usage;
@@ -36,6 +37,7 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// Knows the guests of this node.
 pub(crate) struct VmHandlers {
     guests: Arc<Guests>,
+    offline: Arc<OfflineSource>,
     pools: Arc<Pools>,
     replica: Replica,
     peers: Peers,
@@ -44,12 +46,14 @@ pub(crate) struct VmHandlers {
 impl VmHandlers {
     pub(crate) fn new(
         guests: Arc<Guests>,
+        offline: Arc<OfflineSource>,
         pools: Arc<Pools>,
         replica: Replica,
         peers: Peers,
     ) -> Arc<Self> {
         Arc::new(Self {
             guests,
+            offline,
             pools,
             replica,
             peers,
@@ -60,13 +64,18 @@ impl VmHandlers {
     pub(crate) async fn answer(&self, request: PeerRequest) -> Reply {
         let response = match request {
             PeerRequest::Progress { migration } => {
-                Ok(PeerResponse::Text(self.guests.progress(migration)))
+                let live = self.guests.progress(migration);
+                Ok(PeerResponse::Text(
+                    live.or_else(|| self.offline.progress(migration)),
+                ))
             }
             PeerRequest::WatchProgress { migration } => {
-                return match self
-                    .replica
-                    .with_state(|state| state.migration(migration).is_some())
-                {
+                // An offline migration keeps no history. The API then polls its progress.
+                return match self.replica.with_state(|state| {
+                    state
+                        .migration(migration)
+                        .is_some_and(|found| !found.offline)
+                }) {
                     true => Reply::Stream(Box::new(self.guests.readings(migration))),
                     false => PeerResponse::Error(no_migration()).into(),
                 };
@@ -142,6 +151,7 @@ impl VmHandlers {
     }
 
     fn cancel(&self, migration: MigrationId) {
+        self.offline.cancel(migration);
         let guest = |state: &State| state.migration(migration).map(|found| found.guest);
         if let Some(guest) = self.replica.with_state(guest) {
             self.guests.cancel_send(guest, migration);

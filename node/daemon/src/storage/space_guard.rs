@@ -147,7 +147,10 @@ impl SpaceGuard {
                 }
                 _ => None,
             });
-        arriving.collect()
+        let offline = state
+            .offline_migrations()
+            .filter(|one| one.target == self.me);
+        arriving.chain(offline).collect()
     }
 
     async fn measure_arrivals(&self) -> Space {
@@ -185,7 +188,8 @@ const fn age(migration: &Migration) -> (u64, MigrationId) {
     (migration.meta.created.as_millis(), migration.id)
 }
 
-const fn abort(migration: MigrationId, error: CodedError) -> Command {
+/// The command that aborts a migration whose window is closed.
+pub(crate) const fn abort(migration: MigrationId, error: CodedError) -> Command {
     Command::Migration(MigrationCommand::Abort {
         migration,
         cause: AbortCause::NotOpened,

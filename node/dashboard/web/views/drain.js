@@ -152,7 +152,9 @@ export default function drain([name]) {
       // While it runs the rows stay those of the plan that was read.
       if (running && !view.kept && view.plan) view.kept = view.plan;
       const plan = (operation && view.kept) || view.plan || { steps: [], blocked: [] };
-      const here = [...db.guests.values()].filter((guest) => guest.node?.id === one.id).length;
+      const hasMigrated = (step) => moves.some((move) => move.guest.id === step.guest.id && move.phase === 'completed');
+      const stopped = plan.steps.filter((step) => step.offline && !hasMigrated(step)).length;
+      const here = stopped + [...db.guests.values()].filter((guest) => guest.node?.id === one.id).length;
       const done = new Set(moves.filter((move) => move.phase === 'completed').map((move) => move.guest.id)).size;
       const blockers = running ? operation.blockers : operation ? [] : plan.blocked;
       const rest = running ? remaining(plan.steps, moves, db.settings.migrations_per_node) : 0;

@@ -16,6 +16,7 @@ const limitOf = (move) => move.terms.downtime_limit_ms ?? LIMIT_MS;
 /** The current phase, in a sentence. */
 function telling(now, move) {
   const { source, target } = move;
+  if (move.offline) return 'Copying the disks of the stopped VM.';
   switch (now?.phase) {
     case undefined: case 'preparing': return `${target.name} is preparing to receive the VM.`;
     case 'copying':

@@ -56,7 +56,8 @@ export const why = (move) => {
 
 export function drainShare(drain) {
   const mine = [...db.migrations.values()].filter((move) => move.reason.drain?.operation === drain.id && move.source.id === drain.node.id);
-  const left = [...db.guests.values()].filter((guest) => guest.node?.id === drain.node.id).length;
+  const copying = mine.filter((move) => move.offline && !move.ended).length;
+  const left = copying + [...db.guests.values()].filter((guest) => guest.node?.id === drain.node.id).length;
   const gone = new Set(mine.filter((move) => move.phase === 'completed').map((move) => move.guest.id)).size;
   return { gone, left, share: gone / Math.max(1, gone + left) };
 }

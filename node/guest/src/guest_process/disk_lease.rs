@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Weak;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -29,6 +30,15 @@ mod sector;
 const IO_BOUND: Duration = Duration::from_secs(1);
 /// How long the end of a guest waits until the release of its lease is on the disk.
 const RELEASE_TIME: Duration = Duration::from_secs(2);
+
+/// Reads the lease at `path` without acquiring it. `None` if none was ever written.
+///
+/// # Errors
+/// The file is missing, unreadable or damaged.
+pub fn read(path: &Path) -> io::Result<Option<godwit_proto::cluster::DiskLease>> {
+    let flags = libc::O_DIRECT | libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    Sector::of(File::options().read(true).custom_flags(flags).open(path)?).read()
+}
 
 /// A lease whose file is open, ready to be renewed.
 pub(super) struct DiskLease {

@@ -15,7 +15,7 @@ pub mod assignment;
 pub mod client;
 pub mod connection;
 pub mod console;
-mod disk_lease;
+pub mod disk_lease;
 pub mod exit;
 pub mod files;
 pub mod guest_slot;

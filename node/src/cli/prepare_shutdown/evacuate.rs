@@ -7,7 +7,7 @@ use godwit_client::Client;
 use godwit_proto::api::{Cordon, Node, Operation, OperationState, Scheduling, StartDrain};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::drain::held_up_by;
+use super::super::drain::{held_up_by, migrates_stopped_vms};
 use super::super::output::Output;
 use super::super::session::LOOK_EVERY;
 use godwit_daemon::vms::host_shutdown::{CORDON_REASON, Policy, Settings, Step};
@@ -57,10 +57,12 @@ pub(super) fn run(
     if is_ours {
         record(Step::Drain)?;
     }
-    client
-        .drain_node(&node.id, &StartDrain::default())
-        .force(true)
-        .wait()?;
+    // Stopped VMs lose nothing in a reboot.
+    let request = StartDrain {
+        skip_stopped: migrates_stopped_vms(client)?,
+        ..StartDrain::default()
+    };
+    client.drain_node(&node.id, &request).force(true).wait()?;
     if let Some(unfinished) = follow(client, output, &node.id, timeout)? {
         client.abort_operation(&unfinished).wait()?;
     }
@@ -81,6 +83,10 @@ fn follow(
         let Scheduling::Draining { operation } = &node.scheduling else {
             return Ok(None);
         };
+        // An operator's drain continues with the stopped VMs after the reboot.
+        if node.guests + node.serves == 0 {
+            return Ok(None);
+        }
         let drain: Operation = client.show(operation).wait()?;
         let is_blocked = node.guests > 0 && drain.blockers.len() as u64 >= node.guests;
         if !is_blocked {

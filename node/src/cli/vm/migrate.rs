@@ -18,10 +18,12 @@ use super::super::waiting::{Detach, tell_on_interrupt};
 use super::{Name, explained as explain};
 use godwit_system::size::bytes;
 
-/// Live-migrate a VM to another node and show the progress
+/// Migrate a VM to another node and show the progress
+///
+/// A running VM is live-migrated. A stopped VM stays stopped while its local disks are copied.
 ///
 /// Interrupting this command does not cancel the migration; use `godwit migration cancel` for that. Exit code 0 means
-/// that the VM is running on the target.
+/// that the VM is on the target.
 #[derive(Args, Debug)]
 #[command(mut_arg("mode", mode_between_hosts))]
 pub(super) struct Migrate {
@@ -130,7 +132,7 @@ fn receipt_of(session: &mut Session, id: &str) -> Result<Option<Value>, CodedErr
         if migration.has_receipt {
             return session.fetch(session.client.migration_report(id)).map(Some);
         }
-        if migration.phase != MigrationPhase::Completed {
+        if migration.phase != MigrationPhase::Completed || migration.offline {
             break;
         }
         std::thread::sleep(LOOK_EVERY);
@@ -147,8 +149,13 @@ fn tell_ended(session: &mut Session, migration: &Migration, raw: &Value) -> Resu
         session.print(&json!({"migration": raw, "receipt": left}))?;
     } else {
         if migration.phase == MigrationPhase::Completed {
+            let state = if migration.offline {
+                "is stopped, with its disks"
+            } else {
+                "is running"
+            };
             print(&format!(
-                "VM {} is running on node {}",
+                "VM {} {state} on node {}",
                 migration.guest.name, migration.target.name
             ))?;
             if follows {

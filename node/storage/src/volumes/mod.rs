@@ -2,6 +2,7 @@
 
 mod create;
 mod disk_path;
+mod offline;
 mod pool_files;
 mod reconcile;
 
@@ -16,6 +17,7 @@ use godwit_proto::id::{Epoch, MigrationId, VolumeId};
 
 pub use self::create::InitialContent;
 pub use self::disk_path::LocalCopy;
+pub use self::offline::VolumeWriter;
 use crate::directory::Directory;
 use crate::{StateReader, Storage};
 

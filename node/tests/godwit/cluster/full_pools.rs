@@ -15,10 +15,10 @@ use crate::reach::{in_own_namespaces, shell};
 use crate::support::field;
 
 /// A node's default pool, on a tmpfs.
-struct SmallPool(PathBuf);
+pub(super) struct SmallPool(PathBuf);
 
 impl SmallPool {
-    fn mount(cluster: &Cluster, index: usize, mib: u32) -> Self {
+    pub(super) fn mount(cluster: &Cluster, index: usize, mib: u32) -> Self {
         cluster.reached_by("default", cluster.nodes.len());
         let path = cluster.nodes[index].dir.join("guest-volumes");
         let dir = path.display();
@@ -33,7 +33,7 @@ impl SmallPool {
         Self(path)
     }
 
-    fn resize(&self, mib: u32) {
+    pub(super) fn resize(&self, mib: u32) {
         shell(&format!(
             "mount -o remount,size={mib}m {}",
             self.0.display()

@@ -157,7 +157,7 @@ fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
         plan["moves_vote"] == true && plan["stopped_guests"] == 1,
         "{plan:#}"
     );
-    let drained = cluster.answered(0, &["node", "drain", "a"]);
+    let drained = cluster.answered(0, &["node", "drain", "a", "--skip-stopped"]);
     assert!(
         drained.stderr.contains("stay on node a: db;"),
         "{}",

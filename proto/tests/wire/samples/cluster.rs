@@ -242,6 +242,7 @@ fn migration(phase: MigrationPhase, reason: MigrationReason) -> Migration {
         phase,
         receipt: Some("{}".into()),
         memory_follows: true,
+        offline: false,
     }
 }
 
@@ -249,6 +250,7 @@ fn operation(state: OperationState) -> Operation {
     Operation {
         id: OPERATION,
         meta: meta("drain-host-1"),
+        stopped_vms: false,
         kind: OperationKind::Drain { node: NODE },
         state,
         blockers: vec![blocker()],

@@ -76,6 +76,13 @@ fn requests() -> Vec<PeerRequest> {
             created: true,
         },
         PeerRequest::TakeFrames,
+        PeerRequest::ReadVolume {
+            migration,
+            volume: VolumeId::from_bytes([7; 16]),
+        },
+        PeerRequest::ReadDiskLease {
+            guest: GuestId::from_bytes([1; 16]),
+        },
         PeerRequest::WatchProgress { migration },
         PeerRequest::Relay(Box::new(godwit_proto::peer::Relayed {
             origin: NodeId::from_bytes([4; 16]),
@@ -136,6 +143,8 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::TakeFrames => "take-frames",
         PeerRequest::WatchProgress { .. } => "watch-progress",
         PeerRequest::Relay(_) => "relay",
+        PeerRequest::ReadVolume { .. } => "read-volume",
+        PeerRequest::ReadDiskLease { .. } => "read-disk-lease",
     }
 }
 

@@ -224,7 +224,7 @@ const NO_NODE: char = 'n';
 const NO_CONNECTION: char = '-';
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 29] = [
+const TABLE: [(&str, &str); 31] = [
     ("join", "xxxxx-+"),
     ("raft append", "+vvmm-n"),
     ("raft vote", "+vvmm-n"),
@@ -251,6 +251,8 @@ const TABLE: [(&str, &str); 29] = [
     ("connect", "+++mm-n"),
     ("end-guest", "+++mm-n"),
     ("read-image", "+++mm-n"),
+    ("read-volume", "+++mm-n"),
+    ("read-disk-lease", "+++mm-n"),
     ("make-volume", "+++mm-n"),
     ("settle-volume", "+++mm-n"),
     ("take-frames", "+++mm-n"),
@@ -379,6 +381,8 @@ fn request(
             which: ConsoleKind::Serial,
         },
         "end-guest" => PeerRequest::EndGuest { guest },
+        "read-volume" => PeerRequest::ReadVolume { migration, volume },
+        "read-disk-lease" => PeerRequest::ReadDiskLease { guest },
         "read-image" => PeerRequest::ReadImage { image },
         "make-volume" => PeerRequest::MakeVolume(Box::new(NewVolume {
             id: volume,
@@ -424,6 +428,8 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::Connect { .. } => &["connect"],
         PeerRequest::EndGuest { .. } => &["end-guest"],
         PeerRequest::ReadImage { .. } => &["read-image"],
+        PeerRequest::ReadVolume { .. } => &["read-volume"],
+        PeerRequest::ReadDiskLease { .. } => &["read-disk-lease"],
         PeerRequest::MakeVolume(_) => &["make-volume"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],

@@ -10,7 +10,7 @@ use godwit_proto::peer::{Peer, PeerRequest};
 use godwit_storage::ImageReader;
 
 use super::Images;
-use super::transfer;
+use crate::storage::transfer;
 use godwit_peers::peers::Duplex;
 
 /// How long a node may take to begin to send.
@@ -65,7 +65,7 @@ impl Images {
             .storage
             .open_image(image)?
             .ok_or_else(|| absent(image))?;
-        Ok(transfer::stream(file))
+        Ok(transfer::stream(file, Default::default()))
     }
 }
 

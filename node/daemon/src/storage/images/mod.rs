@@ -15,7 +15,6 @@
 mod api_backend;
 mod fetch;
 mod maintenance;
-mod transfer;
 mod volumes;
 
 use std::collections::BTreeMap;

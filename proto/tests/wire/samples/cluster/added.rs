@@ -23,6 +23,30 @@ pub(super) fn records() -> Vec<Sample> {
         record("guest-with-boot-cpu", guest_with_boot_cpu()),
         record("node-with-cpu-details", node_with_cpu_details()),
         record("volume-with-fields", volume()),
+        record(
+            "migration-offline",
+            Migration {
+                offline: true,
+                ..migration(MigrationPhase::Prepared, MigrationReason::Asked)
+            },
+        ),
+        record(
+            "operation-with-fields",
+            Operation {
+                stopped_vms: true,
+                ..operation(OperationState::Running)
+            },
+        ),
+        record::<NodeCommand>(
+            "node-command-drain-stopped",
+            NodeCommand::Drain {
+                node: NODE,
+                operation: OPERATION,
+                plan: None,
+                use_reserve: false,
+                stopped_vms: true,
+            },
+        ),
         record("image-with-fields", image()),
         record(
             "image-with-provisioning",
@@ -228,6 +252,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 operation,
                 plan: plan.clone(),
                 use_reserve,
+                stopped_vms: false,
             }),
         ),
         (

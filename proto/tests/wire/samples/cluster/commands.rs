@@ -79,6 +79,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
             operation: OPERATION,
             plan: None,
             use_reserve: false,
+            stopped_vms: false,
         },
         NodeCommand::Remove {
             node: NODE,
@@ -195,8 +196,17 @@ fn migration_commands() -> impl Iterator<Item = (&'static str, MigrationCommand)
             terms: crate::samples::process::terms(),
             expected: None,
         },
+        MigrationCommand::PrepareOffline {
+            migration,
+            guest: GUEST,
+            target: OTHER,
+            reason: MigrationReason::Asked,
+            terms: crate::samples::process::terms(),
+            expected: None,
+        },
     ];
     let name = |command: &MigrationCommand| match command {
+        MigrationCommand::PrepareOffline { .. } => "migration-command-prepare-offline",
         MigrationCommand::Prepare { .. } => "migration-command-prepare",
         MigrationCommand::TargetReady { .. } => "migration-command-target-ready",
         MigrationCommand::OpenWindow { .. } => "migration-command-open-window",

@@ -1,17 +1,19 @@
-//! An image on its way to another node: parts with data, and between them how many zeros there are.
+//! Sends an image or a stopped VM's volume to another node: parts with data, and between them how many zeros there are.
 //! [`ReadImage`](godwit_proto::peer::PeerRequest::ReadImage) describes the format.
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use godwit_peers::peers::Duplex;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_storage::{ImageReader, ImageWriter};
+use godwit_proto::migrate::MIN_BANDWIDTH_CAP;
+use godwit_storage::{ImageReader, ImageWriter, VolumeWriter};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// The most bytes of a part.
 const PART: u64 = 1 << 20;
@@ -21,41 +23,61 @@ const QUEUED: usize = 8;
 const PAUSE: Duration = Duration::from_secs(30);
 const ZEROS: [u8; 4096] = [0; 4096];
 
-/// A stream with the image in `file`.
-pub(super) fn stream(file: ImageReader) -> Box<dyn Duplex> {
+/// The longest time that a sender reads zeros without sending a part.
+const KEEPALIVE: Duration = Duration::from_secs(1);
+
+/// Controls and measures a sender.
+#[derive(Default)]
+pub(super) struct Flow {
+    /// In bytes per second. The sender enforces it: a slow reader would fill the connection that Raft uses too.
+    pub(super) bandwidth: Option<u64>,
+    pub(super) sent_bytes: AtomicU64,
+    pub(super) is_cancelled: AtomicBool,
+}
+
+/// A stream with the content of `file`.
+pub(super) fn stream(file: ImageReader, flow: Arc<Flow>) -> Box<dyn Duplex> {
     let (here, there) = duplex(PART as usize);
     tokio::spawn(async move {
-        if let Err(error) = send(Arc::new(file), here).await {
-            tracing::debug!(%error, "an image was not sent to another node completely");
+        if let Err(error) = send(Arc::new(file), &flow, here).await {
+            tracing::info!(%error, "stopped sending a disk to another node");
         }
     });
     Box::new(there)
 }
 
-async fn send(file: Arc<ImageReader>, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn send(
+    file: Arc<ImageReader>,
+    flow: &Flow,
+    mut to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
     let size = file.size_bytes()?;
-    let (mut at, mut zeros) = (0, 0_u64);
-    while at < size {
-        let length = (size - at).min(PART);
-        let (from, start) = (file.clone(), at);
+    let rate = flow.bandwidth.unwrap_or(u64::MAX).max(MIN_BANDWIDTH_CAP);
+    let (mut at, mut sent_to, mut sent_at) = (0, 0, Instant::now());
+    while at < size && !flow.is_cancelled.load(Ordering::Relaxed) {
+        let from = file.clone();
         let part = spawn_blocking(move || {
-            let mut part = vec![0; length as usize];
-            from.read_exact_at(&mut part, start).map(|()| part)
+            // The last byte is sent in any case, so that the receiver knows that it has everything.
+            let start = from.next_data(at).unwrap_or(size).clamp(at, size - 1);
+            let mut part = vec![0; (size - start).min(PART).min(rate / 4) as usize];
+            from.read_exact_at(&mut part, start).map(|()| (start, part))
         });
-        let part = part.await??;
-        at += length;
-        // The last part is sent in any case, so that the image is complete with it.
-        if at < size
-            && part
-                .chunks(ZEROS.len())
-                .all(|block| *block == ZEROS[..block.len()])
-        {
-            zeros += length;
+        let (start, part) = part.await??;
+        let length = part.len() as u64;
+        at = start + length;
+        let is_zero = |block: &[u8]| *block == ZEROS[..block.len()];
+        if at < size && sent_at.elapsed() < KEEPALIVE && part.chunks(ZEROS.len()).all(is_zero) {
             continue;
         }
-        to.write_u64_le(std::mem::take(&mut zeros)).await?;
+        if flow.bandwidth.is_some() {
+            sleep_until(sent_at + Duration::from_secs_f64(length as f64 / rate as f64)).await;
+        }
+        sent_at = Instant::now();
+        to.write_u64_le(start - sent_to).await?;
         to.write_u32_le(length as u32).await?;
         to.write_all(&part).await?;
+        sent_to = at;
+        flow.sent_bytes.fetch_add(length, Ordering::Relaxed);
     }
     to.shutdown().await
 }
@@ -70,14 +92,37 @@ pub(super) async fn receive(
     size: u64,
     digest: [u8; 32],
 ) -> Result<(), CodedError> {
-    let (parts, mut received) = mpsc::channel::<(u64, Vec<u8>)>(QUEUED);
-    let writing = spawn_blocking(move || {
+    receive_with(from, size, move |mut received| {
         while let Some((zeros, part)) = received.blocking_recv() {
             new.skip(zeros)?;
             new.write(&part)?;
         }
-        new.finish(Some(digest))
-    });
+        new.finish(Some(digest)).map(drop)
+    })
+    .await
+}
+
+/// Receives a volume. On success, `copy` is complete and durable.
+pub(super) async fn receive_volume(
+    from: impl AsyncRead + Unpin,
+    mut copy: VolumeWriter,
+) -> Result<(), CodedError> {
+    receive_with(from, copy.size_bytes(), move |mut received| {
+        while let Some((zeros, part)) = received.blocking_recv() {
+            copy.append(zeros, &part)?;
+        }
+        copy.finish()
+    })
+    .await
+}
+
+async fn receive_with(
+    from: impl AsyncRead + Unpin,
+    size: u64,
+    write: impl FnOnce(mpsc::Receiver<(u64, Vec<u8>)>) -> Result<(), CodedError> + Send + 'static,
+) -> Result<(), CodedError> {
+    let (parts, received) = mpsc::channel(QUEUED);
+    let writing = spawn_blocking(move || write(received));
     let read = read(from, size, parts).await;
     let written = writing.await;
     // If the other node stops, that is why the content is incomplete.
@@ -90,8 +135,7 @@ pub(super) async fn receive(
         };
         CodedError::from_error(ErrorCode::LinkLost, &error).with_fix("try again")
     })?;
-    let written = written.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-    written.map(drop)
+    written.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
 }
 
 async fn read(
@@ -154,7 +198,10 @@ mod tests {
             let file = storage.open_image(IMAGE).unwrap().unwrap();
             storage.delete_image(IMAGE).unwrap();
             let mut sent = Vec::new();
-            stream(file).read_to_end(&mut sent).await.unwrap();
+            stream(file, Arc::default())
+                .read_to_end(&mut sent)
+                .await
+                .unwrap();
             assert!(sent.len() < (2 << 20) + 100, "{} bytes", sent.len());
             let new = storage.create_image(IMAGE, size).unwrap();
             receive(&sent[..], new, size, sha256(image)).await.unwrap();

@@ -1,0 +1,168 @@
+//! Migrations of stopped VMs with their local disks.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+
+use super::Cluster;
+use super::full_pools::SmallPool;
+use crate::reach::{in_own_namespaces, shell};
+
+/// The stopped VM `db` on node a, with a disk of data and holes, and a large blank one. It would overwrite the first if it ran.
+struct StoppedVm {
+    ids: [String; 2],
+    content: Vec<u8>,
+}
+
+impl StoppedVm {
+    fn create(cluster: &Cluster) -> Self {
+        let image = cluster.lab.dir().join("data.raw");
+        let data: Vec<u8> = (1..=1_u32 << 20).flat_map(u32::to_le_bytes).collect();
+        let file = File::create(&image).unwrap();
+        file.set_len(16 << 20).unwrap();
+        for offset in [0, (7 << 20) + 700] {
+            file.write_all_at(&data, offset).unwrap();
+        }
+        let volumes = [
+            ["data", "--from", image.to_str().unwrap()],
+            ["blank", "--size", "500G"],
+        ];
+        let ids = volumes.map(|volume| {
+            cluster.done(
+                0,
+                &[&["volume", "create", "--node", "a"], &volume[..]].concat(),
+            );
+            cluster.done(0, &["volume", "show", volume[0]])["id"]
+                .as_str()
+                .unwrap()
+                .to_owned()
+        });
+        let options = ["--disk", "data", "--disk", "blank", "--no-start"];
+        cluster.create_with(0, "db", "never", "blk=rate:50,size:1M", &options);
+        Self {
+            ids,
+            content: fs::read(image).unwrap(),
+        }
+    }
+
+    fn files(&self, cluster: &Cluster, node: usize) -> Vec<PathBuf> {
+        let entries = fs::read_dir(cluster.nodes[node].dir.join("guest-volumes"))
+            .unwrap()
+            .flatten();
+        let own = entries.filter(|entry| {
+            self.ids
+                .iter()
+                .any(|id| entry.file_name().to_string_lossy().starts_with(id))
+        });
+        own.map(|entry| entry.path()).collect()
+    }
+
+    fn assert_only_on(&self, cluster: &Cluster, node: usize) {
+        let pool = cluster.nodes[node].dir.join("guest-volumes");
+        let files = cluster.until("only one copy is left", |cluster| {
+            let files = self.files(cluster, node);
+            let is_settled = files.iter().all(|file| file.extension().is_none());
+            (is_settled && self.files(cluster, 1 - node).is_empty()).then_some(files)
+        });
+        assert!(
+            fs::read(pool.join(&self.ids[0])).unwrap() == self.content,
+            "the disk has changed"
+        );
+        let blocks: u64 = files
+            .iter()
+            .map(|file| file.metadata().unwrap().blocks())
+            .sum();
+        assert!(blocks * 512 < 12 << 20, "holes were filled");
+        assert_eq!(cluster.done(0, &["vm", "show", "db"])["state"], "stopped");
+        assert!(cluster.sockets(0).is_empty() && cluster.sockets(1).is_empty());
+    }
+}
+
+/// Starts a migration to node b that would take minutes, and returns its ID once data flows.
+fn begin_slowly(cluster: &Cluster) -> String {
+    let begun = cluster.done(
+        0,
+        &["vm", "migrate", "db", "--bandwidth", "64K", "--detach"],
+    );
+    let id = begun["id"].as_str().unwrap().to_owned();
+    cluster.until("data is sent", |cluster| {
+        let progress = cluster
+            .api(0)
+            .migration_progress(&id)
+            .wait()
+            .ok()?
+            .progress?;
+        (progress["sent_bytes"].as_u64()? > 0).then_some(())
+    });
+    id
+}
+
+fn failure_code(cluster: &Cluster, id: &str) -> u64 {
+    cluster.until("the migration is aborted", |cluster| {
+        cluster.done(0, &["migration", "show", id])["failure"]["code"].as_u64()
+    })
+}
+
+#[test]
+fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
+    let mut cluster = Cluster::with_long_leases(2);
+    let vm = StoppedVm::create(&cluster);
+
+    let id = begin_slowly(&cluster);
+    for command in [
+        &["vm", "start", "db"][..],
+        &["vm", "migrate", "db"],
+        &["vm", "delete", "db", "--volumes", "--yes"],
+    ] {
+        let error = cluster.refused(0, command, 24);
+        assert!(error.contains("is being migrated"), "{error}");
+    }
+    cluster.done(1, &["migration", "cancel", &id]);
+    assert_eq!(failure_code(&cluster, &id), 43);
+    for node in [1, 0] {
+        let id = begin_slowly(&cluster);
+        cluster.kill(node);
+        cluster.start(node);
+        failure_code(&cluster, &id);
+        vm.assert_only_on(&cluster, 0);
+    }
+
+    cluster.done(0, &["vm", "migrate", "db", "--target", "b"]);
+    vm.assert_only_on(&cluster, 1);
+    let plan = cluster.done(0, &["node", "drain", "b", "--plan"]);
+    assert_eq!(plan["steps"][0]["offline"], true, "{plan:#}");
+    cluster.done(0, &["node", "drain", "b"]);
+    assert_eq!(
+        cluster.done(0, &["volume", "show", "data"])["node"]["name"],
+        "a"
+    );
+    vm.assert_only_on(&cluster, 0);
+    cluster.done(0, &["vm", "start", "db"]);
+}
+
+#[test]
+fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::with_long_leases(2);
+    let pool = SmallPool::mount(&cluster, 1, 32);
+    let vm = StoppedVm::create(&cluster);
+
+    let (file, away) = (&vm.files(&cluster, 0)[0], cluster.lab.dir().join("away"));
+    fs::rename(file, &away).unwrap();
+    let error = cluster.refused(0, &["vm", "migrate", "db"], 13);
+    assert!(error.contains("is missing"), "{error}");
+    fs::rename(away, file).unwrap();
+
+    let id = begin_slowly(&cluster);
+    pool.resize(4);
+    assert_eq!(failure_code(&cluster, &id), 63);
+    let error = cluster.refused(0, &["node", "drain", "a"], 63);
+    assert!(error.contains("--skip-stopped"), "{error}");
+    vm.assert_only_on(&cluster, 0);
+    pool.resize(32);
+    cluster.done(0, &["node", "drain", "a", "--wait"]);
+    vm.assert_only_on(&cluster, 1);
+}

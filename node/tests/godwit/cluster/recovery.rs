@@ -1,0 +1,105 @@
+//! Nodes that join, or return after their daemon was down.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use godwit_guest::guest_process::disk_lease;
+use godwit_proto::api::Node;
+
+use super::{Cluster, NAMES};
+
+fn log(cluster: &Cluster, node: usize) -> String {
+    fs::read_to_string(cluster.lab.log(node)).unwrap()
+}
+
+fn await_log(cluster: &Cluster, node: usize, from: usize, text: &str) {
+    cluster.until(text, |cluster| {
+        log(cluster, node)[from..].contains(text).then_some(())
+    });
+}
+
+#[test]
+fn a_new_node_has_the_default_pool_as_soon_as_it_is_ready() {
+    // This returns as soon as both nodes are ready.
+    let cluster = Cluster::of(2);
+    let node: Node = cluster.api(0).show("b").wait().unwrap();
+    assert_eq!(node.pools.len(), 1, "{node:?}");
+}
+
+#[test]
+fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
+    let mut cluster = Cluster::of(3);
+    let pool = cluster.create_on_shared_disk("db", "heartbeat=500");
+    let home = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "db"));
+    let (other, processes) = ((home + 1) % 3, cluster.process_ids(home));
+    cluster.kill(home);
+    cluster.until("the node is lost", |cluster| {
+        let node = cluster.ask(other, &["node", "show", NAMES[home]]).document;
+        (node["state"] == "lost").then_some(())
+    });
+    let lease = fs::read_dir(pool.join("leases"))
+        .unwrap()
+        .next()
+        .unwrap()
+        .unwrap()
+        .path();
+    let renewals = || Some(disk_lease::read(&lease).ok()??.counter);
+    let before = cluster.until("the lease is readable", |_| renewals());
+    cluster.until("the VM outlives another lease", |_| {
+        renewals().filter(|now| *now > before + 3)
+    });
+    let vm = cluster.done(other, &["vm", "show", "db"]);
+    assert!(
+        vm["state"] == "unknown" && vm["node"]["name"] == NAMES[home],
+        "{vm:#}"
+    );
+
+    cluster.start(home);
+    cluster.until("the VM is shown as running", |cluster| {
+        cluster.runs_on(other, "db")
+    });
+    assert_eq!(cluster.process_ids(home), processes);
+}
+
+#[test]
+fn a_daemon_that_cannot_attach_to_a_vm_process_retries_and_keeps_the_vm() {
+    let mut cluster = Cluster::of(1);
+    cluster.create_with(0, "web", "never", "heartbeat=500", &[]);
+    let processes = cluster.process_ids(0);
+    cluster.kill(0);
+    // A link to itself causes an error that does not mean that the process is gone.
+    let socket = cluster.sockets(0).remove(0);
+    let aside = socket.with_extension("aside");
+    fs::rename(&socket, &aside).unwrap();
+    symlink(&socket, &socket).unwrap();
+    cluster.start(0);
+    await_log(&cluster, 0, 0, "cannot attach to a VM process");
+    assert_eq!(cluster.done(0, &["vm", "show", "web"])["epoch"], 1);
+    fs::rename(aside, socket).unwrap();
+    let vm = cluster.until("the daemon measures the VM", |cluster| {
+        Some(cluster.done(0, &["vm", "show", "web"])).filter(|vm| vm["usage"].is_object())
+    });
+    assert_eq!(vm["epoch"], 1);
+    assert_eq!(cluster.process_ids(0), processes);
+}
+
+#[test]
+fn a_quorum_outage_is_logged_once() {
+    let mut cluster = Cluster::of(3);
+    // The VM pauses without a lease, which the agent tries to report again and again.
+    cluster.create_with(0, "web", "restart", "heartbeat=500", &["--node", "a"]);
+    let from = log(&cluster, 0).len();
+    cluster.kill(1);
+    cluster.kill(2);
+    await_log(&cluster, 0, from, "no leader responds");
+    // This lasts as long as one of the agent's attempts.
+    assert_eq!(cluster.ask(0, &["node", "cordon", "b"]).code, Some(71));
+    let outage = log(&cluster, 0).split_off(from);
+    assert_eq!(outage.matches("no leader responds").count(), 1, "{outage}");
+    assert!(
+        outage.lines().count() < 15 && !outage.contains("was not committed"),
+        "{outage}"
+    );
+    cluster.start(1);
+    await_log(&cluster, 0, from, "a leader responds again");
+}
