@@ -46,6 +46,7 @@ pub fn drain_round(
     let parallel = planned.and_then(|plan| plan.parallel).unwrap_or(u32::MAX);
     let mut changes = Changes::new(planned);
     // Running VMs go first: the copy of a large disk would keep them waiting.
+    let mut running_vms_wait = None;
     for guest in of_node(state, node)
         .into_iter()
         .chain(state.stopped_to_drain(node))
@@ -65,7 +66,8 @@ pub fn drain_round(
         }
         let is_busy =
             !draft.may_migrate_from(node) || draft.inventory.migrations_of(node) >= parallel;
-        if later.contains(&guest.id) || draft.is_full() || is_busy {
+        let yields = is_offline && *running_vms_wait.get_or_insert(draft.plan.waiting > 0);
+        if later.contains(&guest.id) || draft.is_full() || is_busy || yields {
             draft.plan.waiting += 1;
             continue;
         }

@@ -16,7 +16,7 @@ mod restart;
 #[cfg(test)]
 mod tests;
 
-use godwit_proto::cluster::{Blocker, Guest, Handoff, NodeState, Owner, Window};
+use godwit_proto::cluster::{Blocker, Guest, Handoff, NodeState, Owner, RunIntent, Window};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, Revision};
 
 use crate::scheduler::{
@@ -117,8 +117,17 @@ impl<'a> Draft<'a> {
         true
     }
 
-    /// Chooses the node that a running guest would migrate to.
+    /// Chooses the node that a guest would migrate to. For a stopped one, it prefers a node where it could start.
     fn target(&mut self, guest: &Guest) -> Option<NodeId> {
+        if guest.intent == RunIntent::Stopped {
+            let started = Guest {
+                intent: RunIntent::Running,
+                ..guest.clone()
+            };
+            if let Some(node) = self.target(&started) {
+                return Some(node);
+            }
+        }
         let demand = Demand::new(self.state, &self.inventory, guest, Purpose::Move);
         self.scheduler.choose(&self.inventory, &demand)
     }

@@ -128,7 +128,9 @@ impl State {
         );
         guest.ownership.highest = successor;
         guest.ownership.revives = None;
-        if !offline {
+        if offline {
+            self.note_volumes_blank(&guest, successor);
+        } else {
             guest.ownership.owner = Owner::Moving(Handoff {
                 migration: id,
                 source,

@@ -137,6 +137,11 @@ impl State {
         node: NodeId,
     ) {
         let gone = CodedError::new(ErrorCode::NodeNotReady, "the node was removed");
+        // A VM that renews its disk lease was not failed over, which would have protected its disks. Older logs replay unchanged.
+        guest.ownership.lingers |= self.feature_level >= FeatureLevel::COMMITTED
+            && guest.failover != FailoverPolicy::Never
+            && self.has_disk_lease(&guest)
+            && guest.ownership.runners().any(|(runner, _)| runner == node);
         match guest.ownership.owner {
             Owner::Moving(handoff) => {
                 self.abort_migration(context, handoff.migration, gone);

@@ -19,6 +19,20 @@ pub(crate) fn may_be_created_blank(volume: &Volume, epoch: Epoch) -> bool {
 }
 
 impl State {
+    /// Records which volumes of an earlier release are unused, before an offline migration uses up the epoch that shows it.
+    pub(super) fn note_volumes_blank(&mut self, guest: &Guest, epoch: Epoch) {
+        let content = Some(VolumeContent { is_blank: true });
+        for attachment in &guest.template.volumes {
+            let volume = self.volumes.find(attachment.volume);
+            if let Some(volume) = volume
+                .filter(|volume| may_be_created_blank(volume, epoch))
+                .cloned()
+            {
+                self.volumes.put(Volume { content, ..volume });
+            }
+        }
+    }
+
     /// Records that a VM has run on its volumes.
     pub(super) fn note_volumes_used(&mut self, guest: &Guest) {
         let content = Some(VolumeContent { is_blank: false });

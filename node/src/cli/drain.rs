@@ -119,7 +119,7 @@ impl Drain {
         let request = StartDrain {
             plan: None,
             parallel: self.parallel,
-            skip_stopped: self.skip_stopped && migrates_stopped_vms(&session.client)?,
+            stopped_vms: !self.skip_stopped && migrates_stopped_vms(&session.client)?,
             terms: Terms {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
                 retain_ms: (self.retain > 0).then_some(self.retain * 1000),
@@ -240,8 +240,8 @@ fn warn_before_stop(session: &Session, name: &str) -> u64 {
     0
 }
 
-/// Whether drains migrate stopped VMs. If not, the daemon may be too old to accept `skip_stopped`.
-pub(super) fn migrates_stopped_vms(client: &Client) -> Result<bool, CodedError> {
+/// Whether drains migrate stopped VMs. If not, the daemon may be too old to accept `stopped_vms`.
+fn migrates_stopped_vms(client: &Client) -> Result<bool, CodedError> {
     Ok(client.cluster_status().wait()?.feature_level >= Some(FeatureLevel::COMMITTED.0))
 }
 

@@ -19,7 +19,8 @@ pub(super) struct Login {
     /// Guest hostname [default: the VM name]
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Prompt for a console password for the image's default user, such as debian or ubuntu. SSH accepts only keys
+    /// Prompt for a console password for the image's default user, such as debian or ubuntu. With cloud-init, SSH accepts only
+    /// keys; other images may accept this password over SSH too
     #[arg(long, conflicts_with = "password_file")]
     password: bool,
     /// Read the console password from the first line of this file, or from stdin with -

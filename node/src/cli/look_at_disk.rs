@@ -35,7 +35,9 @@ impl LookAtDisk {
         let found = match detect(&disk, &Limits::default()) {
             BootMethod::Kernel => KERNEL,
             BootMethod::Firmware(_) | BootMethod::FirmwarePreferred => Startup::Firmware.name(),
-            BootMethod::Broken | BootMethod::Nothing => Startup::Nothing.name(),
+            BootMethod::Broken | BootMethod::Unknown(_) | BootMethod::Nothing => {
+                Startup::Nothing.name()
+            }
         };
         println!("{found}");
         println!("{}", serde_json::json!(godwit_image::seed::detect(&disk)));

@@ -129,6 +129,11 @@ impl Reach {
         identity.or_else(|| std::env::var_os("GODWIT_IDENTITY").map(PathBuf::from))
     }
 
+    /// Whether `--socket` is not given and the default socket does not exist.
+    pub(super) fn has_no_local_daemon(&self) -> bool {
+        self.socket.is_none() && matches!(self.path().try_exists(), Ok(false))
+    }
+
     /// The path of the daemon's socket.
     pub(super) fn path(&self) -> PathBuf {
         self.socket.clone().unwrap_or_else(default_socket)

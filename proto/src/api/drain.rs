@@ -110,9 +110,9 @@ pub struct StartDrain {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(range(min = 1)))]
     pub parallel: Option<u32>,
-    /// Leave the local disks of stopped VMs on the node. Below feature level 3, they always stay.
+    /// Also migrate the local disks of stopped VMs. Below feature level 3, they always stay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub skip_stopped: bool,
+    pub stopped_vms: bool,
     /// Options for every migration.
     pub terms: Terms,
 }

@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 const MDS_NO: u64 = 1 << 5;
 const TSX_CTRL: u64 = 1 << 7;
+const TAA_NO: u64 = 1 << 8;
 const SBDR_SSDP_NO: u64 = 1 << 13;
 const FBSDP_NO: u64 = 1 << 14;
 const PSDP_NO: u64 = 1 << 15;
@@ -20,7 +21,7 @@ const GUARANTEES: &[(u64, &str)] = &[
     (MDS_NO, "mds_no"),
     (1 << 6, "pschange_mc_no"),
     (TSX_CTRL, "tsx_ctrl"),
-    (1 << 8, "taa_no"),
+    (TAA_NO, "taa_no"),
     (SBDR_SSDP_NO, "sbdr_ssdp_no"),
     (FBSDP_NO, "fbsdp_no"),
     (PSDP_NO, "psdp_no"),
@@ -52,6 +53,16 @@ impl ArchCapabilities {
     #[must_use]
     pub fn for_baseline(self) -> Self {
         Self(self.0 & (mask(GUARANTEES) | mask(WEAKNESSES)) & !TSX_CTRL)
+    }
+
+    /// What a CPU guarantees while TSX is enabled. TSX executes even if CPUID hides it, so on a CPU that is affected by TAA,
+    /// a guest must keep clearing CPU buffers as for MDS.
+    #[must_use]
+    pub const fn with_tsx_enabled(self) -> Self {
+        match self.0 & TAA_NO {
+            0 => Self(self.0 & !MDS_NO),
+            _ => self,
+        }
     }
 
     /// The value that is true on both CPUs. Associative and commutative.

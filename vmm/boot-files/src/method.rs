@@ -19,6 +19,8 @@ pub enum BootMethod {
     Firmware(BootFilesError),
     /// The disk cannot be read, or its boot configuration does not work. [`find`](crate::find) reports why.
     Broken,
+    /// A file system cannot be searched, so this may be a data disk or a system disk.
+    Unknown(BootFilesError),
     /// No OS was found.
     Nothing,
 }
@@ -33,14 +35,14 @@ pub fn detect(disk: &dyn ReadAt, limits: &Limits) -> BootMethod {
         Ok(true) if has_uefi_loader(disk) => BootMethod::FirmwarePreferred,
         Ok(_) => BootMethod::Kernel,
         Err(reason) if has_uefi_loader(disk) => BootMethod::Firmware(reason),
-        // A data disk can cause all of these.
+        Err(BootFilesError::NoFileSystem | BootFilesError::NoConfiguration { .. }) => {
+            BootMethod::Nothing
+        }
         Err(
-            BootFilesError::NoFileSystem
-            | BootFilesError::NoConfiguration { .. }
-            | BootFilesError::UnknownFileSystem { .. }
+            reason @ (BootFilesError::UnknownFileSystem { .. }
             | BootFilesError::Feature { .. }
-            | BootFilesError::Damaged { .. },
-        ) => BootMethod::Nothing,
+            | BootFilesError::Damaged { .. }),
+        ) => BootMethod::Unknown(reason),
         Err(_) => BootMethod::Broken,
     }
 }

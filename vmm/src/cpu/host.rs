@@ -6,6 +6,9 @@ use godwit_proto::state::vcpu::CpuidEntry;
 use super::features::{ARCH_CAPABILITIES, TSC_DEADLINE_BIT};
 use super::table::{Register, Table, leaf};
 
+/// Leaf 7 EBX: TSX transactions.
+const RTM: u32 = 1 << 11;
+
 /// A host's CPUID table and `IA32_ARCH_CAPABILITIES`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostCpu {
@@ -35,6 +38,11 @@ impl HostCpu {
     pub fn with_arch_capabilities(mut self, value: Option<ArchCapabilities>) -> Self {
         let features = self.table.value(leaf::MORE_FEATURES, 0, Register::Edx);
         self.arch_capabilities = value.filter(|_| features & ARCH_CAPABILITIES != 0);
+        if self.table.value(leaf::MORE_FEATURES, 0, Register::Ebx) & RTM != 0 {
+            self.arch_capabilities = self
+                .arch_capabilities
+                .map(ArchCapabilities::with_tsx_enabled);
+        }
         self
     }
 

@@ -23,6 +23,14 @@ pub(super) fn select(spec: &GuestSpec, files: &OpenedFiles) -> Result<GuestSpec,
         let method = boot::detect_on_disk(disk.path.as_ref(), files, memory_bytes);
         let kernel = match (method, firmware) {
             (BootMethod::Nothing, _) => continue,
+            // A later disk may be a backup, which must not boot in place of a damaged system.
+            (BootMethod::Unknown(reason), _) => {
+                tracing::warn!(
+                    disk = disk.id,
+                    "cannot search this disk for an OS, and later disks are not tried: {reason}"
+                );
+                break;
+            }
             // Opening the disk or loading the kernel reports what is broken.
             (BootMethod::Kernel | BootMethod::Broken, _) => direct,
             (BootMethod::Firmware(reason), Some(firmware)) => {

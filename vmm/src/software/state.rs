@@ -282,7 +282,8 @@ impl Cpu {
         self.halted = state.mp_state == HALTED;
         self.injected = injected(&events);
         self.shadow = (events.interrupt.shadow != 0).then_some(self.rip);
-        self.unhalt = false;
+        // A pending spinlock kick is not saved. Guests tolerate a spurious wake-up, but not a lost one.
+        self.unhalt = !self.halted && !self.dormant;
         let tsc = state.msrs.iter().find(|msr| msr.index == msr::TSC);
         if let Some(tsc) = tsc {
             let clock = &self.machine.clock;

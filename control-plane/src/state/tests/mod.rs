@@ -4,6 +4,7 @@ mod admission;
 mod bad_input;
 mod baseline;
 mod cluster;
+mod forced_removal;
 mod images;
 pub(crate) mod moved_volumes;
 mod offline_migration;

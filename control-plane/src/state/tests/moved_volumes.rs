@@ -18,8 +18,12 @@ impl World {
     /// A guest runs on the first node with a volume that only this node has. The second node reaches the pool as well,
     /// the third does not.
     pub(crate) fn with_volume() -> Self {
+        Self::with_volume_in(PoolKind::Local, FailoverPolicy::Never)
+    }
+
+    pub(super) fn with_volume_in(kind: PoolKind, failover: FailoverPolicy) -> Self {
         let mut world = Self::new();
-        let (name, kind, path) = ("disks".into(), PoolKind::Local, "/disks".into());
+        let (name, path) = ("disks".into(), "/disks".into());
         let id = POOL;
         world.resource(ResourceCommand::CreatePool {
             id,
@@ -34,7 +38,7 @@ impl World {
             id: VOLUME,
             name: "root".into(),
             pool: POOL,
-            node: Some(world.nodes[0]),
+            node: (kind == PoolKind::Local).then_some(world.nodes[0]),
             size_bytes: 4096,
             content: None,
         });
@@ -45,7 +49,7 @@ impl World {
         new.template.node_selector = Labels::none();
         new.template.cpu = godwit_proto::cluster::CpuChoice::Host;
         new.labels = Labels::none();
-        new.failover = FailoverPolicy::Never;
+        new.failover = failover;
         world.guest = new.id;
         world
             .guest_command(GuestCommand::Create(Box::new(new)))

@@ -171,3 +171,23 @@ fn an_offline_target_leaves_a_file_alone_that_may_be_the_sources() {
     );
     assert_eq!(ops, Err(VolumeError::Occupied));
 }
+
+#[test]
+fn a_stopped_vm_waits_for_the_running_ones() {
+    let mut world = World::with_volume();
+    world.report(ObservedState::Stopped).unwrap();
+    let node = world.nodes[0];
+    let drain = NodeCommand::Drain {
+        node,
+        operation: DRAIN,
+        plan: None,
+        use_reserve: false,
+        stopped_vms: true,
+    };
+    apply(&mut world, Command::Node(drain)).unwrap();
+    let state = &world.workload.state;
+    assert_eq!(plan::drain(state, node).steps.len(), 2);
+    let retried = state.guests_on(node).map(|guest| guest.id).collect();
+    let round = plan::drain_round(state, &Default::default(), node, None, &retried);
+    assert_eq!(round.plan.steps, []);
+}

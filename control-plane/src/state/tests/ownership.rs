@@ -152,7 +152,7 @@ impl World {
         self.workload.apply(Command::Migration(abort)).map(drop)
     }
 
-    fn lapse(&mut self, number: usize) {
+    pub(super) fn lapse(&mut self, number: usize) {
         let node = self.nodes[number];
         let incarnation = self.workload.state.lease(node).unwrap().incarnation;
         let lapse = NodeCommand::LapseLease {

@@ -102,7 +102,7 @@ pub(in super::super) async fn begin(
             );
             return Err(error.with_fix("review the new plan"));
         }
-        let stopped_vms = !request.skip_stopped && state.supports_offline_migration();
+        let stopped_vms = request.stopped_vms && state.supports_offline_migration();
         let moves = planned
             .moves
             .iter()

@@ -29,6 +29,9 @@ pub(super) fn write(input: &Input<'_>, contents: &mut Contents) {
         .collect();
     if input.has_login() {
         if let Some(config) = with_user(&lines, &entry(input)) {
+            if omits_default_user(text) {
+                contents.warn("the SSH key and password apply to the user freebsd, so that user is added to the `users` list, with sudo");
+            }
             return contents.add("user-data", config);
         }
         contents.warn("the SSH key and password are ignored: for nuageinit, write the user data and its `users` list in YAML block style");
@@ -36,6 +39,18 @@ pub(super) fn write(input: &Input<'_>, contents: &mut Contents) {
     contents.warn("nuageinit gives its default user, freebsd, the well-known password \"freebsd\"");
     let end = if lines.len() == 1 { "\n{}\n" } else { "\n" };
     contents.add("user-data", lines.join("\n") + end);
+}
+
+fn omits_default_user(text: &str) -> bool {
+    let config = Node::parse(text);
+    let users = config
+        .as_ref()
+        .and_then(|config| config.get("users")?.list());
+    users.is_some_and(|users| {
+        !users
+            .iter()
+            .any(|user| matches!(user.name(), Some(USER | "default")))
+    })
 }
 
 /// The default user, without its well-known password. `lock_passwd` is for FreeBSD images that run cloud-init instead.
@@ -61,7 +76,8 @@ fn with_user(lines: &[&str], entry: &str) -> Option<String> {
             let (indent, _) = lines.get(first)?.split_once("- ")?;
             indent.trim().is_empty().then_some(())?;
             // The first entry for a name creates the account, and later ones only add keys.
-            let at = match items.iter().any(|user| user.name() == Some(USER)) {
+            let mut names = items.iter().filter_map(Node::name);
+            let at = match names.find(|name| [USER, "default"].contains(name)) == Some(USER) {
                 true => {
                     let mut keys = config
                         .as_ref()?

@@ -227,6 +227,7 @@ fn the_default_network_survives_a_new_mac_and_a_custom_one_is_left_alone() {
 fn nuageinit_gets_one_document_with_the_login_among_its_users() {
     for (data, position, count) in [
         ("", 0, 1),
+        ("#cloud-config\nusers:\n- default\n- name: freebsd\n", 0, 3),
         ("#cloud-config\r\npackages:\r\n  - vim", 0, 1),
         (
             "#cloud-config\nusers:\n    - default\n    - name: joan\n",
@@ -259,6 +260,11 @@ fn nuageinit_gets_one_document_with_the_login_among_its_users() {
         assert!(value("passwd").text().unwrap().starts_with("$6$"));
         assert_eq!(seed.check().unwrap(), [""; 0]);
     }
+    let seed = with_key(
+        Some(Provisioner::Nuageinit),
+        "#cloud-config\nusers:\n- name: joan\n",
+    );
+    assert!(seed.check().unwrap()[0].contains("with sudo"));
     for data in [
         "#!/bin/sh\n",
         "#cloud-config\nusers: [joan]\n",

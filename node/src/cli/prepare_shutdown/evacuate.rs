@@ -4,10 +4,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_client::Client;
-use godwit_proto::api::{Cordon, Node, Operation, OperationState, Scheduling, StartDrain};
+use godwit_proto::api::{Cordon, Guest, Node, Operation, OperationState, Scheduling, StartDrain};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
-use super::super::drain::{held_up_by, migrates_stopped_vms};
+use super::super::drain::held_up_by;
 use super::super::output::Output;
 use super::super::session::LOOK_EVERY;
 use godwit_daemon::vms::host_shutdown::{CORDON_REASON, Policy, Settings, Step};
@@ -58,10 +58,7 @@ pub(super) fn run(
         record(Step::Drain)?;
     }
     // Stopped VMs lose nothing in a reboot.
-    let request = StartDrain {
-        skip_stopped: migrates_stopped_vms(client)?,
-        ..StartDrain::default()
-    };
+    let request = StartDrain::default();
     client.drain_node(&node.id, &request).force(true).wait()?;
     if let Some(unfinished) = follow(client, output, &node.id, timeout)? {
         client.abort_operation(&unfinished).wait()?;
@@ -87,7 +84,14 @@ fn follow(
         if node.guests + node.serves == 0 {
             return Ok(None);
         }
-        let drain: Operation = client.show(operation).wait()?;
+        let mut drain: Operation = client.show(operation).wait()?;
+        if !drain.blockers.is_empty() {
+            // A stopped VM without a target is no reason to give up on the running ones.
+            let running = client.list::<Guest>().on_node(Some(&node.id)).wait()?.items;
+            drain
+                .blockers
+                .retain(|blocker| running.iter().any(|vm| vm.id == blocker.guest.id));
+        }
         let is_blocked = node.guests > 0 && drain.blockers.len() as u64 >= node.guests;
         if !is_blocked {
             unblocked_at = Instant::now();

@@ -14,8 +14,11 @@ use crate::support::{GODWIT, names};
 
 fn start(dir: &Path, socket: &Path) -> Child {
     let mut command = Command::new(GODWIT);
-    command.args(["doctor", "--self-test", "--json", "--socket"]);
-    command.arg(socket).arg("--data-dir").arg(dir);
+    command.args(["doctor", "--self-test", "--json"]);
+    command
+        .env("GODWIT_SOCKET", socket)
+        .arg("--data-dir")
+        .arg(dir);
     command
         .env("TMPDIR", dir)
         .stdout(Stdio::piped())
@@ -104,4 +107,18 @@ fn without_a_daemon_the_self_test_uses_a_temporary_cluster_and_removes_it() {
         ],
     );
     assert_eq!(names(dir.path()), [""; 0]);
+}
+
+#[test]
+fn a_mistyped_socket_fails_the_self_test() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut doctor = Command::new(GODWIT);
+    doctor
+        .args(["doctor", "--self-test", "--json", "--socket"])
+        .arg(dir.path().join("typo"));
+    doctor
+        .arg("--data-dir")
+        .arg(dir.path())
+        .stdout(Stdio::piped());
+    assert_steps(doctor.spawn().unwrap(), &[("problem", "typo")]);
 }

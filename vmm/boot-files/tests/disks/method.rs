@@ -44,7 +44,8 @@ fn btrfs_needs_firmware_and_is_a_data_disk_without_a_boot_loader() {
         matches!(&found, BootMethod::Firmware(why) if why.to_string().contains("btrfs")),
         "{found:?}"
     );
-    for data in [btrfs, vec![0; 4096], fat(&[("user-data", b"")])] {
+    assert!(matches!(method(&[btrfs]), BootMethod::Unknown(_)));
+    for data in [vec![0; 4096], fat(&[("user-data", b"")])] {
         assert!(matches!(method(&[data]), BootMethod::Nothing));
     }
 }

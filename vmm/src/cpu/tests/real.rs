@@ -187,3 +187,22 @@ fn no_part_of_amx_is_shown() {
     let host = sample.host();
     assert_eq!(host.missing_in(&host).unwrap(), [""; 0]);
 }
+
+#[test]
+fn a_host_with_vulnerable_tsx_does_not_promise_immunity_to_mds() {
+    const MDS_NO: u64 = 1 << 5;
+    const TAA_NO: u64 = 1 << 8;
+    // Of these two tables, only Skylake's has TSX.
+    for (name, value, promises) in [
+        ("skylake", MDS_NO, false),
+        ("skylake", MDS_NO | TAA_NO, true),
+        ("cascade-lake", MDS_NO, true),
+    ] {
+        let host = real(name).with_arch_capabilities(Some(ArchCapabilities(value)));
+        assert_eq!(
+            host.arch_capabilities().unwrap().0 & MDS_NO != 0,
+            promises,
+            "{name}"
+        );
+    }
+}

@@ -47,7 +47,7 @@ impl SelfTest {
         let client = reach.client()?.with_timeout(REQUEST_TIMEOUT);
         match client.cluster_status().wait().map_err(CodedError::from) {
             Ok(_) => self.in_cluster(&client, signals),
-            Err(error) if client.is_local() => {
+            Err(error) if client.is_local() && reach.has_no_local_daemon() => {
                 let text = format!(
                     "using a temporary two-node cluster on this host: {}",
                     error.message
