@@ -4,6 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
+use godwit_proto::api::{Migration, Volume};
+use serde_json::Value;
+
 use super::Cluster;
 use super::full_pools::SmallPool;
 use crate::reach::{in_own_namespaces, shell};
@@ -32,7 +35,7 @@ impl StoppedVm {
                 0,
                 &[&["volume", "create", "--node", "a"], &volume[..]].concat(),
             );
-            cluster.done(0, &["volume", "show", volume[0]])["id"]
+            show_volume(cluster, volume[0])["id"]
                 .as_str()
                 .unwrap()
                 .to_owned()
@@ -97,9 +100,13 @@ fn begin_slowly(cluster: &Cluster) -> String {
     id
 }
 
+fn show_volume(cluster: &Cluster, name: &str) -> Value {
+    cluster.api(0).show::<Volume>(name).raw().wait().unwrap()
+}
+
 fn failure_code(cluster: &Cluster, id: &str) -> u64 {
     cluster.until("the migration is aborted", |cluster| {
-        cluster.done(0, &["migration", "show", id])["failure"]["code"].as_u64()
+        cluster.api(0).show::<Migration>(id).raw().wait().ok()?["failure"]["code"].as_u64()
     })
 }
 
@@ -132,10 +139,7 @@ fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
     let plan = cluster.done(0, &["node", "drain", "b", "--plan"]);
     assert_eq!(plan["steps"][0]["offline"], true, "{plan:#}");
     cluster.done(0, &["node", "drain", "b"]);
-    assert_eq!(
-        cluster.done(0, &["volume", "show", "data"])["node"]["name"],
-        "a"
-    );
+    assert_eq!(show_volume(&cluster, "data")["node"]["name"], "a");
     vm.assert_only_on(&cluster, 0);
     cluster.done(0, &["vm", "start", "db"]);
 }
