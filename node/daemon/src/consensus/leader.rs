@@ -314,8 +314,15 @@ impl Leadership {
         let entries = commands.into_iter().map(entry).collect();
         let outcomes = self.replica.propose_all(entries).await;
         for (command, outcome) in shown.into_iter().zip(outcomes) {
-            if let Err(error) = outcome.map(told) {
-                tracing::info!(%error, command, "controller command was not committed");
+            match outcome.map(told) {
+                Ok(()) => {}
+                // The controller repeats its commands throughout an outage, which the agent logs once.
+                Err(ProposeError::NoQuorum) => {
+                    tracing::debug!(command, "no quorum for a controller command");
+                }
+                Err(error) => {
+                    tracing::info!(%error, command, "controller command was not committed");
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Logs the start and the end of a period in which no leader answers this node's heartbeats.
+//! Logs the start and the end of a period in which no leader renews this node's lease.
 
 use std::time::Duration;
 
@@ -19,13 +19,16 @@ impl Outage {
         let elapsed = at.saturating_sub(*self.since.get_or_insert(at));
         match error {
             Some(error) if !self.is_logged && elapsed >= GRACE => {
-                tracing::warn!(%error, "no leader responds, so this node's lease is not renewed");
+                tracing::warn!(%error, "this node's lease is not being renewed");
                 self.is_logged = true;
             }
             Some(_) => {}
             None => {
                 if std::mem::take(self).is_logged {
-                    tracing::info!(seconds = elapsed.as_secs(), "a leader responds again");
+                    tracing::info!(
+                        seconds = elapsed.as_secs(),
+                        "this node's lease is renewed again"
+                    );
                 }
             }
         }

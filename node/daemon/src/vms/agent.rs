@@ -110,7 +110,16 @@ impl AgentLoop {
             }
             let asked = boot_time();
             let answered = log.heartbeat(&heartbeat).await;
-            outage.record(asked, answered.as_ref().err());
+            // A leader that has lost its quorum still responds, but renews nothing.
+            let unrenewed = answered.as_ref().is_ok_and(|answer| {
+                matches!(
+                    answer.lease,
+                    LeaseAnswer::Unconfirmed | LeaseAnswer::NotHeld
+                )
+            });
+            let unrenewed =
+                unrenewed.then(|| CodedError::new(ErrorCode::NoQuorum, "the leader has no quorum"));
+            outage.record(asked, answered.as_ref().err().or(unrenewed.as_ref()));
             let pause = match answered {
                 Ok(answer) => {
                     let learned = self.agent().answered(asked, &answer);

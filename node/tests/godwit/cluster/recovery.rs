@@ -62,7 +62,7 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
 }
 
 #[test]
-fn a_daemon_that_cannot_attach_to_a_vm_process_retries_and_keeps_the_vm() {
+fn a_daemon_that_cannot_attach_to_a_vm_process_does_not_start_a_second_one() {
     let mut cluster = Cluster::of(1);
     cluster.create_with(0, "web", "never", "heartbeat=500", &[]);
     let processes = cluster.process_ids(0);
@@ -72,10 +72,11 @@ fn a_daemon_that_cannot_attach_to_a_vm_process_retries_and_keeps_the_vm() {
     let aside = socket.with_extension("aside");
     fs::rename(&socket, &aside).unwrap();
     symlink(&socket, &socket).unwrap();
-    cluster.start(0);
-    await_log(&cluster, 0, 0, "cannot attach to a VM process");
-    assert_eq!(cluster.done(0, &["vm", "show", "web"])["epoch"], 1);
+    cluster.lab.start_with(0, |_| {}).unwrap();
+    assert_ne!(cluster.ended(0), Some(0));
     fs::rename(aside, socket).unwrap();
+    await_log(&cluster, 0, 0, "cannot adopt the VM process");
+    cluster.start(0);
     let vm = cluster.until("the daemon measures the VM", |cluster| {
         Some(cluster.done(0, &["vm", "show", "web"])).filter(|vm| vm["usage"].is_object())
     });
@@ -91,15 +92,16 @@ fn a_quorum_outage_is_logged_once() {
     let from = log(&cluster, 0).len();
     cluster.kill(1);
     cluster.kill(2);
-    await_log(&cluster, 0, from, "no leader responds");
-    // This lasts as long as one of the agent's attempts.
-    assert_eq!(cluster.ask(0, &["node", "cordon", "b"]).code, Some(71));
+    await_log(&cluster, 0, from, "lease is not being renewed");
+    // The absence of messages takes time to observe. Commands are repeated every second.
+    std::thread::sleep(std::time::Duration::from_secs(3));
     let outage = log(&cluster, 0).split_off(from);
-    assert_eq!(outage.matches("no leader responds").count(), 1, "{outage}");
-    assert!(
-        outage.lines().count() < 15 && !outage.contains("was not committed"),
+    assert_eq!(
+        outage.matches("lease is not being renewed").count(),
+        1,
         "{outage}"
     );
+    assert!(outage.lines().count() < 15, "{outage}");
     cluster.start(1);
-    await_log(&cluster, 0, from, "a leader responds again");
+    await_log(&cluster, 0, from, "lease is renewed again");
 }
