@@ -37,7 +37,8 @@ fn real(name: &str) -> HostCpu {
             _ => panic!("{line}"),
         }
     }
-    let host = Sample { table }.with(&["x2apic"]).host();
+    // KVM emulates the x2APIC, and Intel hides SYSCALL from the 32-bit programs that record some tables.
+    let host = Sample { table }.with(&["x2apic", "syscall"]).host();
     host.with_arch_capabilities(capabilities)
 }
 
