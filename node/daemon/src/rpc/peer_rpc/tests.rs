@@ -637,8 +637,11 @@ async fn no_machine_is_admitted_beyond_those_that_may_be_waited_for() {
         let command = command.unwrap();
         Entry { header, command }
     });
-    for done in replica.propose_all(admissions.collect()).await {
-        done.unwrap().response.into_result().unwrap();
+    // Both nodes share this thread, so one large batch would delay their heartbeats until the leader lost its quorum.
+    for batch in admissions.collect::<Vec<_>>().chunks(16) {
+        for done in replica.propose_all(batch.to_vec()).await {
+            done.unwrap().response.into_result().unwrap();
+        }
     }
     let request = with_token(&one);
     let refused = one.node.admission.admit(&request).await.unwrap_err();
