@@ -9,7 +9,7 @@
 //! | module | holds |
 //! |---|---|
 //! | `error` | errors |
-//! | `guest`, `placement` | guests, and the choice of a node for them |
+//! | `guest`, `nic`, `placement` | VMs, their NICs, and the choice of a node for them |
 //! | `node`, `cluster` | nodes, and the cluster as a whole |
 //! | `migration`, `operation` | migrations and long-running operations |
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |
@@ -28,6 +28,7 @@ mod event;
 mod guest;
 mod image;
 mod migration;
+mod nic;
 mod node;
 mod operation;
 mod page;
@@ -60,11 +61,11 @@ pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
 pub use guest::{
     Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, GuestUsage, HugePages, Intent,
-    MigrateGuest, Moving, NetworkCard, NewDisk, NewNetworkCard, Placed, SetNic, SetPolicy, SetSize,
-    StartGuest,
+    MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use image::{Image, Seed, Startup};
 pub use migration::{Migration, MigrationPhase, Reason};
+pub use nic::{NetworkCard, NewNetworkCard, SetNic};
 pub use node::{
     Cordon, LeaseState, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels, Scheduling,
 };

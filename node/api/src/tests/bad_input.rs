@@ -257,6 +257,11 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ),
         (
             "PUT",
+            "/v1/guests/g/nic",
+            json!({"id": "net0", "anti_spoofing": true, "host_isolation": false, "revision": 1}),
+        ),
+        (
+            "PUT",
             "/v1/guests/g/size",
             json!({"vcpus": 2, "memory_bytes": 1 << 24, "revision": 1}),
         ),
