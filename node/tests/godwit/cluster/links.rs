@@ -152,11 +152,11 @@ fn a_drain_moves_the_only_vote_and_names_the_disks_that_stay() {
         &["volume", "create", "data", "--size", "1M", "--node", "a"],
     );
     cluster.done(0, &["vm", "create", "db", "--disk", "data", "--no-start"]);
-    let plan = cluster.done(0, &["node", "drain", "a", "--plan"]);
-    assert!(
-        plan["moves_vote"] == true && plan["stopped_guests"] == 1,
-        "{plan:#}"
-    );
+    let plan = cluster.until("b replicates the log and can take the vote", |cluster| {
+        let plan = cluster.done(0, &["node", "drain", "a", "--plan"]);
+        (plan["moves_vote"] == true).then_some(plan)
+    });
+    assert_eq!(plan["stopped_guests"], 1, "{plan:#}");
     let drained = cluster.answered(0, &["node", "drain", "a", "--skip-stopped"]);
     assert!(
         drained.stderr.contains("stay on node a: db;"),
