@@ -126,8 +126,7 @@ fn a_directly_booted_kernel_finds_its_uuid_after_a_reset() {
     let run = ["run", "--disk", &disk, "--uuid", uuid];
     let mut guest = Running::start(dir.path(), &[&run[..], &options].concat());
     guest.line("godwit-payload");
-    guest.type_keys(b"\x01r");
-    guest.line("godwit-payload");
+    guest.reset();
     snapshot_and_stop(guest, &dir.path().join("s/0001"));
     let memory = fs::read(dir.path().join("s/0001/memory")).unwrap();
     let entry = &memory[0xf_0000..];

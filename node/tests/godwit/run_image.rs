@@ -55,8 +55,7 @@ fn a_system_boots_its_own_kernel_at_each_start_and_leaves_nothing() {
     assert!(first.contains("memory_bytes=6"), "{first}");
     guest.line("heartbeat seq=3");
     // Ctrl-A r
-    guest.type_keys(b"\x01r");
-    guest.line("godwit-payload");
+    guest.reset();
     guest.line("heartbeat seq=1");
     assert_eq!(fs::read_dir(scratch.path()).unwrap().count(), 0);
     guest.type_keys(b"\x01x");

@@ -129,6 +129,15 @@ impl Running {
         }
     }
 
+    /// Resets the built-in guest and waits for its banner, which may follow an interrupted line.
+    pub fn reset(&mut self) {
+        self.type_keys(b"\x01r");
+        let deadline = Instant::now() + PATIENCE;
+        while !self.line("").contains("godwit-payload") {
+            assert!(Instant::now() < deadline, "the guest did not boot again");
+        }
+    }
+
     /// The lines of output that have come since the last were taken.
     pub fn lines_so_far(&mut self) -> Vec<String> {
         let lines: Vec<String> = self.lines.try_iter().collect();
