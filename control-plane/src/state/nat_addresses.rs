@@ -1,18 +1,21 @@
 //! Keeps concurrent requests from giving two VMs one address on a NAT network.
 
-use godwit_proto::cluster::{GuestTemplate, Network, NetworkAttachment, NicFilter, ObjectRef};
+use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachment, ObjectRef};
 
 use super::{Refusal, State};
 
 impl State {
-    /// Checks only NICs with a filter. Older logs have none, so they replay unchanged.
+    /// Applies from feature level 3, so that older logs replay unchanged.
     pub(super) fn check_nat_addresses(&self, new: &GuestTemplate) -> Result<(), Refusal> {
+        if self.feature_level() < FeatureLevel::COMMITTED {
+            return Ok(());
+        }
         let is_nat = |nic: &NetworkAttachment| {
             let network = self.network(nic.network);
             network.is_some_and(|network| network.bridge == Network::NAT_BRIDGE)
         };
         let nics = new.networks.iter();
-        for nic in nics.filter(|nic| nic.filter != NicFilter::default() && is_nat(nic)) {
+        for nic in nics.filter(|nic| is_nat(nic)) {
             // The last two bytes of the MAC address determine the IP address.
             let collides =
                 |other: &NetworkAttachment| other.mac[4..] == nic.mac[4..] && is_nat(other);
@@ -33,7 +36,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{Command, GuestCommand, ResourceCommand};
+    use godwit_proto::cluster::{Command, GuestCommand, RaiseLevel, ResourceCommand};
     use godwit_proto::id::NetworkId;
 
     use super::*;
@@ -57,19 +60,27 @@ mod tests {
             subnet: None,
         };
         workload.apply(Command::Resource(nat)).unwrap();
-        for (number, anti_spoofing, is_created) in [
-            (2, true, true),
-            (2, true, false),
-            (3, true, true),
-            (2, false, true),
-        ] {
+        let create = |workload: &mut Workload, number| {
             let mut new = workload.guest();
             new.template.volumes.clear();
             let nic = &mut new.template.networks[0];
             (nic.network, nic.mac[5]) = (network, number);
-            nic.filter.anti_spoofing = anti_spoofing;
-            let created = workload.apply(Command::Guest(GuestCommand::Create(Box::new(new))));
-            assert_eq!(created.is_ok(), is_created, "{number} {anti_spoofing}");
-        }
+            workload
+                .apply(Command::Guest(GuestCommand::Create(Box::new(new))))
+                .is_ok()
+        };
+        assert_eq!(
+            [2, 2].map(|number| create(&mut workload, number)),
+            [true, true]
+        );
+        let raise = RaiseLevel {
+            level: FeatureLevel::COMMITTED,
+            supporters: workload.state.nodes().map(|node| node.id).collect(),
+        };
+        workload.apply(Command::RaiseLevel(raise)).unwrap();
+        assert_eq!(
+            [3, 3].map(|number| create(&mut workload, number)),
+            [true, false]
+        );
     }
 }

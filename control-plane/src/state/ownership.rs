@@ -138,10 +138,11 @@ impl State {
     ) {
         let gone = CodedError::new(ErrorCode::NodeNotReady, "the node was removed");
         // A VM that renews its disk lease was not failed over, which would have protected its disks. Older logs replay unchanged.
-        guest.ownership.lingers |= self.feature_level >= FeatureLevel::COMMITTED
+        let lingers = self.feature_level >= FeatureLevel::COMMITTED
             && guest.failover != FailoverPolicy::Never
             && self.has_disk_lease(&guest)
             && guest.ownership.runners().any(|(runner, _)| runner == node);
+        guest.ownership.lingers |= lingers;
         match guest.ownership.owner {
             Owner::Moving(handoff) => {
                 self.abort_migration(context, handoff.migration, gone);
@@ -154,6 +155,7 @@ impl State {
                     Window::Closed => take_back(&mut guest, handoff),
                     Window::Open => revive(&mut guest, handoff),
                 }
+                guest.ownership.lingers |= lingers;
                 self.put_guest(context, guest);
             }
             Owner::Node { .. } | Owner::Nobody => {

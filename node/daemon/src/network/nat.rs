@@ -52,7 +52,7 @@ pub(crate) async fn run(
         servers: None,
         port: None,
         ports: None,
-        has_port_conflicts: false,
+        had_port_conflict: false,
         firewall: None,
         told: BTreeSet::new(),
     };
@@ -135,8 +135,8 @@ struct Nat {
     port: Option<Port>,
     /// The ports of this node that lead to guests, if that is known.
     ports: Option<Vec<Publish>>,
-    /// Whether a port was left out. The periodic check tries it again.
-    has_port_conflicts: bool,
+    /// Whether a port was ever left out. Each check then probes again, since the host's service may stop and return.
+    had_port_conflict: bool,
     /// Without it, a firewall reload is noticed only by the periodic check.
     firewall: Option<FirewallWatch>,
     /// Messages that are in the log already.
@@ -163,7 +163,7 @@ impl Nat {
         if network.has_new_table() {
             self.forget_table();
         }
-        if self.has_port_conflicts {
+        if self.had_port_conflict {
             self.ports = None;
         }
         let is_served = |servers: &Servers| network.is_served_by(servers);
@@ -239,7 +239,7 @@ impl Nat {
         let (network, wanted) = (network.clone(), ports.clone());
         match spawn_blocking(move || network.publish(&wanted)).await {
             Ok(Ok(left_out)) => {
-                self.has_port_conflicts = !left_out.is_empty();
+                self.had_port_conflict |= !left_out.is_empty();
                 for port in left_out {
                     let (protocol, number) = (port.protocol.name(), port.host_port);
                     self.tell(format!(

@@ -66,7 +66,7 @@ export default function drain([name]) {
 
   const apply = async () => {
     view.kept = view.plan;
-    const begun = await act('POST', `${path}/drain`, { plan: view.plan.id, stopped_vms: view.plan.steps.some((step) => step.offline) || undefined, terms: { retain_ms: RETAIN_MS } });
+    const begun = await act('POST', `${path}/drain`, { plan: view.plan.id, stopped_vms: db.cluster.feature_level >= 3 || undefined, terms: { retain_ms: RETAIN_MS } });
     if (!begun) view.kept = null;
   };
 
