@@ -98,7 +98,12 @@ fn needs_default_user(input: &Input<'_>, contents: &mut Contents) -> bool {
     let text = input.text.trim_start();
     if !is_cloud_config(text) {
         // Templates, archives, includes and MIME parts can set `users` too.
-        return has_cloud_init_header(text) && !text.starts_with("#!");
+        let may_set_users = has_cloud_init_header(text) && !text.starts_with("#!");
+        if may_set_users {
+            contents.warn("this form of user data is not inspected: if it sets `users`, write that as a list, to which the image's \
+                 default user (usually with sudo) is added for the SSH key and password");
+        }
+        return may_set_users;
     }
     let Some(config) = Node::parse(text) else {
         return false;

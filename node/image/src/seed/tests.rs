@@ -127,7 +127,7 @@ fn user_data_that_would_not_run_gets_a_warning() {
         b"Content-Type: multipart/mixed\nMIME-Version: 1.0\n",
         b"",
     ] {
-        assert_eq!(warning(data, true), "", "{data:?}");
+        assert_eq!(warning(data, false), "", "{data:?}");
     }
 }
 
@@ -168,7 +168,12 @@ fn the_default_user_is_added_to_a_users_list_or_a_warning_names_the_cause() {
         (
             "## template: jinja\n#cloud-config\nusers: [{{ a }}]\n",
             true,
-            "",
+            "not inspected",
+        ),
+        (
+            "#cloud-config-archive\n- content: 'users: joan'\n",
+            true,
+            "as a list",
         ),
         ("#!/bin/sh\n", false, ""),
     ] {

@@ -127,6 +127,7 @@ impl Create {
         let images = self.from_image.find(session, &mut request)?;
         self.explain_boot_source(session);
         if self.dry_run {
+            self.from_image.check_volumes(session, &images)?;
             let document = session.client.explain_new_guest(&request).raw().wait()?;
             return session.write(document, explained);
         }

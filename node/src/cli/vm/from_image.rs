@@ -13,6 +13,7 @@ use godwit_proto::guest::{DiskSpec, Kernel};
 use godwit_system::size::Size;
 
 use super::super::find::Purpose;
+use super::super::pool::pool_for;
 use super::super::resource::{DEFAULT, DISCOVERY_TIMEOUT};
 use super::super::run_image::SMALLEST;
 use super::super::seed_args::SeedArgs;
@@ -135,6 +136,25 @@ impl FromImage {
             start_from(session, guest, first)?;
         }
         Ok(found)
+    }
+
+    /// Checks `--pool` and `--disk-size` for a dry run, which creates no volume that the daemon could reject.
+    pub(super) fn check_volumes(
+        &self,
+        session: &mut Session,
+        images: &Images,
+    ) -> Result<(), CodedError> {
+        if self.pool.is_some() {
+            pool_for(session, self.pool.as_deref())?;
+        }
+        if let (Some(image), Some(Size(size @ 1..))) = (&images.system, self.disk_size)
+            && size < image.size_bytes
+        {
+            let text = format!("the disk would be smaller than image {}", image.name);
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text)
+                .with_fix("increase or omit --disk-size"));
+        }
+        Ok(())
     }
 
     /// Makes the volumes of the guest, and enters them into the request for it, before its other disks. Returns them.

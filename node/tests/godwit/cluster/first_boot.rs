@@ -88,6 +88,20 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
             dry.stderr
         );
     }
+    for (option, value, cause) in [
+        ("--pool", "missing", "missing"),
+        ("--disk-size", "4K", "smaller than image"),
+    ] {
+        let dry = cluster.answered(
+            0,
+            &[&create[..6], &["dry", "--dry-run", option, value]].concat(),
+        );
+        assert!(
+            dry.code != Some(0) && dry.stderr.contains(cause),
+            "{}",
+            dry.stderr
+        );
+    }
     let seed_of = |more: &[&str]| {
         let vm = cluster.done(0, &[&create[..], more].concat());
         let id = vm["disks"][1]["volume"]["id"].as_str().unwrap();
