@@ -1,8 +1,8 @@
 //! Derives the desired state of one node from the cluster's state.
 
 use godwit_proto::cluster::{
-    CpuChoice, DesiredGuest, DesiredState, FailoverPolicy, Guest, GuestMachine, LeaseState,
-    MachineCpu, MachineDisk, MachineNet, Move, Owner, PoolKind, Role,
+    CpuChoice, DesiredGuest, DesiredState, DesiredVolume, FailoverPolicy, Guest, GuestMachine,
+    LeaseState, MachineCpu, MachineDisk, MachineNet, Move, Owner, PoolKind, Role, Volume,
 };
 use godwit_proto::id::{Epoch, NodeId};
 
@@ -23,7 +23,36 @@ pub fn desired(state: &State, node: NodeId) -> DesiredState {
             .filter_map(|guest| desired_guest(state, node, guest))
             .collect(),
         serves: state.served_by(node).map(|found| found.id).collect(),
+        volumes: state
+            .volumes()
+            .filter_map(|volume| desired_volume(state, node, volume))
+            .collect(),
     }
+}
+
+fn desired_volume(state: &State, node: NodeId, volume: &Volume) -> Option<DesiredVolume> {
+    let replication = volume.mirrored()?;
+    let own = replication
+        .replicas
+        .iter()
+        .chain(&replication.removed)
+        .filter(|replica| replica.node == node);
+    let pools: Vec<_> = own
+        .filter_map(|replica| state.pool(replica.pool).cloned())
+        .collect();
+    if pools.is_empty() {
+        return None;
+    }
+    let guest = volume.attached.and_then(|guest| state.guest(guest));
+    Some(DesiredVolume {
+        volume: volume.clone(),
+        pools,
+        resync_rate: match guest.and_then(|guest| state.migration_of(guest)) {
+            Some(migration) => migration.terms.bandwidth_cap,
+            None => Some(state.settings().replication.resync_rate).filter(|rate| *rate > 0),
+        },
+        may_erase: volume.erasing || state.is_primary_working(replication),
+    })
 }
 
 fn desired_guest(state: &State, node: NodeId, guest: &Guest) -> Option<DesiredGuest> {
@@ -77,6 +106,8 @@ fn role(state: &State, node: NodeId, guest: &Guest) -> Option<(Epoch, Role)> {
             let role = Role::Source(with(handoff.target, handoff.successor));
             Some((handoff.epoch, role))
         }
+        // The target's process would give up waiting while large disks are copied.
+        _ if migration.is_some_and(|migration| state.is_copying_disks(migration)) => None,
         _ if node == handoff.target => {
             let role = Role::Target(with(handoff.source, handoff.epoch));
             Some((handoff.successor, role))

@@ -31,11 +31,13 @@ impl Controller {
         self.unready.retain(|id, _| {
             let migration = state.migration(*id);
             migration.is_some_and(|migration| {
-                migration.phase == MigrationPhase::Prepared && migration.token.is_none()
+                migration.phase == MigrationPhase::Prepared
+                    && migration.token.is_none()
+                    && !state.is_copying_disks(migration)
             })
         });
         for migration in prepared {
-            if migration.token.is_none() {
+            if migration.token.is_none() && !state.is_copying_disks(migration) {
                 self.unready.entry(migration.id).or_insert(now);
             }
             let Some(error) = self.hopeless(now, state, migration) else {

@@ -45,6 +45,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     let is_emulated = |node: &Node| node.cpu.processor != NodeProcessor::Kvm;
     let (level, feature) = match command {
         Command::Resource(command) => command.requires().unwrap_or(NOTHING),
+        Command::Replica(_) => (FeatureLevel::COMMITTED, "replicating a volume"),
         Command::Image(_) => Image::REQUIRES.unwrap_or(NOTHING),
         Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
             (LOCAL_VOLUMES.level, MIGRATING_VOLUMES)

@@ -17,6 +17,7 @@ impl State {
             Command::Resource(command) => self.apply_resource(context, command),
             Command::Cluster(command) => self.apply_cluster(context, command),
             Command::Image(command) => self.apply_image(context, command),
+            Command::Replica(command) => self.apply_replica(context, command),
             Command::RaiseLevel(raise) => self.raise_level(context, raise),
         }
     }

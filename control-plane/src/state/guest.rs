@@ -129,7 +129,7 @@ impl State {
         failover: FailoverPolicy,
     ) -> Result<(), Refusal> {
         check::template(template)?;
-        let mut home: Option<NodeId> = None;
+        let mut homes: Option<Vec<NodeId>> = None;
         for (index, attachment) in template.volumes.iter().enumerate() {
             let volume = self.volumes.want(attachment.volume)?;
             let name = &volume.meta.name;
@@ -152,10 +152,12 @@ impl State {
                     format!("must not include {name}, which is being deleted"),
                 ));
             }
-            let Some(node) = volume.node else {
+            if volume.node.is_none() {
                 continue;
-            };
-            if home.is_some_and(|home| home != node) {
+            }
+            let homes = homes.get_or_insert_with(|| volume.current_nodes().collect());
+            homes.retain(|home| volume.current_nodes().any(|node| node == *home));
+            if homes.is_empty() {
                 return Err(Refusal::invalid(
                     "volumes",
                     format!(
@@ -163,8 +165,14 @@ impl State {
                     ),
                 ));
             }
-            home = Some(node);
-            if failover != FailoverPolicy::Never {
+            if failover == FailoverPolicy::Never {
+                continue;
+            }
+            if let Some(replication) = &volume.replication {
+                if replication.wanted < 2 {
+                    self.check_replica_count(replication.pool, 2)?;
+                }
+            } else {
                 return Err(Refusal::invalid(
                     "failover",
                     format!(

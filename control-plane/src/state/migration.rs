@@ -96,6 +96,7 @@ impl State {
         self.check_migration_limits(source)?;
         self.check_fits(&guest, target, purpose)?;
         self.enforce_ports(&guest, target, purpose)?;
+        self.check_replicas_can_migrate(&guest, target)?;
         let successor = guest.ownership.highest.next();
         let target_node = self.nodes.want(target)?;
         let migration = Migration {
@@ -140,9 +141,19 @@ impl State {
                 window: Window::Closed,
             });
         }
+        let vm = guest.id;
         self.put_guest(context, guest);
         self.put_migration(context, migration);
         self.happened(context, object, EventKind::MigrationPrepared, message);
+        // The writer reports an error again if it persists, which aborts the migration.
+        self.change_replicas(context, vm, |found| {
+            found
+                .replicas
+                .iter_mut()
+                .filter(|replica| replica.node == target)
+                .for_each(|replica| replica.error = None)
+        });
+        self.finish_offline_migration(context, vm);
         Ok(object)
     }
 
@@ -223,7 +234,7 @@ impl State {
         id: MigrationId,
     ) -> Result<ObjectRef, Refusal> {
         let (migration, mut handoff) = self.want_moving(id)?;
-        if handoff.window == Window::Open {
+        if handoff.window == Window::Open || self.is_copying_disks(migration) {
             return Err(Refusal::MigrationPhase {
                 phase: migration.phase.clone(),
             });

@@ -33,6 +33,8 @@ mod objects;
 mod offline_migration;
 mod ownership;
 mod refusal;
+mod replica_commands;
+mod replication;
 mod resource;
 mod snapshot;
 mod table;
@@ -511,6 +513,7 @@ impl State {
         hosts.for_each(|node| self.index.tell(node, context.revision));
         self.changed(context, ObjectRef::Guest(id));
         self.guests.put(guest);
+        self.update_replicas(context, id);
         self.end_drains(context, &before);
     }
 

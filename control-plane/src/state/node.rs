@@ -498,7 +498,12 @@ impl State {
                 return Err(self.in_use(object, format!("migration {}", handoff.migration)));
             }
         }
-        if !force && let Some(volume) = self.volumes.iter().find(|v| v.node == Some(id)) {
+        if !force
+            && let Some(volume) = self
+                .last_copies_on(id)
+                .chain(self.volumes().filter(|v| v.erasing && v.node == Some(id)))
+                .next()
+        {
             return Err(self.in_use(object, format!("volume {}", volume.meta.name)));
         }
         if let Scheduling::Draining { operation } = node.scheduling {
@@ -531,6 +536,7 @@ impl State {
         self.nodes.remove(id);
         self.index.inventory.remove_node(id);
         self.index.told.remove(&id);
+        self.forget_replicas_of(context, id);
         self.deleted(context, object);
         self.remember_removed(context, id, node.meta.name.clone());
         let message = format!("removed node {}", node.meta.name);

@@ -130,7 +130,10 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let mut migration = self.migrations.want(id)?.clone();
         let guest = self.guests.want(migration.guest)?.clone();
-        if migration.token.take().is_none() || epoch != migration.successor {
+        if migration.token.take().is_none()
+            || epoch != migration.successor
+            || self.is_copying_disks(&migration)
+        {
             return Err(Refusal::MigrationPhase {
                 phase: migration.phase,
             });

@@ -212,7 +212,11 @@ impl State {
     /// elsewhere only if they came with a migration.
     pub(super) fn settle_volumes(&mut self, context: &Context<'_>, guest: &Guest, node: NodeId) {
         for attachment in &guest.template.volumes {
-            let volume = self.volumes.find(attachment.volume).cloned();
+            let volume = self
+                .volumes
+                .find(attachment.volume)
+                .filter(|volume| volume.replication.is_none())
+                .cloned();
             let moved = volume.filter(|volume| volume.node.is_some_and(|home| home != node));
             if let Some(mut volume) = moved {
                 let source = volume.node.replace(node);
@@ -265,8 +269,10 @@ impl State {
             at: context.now,
             error,
         };
+        let guest = migration.guest;
         migration.token = None;
         self.put_migration(context, migration);
+        self.update_replicas(context, guest);
         let object = ObjectRef::Migration(id);
         self.happened(context, object, EventKind::MigrationAborted, message);
     }

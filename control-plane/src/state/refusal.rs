@@ -80,6 +80,16 @@ pub enum Refusal {
         /// What to do about it.
         fix: &'static str,
     },
+    /// The volume's state does not allow the command.
+    #[error("volume {name} {found}")]
+    VolumeState {
+        /// The volume's name.
+        name: String,
+        /// The volume's state, as a phrase.
+        found: &'static str,
+        /// What to do about it.
+        fix: &'static str,
+    },
     /// The node that reports on a guest does not own it any more.
     #[error("VM {name} is at epoch {current}; a copy with epoch {found} must not run")]
     StaleEpoch {
@@ -202,6 +212,7 @@ impl Refusal {
             Self::Invalid { .. } => ErrorCode::RequestInvalid,
             Self::InUse { .. } => ErrorCode::InUse,
             Self::GuestState { .. }
+            | Self::VolumeState { .. }
             | Self::LeaseState { .. }
             | Self::MigrationPhase { .. }
             | Self::LastNode { .. }
@@ -222,7 +233,7 @@ impl Refusal {
         Some(match self {
             Self::Conflict { .. } => "fetch the latest version and try again".into(),
             Self::NameTaken { .. } => "choose another name".into(),
-            Self::GuestState { fix, .. } | Self::NodeState { fix, .. } if !fix.is_empty() => {
+            Self::GuestState { fix, .. } | Self::VolumeState { fix, .. } | Self::NodeState { fix, .. } if !fix.is_empty() => {
                 (*fix).into()
             }
             Self::StaleEpoch { .. } => "destroy this copy".into(),

@@ -1,7 +1,7 @@
 //! Commands that concern pools, volumes, networks and placement rules.
 
 use godwit_proto::cluster::{
-    EventKind, Labels, Meta, Network, Node, ObjectRef, PlacementRule, Pool, PoolKind,
+    EventKind, Labels, Meta, Network, Node, ObjectRef, PlacementRule, Pool, PoolKind, Replication,
     ResourceCommand, RuleKind, Strength, Volume,
 };
 use godwit_proto::codes::CodedError;
@@ -44,8 +44,15 @@ impl State {
                 node,
                 size_bytes,
                 content,
+                replicas,
             } => {
+                if *replicas > 0 {
+                    self.check_replica_count(*pool, *replicas)?;
+                }
                 let meta = new_meta(context, name);
+                let replication = node
+                    .filter(|_| *replicas > 0)
+                    .map(|node| Replication::new(node, *pool, *replicas, context.now));
                 let volume = Volume {
                     id: *id,
                     meta,
@@ -55,6 +62,7 @@ impl State {
                     attached: None,
                     erasing: false,
                     content: *content,
+                    replication: replication.map(Box::new),
                 };
                 self.create_volume(context, volume)
             }
@@ -110,7 +118,16 @@ impl State {
     fn delete_pool(&mut self, context: &Context<'_>, id: PoolId) -> Result<ObjectRef, Refusal> {
         self.pools.want(id)?;
         let object = ObjectRef::Pool(id);
-        if let Some(volume) = self.volumes.iter().find(|volume| volume.pool == id) {
+        let uses = |volume: &&Volume| {
+            let mut replicas = volume
+                .replication
+                .iter()
+                .flat_map(|found| found.replicas.iter().chain(&found.removed));
+            volume.pool == id
+                || replicas.any(|replica| replica.pool == id)
+                || volume.mirrored().is_some_and(|found| found.pool == id)
+        };
+        if let Some(volume) = self.volumes.iter().find(uses) {
             return Err(self.in_use(object, format!("volume {}", volume.meta.name)));
         }
         self.strip_nodes(context, |node| {
@@ -175,16 +192,33 @@ impl State {
             volume.meta.revision = context.revision;
             volume.meta.generation = volume.meta.generation.next();
             let message = format!("deleting the file of volume {}", volume.meta.name);
+            let replication = volume.mirrored().cloned();
             self.volumes.put(volume);
-            self.changed(context, object);
+            match replication {
+                Some(replication) => self.put_replication(context, id, replication),
+                None => self.changed(context, object),
+            }
             self.happened(context, object, EventKind::Updated, message);
         }
         Ok(object)
     }
 
     fn delete_volume(&mut self, context: &Context<'_>, id: VolumeId) -> Result<ObjectRef, Refusal> {
-        self.want_free(id)?;
-        self.delete_object::<Volume>(context, id)
+        let volume = self.want_free(id)?;
+        let replicas = volume
+            .mirrored()
+            .into_iter()
+            .flat_map(|found| found.replicas.iter().chain(&found.removed));
+        let nodes: Vec<NodeId> = replicas
+            .map(|replica| replica.node)
+            .filter(|node| self.node(*node).is_some())
+            .collect();
+        let object = self.delete_object::<Volume>(context, id)?;
+        for node in &nodes {
+            self.index.tell(*node, context.revision);
+        }
+        self.end_drains(context, &nodes);
+        Ok(object)
     }
 
     /// A volume that is attached to no guest.

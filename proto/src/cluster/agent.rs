@@ -92,6 +92,9 @@ pub struct DesiredState {
     /// Migrations away from the node whose guests may still need memory from it, as far as the
     /// leader knows. The node reports when they need none.
     pub serves: Vec<MigrationId>,
+    /// The volumes with a replica on the node. They are sent here because the node's copy of the log may lag or fail.
+    #[rkyv(with = Required<{ field::name("desired.volumes") }, 3>)]
+    pub volumes: Vec<super::DesiredVolume>,
 }
 
 /// A guest that a node owns or will receive.

@@ -84,6 +84,8 @@ families! {
     Image(ImageCommand),
     /// Raises the cluster's feature level.
     RaiseLevel(super::RaiseLevel),
+    /// Commands about the replicas of a volume.
+    Replica(super::ReplicaCommand),
 }
 
 impl Command {
@@ -534,6 +536,9 @@ pub enum ResourceCommand {
         /// Whether it has data.
         #[rkyv(with = Required<{ field::name("create.content") }, 3>)]
         content: Option<VolumeContent>,
+        /// The number of replicas. 0 in a pool that is not local, and below feature level 3.
+        #[rkyv(with = Required<{ field::name("create.replicas") }, 3>)]
+        replicas: u8,
     },
     /// Have a node that can access the volume delete its image, then remove the volume from the
     /// cluster's state. No guest may use it.

@@ -16,6 +16,7 @@
 //! | `migration`, `operation`, `event` | migrations, long operations, and events |
 //! | `drain_plan` | where the guests of a drained node go, and whether they come back |
 //! | `resource` | pools, volumes, networks |
+//! | `replication` | the replicas of a local volume, and the commands about them |
 //! | `image` | disk images from which volumes are made, and the commands about them |
 //! | `rule` | rules for the placement of guests, relative to nodes and to one another |
 //! | `lease` | a node's right to run guests; the record of a disk lease |
@@ -58,6 +59,7 @@ mod object;
 mod operation;
 mod ownership;
 mod released;
+mod replication;
 mod resource;
 mod response;
 mod rule;
@@ -98,8 +100,9 @@ pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use released::{Released, RoomForNodeLoss};
+pub use replication::*;
 pub use resource::*;
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
-pub use settings::{Desired, Overcommit, Settings, Strategy};
+pub use settings::{Desired, Overcommit, ReplicationSettings, Settings, Strategy};
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};

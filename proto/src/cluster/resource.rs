@@ -59,6 +59,10 @@ pub struct Volume {
     /// Whether it has data; `None` if that is unknown, because a released version has stored the volume.
     #[rkyv(with = Optional<{ field::name("volume.content") }>)]
     pub content: Option<VolumeContent>,
+    /// The replicas of a local volume; `node` and `pool` are those of the primary. `None` for a volume of a released version,
+    /// until its node [adopts](super::ReplicaChange::Adopt) it.
+    #[rkyv(with = field::Required<{ field::name("volume.replicas") }, 3>)]
+    pub replication: Option<Box<super::Replication>>,
 }
 record!(Volume, Kind::Volume, version = 1; converted);
 

@@ -29,6 +29,9 @@ pub struct Settings {
     /// Whether the leader rejects changes that would leave too little failover capacity (N+1).
     #[rkyv(with = Required<{ field::name("settings.reserve") }, 3>)]
     pub reserve_failover_capacity: bool,
+    /// How replicas are repaired.
+    #[rkyv(with = Required<{ field::name("settings.repair") }, 3>)]
+    pub replication: ReplicationSettings,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -50,6 +53,30 @@ pub struct Desired {
     /// See [`Settings::reserve_failover_capacity`].
     #[rkyv(with = Required<{ field::name("desired.reserve") }, 3>)]
     pub reserve_failover_capacity: Option<bool>,
+    /// See [`Settings::replication`].
+    #[rkyv(with = Required<{ field::name("desired.repair") }, 3>)]
+    pub replication: Option<ReplicationSettings>,
+}
+
+/// How replicas are repaired.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicationSettings {
+    /// The limit for each resync or scrub, in bytes per second; 0 for no limit. Migrations have their own limit.
+    pub resync_rate: u64,
+    /// How long a replica may be absent before it is replaced, in seconds; 0 for never.
+    pub replace_after_s: u32,
+    /// The time between two scrubs of a volume, in seconds; 0 for never.
+    pub scrub_interval_s: u32,
+}
+
+impl Default for ReplicationSettings {
+    fn default() -> Self {
+        Self {
+            resync_rate: 100 << 20,
+            replace_after_s: 600,
+            scrub_interval_s: 7 * 86_400,
+        }
+    }
 }
 
 impl Settings {
@@ -64,6 +91,7 @@ impl Settings {
             migrations_per_cluster: self.migrations_per_cluster,
             lease: self.lease,
             reserve_failover_capacity: None,
+            replication: None,
         }
     }
 
@@ -81,6 +109,7 @@ impl Settings {
             migrations_per_cluster: desired.migrations_per_cluster,
             lease: desired.lease,
             baseline: self.baseline,
+            replication: desired.replication.unwrap_or(self.replication),
             reserve_failover_capacity: desired
                 .reserve_failover_capacity
                 .unwrap_or(self.reserve_failover_capacity),
@@ -124,6 +153,7 @@ impl Default for Settings {
             lease: LeaseProfile::DEFAULT,
             baseline: None,
             reserve_failover_capacity: false,
+            replication: ReplicationSettings::default(),
         }
     }
 }

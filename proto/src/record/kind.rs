@@ -84,6 +84,7 @@ kinds! {
     ClusterCommand = 0x0105 => cluster::ClusterCommand,
     ImageCommand = 0x0106 => cluster::ImageCommand,
     RaiseLevel = 0x0107 => cluster::RaiseLevel,
+    ReplicaCommand = 0x0108 => cluster::ReplicaCommand,
     ClusterResponse = 0x010f => cluster::Response,
     Node = 0x0110 => cluster::Node,
     Guest = 0x0111 => cluster::Guest,

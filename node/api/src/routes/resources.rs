@@ -257,6 +257,9 @@ async fn create_volume(
         let node = node.map(|name| find::node(state, name).map(|node| node.id));
         let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
         let create = ResourceCommand::CreateVolume {
+            replicas: (request.node.is_some()
+                && state.feature_level() >= godwit_proto::cluster::FeatureLevel::COMMITTED)
+                .into(),
             id,
             name: request.name.clone(),
             pool: state.resolve::<Pool>(&request.pool)?.id,

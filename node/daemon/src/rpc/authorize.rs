@@ -29,6 +29,11 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
     match command {
         Command::Node(NodeCommand::Join { report, .. }) => itself(report.id, "join"),
         Command::Cluster(ClusterCommand::Admit { by, .. }) => itself(by.id, "admit a host"),
+        Command::Replica(command) => match reporter(state, command) {
+            Ok(None) => Ok(()),
+            Ok(Some(node)) => itself(node, "report on a replica"),
+            Err(error) => Err(error),
+        },
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
@@ -61,6 +66,30 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         }
         _ => Ok(()),
     }
+}
+
+/// The only node that may propose a change of replicas; `None` if users may request it.
+fn reporter(state: &State, command: &ReplicaCommand) -> Result<Option<NodeId>, CodedError> {
+    let replication = state
+        .volume(command.volume)
+        .and_then(|volume| volume.mirrored());
+    let id = match &command.change {
+        ReplicaChange::Adopt(node, _) => return Ok(Some(*node)),
+        ReplicaChange::Available(id, _)
+        | ReplicaChange::Unavailable(id, _)
+        | ReplicaChange::Erased(id) => Some(*id),
+        ReplicaChange::Report(term, _) => replication
+            .and_then(|found| found.writers().find(|writer| writer.term == *term))
+            .map(|writer| writer.replica),
+        _ => return Ok(None),
+    };
+    let mut replicas = replication
+        .into_iter()
+        .flat_map(|found| found.replicas.iter().chain(&found.removed));
+    let node = replicas
+        .find(|replica| Some(replica.id) == id)
+        .map(|replica| Some(replica.node));
+    node.ok_or_else(|| CodedError::new(ErrorCode::NotFound, "replica or writer not found"))
 }
 
 fn refuse(text: String) -> CodedError {

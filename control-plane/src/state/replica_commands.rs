@@ -1,0 +1,541 @@
+//! Commands that change the replicas of a volume (`docs/spec/replication.md`).
+
+use std::net::SocketAddr;
+
+use godwit_proto::cluster::{
+    EventKind, FailoverPolicy, Guest, ObjectRef, ObservedState, Owner, PoolKind, ReplicaChange,
+    ReplicaCommand, ReplicaId, ReplicaProblem, Replication, RunIntent, Scrub, SyncState, Volume,
+    VolumeContent, VolumeReplica, WriterReport,
+};
+use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp};
+
+use super::replication::{add, next_writer, remove};
+use super::{Context, Refusal, State, check, may_be_created_blank};
+
+/// A change in progress, on a copy of the replicas.
+struct Edit<'a> {
+    state: &'a State,
+    volume: &'a Volume,
+    guest: Option<&'a Guest>,
+    now: Timestamp,
+    replication: Replication,
+    /// The text of the event, after the volume's name.
+    event: Option<String>,
+    /// The node whose replica has failed, and the cause.
+    failure: Option<(NodeId, String)>,
+}
+
+impl State {
+    pub(super) fn apply_replica(
+        &mut self,
+        context: &Context<'_>,
+        command: &ReplicaCommand,
+    ) -> Result<ObjectRef, Refusal> {
+        let volume = self.volumes.want(command.volume)?.clone();
+        let replication = match (&volume.replication, &command.change) {
+            (_, change) if volume.erasing && !matches!(change, ReplicaChange::Erased(_)) => {
+                return Err(refuse(&volume, "is being deleted", ""));
+            }
+            (Some(replication), _) => (**replication).clone(),
+            (None, _) if volume.node.is_none() => {
+                return Err(refuse(
+                    &volume,
+                    "is not in a local pool",
+                    "only volumes in local pools have replicas",
+                ));
+            }
+            (None, ReplicaChange::Adopt(node, epoch)) => {
+                return self.adopt_volume(context, volume, *node, *epoch);
+            }
+            (None, _) => {
+                let fix = "migrate or restart its VM once, and check that its node is up";
+                return Err(refuse(
+                    &volume,
+                    "has not been converted since the upgrade",
+                    fix,
+                ));
+            }
+        };
+        let guest = volume.attached.and_then(|guest| self.guest(guest));
+        let mut edit = Edit {
+            state: self,
+            volume: &volume,
+            guest,
+            now: context.now,
+            replication,
+            event: None,
+            failure: None,
+        };
+        edit.apply(&command.change)?;
+        let Edit {
+            replication,
+            event,
+            failure,
+            ..
+        } = edit;
+        let object = ObjectRef::Volume(volume.id);
+        if let (ReplicaChange::Recover(_), Some(mut guest)) = (&command.change, guest.cloned()) {
+            guest.ownership.lingers |=
+                guest.ownership.owner != Owner::Nobody && self.has_disk_lease(&guest);
+            self.release(context, &guest, ObservedState::Stopped);
+        }
+        self.put_replication(context, volume.id, replication);
+        if let Some(text) = event {
+            self.happened(
+                context,
+                object,
+                EventKind::Updated,
+                format!("volume {}: {text}", volume.meta.name),
+            );
+        }
+        if let Some((node, reason)) = failure {
+            self.abort_for_replica(context, &volume, node, &reason);
+        }
+        if let Some(guest) = volume.attached {
+            self.finish_offline_migration(context, guest);
+        }
+        Ok(object)
+    }
+
+    /// Checks that `pool` can hold `wanted` replicas of a volume.
+    ///
+    /// # Errors
+    /// The number is out of range, or too few nodes have the pool.
+    pub fn check_replica_count(&self, pool: PoolId, wanted: u8) -> Result<(), Refusal> {
+        let pool = self.pools.want(pool)?;
+        let nodes = self
+            .nodes()
+            .filter(|node| node.pools.contains(&pool.id))
+            .count();
+        let name = &pool.meta.name;
+        let problem = if pool.kind != PoolKind::Local {
+            format!("are only possible in a local pool, and pool {name} is not local")
+        } else if !(1..=Replication::MAX_WANTED).contains(&wanted) {
+            format!("must be 1 to {}", Replication::MAX_WANTED)
+        } else if usize::from(wanted) > nodes.max(1) {
+            format!(
+                "need one node each: {wanted} are required, and pool {name} is available on {nodes}; add a node"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::invalid("replicas", problem))
+    }
+
+    fn adopt_volume(
+        &mut self,
+        context: &Context<'_>,
+        mut volume: Volume,
+        node: NodeId,
+        epoch: Option<Epoch>,
+    ) -> Result<ObjectRef, Refusal> {
+        let ownership = volume
+            .attached
+            .and_then(|guest| self.guest(guest))
+            .map(|guest| guest.ownership);
+        let expected = epoch.map_or(Owner::Nobody, |epoch| Owner::Node { node, epoch });
+        if volume.node != Some(node)
+            || ownership.map_or(Owner::Nobody, |found| found.owner) != expected
+        {
+            return Err(outdated(&volume));
+        }
+        let next_start = epoch.unwrap_or(
+            ownership
+                .map(|found| found.highest)
+                .unwrap_or_default()
+                .next(),
+        );
+        volume.content = Some(VolumeContent {
+            is_blank: may_be_created_blank(&volume, next_start),
+        });
+        let (id, pool) = (volume.id, volume.pool);
+        self.volumes.put(volume);
+        self.put_replication(context, id, Replication::new(node, pool, 1, context.now));
+        Ok(ObjectRef::Volume(id))
+    }
+}
+
+impl Edit<'_> {
+    fn apply(&mut self, change: &ReplicaChange) -> Result<(), Refusal> {
+        match change {
+            ReplicaChange::SetWanted(wanted) => self.set_wanted(*wanted)?,
+            ReplicaChange::MovePool(pool) => self.move_pool(*pool)?,
+            ReplicaChange::Recover(id) => self.recover(*id)?,
+            ReplicaChange::Scrub => {
+                self.require(
+                    self.replication.in_sync().count() > 1,
+                    "has only one replica in sync",
+                    "a scrub needs two",
+                )?;
+                self.replication.scrub.is_requested = true;
+            }
+            ReplicaChange::Add(node) => {
+                self.add(*node)?;
+                self.event = Some(format!("adding a replica on {}", self.state.name_of(*node)));
+            }
+            ReplicaChange::Retire(id) => {
+                self.require_unused(*id)?;
+                self.replica(*id)?.is_retiring = true;
+                self.note(*id, "will be removed");
+            }
+            ReplicaChange::Discard(id) => {
+                self.require_unused(*id)?;
+                let is_safe = self.replica(*id)?.sync == SyncState::New
+                    || self.state.is_primary_working(&self.replication);
+                self.require(
+                    is_safe,
+                    "may need this replica, because its primary is unavailable",
+                    "restore the primary first",
+                )?;
+                self.note(*id, "was discarded");
+                remove(&mut self.replication, *id);
+            }
+            ReplicaChange::Promote(id) => {
+                let is_usable = self.replica(*id)?.is_usable();
+                self.require_current(is_usable && self.owner() == Owner::Nobody)?;
+                self.replication.writer = next_writer(&mut self.replication, *id, None);
+            }
+            ReplicaChange::Adopt(..) => return Err(outdated(self.volume)),
+            ReplicaChange::Available(id, server) => {
+                if server.as_ref().is_some_and(|server| {
+                    server.address.len() > 64 || server.address.parse::<SocketAddr>().is_err()
+                }) {
+                    return Err(Refusal::invalid(
+                        "address",
+                        "must be an IP address and a port",
+                    ));
+                }
+                let replica = self.replica(*id)?;
+                (replica.is_created, replica.problem, replica.server) =
+                    (true, None, server.clone());
+            }
+            ReplicaChange::Unavailable(id, problem) => self.unavailable(*id, problem)?,
+            ReplicaChange::Erased(id) => {
+                self.replication.removed.retain(|replica| replica.id != *id)
+            }
+            ReplicaChange::Report(term, report) => self.report(*term, report)?,
+        }
+        Ok(())
+    }
+
+    fn set_wanted(&mut self, wanted: u8) -> Result<(), Refusal> {
+        self.state
+            .check_replica_count(self.replication.pool, wanted)?;
+        let has_failover = self
+            .guest
+            .is_some_and(|guest| guest.failover != FailoverPolicy::Never);
+        let fix = "disable failover first with `godwit vm set --failover never`";
+        self.require(
+            wanted > 1 || !has_failover,
+            "needs two replicas, because its VM has failover enabled",
+            fix,
+        )?;
+        self.replication.wanted = wanted;
+        self.event = Some(format!("the number of replicas is now {wanted}"));
+        Ok(())
+    }
+
+    fn move_pool(&mut self, id: PoolId) -> Result<(), Refusal> {
+        let pool = self.state.pools.want(id)?;
+        self.require(
+            pool.kind == PoolKind::Local,
+            "can only move to a local pool",
+            "choose a local pool",
+        )?;
+        self.require(
+            id != self.replication.pool,
+            "is already in that pool, or moving to it",
+            "",
+        )?;
+        self.require_no_migration()?;
+        self.replication.pool = id;
+        let mut nodes: Vec<NodeId> = self
+            .replication
+            .in_sync()
+            .map(|replica| replica.node)
+            .collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        for node in nodes {
+            match self
+                .replication
+                .replicas
+                .iter_mut()
+                .find(|replica| (replica.node, replica.pool) == (node, id))
+            {
+                Some(replica) => replica.is_retiring = false,
+                None => self.add(node)?,
+            }
+        }
+        self.event = Some(format!("moving to pool {}", pool.meta.name));
+        Ok(())
+    }
+
+    fn add(&mut self, id: NodeId) -> Result<(), Refusal> {
+        let (node, pool) = (
+            self.state.nodes.want(id)?,
+            self.state.pools.want(self.replication.pool)?,
+        );
+        if !node.pools.contains(&pool.id) {
+            return Err(Refusal::invalid(
+                "node",
+                format!(
+                    "{} has no access to pool {}",
+                    node.meta.name, pool.meta.name
+                ),
+            ));
+        }
+        let replicas = &self.replication.replicas;
+        let is_new = replicas
+            .iter()
+            .all(|replica| (replica.node, replica.pool) != (id, pool.id));
+        self.require(is_new, "already has a replica on that node", "")?;
+        self.require(
+            replicas.len() < Replication::MAX_REPLICAS,
+            "has too many replicas",
+            "wait for its resyncs to finish",
+        )?;
+        add(&mut self.replication, id, self.now);
+        Ok(())
+    }
+
+    /// REP-10.
+    fn recover(&mut self, id: ReplicaId) -> Result<(), Refusal> {
+        self.require_no_migration()?;
+        let chosen = self.replica(id)?.clone();
+        self.require(
+            chosen.sync != SyncState::New,
+            "was never copied completely to that node",
+            "choose another replica",
+        )?;
+        self.require(
+            self.state.holds_lease(chosen.node),
+            "cannot be recovered on a node that is down",
+            "start that node",
+        )?;
+        let works =
+            |replica: &VolumeReplica| replica.is_usable() && self.state.holds_lease(replica.node);
+        self.require(
+            !self.replication.in_sync().any(works),
+            "has a working replica that is in sync",
+            "no recovery is needed",
+        )?;
+        if let Some(guest) = self.guest.filter(|_| self.owner() != Owner::Nobody) {
+            self.state.check_fail_over(&Guest {
+                intent: RunIntent::Running,
+                ..guest.clone()
+            })?;
+        }
+        self.replication
+            .replicas
+            .retain(|replica| self.state.node(replica.node).is_some());
+        for replica in &mut self.replication.replicas {
+            if replica.id == id {
+                // Its node accepts whatever file it finds.
+                *replica = VolumeReplica {
+                    sync: SyncState::InSync,
+                    ..VolumeReplica::new(id, chosen.node, chosen.pool, self.now)
+                };
+            } else if replica.is_in_sync() {
+                (replica.sync, replica.since) = (SyncState::Stale, self.now);
+            }
+        }
+        // Releasing the VM, in the same entry, may use up a term and a version.
+        self.replication.last_term += 1;
+        self.replication.version += 1;
+        self.replication.writer = next_writer(&mut self.replication, id, None);
+        self.note(
+            id,
+            "was forced to be the current one; newer writes are lost",
+        );
+        Ok(())
+    }
+
+    fn unavailable(&mut self, id: ReplicaId, problem: &ReplicaProblem) -> Result<(), Refusal> {
+        check::text("reason", &problem.reason)?;
+        let (now, is_writing) = (self.now, self.is_writing(id));
+        let replica = self.replica(id)?;
+        (replica.problem, replica.server, replica.resync_percent) =
+            (Some(problem.clone()), None, None);
+        if problem.is_lost && replica.is_in_sync() && !is_writing {
+            (replica.sync, replica.since) = (SyncState::Stale, now);
+        }
+        self.failure = Some((replica.node, problem.reason.clone()));
+        // Invalidates an admission that is in flight.
+        self.replication.version += 1;
+        self.note(id, &format!("is unavailable: {}", problem.reason));
+        Ok(())
+    }
+
+    fn report(&mut self, term: u64, report: &WriterReport) -> Result<(), Refusal> {
+        let now = self.now;
+        let Replication {
+            writer, successor, ..
+        } = &mut self.replication;
+        if let Some(next) = successor.as_mut().filter(|next| next.term == term) {
+            match report {
+                WriterReport::Announce(certificate) => {
+                    next.certificate = Some(*certificate);
+                    return Ok(());
+                }
+                // The VM has switched to the replica in the new pool.
+                WriterReport::Opened(id) if *id == next.replica && next.epoch == writer.epoch => {
+                    *writer = *next
+                }
+                _ => {}
+            }
+        }
+        self.require_current(self.replication.writer.term == term)?;
+        match report {
+            WriterReport::Announce(certificate) => {
+                self.replication.writer.certificate = Some(*certificate)
+            }
+            WriterReport::Opened(id) => self.replica(*id)?.term = term,
+            WriterReport::Admit {
+                replica: id,
+                version,
+                bytes,
+            } => {
+                // The successor would not know that it has to wait for this replica.
+                let is_allowed =
+                    self.replica(*id)?.problem.is_none() && !self.replication.is_handover_open;
+                self.require_current(is_allowed && *version == self.replication.version)?;
+                let replica = self.replica(*id)?;
+                (replica.sync, replica.since, replica.term) = (SyncState::InSync, now, term);
+                (replica.error, replica.resync_percent, replica.resync_bytes) =
+                    (None, None, *bytes);
+                self.note(*id, "is in sync");
+            }
+            WriterReport::Drop {
+                replica,
+                version,
+                reason,
+            } => self.drop_replica(*replica, *version, reason)?,
+            WriterReport::Progress {
+                replica: id,
+                percent,
+                bytes,
+            } => {
+                let replica = self.replica(*id)?;
+                if !replica.is_in_sync() {
+                    (replica.error, replica.resync_percent, replica.resync_bytes) =
+                        (None, Some(*percent.min(&100)), *bytes);
+                }
+            }
+            &WriterReport::Scrubbed {
+                count,
+                repaired_bytes,
+            } => {
+                self.require_current(count == self.replication.scrub.count)?;
+                self.replication.scrub = Scrub {
+                    is_requested: false,
+                    count: count + 1,
+                    finished: Some(now),
+                    repaired_bytes,
+                };
+                self.event = (repaired_bytes > 0)
+                    .then(|| format!("a scrub repaired {repaired_bytes} bytes; check the disks"));
+            }
+        }
+        Ok(())
+    }
+
+    /// REP-05.
+    fn drop_replica(&mut self, id: ReplicaId, version: u64, reason: &str) -> Result<(), Refusal> {
+        check::text("reason", reason)?;
+        let (now, epoch) = (self.now, self.replication.writer.epoch);
+        self.replication
+            .successor
+            .take_if(|next| (next.replica, next.epoch) == (id, epoch));
+        self.require_current(version == self.replication.version && !self.is_writing(id))?;
+        let replica = self.replica(id)?;
+        if replica.is_in_sync() {
+            (replica.sync, replica.since) = (SyncState::Stale, now);
+        }
+        (replica.error, replica.resync_percent) = (Some(reason.into()), None);
+        self.failure = Some((replica.node, reason.into()));
+        // Invalidates an admission that is in flight.
+        self.replication.version += 1;
+        self.note(id, &format!("is out of sync: {reason}"));
+        Ok(())
+    }
+
+    /// Whether a VM may be reading from this replica.
+    fn is_writing(&self, id: ReplicaId) -> bool {
+        let Replication {
+            writer,
+            successor,
+            is_handover_open,
+            ..
+        } = self.replication;
+        writer.replica == id || is_handover_open && successor.is_some_and(|next| next.replica == id)
+    }
+
+    fn owner(&self) -> Owner {
+        self.guest
+            .map_or(Owner::Nobody, |guest| guest.ownership.owner)
+    }
+
+    fn replica(&mut self, id: ReplicaId) -> Result<&mut VolumeReplica, Refusal> {
+        let found = self
+            .replication
+            .replicas
+            .iter_mut()
+            .find(|replica| replica.id == id);
+        found.ok_or_else(|| outdated(self.volume))
+    }
+
+    fn note(&mut self, id: ReplicaId, text: &str) {
+        let node = self
+            .replication
+            .replica(id)
+            .map(|replica| self.state.name_of(replica.node));
+        self.event = node.map(|node| format!("the replica on {node} {text}"));
+    }
+
+    fn require_unused(&self, id: ReplicaId) -> Result<(), Refusal> {
+        self.require(
+            !self.is_writing(id),
+            "uses this replica as its primary",
+            "migrate its VM to another node first",
+        )?;
+        self.require_no_migration()
+    }
+
+    fn require_no_migration(&self) -> Result<(), Refusal> {
+        let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
+        self.require(
+            migration.is_none(),
+            "is being migrated with its VM",
+            "wait for the migration to finish",
+        )
+    }
+
+    fn require_current(&self, is_current: bool) -> Result<(), Refusal> {
+        is_current
+            .then_some(())
+            .ok_or_else(|| outdated(self.volume))
+    }
+
+    fn require(&self, holds: bool, found: &'static str, fix: &'static str) -> Result<(), Refusal> {
+        holds
+            .then_some(())
+            .ok_or_else(|| refuse(self.volume, found, fix))
+    }
+}
+
+fn outdated(volume: &Volume) -> Refusal {
+    refuse(
+        volume,
+        "has changed since this request was made",
+        "try again",
+    )
+}
+
+fn refuse(volume: &Volume, found: &'static str, fix: &'static str) -> Refusal {
+    Refusal::VolumeState {
+        name: volume.meta.name.clone(),
+        found,
+        fix,
+    }
+}

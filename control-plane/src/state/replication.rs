@@ -1,0 +1,477 @@
+//! Keeps the replicas of a volume consistent with its VM's owner and migration (`docs/spec/replication.md`).
+//!
+//! Every change of a volume's replicas ends in [`State::put_replication`], which derives the writer and removes the replicas
+//! that are no longer needed. So the commands about VMs and migrations need no rules about replicas.
+
+use godwit_proto::cluster::{
+    EventKind, FailoverPolicy, Guest, Migration, MigrationPhase, ObjectRef, Owner, ReplicaId,
+    Replication, SyncState, Volume, VolumeReplica, VolumeWriter, Window,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, GuestId, NodeId, Timestamp, VolumeId};
+
+use super::ownership::take_back;
+use super::{Context, Refusal, State, truncate_error};
+
+impl State {
+    /// The volumes of a VM that can have replicas.
+    pub fn replicated_volumes<'a>(
+        &'a self,
+        guest: &'a Guest,
+    ) -> impl Iterator<Item = (&'a Volume, &'a Replication)> {
+        let volumes = guest
+            .template
+            .volumes
+            .iter()
+            .filter_map(|attachment| self.volume(attachment.volume));
+        volumes.filter_map(|volume| Some((volume, volume.replication.as_deref()?)))
+    }
+
+    /// The unfinished migration of a VM, live or offline.
+    #[must_use]
+    pub fn migration_of(&self, guest: &Guest) -> Option<&Migration> {
+        match guest.ownership.owner {
+            Owner::Moving(handoff) => self.migration(handoff.migration),
+            _ => self.offline_migration_of(guest.id),
+        }
+    }
+
+    /// Whether a migration is waiting for its target's replicas to be in sync. Memory is copied afterwards.
+    #[must_use]
+    pub fn is_copying_disks(&self, migration: &Migration) -> bool {
+        let guest = self.guest(migration.guest).into_iter();
+        let mut volumes = guest.flat_map(|guest| self.replicated_volumes(guest));
+        migration.phase == MigrationPhase::Prepared
+            && volumes.any(|(_, found)| {
+                !found
+                    .on(migration.target)
+                    .is_some_and(VolumeReplica::is_usable)
+            })
+    }
+
+    /// Checks that the volumes of a VM allow a migration to `target`.
+    pub(super) fn check_replicas_can_migrate(
+        &self,
+        guest: &Guest,
+        target: NodeId,
+    ) -> Result<(), Refusal> {
+        let is_mixed = self.has_unconverted_volumes(guest);
+        for (volume, replication) in self.replicated_volumes(guest) {
+            let name = &volume.meta.name;
+            let ends = replication
+                .primary()
+                .into_iter()
+                .chain(replication.on(target));
+            let problem = ends
+                .filter_map(|replica| Some((replica.node, replica.problem.as_ref()?)))
+                .next();
+            let (found, fix) = if is_mixed {
+                (
+                    "has a volume that its node has not converted since the upgrade".into(),
+                    "try again in a few seconds",
+                )
+            } else if replication.is_moving() {
+                (
+                    format!("uses volume {name}, which is moving to another pool"),
+                    "wait for the move to finish",
+                )
+            } else if let Some((node, problem)) = problem {
+                (
+                    format!(
+                        "uses volume {name}, which is unavailable on {}: {}",
+                        self.name_of(node),
+                        problem.reason
+                    ),
+                    "",
+                )
+            } else if replication.on(target).is_none()
+                && replication.replicas.len() >= Replication::MAX_REPLICAS
+            {
+                (
+                    format!("uses volume {name}, which has too many replicas"),
+                    "wait for its resyncs to finish",
+                )
+            } else {
+                continue;
+            };
+            return Err(Refusal::GuestState {
+                name: guest.meta.name.clone(),
+                found,
+                fix,
+            });
+        }
+        Ok(())
+    }
+
+    fn has_unconverted_volumes(&self, guest: &Guest) -> bool {
+        let mut volumes = guest
+            .template
+            .volumes
+            .iter()
+            .filter_map(|attachment| self.volume(attachment.volume));
+        volumes.any(|volume| volume.node.is_some() && volume.replication.is_none())
+    }
+
+    /// Updates the volumes of a VM whose owner, policy or migration has changed.
+    pub(super) fn update_replicas(&mut self, context: &Context<'_>, guest: GuestId) {
+        self.change_replicas(context, guest, |_| {});
+    }
+
+    pub(super) fn change_replicas(
+        &mut self,
+        context: &Context<'_>,
+        guest: GuestId,
+        change: impl Fn(&mut Replication),
+    ) {
+        let volumes = self
+            .guest(guest)
+            .into_iter()
+            .flat_map(|guest| self.replicated_volumes(guest));
+        let volumes: Vec<_> = volumes
+            .map(|(volume, found)| (volume.id, found.clone()))
+            .collect();
+        for (id, mut replication) in volumes {
+            change(&mut replication);
+            self.put_replication(context, id, replication);
+        }
+    }
+
+    /// Stores the replicas of a volume, with everything that follows from them.
+    pub(super) fn put_replication(
+        &mut self,
+        context: &Context<'_>,
+        id: VolumeId,
+        mut replication: Replication,
+    ) {
+        let Some(mut volume) = self.volume(id).cloned() else {
+            return;
+        };
+        let guest = volume.attached.and_then(|guest| self.guest(guest));
+        let owner = guest.map_or(Owner::Nobody, |guest| guest.ownership.owner);
+        let target = match owner {
+            Owner::Moving(handoff) => Some(handoff.target),
+            _ => guest
+                .and_then(|guest| self.offline_migration_of(guest.id))
+                .map(|found| found.target),
+        };
+        if guest.is_some_and(|guest| guest.failover != FailoverPolicy::Never) {
+            replication.wanted = replication.wanted.max(2);
+        }
+        if let Some(target) = target.filter(|target| replication.on(*target).is_none()) {
+            let primary = replication.writer.replica;
+            add(&mut replication, target, context.now).replaces = Some(primary);
+        }
+        if !replication.is_plain() {
+            follow_owner(&mut replication, owner);
+            retire_after_migration(&mut replication, target);
+            self.remove_unneeded(&mut replication, target, volume.erasing);
+        }
+        let before = volume.replication.take();
+        if before.as_deref() == Some(&replication) && !volume.erasing {
+            return;
+        }
+        if before
+            .as_deref()
+            .is_some_and(|before| membership(before) != membership(&replication))
+        {
+            replication.version += 1;
+        }
+        let all = before.as_deref().into_iter().chain([&replication]);
+        let replicas = all.flat_map(|found| found.replicas.iter().chain(&found.removed));
+        let nodes: Vec<NodeId> = replicas
+            .map(|replica| replica.node)
+            .filter(|node| self.node(*node).is_some())
+            .collect();
+        if let Some(primary) = replication.primary() {
+            (volume.node, volume.pool) = (Some(primary.node), primary.pool);
+        }
+        volume.replication = Some(Box::new(replication));
+        volume.meta.revision = context.revision;
+        self.volumes.put(volume);
+        self.changed(context, ObjectRef::Volume(id));
+        for node in &nodes {
+            self.index.tell(*node, context.revision);
+        }
+        self.end_drains(context, &nodes);
+    }
+
+    /// Removes retiring replicas. One that has data goes only when the primary works and enough others are in sync (REP-09).
+    fn remove_unneeded(
+        &self,
+        replication: &mut Replication,
+        target: Option<NodeId>,
+        is_erasing: bool,
+    ) {
+        let lasting = replication.in_sync().filter(|replica| {
+            replica.is_usable()
+                && !replica.is_retiring
+                && replica.replaces.is_none()
+                && self.holds_lease(replica.node)
+        });
+        let has_enough =
+            self.is_primary_working(replication) && lasting.count() >= replication.wanted.into();
+        let unneeded = replication.replicas.iter().filter(|replica| {
+            let is_used = Some(replica.node) == target
+                || replication
+                    .writers()
+                    .any(|writer| writer.replica == replica.id);
+            !is_used
+                && (is_erasing
+                    || replica.is_retiring && (has_enough || replica.sync == SyncState::New))
+        });
+        for id in unneeded.map(|replica| replica.id).collect::<Vec<_>>() {
+            remove(replication, id);
+        }
+        replication
+            .removed
+            .retain(|replica| self.node(replica.node).is_some());
+    }
+
+    /// Whether the writer has opened the primary, and its node is up.
+    #[must_use]
+    pub fn is_primary_working(&self, replication: &Replication) -> bool {
+        replication.is_primary_confirmed()
+            && replication
+                .primary()
+                .is_some_and(|primary| self.holds_lease(primary.node))
+    }
+
+    /// Completes the offline migration of a VM if all of its volumes are in sync on the target.
+    pub(super) fn finish_offline_migration(&mut self, context: &Context<'_>, guest: GuestId) {
+        let (Some(migration), Some(guest)) = (self.offline_migration_of(guest), self.guest(guest))
+        else {
+            return;
+        };
+        if self.is_copying_disks(migration) || self.has_unconverted_volumes(guest) {
+            return;
+        }
+        let (mut migration, guest) = (migration.clone(), guest.clone());
+        let (object, target) = (ObjectRef::Migration(migration.id), migration.target);
+        self.change_replicas(context, guest.id, |replication| {
+            if let Some(replica) = replication.on(target).map(|replica| replica.id) {
+                replication.writer = next_writer(replication, replica, None);
+            }
+        });
+        migration.phase = MigrationPhase::Completed { at: context.now };
+        migration.token = None;
+        let message = format!(
+            "migrated stopped VM {} to {}",
+            guest.meta.name,
+            self.name_of(target)
+        );
+        self.put_migration(context, migration);
+        self.happened(context, object, EventKind::MigrationCompleted, message);
+        self.put_guest(context, guest);
+    }
+
+    /// Aborts the migration that needs a volume's replica on `node`, unless the VM may have been handed over.
+    pub(super) fn abort_for_replica(
+        &mut self,
+        context: &Context<'_>,
+        volume: &Volume,
+        node: NodeId,
+        reason: &str,
+    ) {
+        let Some(mut guest) = volume.attached.and_then(|guest| self.guest(guest)).cloned() else {
+            return;
+        };
+        let needs = |found: &&Migration| {
+            found.phase == MigrationPhase::Prepared && [found.source, found.target].contains(&node)
+        };
+        let Some(id) = self
+            .migration_of(&guest)
+            .filter(needs)
+            .map(|found| found.id)
+        else {
+            return;
+        };
+        let text = format!(
+            "the copy of volume {} failed on {}: {reason}",
+            volume.meta.name,
+            self.name_of(node)
+        );
+        let error = CodedError::new(ErrorCode::Disk, text)
+            .with_fix("check that node's pool and network, then try again");
+        if let Owner::Moving(handoff) = guest.ownership.owner {
+            take_back(&mut guest, handoff);
+        }
+        self.abort_migration(context, id, truncate_error(error));
+        self.put_guest(context, guest);
+    }
+
+    /// The volumes whose only usable replicas are on `node`.
+    pub fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
+        self.volumes()
+            .filter(move |volume| match volume.mirrored() {
+                _ if volume.erasing => false,
+                None => volume.node == Some(node),
+                Some(found) => {
+                    found.in_sync().any(|replica| replica.node == node)
+                        && found
+                            .in_sync()
+                            .all(|replica| replica.node == node || !replica.is_usable())
+                }
+            })
+    }
+
+    /// Forgets the replicas of a node that was removed. A volume's last in-sync replica stays in the list, so that no stale one
+    /// is used without [`ReplicaChange::Recover`](godwit_proto::cluster::ReplicaChange::Recover).
+    pub(super) fn forget_replicas_of(&mut self, context: &Context<'_>, node: NodeId) {
+        let volumes = self
+            .volumes()
+            .filter_map(|volume| Some((volume.id, volume.mirrored()?.clone())));
+        for (id, mut replication) in volumes.collect::<Vec<_>>() {
+            let others = replication.in_sync().filter(|replica| replica.node != node);
+            let other =
+                others.max_by_key(|replica| (replica.is_usable(), self.holds_lease(replica.node)));
+            if let Some(other) = other.map(|replica| replica.id)
+                && replication
+                    .primary()
+                    .is_some_and(|primary| primary.node == node)
+            {
+                replication.writer = next_writer(&mut replication, other, None);
+            }
+            let primary = replication.writer.replica;
+            replication
+                .replicas
+                .retain(|replica| replica.node != node || replica.id == primary);
+            self.put_replication(context, id, replication);
+        }
+    }
+}
+
+/// What a writer must have seen for its proposals to be accepted.
+fn membership(replication: &Replication) -> impl PartialEq + use<> {
+    let replicas: Vec<_> = replication
+        .replicas
+        .iter()
+        .map(|replica| (replica.id, replica.sync))
+        .collect();
+    let terms: Vec<_> = replication.writers().map(|writer| writer.term).collect();
+    (replicas, terms, replication.is_handover_open)
+}
+
+pub(super) fn add(
+    replication: &mut Replication,
+    node: NodeId,
+    now: Timestamp,
+) -> &mut VolumeReplica {
+    replication.last_replica += 1;
+    replication.replicas.push_mut(VolumeReplica::new(
+        replication.last_replica,
+        node,
+        replication.pool,
+        now,
+    ))
+}
+
+pub(super) fn remove(replication: &mut Replication, id: ReplicaId) {
+    for replica in replication
+        .replicas
+        .extract_if(.., |replica| replica.id == id)
+    {
+        // A node deletes the files of all earlier replicas in the pool too.
+        replication
+            .removed
+            .retain(|other| (other.node, other.pool) != (replica.node, replica.pool));
+        replication.removed.push(VolumeReplica::new(
+            id,
+            replica.node,
+            replica.pool,
+            replica.since,
+        ));
+    }
+}
+
+/// Assigns a new term.
+pub(super) const fn next_writer(
+    replication: &mut Replication,
+    replica: ReplicaId,
+    epoch: Option<Epoch>,
+) -> VolumeWriter {
+    replication.last_term += 1;
+    VolumeWriter {
+        term: replication.last_term,
+        replica,
+        epoch,
+        certificate: None,
+    }
+}
+
+/// Gives the right to write to the VM's owner, and reserves a term for the next one (REP-02).
+fn follow_owner(replication: &mut Replication, owner: Owner) {
+    let (node, epoch) = match owner {
+        Owner::Nobody => (replication.primary().map(|primary| primary.node), None),
+        Owner::Node { node, epoch } => (Some(node), Some(epoch)),
+        Owner::Moving(handoff) => (Some(handoff.source), Some(handoff.epoch)),
+    };
+    let best = node
+        .and_then(|node| replication.on(node))
+        .filter(|replica| replica.is_in_sync());
+    let best = best.map(|replica| replica.id);
+    if let Some(successor) = replication
+        .successor
+        .filter(|next| next.epoch == epoch && replication.writer.epoch != epoch)
+    {
+        replication.writer = successor;
+    } else if let Some(best) = best
+        && (replication.writer.epoch != epoch
+            || epoch.is_none() && best != replication.writer.replica)
+    {
+        replication.writer = next_writer(replication, best, epoch);
+    }
+    let (next, is_open) = match owner {
+        Owner::Moving(handoff) => {
+            let replica = replication.on(handoff.target);
+            (
+                replica.map(|replica| (replica.id, Some(handoff.successor))),
+                handoff.window == Window::Open,
+            )
+        }
+        // A running VM switches to its node's replica in the new pool. It may have done so already, so only it can cancel that.
+        _ => {
+            let pending = replication
+                .successor
+                .filter(|next| next.epoch == epoch && *next != replication.writer);
+            let next = pending
+                .map(|next| next.replica)
+                .or(best)
+                .filter(|next| *next != replication.writer.replica);
+            (next.map(|next| (next, epoch)), true)
+        }
+    };
+    if replication
+        .successor
+        .map(|found| (found.replica, found.epoch))
+        != next
+    {
+        replication.successor =
+            next.map(|(replica, epoch)| next_writer(replication, replica, epoch));
+    }
+    replication.is_handover_open = is_open && next.is_some();
+}
+
+/// Retires the source's replica after a migration that completed, and the target's after one that failed.
+fn retire_after_migration(replication: &mut Replication, target: Option<NodeId>) {
+    let primary = replication.writer.replica;
+    let added = replication
+        .replicas
+        .iter_mut()
+        .filter(|replica| Some(replica.node) != target);
+    let retiring: Vec<ReplicaId> = added
+        .filter_map(|replica| {
+            replica.replaces.take().map(|source| {
+                if replica.id == primary {
+                    source
+                } else {
+                    replica.id
+                }
+            })
+        })
+        .collect();
+    for replica in &mut replication.replicas {
+        let is_replaced =
+            replica.id != primary && (replica.is_retiring || retiring.contains(&replica.id));
+        replica.is_retiring = is_replaced || replica.pool != replication.pool;
+    }
+}

@@ -1,0 +1,452 @@
+//! The replicas of a volume in a local pool. `docs/spec/replication.md` has the rules.
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{Pool, Volume};
+use crate::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
+use crate::record;
+use crate::record::Kind;
+
+/// Identifies a replica of one volume. IDs only increase, so a replica that was removed never returns.
+pub type ReplicaId = u64;
+
+/// The SHA-256 of the certificate that a process has generated for itself.
+pub type CertificateDigest = [u8; 32];
+
+/// The replicas of a volume, and who may write to them.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub struct Replication {
+    /// The number of replicas that the volume should have.
+    pub wanted: u8,
+    /// The pool that all replicas should be in. It differs from the volume's while the volume moves.
+    pub pool: PoolId,
+    /// Increases whenever the in-sync set or a writer changes.
+    pub version: u64,
+    /// The replicas. At least one is in sync.
+    pub replicas: Vec<VolumeReplica>,
+    /// Replicas whose files have yet to be deleted.
+    pub removed: Vec<VolumeReplica>,
+    /// The process that may write. Its replica, the primary, is in sync.
+    pub writer: VolumeWriter,
+    /// The next writer, during a live migration or a move to another pool.
+    pub successor: Option<VolumeWriter>,
+    /// Whether the successor may take over at any time.
+    pub is_handover_open: bool,
+    /// The highest term that was assigned.
+    pub last_term: u64,
+    /// The highest replica ID that was assigned.
+    pub last_replica: ReplicaId,
+    /// The state of scrubbing.
+    pub scrub: Scrub,
+}
+
+/// One copy of a volume.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub struct VolumeReplica {
+    /// Its ID.
+    pub id: ReplicaId,
+    /// Its node.
+    pub node: NodeId,
+    /// Its pool.
+    pub pool: PoolId,
+    /// How current it is.
+    pub sync: SyncState,
+    /// When `sync` last changed.
+    pub since: Timestamp,
+    /// Whether its node has created its metadata file. Files that are missing afterwards were lost.
+    pub is_created: bool,
+    /// A term that its metadata is known to have reached. Files with a lower one were rolled back.
+    pub term: u64,
+    /// Whether it is removed as soon as enough others are in sync.
+    pub is_retiring: bool,
+    /// The replica that it replaces if the migration that added it completes.
+    pub replaces: Option<ReplicaId>,
+    /// Its server.
+    pub server: Option<ReplicaServer>,
+    /// Why its node cannot use its files.
+    pub problem: Option<ReplicaProblem>,
+    /// Why the writer has dropped it, or cannot resync it.
+    pub error: Option<String>,
+    /// The progress of a resync that has been running for a second or more.
+    pub resync_percent: Option<u8>,
+    /// The bytes that its current or last resync transferred, in both directions and before compression.
+    pub resync_bytes: u64,
+}
+
+/// How current a replica is.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub enum SyncState {
+    /// It has never had a complete copy.
+    New,
+    /// It has every flushed write.
+    InSync,
+    /// It was in sync once.
+    Stale,
+}
+
+/// Why a node cannot use the files of a replica.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub struct ReplicaProblem {
+    /// The cause and the fix.
+    pub reason: String,
+    /// Whether the files were deleted, replaced or rolled back. Otherwise they are only inaccessible.
+    pub is_lost: bool,
+}
+
+/// How a writer reaches a replica.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub struct ReplicaServer {
+    /// Its IP address and UDP port.
+    pub address: String,
+    /// Its certificate.
+    pub certificate: CertificateDigest,
+}
+
+/// The right to write to a volume.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub struct VolumeWriter {
+    /// Orders the writers of the volume. A replica rejects a term below the highest that it has seen.
+    pub term: u64,
+    /// The replica that the writer reads.
+    pub replica: ReplicaId,
+    /// The epoch of the VM process. `None` while no VM runs: the replica's server is the writer then, and only resyncs.
+    pub epoch: Option<Epoch>,
+    /// The certificate of the process, once it has announced itself.
+    pub certificate: Option<CertificateDigest>,
+}
+
+/// The state of scrubbing, which compares all blocks of the in-sync replicas.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+)]
+pub struct Scrub {
+    /// Whether a scrub is waiting or in progress.
+    pub is_requested: bool,
+    /// The number of finished scrubs.
+    pub count: u64,
+    /// When the last one finished.
+    pub finished: Option<Timestamp>,
+    /// The bytes that the last one repaired.
+    pub repaired_bytes: u64,
+}
+
+/// Changes the replicas of a volume. Requires feature level 3.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaCommand {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The change.
+    pub change: ReplicaChange,
+}
+record!(ReplicaCommand, Kind::ReplicaCommand, version = 1);
+
+/// A change of a volume's replicas.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum ReplicaChange {
+    /// Set the number of replicas.
+    SetWanted(u8),
+    /// Move all replicas to another local pool. Naming the previous pool cancels a move.
+    MovePool(PoolId),
+    /// Make this replica the only one in sync, and accept the loss of newer writes.
+    Recover(ReplicaId),
+    /// Compare and repair the in-sync replicas.
+    Scrub,
+    /// Add a replica on this node.
+    Add(NodeId),
+    /// Remove this replica once enough others are in sync.
+    Retire(ReplicaId),
+    /// Remove this replica now. The primary must be known to work.
+    Discard(ReplicaId),
+    /// Make this in-sync replica the primary of a volume whose VM is not running.
+    Promote(ReplicaId),
+    /// From the node of a volume of a released version: the process with this epoch, if there is one, can mirror.
+    Adopt(NodeId, Option<Epoch>),
+    /// From a replica's node: its files exist and are valid. A volume's only replica has no server.
+    Available(ReplicaId, Option<ReplicaServer>),
+    /// From a replica's node: it cannot use the files.
+    Unavailable(ReplicaId, ReplicaProblem),
+    /// From a removed replica's node: the files are deleted.
+    Erased(ReplicaId),
+    /// From the node of the writer with this term.
+    Report(u64, WriterReport),
+}
+
+/// What a writer proposes.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+pub enum WriterReport {
+    /// The writer has this certificate.
+    Announce(CertificateDigest),
+    /// This replica has stored the writer's term.
+    Opened(ReplicaId),
+    /// Add a replica to the in-sync set.
+    Admit {
+        /// The replica.
+        replica: ReplicaId,
+        /// The version that the writer has seen.
+        version: u64,
+        /// See [`VolumeReplica::resync_bytes`].
+        bytes: u64,
+    },
+    /// Remove a replica from the in-sync set, or record why it cannot be resynced.
+    Drop {
+        /// The replica.
+        replica: ReplicaId,
+        /// The version that the writer has seen.
+        version: u64,
+        /// The cause.
+        reason: String,
+    },
+    /// A resync has advanced.
+    Progress {
+        /// The replica.
+        replica: ReplicaId,
+        /// See [`VolumeReplica::resync_percent`].
+        percent: u8,
+        /// See [`VolumeReplica::resync_bytes`].
+        bytes: u64,
+    },
+    /// A scrub has finished.
+    Scrubbed {
+        /// The number of scrubs before it.
+        count: u64,
+        /// The bytes that differed.
+        repaired_bytes: u64,
+    },
+}
+
+/// A volume of which a node has a replica, in the node's desired state.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct DesiredVolume {
+    /// The volume.
+    pub volume: Volume,
+    /// The pools of the node's replicas.
+    pub pools: Vec<Pool>,
+    /// The limit for each resync, in bytes per second; `None` for no limit.
+    pub resync_rate: Option<u64>,
+    /// Whether the node may delete its removed replicas. It may not while the primary is unavailable.
+    pub may_erase: bool,
+}
+
+impl Replication {
+    /// The most replicas that a user may ask for.
+    pub const MAX_WANTED: u8 = 3;
+    /// The most replicas at a time, including those that are being replaced.
+    pub const MAX_REPLICAS: usize = 8;
+
+    /// The state of a volume whose only file is in `pool` on `node`.
+    #[must_use]
+    pub fn new(node: NodeId, pool: PoolId, wanted: u8, now: Timestamp) -> Self {
+        Self {
+            wanted,
+            pool,
+            version: 1,
+            replicas: vec![VolumeReplica {
+                sync: SyncState::InSync,
+                ..VolumeReplica::new(1, node, pool, now)
+            }],
+            removed: Vec::new(),
+            writer: VolumeWriter {
+                term: 1,
+                replica: 1,
+                epoch: None,
+                certificate: None,
+            },
+            successor: None,
+            is_handover_open: false,
+            last_term: 1,
+            last_replica: 1,
+            scrub: Scrub::default(),
+        }
+    }
+
+    /// Whether the volume has never had a second replica. It is then a file without metadata, and `writer` is not updated.
+    #[must_use]
+    pub const fn is_plain(&self) -> bool {
+        self.last_replica == 1
+    }
+
+    /// The replica with this ID.
+    #[must_use]
+    pub fn replica(&self, id: ReplicaId) -> Option<&VolumeReplica> {
+        self.replicas.iter().find(|replica| replica.id == id)
+    }
+
+    /// The writer's replica.
+    #[must_use]
+    pub fn primary(&self) -> Option<&VolumeReplica> {
+        self.replica(self.writer.replica)
+    }
+
+    /// The replicas that have every flushed write.
+    pub fn in_sync(&self) -> impl Iterator<Item = &VolumeReplica> {
+        self.replicas.iter().filter(|replica| replica.is_in_sync())
+    }
+
+    /// The best replica on `node`. A node has two only while the volume moves to another pool.
+    #[must_use]
+    pub fn on(&self, node: NodeId) -> Option<&VolumeReplica> {
+        let found = self.replicas.iter().filter(|replica| replica.node == node);
+        found.max_by_key(|replica| {
+            (
+                replica.is_in_sync(),
+                replica.problem.is_none(),
+                replica.pool == self.pool,
+            )
+        })
+    }
+
+    /// The writer, and its successor if there is one.
+    pub fn writers(&self) -> impl Iterator<Item = VolumeWriter> + use<> {
+        std::iter::once(self.writer).chain(self.successor)
+    }
+
+    /// Whether the writer has opened the primary, and no problem with it is known.
+    #[must_use]
+    pub fn is_primary_confirmed(&self) -> bool {
+        self.primary()
+            .is_some_and(|primary| primary.term == self.writer.term && primary.problem.is_none())
+    }
+
+    /// Whether the volume is moving to another pool.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.in_sync().any(|replica| replica.pool != self.pool)
+    }
+}
+
+impl VolumeReplica {
+    /// A replica without files.
+    #[must_use]
+    pub const fn new(id: ReplicaId, node: NodeId, pool: PoolId, now: Timestamp) -> Self {
+        Self {
+            id,
+            node,
+            pool,
+            sync: SyncState::New,
+            since: now,
+            is_created: false,
+            term: 0,
+            is_retiring: false,
+            replaces: None,
+            server: None,
+            problem: None,
+            error: None,
+            resync_percent: None,
+            resync_bytes: 0,
+        }
+    }
+
+    /// Whether it has every flushed write.
+    #[must_use]
+    pub fn is_in_sync(&self) -> bool {
+        self.sync == SyncState::InSync
+    }
+
+    /// Whether it is in sync and its node can use it.
+    #[must_use]
+    pub fn is_usable(&self) -> bool {
+        self.is_in_sync() && self.problem.is_none()
+    }
+}
+
+impl Volume {
+    /// The replicas, unless the volume is [plain](Replication::is_plain).
+    #[must_use]
+    pub fn mirrored(&self) -> Option<&Replication> {
+        self.replication
+            .as_deref()
+            .filter(|found| !found.is_plain())
+    }
+
+    /// The nodes that have every flushed write of a local volume. A node may occur twice.
+    pub fn current_nodes(&self) -> impl Iterator<Item = NodeId> {
+        let replicas = self.mirrored().into_iter().flat_map(Replication::in_sync);
+        let others =
+            replicas.filter(|replica| replica.is_usable() && Some(replica.node) != self.node);
+        self.node
+            .into_iter()
+            .chain(others.map(|replica| replica.node))
+    }
+}
