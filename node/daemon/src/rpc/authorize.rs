@@ -4,6 +4,7 @@
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, ClusterCommand, Command, GuestCommand, MigrationCommand, NodeCommand,
+    ReplicaChange, ReplicaCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
