@@ -256,6 +256,20 @@ impl Workload {
         }))
     }
 
+    /// Generates a witness.
+    pub fn witness(&mut self, number: u32) -> NodeReport {
+        NodeReport {
+            capacity: Capacity {
+                cpus: 1,
+                ..Capacity::default()
+            },
+            cpu: NodeCpu::of_witness(),
+            pools: Vec::new(),
+            networks: Vec::new(),
+            ..self.node(number)
+        }
+    }
+
     /// Generates a node, in a rack of 40, with one of three generations of hardware.
     pub fn node(&mut self, number: u32) -> NodeReport {
         let random = &mut self.random;
@@ -296,6 +310,7 @@ impl Workload {
                 level: Some([CpuLevel::V2, CpuLevel::V3, CpuLevel::V4][hardware]),
                 processor: NodeProcessor::Kvm,
                 details: None,
+                witness: false,
             },
             failure_domain: match number % 16 {
                 15 => String::new(),

@@ -107,7 +107,7 @@ fn too_few(state: &State, rule: &PlacementRule, guests: &[&Guest]) -> Option<Str
         RuleKind::Affinity(_) => None,
         RuleKind::AntiAffinity(scope) => {
             let places: BTreeSet<Place<'_>> =
-                state.nodes().map(|node| Place::of(node, *scope)).collect();
+                state.hosts().map(|node| Place::of(node, *scope)).collect();
             let (guests, places, name) = (guests.len(), places.len(), scope_name(*scope));
             (guests > places).then(|| {
                 format!(
@@ -117,7 +117,7 @@ fn too_few(state: &State, rule: &PlacementRule, guests: &[&Guest]) -> Option<Str
             })
         }
         RuleKind::NodeAffinity { nodes } => {
-            let mut all = state.nodes();
+            let mut all = state.hosts();
             let is_there = all.any(|node| node.meta.labels.matches(nodes));
             let labels = Selector(nodes);
             (!is_there).then(|| {

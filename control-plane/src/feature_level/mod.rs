@@ -99,6 +99,21 @@ pub fn check_new_node(state: &State, supported: FeatureLevel) -> Result<(), Code
         .with_fix("install the version that the cluster's nodes run, then try again"))
 }
 
+/// Checks that the cluster can have a witness.
+///
+/// # Errors
+/// A member may be unable to read a witness's record.
+pub fn check_new_witness(state: &State) -> Result<(), CodedError> {
+    let needed = FeatureLevel::COMMITTED;
+    if state.feature_level() >= needed {
+        return Ok(());
+    }
+    let text = format!("a witness requires feature level {needed} on every node");
+    Err(CodedError::new(ErrorCode::FeatureLevel, text).with_fix(
+        "upgrade and start all nodes (`godwit doctor` lists them), then try again; the token is still valid",
+    ))
+}
+
 /// The levels that members have reported to the leader. They are not in the log, which older members must be able to read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reports(BTreeMap<NodeId, FeatureLevel>);

@@ -90,7 +90,7 @@ impl<'a> Losses<'a> {
     pub(super) fn fullest(&self) -> Vec<NodeId> {
         let ready = self
             .state
-            .nodes()
+            .hosts()
             .filter(|node| node.state == NodeState::Ready);
         let mut nodes: Vec<(u32, NodeId)> = ready
             .map(|node| (self.inventory.load(node.id).unwrap_or(0), node.id))

@@ -20,7 +20,7 @@ pub(crate) fn boot_cpu(state: &State, choice: CpuChoice, node: &Node) -> Option<
         CpuChoice::Host => (None, details.arch_capabilities),
         CpuChoice::Cluster => {
             let common = details.arch_capabilities.and_then(|own| {
-                state.nodes().try_fold(own, |common, other| {
+                state.hosts().try_fold(own, |common, other| {
                     Some(common.common(other.cpu.details?.arch_capabilities?))
                 })
             });

@@ -138,6 +138,8 @@ pub enum Rejection {
     },
     /// The guest is on this node already.
     IsSource,
+    /// The node is a witness.
+    Witness,
 }
 
 impl fmt::Display for Rejection {
@@ -221,6 +223,7 @@ impl fmt::Display for Rejection {
                 write!(f, "it is at its limit of {limit} concurrent migrations")
             }
             Self::IsSource => f.write_str("the VM is already on this node"),
+            Self::Witness => f.write_str("it is a witness, which runs no VMs"),
         }
     }
 }
@@ -291,7 +294,7 @@ impl Rejection {
                 format!("migrate VM {guest} elsewhere, or change rule {rule} to preferred")
             }
             Self::MigrationLimit { .. } => format!("wait for a migration on node {node} to finish"),
-            Self::IsSource => return None,
+            Self::IsSource | Self::Witness => return None,
         })
     }
 
@@ -319,6 +322,7 @@ impl Rejection {
             Self::AntiAffinity { .. } => "excluded by anti-affinity",
             Self::MigrationLimit { .. } => "at the migration limit",
             Self::IsSource => "already running the VM",
+            Self::Witness => "serving as a witness",
         }
     }
 }
@@ -331,6 +335,9 @@ pub fn check(
     demand: &Demand<'_>,
     node: &Node,
 ) -> Vec<Rejection> {
+    if node.is_witness() {
+        return vec![Rejection::Witness];
+    }
     let Some(slot) = inventory.slot(node.id) else {
         return vec![Rejection::NotReady { state: node.state }];
     };

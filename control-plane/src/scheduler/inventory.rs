@@ -36,7 +36,7 @@ pub struct Inventory {
     free_domains: Vec<Domain>,
     domain_names: BTreeMap<DomainName, Domain>,
     pub(super) bands: Bands,
-    /// Nodes that hold a lease and are not cordoned.
+    /// Hosts that hold a lease and are not cordoned.
     pub(super) schedulable: NodeSet,
     labels: BTreeMap<String, BTreeMap<String, NodeSet>>,
     pools: BTreeMap<PoolId, NodeSet>,
@@ -125,7 +125,10 @@ impl Inventory {
             &node.capacity,
             self.settings.overcommit,
         ));
-        if node.state == NodeState::Ready && node.scheduling == Scheduling::Enabled {
+        if node.state == NodeState::Ready
+            && node.scheduling == Scheduling::Enabled
+            && !node.is_witness()
+        {
             self.schedulable.insert(slot);
         }
         for (key, value) in node.meta.labels.iter() {
@@ -152,7 +155,9 @@ impl Inventory {
             .entry(TargetCpu::of(node))
             .or_default()
             .insert(slot);
-        if let NodeProcessor::Software { max_vcpus } = node.cpu.processor {
+        if let NodeProcessor::Software { max_vcpus } = node.cpu.processor
+            && !node.is_witness()
+        {
             self.in_software.entry(max_vcpus).or_default().insert(slot);
         }
         self.load_changed(slot);

@@ -75,6 +75,7 @@ impl State {
                 level: None,
                 processor: NodeProcessor::Kvm,
                 details: None,
+                witness: false,
             },
             failure_domain: String::new(),
             pools: Vec::new(),

@@ -97,7 +97,7 @@ impl State {
     }
 
     fn raise_baseline(&mut self, context: &Context<'_>) -> Result<ObjectRef, Refusal> {
-        let features: Vec<_> = self.nodes.iter().map(|node| &node.cpu.features).collect();
+        let features: Vec<_> = self.hosts().map(|node| &node.cpu.features).collect();
         let Some((first, rest)) = features.split_first() else {
             return Err(Refusal::invalid(
                 "CPU baseline",

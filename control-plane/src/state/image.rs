@@ -92,6 +92,7 @@ impl State {
                 }
                 self.images.check_new(*id, name)?;
                 self.nodes.want(*home)?;
+                self.check_not_witness(*home)?;
                 let image = Image {
                     id: *id,
                     meta: new_meta(context, name),

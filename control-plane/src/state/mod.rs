@@ -41,6 +41,7 @@ mod table;
 #[cfg(test)]
 pub(crate) mod tests;
 mod volume_content;
+mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

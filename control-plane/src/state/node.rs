@@ -105,6 +105,7 @@ impl State {
             }
             Some(_) => {}
         }
+        self.check_role(report)?;
         let lacks_kvm = report.cpu.processor != NodeProcessor::Kvm;
         let baseline = match self.baseline_with(report, lower_baseline) {
             // A member that has lost KVM stays a member: guests keep the features that they were
@@ -203,6 +204,9 @@ impl State {
         report: &NodeReport,
         lower: bool,
     ) -> Result<Option<CpuFeatures>, Refusal> {
+        if report.cpu.witness {
+            return Ok(None);
+        }
         let theirs = &report.cpu.features;
         let current = self.settings.baseline.and_then(|id| self.baseline(id));
         let Some(CpuBaseline {
@@ -468,6 +472,7 @@ impl State {
                 name: node.meta.name,
             });
         }
+        self.check_host_remains(id, force)?;
         let residents: Vec<_> = self.guests_on(id).cloned().collect();
         if let (Some(guest), false) = (residents.first(), force) {
             return Err(self.in_use(object, format!("VM {}", guest.meta.name)));

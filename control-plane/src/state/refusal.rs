@@ -141,6 +141,20 @@ pub enum Refusal {
         /// The node's name.
         name: String,
     },
+    /// Only witnesses would be available without this host.
+    #[error(
+        "node {name} is the last available host in the cluster, and a witness cannot take over its VMs or images"
+    )]
+    LastHost {
+        /// The node's name.
+        name: String,
+    },
+    /// A witness was chosen to store data.
+    #[error("node {name} is a witness, which stores no volumes or images")]
+    Witness {
+        /// The node's name.
+        name: String,
+    },
     /// A node lacks CPU features that new guests are promised.
     #[error("node {name} lacks features of the cluster's CPU baseline: {}", missing.join(", "))]
     BelowBaseline {
@@ -209,13 +223,14 @@ impl Refusal {
             }
             Self::Conflict { .. } | Self::Deposed { .. } => ErrorCode::Conflict,
             Self::Limit { .. } => ErrorCode::LimitReached,
-            Self::Invalid { .. } => ErrorCode::RequestInvalid,
+            Self::Invalid { .. } | Self::Witness { .. } => ErrorCode::RequestInvalid,
             Self::InUse { .. } => ErrorCode::InUse,
             Self::GuestState { .. }
             | Self::VolumeState { .. }
             | Self::LeaseState { .. }
             | Self::MigrationPhase { .. }
             | Self::LastNode { .. }
+            | Self::LastHost { .. }
             | Self::OperationEnded => ErrorCode::WrongState,
             Self::StaleEpoch { .. } => ErrorCode::StaleEpoch,
             Self::DoesNotFit { .. } => ErrorCode::Unschedulable,
@@ -261,6 +276,8 @@ impl Refusal {
             Self::TooManyMigrations { .. } => "wait for a migration to finish, or raise the limit".into(),
             Self::Former { .. } | Self::NeverJoined => JOIN_ANEW.into(),
             Self::LastNode { .. } => "to shut down the cluster, stop the daemon".into(),
+            Self::LastHost { .. } => "start or add another host first".into(),
+            Self::Witness { .. } => "choose another node, or run the command on one; see `godwit node list`".into(),
             Self::KeyReused => "use a new key for each request".into(),
             _ => return None,
         })

@@ -164,6 +164,7 @@ impl State {
                 return Err(Refusal::invalid("node", problem));
             }
             (PoolKind::Local, Some(node)) => {
+                self.check_not_witness(node)?;
                 let node = self.nodes.want(node)?;
                 if !node.pools.contains(&pool.id) {
                     let (node, pool) = (&node.meta.name, &pool.meta.name);

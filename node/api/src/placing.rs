@@ -62,10 +62,14 @@ pub(super) fn node(
     named: Option<&str>,
 ) -> Result<NodeId, CodedError> {
     if let Some(name) = named {
-        let node = find::node(state, name)?.id;
-        let free = state.check_ports(guest, node, purpose);
-        return free
-            .map(|()| node)
+        let node = find::node(state, name)?;
+        let checked = match node.is_witness() {
+            // Otherwise a later check, such as that of free space, could hide the real reason.
+            true => state.check_fits(guest, node.id, purpose),
+            false => state.check_ports(guest, node.id, purpose),
+        };
+        return checked
+            .map(|()| node.id)
             .map_err(|refusal| refusal.to_coded_error());
     }
     best(state, state.inventory(), guest, purpose)

@@ -96,7 +96,7 @@ impl Planned {
         let (key, value) = ALLOW;
         let allow = format!("`godwit node set NODE --label {key}={value}`");
         let nodes = api.list::<Node>().wait()?.items.into_iter();
-        let nodes = nodes.filter(|node| allows_chaos(&node.labels));
+        let nodes = nodes.filter(|node| !node.witness && allows_chaos(&node.labels));
         let nodes: Vec<_> = nodes.map(|node| node.name).collect();
         if nodes.len() < 2 {
             let error = CodedError::new(

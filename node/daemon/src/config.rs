@@ -56,6 +56,10 @@ pub struct NodeConfig {
     /// What happens to the node's VMs when the host shuts down. Versions `249b1025` and `0126b1b` reject this field.
     #[serde(default, skip_serializing_if = "host_shutdown::Settings::is_default")]
     pub host_shutdown: host_shutdown::Settings,
+    /// Whether the node is a witness, which can vote but runs no VMs. `godwit cluster join --witness` writes this field,
+    /// and it cannot be changed afterwards.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// The cluster to create. Only set on its first node.
     #[serde(default)]
     pub makes_cluster: Option<NewCluster>,
@@ -390,6 +394,7 @@ mod tests {
             labels: [("zone".into(), "north".into())].into(),
             guest_files: Some(vec!["/srv".into()]),
             host_shutdown: host_shutdown::Settings::default(),
+            witness: false,
             makes_cluster: Some(NewCluster {
                 name: "lab".into(),
                 fast_leases: true,

@@ -129,6 +129,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let peers = peers.with_renumbering(config.renumbered.clone());
     let (address, config_api) = (config.address(), config.listen_api);
     let listen_metrics = config.listen_metrics;
+    let is_witness = config.witness;
     let replica = replica(&config, data, &credentials, &peers).await?;
     let node = Node::new(Opened {
         config,
@@ -144,7 +145,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         replica: replica.clone(),
         nat_activation: nat_activation.clone(),
     });
-    if let Err(error) = processes::net::may_make_taps() {
+    if !is_witness && let Err(error) = processes::net::may_make_taps() {
         tracing::warn!(%error, "the daemon cannot create tap devices, so VMs with a NIC will not be placed on this node");
     }
     let server = peers.serve(node.peer_rpc.clone());
@@ -203,7 +204,9 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
     tasks.spawn(stalls::run(me, node.log.clone(), guests));
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
-    tasks.spawn(node.volumes.clone().run(node.pools.clone()));
+    if !is_witness {
+        tasks.spawn(node.volumes.clone().run(node.pools.clone()));
+    }
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
     tasks.spawn(volume_gc::run(me, node.log.clone(), storage));

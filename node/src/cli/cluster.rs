@@ -118,6 +118,7 @@ impl NodeArgs {
                 .collect(),
             guest_files: None,
             host_shutdown: Default::default(),
+            witness: false,
             makes_cluster,
             processor: ProcessorChoice::default(),
         })
@@ -260,6 +261,10 @@ pub(super) struct Join {
     /// Read the token from this file
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
+    /// Join as a witness: a node that votes, but runs no VMs, stores no disks and needs no KVM. With a witness, two
+    /// hosts can fail over to each other
+    #[arg(long)]
+    witness: bool,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -269,7 +274,10 @@ impl Join {
         let token: JoinToken = token::read(self.token.as_deref(), self.token_file.as_deref())?
             .parse()
             .map_err(|error: godwit_peers::identity::IdentityError| error.coded())?;
-        let config = self.node.config(None)?;
+        let config = NodeConfig {
+            witness: self.witness,
+            ..self.node.config(None)?
+        };
         let data = self.node.empty()?;
         let key = KeyPair::generate().map_err(|error| error.coded())?;
         let request = JoinRequest {
@@ -278,12 +286,19 @@ impl Join {
             program: env!("CARGO_PKG_VERSION").into(),
             level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED),
             name: config.name.clone(),
+            witness: self.witness,
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
         let joined = runtime.block_on(peers::join(&token, request))?;
+        if self.witness && !joined.witness {
+            let text =
+                "the node that issued the token runs a version without support for witnesses";
+            return Err(CodedError::new(ErrorCode::FeatureLevel, text)
+                .with_fix("upgrade all nodes, then join with a new token"));
+        }
         if data.has_left()? {
             data.clear()?;
         }
@@ -291,7 +306,8 @@ impl Join {
         Credentials::joined(joined, key)
             .save(&data.identity(), None)
             .map_err(|error| error.coded())?;
-        eprintln!("this host can join as node {}", config.name);
+        let role = if self.witness { "witness" } else { "node" };
+        eprintln!("this host can join as {role} {}", config.name);
         self.node.say_how_to_go_on();
         Ok(())
     }

@@ -62,6 +62,7 @@ fn facts(status: &ClusterStatus) -> String {
         .add("slow links", slow_links(&status.slow_links))
         .add("revision", status.revision.to_string())
         .add("nodes", counts(&status.nodes))
+        .add("witnesses", names(&status.witnesses, ", "))
         .add("not joined", not_joined(&status.admitted))
         .add("without kvm", without_kvm(status).unwrap_or_default())
         .add("vms", counts(&status.guests))

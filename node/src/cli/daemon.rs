@@ -15,7 +15,7 @@ use super::output::{Output, log_to};
 use super::processor::ProcessorArg;
 use crate::priority;
 use godwit_daemon::Options;
-use godwit_daemon::config::DataDir;
+use godwit_daemon::config::{DataDir, NodeConfig};
 use godwit_daemon::host::{boot_wait, not_running};
 use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_system::address;
@@ -72,7 +72,11 @@ impl Daemon {
     fn run(&self, socket: &Path) -> Result<(), CodedError> {
         let failed = |error: std::io::Error| CodedError::from_error(ErrorCode::Other, &error);
         log_to(self.log, None);
-        self.processor.announce(Output::default())?;
+        // A witness needs no accelerator. An unreadable configuration is reported later.
+        let config = DataDir::existing(&self.data_dir).and_then(|data| NodeConfig::load(&data));
+        if !config.is_ok_and(|config| config.witness) {
+            self.processor.announce(Output::default())?;
+        }
         priority::first();
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .enable_all()

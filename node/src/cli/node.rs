@@ -226,16 +226,18 @@ impl Listed for Node {
     ];
 
     fn row(&self) -> Vec<String> {
+        let of_host = |text: String| if self.witness { "-".into() } else { text };
         vec![
             self.name.clone(),
             self.state.name().into(),
             placement(self),
-            self.guests.to_string(),
-            format!("{} on {}", self.used_vcpus, self.cpus),
-            memory(self),
+            of_host(self.guests.to_string()),
+            of_host(format!("{} on {}", self.used_vcpus, self.cpus)),
+            of_host(memory(self)),
             self.address.clone(),
             age(self.created),
             match self.processor {
+                _ if self.witness => "-".into(),
                 Processor::Kvm => self.processor.name().into(),
                 Processor::Software => format!("{} (no KVM, slow)", self.processor.name()),
             },
@@ -269,6 +271,8 @@ fn jail(usage: &NodeUsage) -> String {
 
 fn placement(node: &Node) -> String {
     match &node.scheduling {
+        Scheduling::Enabled if node.witness => "witness".into(),
+        _ if node.witness => "witness (cordoned)".into(),
         Scheduling::Enabled => "enabled".into(),
         Scheduling::Cordoned { reason } if reason.is_empty() => "cordoned".into(),
         Scheduling::Cordoned { reason } => format!("cordoned ({reason})"),
@@ -294,7 +298,16 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("placement", placement(node))
         .add("blocked", held_up_by(drain).collect::<Vec<_>>().join("\n"))
         .add("address", &node.address)
-        .add("certificate", &node.certificate)
+        .add("certificate", &node.certificate);
+    if node.witness {
+        return facts
+            .add("usage", node.usage.as_ref().map_or_else(String::new, uses))
+            .add("domain", &node.failure_domain)
+            .add("labels", labels(&node.labels))
+            .add("joined", node.created.to_string())
+            .to_string();
+    }
+    let facts = facts
         .add(
             "vms",
             match node.serves {

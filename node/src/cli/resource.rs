@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches, Subcommand};
 use godwit_client::{Call, parse};
-use godwit_proto::api::{CreateRequest, Page, Resource};
+use godwit_proto::api::{ClusterStatus, CreateRequest, Node, NodeState, Page, Resource};
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
@@ -193,6 +193,17 @@ pub(super) fn create<R: CreateRequest>(
     session.done(&created, &format!("created {kind} {name}"))
 }
 
+/// The number of ready nodes, without witnesses.
+fn ready_hosts(session: &Session, cluster: &ClusterStatus) -> u64 {
+    let witnesses = cluster
+        .witnesses
+        .iter()
+        .flat_map(|witness| session.get::<Node>(&witness.id));
+    let witnesses = witnesses.filter(|node| node.state == NodeState::Ready);
+    let ready = cluster.nodes.get("ready").copied().unwrap_or(0);
+    ready.saturating_sub(witnesses.count() as u64)
+}
+
 /// Waits until the nodes have checked whether they can access a new pool or network, because the next command may create
 /// a volume or VM that needs it. `nodes` counts those that can.
 pub(super) fn await_nodes<T: Resource>(session: &Session, name: &str, nodes: fn(&T) -> usize) {
@@ -201,7 +212,7 @@ pub(super) fn await_nodes<T: Resource>(session: &Session, name: &str, nodes: fn(
     while Instant::now() < deadline
         && let Ok(cluster) = session.fetch(session.client.cluster_status())
         && let Ok(object) = session.get::<T>(name)
-        && (nodes(&object) as u64) < cluster.nodes.get("ready").copied().unwrap_or(0)
+        && (nodes(&object) as u64) < ready_hosts(session, &cluster)
     {
         thread::sleep(POLL_INTERVAL);
     }

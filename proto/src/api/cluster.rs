@@ -67,6 +67,9 @@ pub struct ClusterStatus {
     /// Nodes that run VMs in the emulator because KVM is unavailable or not permitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub without_kvm: Vec<Named>,
+    /// Nodes that can vote but run no VMs. They are included in `nodes`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub witnesses: Vec<Named>,
     /// The number of VMs by state.
     pub guests: Counts,
     /// The number of migrations in progress.

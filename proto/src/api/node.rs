@@ -33,6 +33,10 @@ pub struct Node {
     pub lease: Option<LeaseState>,
     /// Whether VMs can be placed on the node.
     pub scheduling: Scheduling,
+    /// Whether the node is a witness. A witness can vote, but never has VMs, volumes or images, whatever its
+    /// `scheduling` and `processor`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
     /// The failure domain. Nodes in the same failure domain can fail together. Empty if not set.
     pub failure_domain: String,
     /// Number of logical CPUs.

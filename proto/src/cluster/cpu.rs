@@ -96,6 +96,29 @@ pub struct NodeCpu {
     /// `None` below feature level 3.
     #[rkyv(with = Required<{ field::name("node.cpu_details") }, 3>)]
     pub details: Option<CpuDetails>,
+    /// Whether the node is a witness, which offers no CPU to VMs. The other fields then have no meaning.
+    #[rkyv(with = Required<{ field::name("node.witness") }, 3>)]
+    pub witness: bool,
+}
+
+impl NodeCpu {
+    /// What a witness reports, whatever its hardware.
+    #[must_use]
+    pub fn of_witness() -> Self {
+        Self {
+            features: CpuFeatures {
+                vendor: "none".into(),
+                signature: 0,
+                physical_bits: 0,
+                features: Vec::new(),
+                components: Vec::new(),
+            },
+            level: None,
+            processor: NodeProcessor::Software { max_vcpus: 0 },
+            details: None,
+            witness: true,
+        }
+    }
 }
 
 /// Properties of a node's CPU that restrict migrations, but neither membership nor the start of a VM.

@@ -37,6 +37,14 @@ pub struct Node<Cpu = NodeCpu> {
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 
+impl Node {
+    /// Whether the node only takes part in consensus: it has no VMs, volumes or images.
+    #[must_use]
+    pub const fn is_witness(&self) -> bool {
+        self.cpu.witness
+    }
+}
+
 /// A node's resources for guests.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {

@@ -22,16 +22,19 @@ impl From<NodeCpuV1> for NodeCpu {
             level,
             processor: NodeProcessor::Kvm,
             details: None,
+            witness: false,
         }
     }
 }
 
 impl Previous<NodeCpuV1> for NodeCpu {
     fn previous(&self) -> Option<NodeCpuV1> {
-        (self.processor == NodeProcessor::Kvm && self.details.is_none()).then(|| NodeCpuV1 {
-            features: self.features.clone(),
-            level: self.level,
-        })
+        (self.processor == NodeProcessor::Kvm && self.details.is_none() && !self.witness).then(
+            || NodeCpuV1 {
+                features: self.features.clone(),
+                level: self.level,
+            },
+        )
     }
 }
 

@@ -195,4 +195,7 @@ pub struct JoinRequest {
     /// The highest feature level that the host supports. Released versions do not report one.
     #[rkyv(with = Optional<{ field::name("join.level") }>)]
     pub level: Option<FeatureLevel>,
+    /// Whether the machine joins as a witness.
+    #[rkyv(with = Optional<{ field::name("join.witness") }>)]
+    pub witness: bool,
 }

@@ -3,6 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::codes::CodedError;
+use crate::field::{self, Optional};
 use crate::id::{NodeId, Revision};
 
 /// A response of a node.
@@ -46,6 +47,9 @@ pub struct Joined {
     pub certificate: Vec<u8>,
     /// Nodes that it can connect to.
     pub peers: Vec<Peer>,
+    /// Confirms that the machine may be a witness. Released versions ignore that part of the request.
+    #[rkyv(with = Optional<{ field::name("joined.witness") }>)]
+    pub witness: bool,
 }
 
 /// A node and its address.

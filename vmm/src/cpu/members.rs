@@ -33,6 +33,7 @@ pub fn node_cpu(host: &HostCpu, processor: NodeProcessor) -> Result<NodeCpu, Cpu
         level: highest,
         processor,
         details: None,
+        witness: false,
     })
 }
 

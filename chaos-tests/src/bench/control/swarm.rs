@@ -160,6 +160,7 @@ impl Beginning {
             authority: self.authority.certificate().to_vec(),
             certificate: certificate.map_err(|error| error.coded())?,
             peers: self.voters.clone(),
+            witness: false,
         };
         let credentials = Credentials::joined(joined, key);
         let peers = Peers::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), &credentials)?;

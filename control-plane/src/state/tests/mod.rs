@@ -14,6 +14,7 @@ mod random;
 mod requests;
 mod restore;
 mod slots;
+mod witness;
 
 use super::{Restore, State};
 

@@ -75,8 +75,12 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
             quorum: status.quorum,
             nodes: count(state.nodes().map(|node| NodeState::from(node.state).name())),
             admitted: state.admitted().map(view::admitted).collect(),
+            witnesses: state
+                .witnesses()
+                .map(|node| named_node(state, node.id))
+                .collect(),
             without_kvm: state
-                .nodes()
+                .hosts()
                 .filter(|node| Processor::from(node.cpu.processor) == Processor::Software)
                 .map(|node| named_node(state, node.id))
                 .collect(),

@@ -135,6 +135,9 @@ async fn take(
         let error = CodedError::new(ErrorCode::AlreadyExists, text);
         return Err(error.with_fix("choose another name").into());
     }
+    let home = api.cluster.status().node;
+    api.look(|state| state.check_not_witness(home))
+        .map_err(|refusal| refusal.to_coded_error())?;
     let _upload = api.uploads.begin(&connection.caller.name)?;
     let warning = api.cluster.image_room(size)?;
     // Whoever sends an image may take long, and each pause is limited.
@@ -148,7 +151,6 @@ async fn take(
     // If the client fails, that is why the content is incomplete.
     sent?;
     let digest = received?;
-    let home = api.cluster.status().node;
     let applied = api.commit(&asked, 0, |_| {
         let create = ImageCommand::Create {
             id,

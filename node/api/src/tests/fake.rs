@@ -298,6 +298,7 @@ fn report(number: u8, name: &str) -> NodeReport {
             level: Some(CpuLevel::V2),
             processor: NodeProcessor::Kvm,
             details: None,
+            witness: false,
         },
         failure_domain: String::new(),
         pools: Vec::new(),

@@ -28,6 +28,7 @@ pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
         state: node.state.into(),
         lease: state.lease(node.id).map(Into::into),
         scheduling: (&node.scheduling).into(),
+        witness: node.is_witness(),
         failure_domain: node.failure_domain.clone(),
         cpus: capacity.cpus,
         used_vcpus,

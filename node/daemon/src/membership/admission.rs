@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::feature_level::check_new_node;
+use godwit_control_plane::feature_level::{check_new_node, check_new_witness};
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{AdmittedMachine, Entry, EntryHeader, FeatureLevel, limits};
@@ -74,6 +74,11 @@ impl Admission {
         self.log.with_state(|state| {
             check_new_node(state, request.level.unwrap_or(FeatureLevel::IMAGES))
         })?;
+        if request.witness {
+            // The level may have risen a moment ago.
+            self.log.linearize().await.map_err(unnoted)?;
+            self.log.with_state(check_new_witness)?;
+        }
         self.note(node, &request.name).await?;
         self.tokens.redeem(secret).map_err(coded)?;
         let certificate = authority.admit(node, &request.public_key).map_err(coded)?;
@@ -94,6 +99,7 @@ impl Admission {
             authority: self.certificate.clone(),
             certificate,
             peers,
+            witness: request.witness,
         })
     }
 

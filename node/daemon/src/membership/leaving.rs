@@ -78,7 +78,7 @@ impl Leaving {
     /// Begins to leave the cluster. [`Leaving::run`] does the rest.
     ///
     /// # Errors
-    /// The node cannot leave: it is the last one, or has volumes that no other node has.
+    /// The node cannot leave: it is the last host, or has volumes that no other node has.
     pub(crate) async fn leave(&self) -> Result<(), CodedError> {
         self.log.linearize().await?;
         let obstacle = self.replica.with_state(|state| self.obstacle(state));
@@ -162,6 +162,9 @@ impl Leaving {
                     "to delete the cluster, stop the daemon and remove its data directory",
                 ),
             );
+        }
+        if let Err(refusal) = state.check_host_remains(self.me, false) {
+            return Some(refusal.to_coded_error());
         }
         let mut volumes = state.volumes();
         if let Some(volume) = volumes.find(|volume| volume.node == Some(self.me)) {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::State;
 use godwit_network::BRIDGE;
-use godwit_proto::cluster::{Command, Labels, NodeCommand, NodeCpu, NodeReport};
+use godwit_proto::cluster::{Capacity, Command, Labels, NodeCommand, NodeCpu, NodeReport};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::id::NodeId;
@@ -120,7 +120,7 @@ impl Reporter {
     /// Labels this node as one with firmware, or as one without, if that has changed since it joined.
     async fn label(&self) {
         let change = self.log.with_state(|state| {
-            let node = state.node(self.me)?;
+            let node = state.node(self.me).filter(|node| !node.is_witness())?;
             let labels = with_firmware(&node.meta.labels);
             (labels != node.meta.labels).then_some(NodeCommand::SetLabels {
                 node: self.me,
@@ -143,7 +143,29 @@ impl Reporter {
         report.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
     }
 
+    /// A witness offers no resources, so it opens neither KVM nor any pool.
+    fn witness_report(&self) -> Result<NodeReport, CodedError> {
+        Ok(NodeReport {
+            id: self.me,
+            name: self.config.name.clone(),
+            labels: self.config.labels.clone().into_iter().collect(),
+            address: self.config.address(),
+            certificate: self.fingerprint,
+            capacity: Capacity {
+                cpus: resources::capacity()?.cpus,
+                ..Capacity::default()
+            },
+            cpu: NodeCpu::of_witness(),
+            failure_domain: self.config.failure_domain.clone(),
+            pools: Vec::new(),
+            networks: Vec::new(),
+        })
+    }
+
     fn look(&self) -> Result<NodeReport, CodedError> {
+        if self.config.witness {
+            return self.witness_report();
+        }
         let (networks, cpu) = self.log.with_state(|state| {
             let networks = state.networks();
             let networks = networks.map(|network| (network.id, network.bridge.clone()));

@@ -57,6 +57,7 @@ mod tests {
                 guest_files: None,
                 host_shutdown: Default::default(),
                 makes_cluster: None,
+                witness: false,
                 processor: ProcessorChoice::default(),
             };
             assert_eq!(find(&config).await, at.parse::<IpAddr>().unwrap());

@@ -71,7 +71,8 @@ impl Pools {
     pub(crate) async fn measure(&self) -> Option<HostSpace> {
         let local: Vec<Pool> = self.replica.with_state(|state| {
             let local = state.pools().filter(|pool| pool.kind == PoolKind::Local);
-            local.cloned().collect()
+            let is_host = state.check_not_witness(self.me).is_ok();
+            local.filter(|_| is_host).cloned().collect()
         });
         let measured = async {
             let measuring = self.measuring.clone().lock_owned().await;

@@ -91,7 +91,7 @@ export default function drain([name]) {
       if (!target || guest.node?.id !== one.id) return guest;
       return { ...guest, moving: { target }, node: undefined };
     });
-    const rows = [...db.nodes.values()].filter((other) => other.id !== one.id && other.state === 'ready').sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+    const rows = [...db.nodes.values()].filter((other) => other.id !== one.id && !other.witness && other.state === 'ready').sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
     return h('section', { class: 'after', 'aria-labelledby': 'after' }, h('h2', { id: 'after' }, 'Memory allocation after the drain'),
       rows.slice(0, 12).map((other) => {
         const all = aboard(other, guests);

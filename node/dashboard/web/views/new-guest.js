@@ -100,7 +100,7 @@ export default function newGuest() {
             entry('Network', choice(values, 'network', [...pairs(db.networks, (one) => (one.nodes.length ? '' : ' (not available on any node)')), ['', 'None']])),
             entry('Failover (HA)', choice(values, 'failover', [['never', 'Disabled: wait for the node to return'], ['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']]),
               stays && values.failover !== 'never' ? `This VM cannot fail over because its disk is in local pool ${pool.name}` : null),
-            entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes)])),
+            entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes).filter(([id]) => !db.nodes.get(id).witness)])),
             entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label')),
           h('section', { class: 'aside', 'aria-labelledby': 'place' }, h('h2', { id: 'place' }, 'Placement preview'), placement())));
     },

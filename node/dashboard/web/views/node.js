@@ -33,11 +33,11 @@ export default function node([name]) {
         h('p', { class: 'up' }, h('a', { href: '#/' }, 'Nodes')),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(now), reason ? ` ${reason}` : '')),
           h('div', { class: 'buttons' },
-            now === 'ready' ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
+            now === 'ready' && !one.witness ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
             now === 'cordoned' ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`)) : null,
             one.state === 'ready' ? h('a', { class: 'button primary', href: `${to.node(one)}/drain` }, now === 'draining' ? 'View drain' : 'Plan drain') : null)),
-        berths(one, all, usage),
-        h('dl', { class: 'facts strip' },
+        one.witness ? null : berths(one, all, usage),
+        one.witness ? null : h('dl', { class: 'facts strip' },
           fact('Allocated memory', h('b', {}, percent(one.used_memory_bytes / one.memory_bytes)), h('small', {}, `${bytes(one.used_memory_bytes)} of ${bytes(one.memory_bytes)}`)),
           fact('Allocated vCPUs', h('b', {}, one.used_vcpus), h('small', {}, `on ${count(one.cpus, 'CPU')}`)),
           usage ? fact('Memory in use', h('b', {}, percent(1 - usage.available_bytes / one.memory_bytes)), h('small', {}, `load ${(usage.load_permille / 1000).toFixed(1)}`)) : null,
@@ -47,10 +47,10 @@ export default function node([name]) {
             all.length ? h('table', { class: 'plain' }, h('thead', {}, h('tr', {}, ['VM', 'State', 'Memory', 'vCPUs'].map((text, n) => h('th', { scope: 'col', class: n > 1 ? 'n' : '' }, text)))),
               h('tbody', {}, all.map(({ guest, how }) => h('tr', { key: guest.id }, h('th', { scope: 'row' }, h('a', { href: to.guest(guest) }, guest.name)),
                 h('td', {}, state(stateOf(guest)), how === 'comes' ? ' to this node' : how === 'leaves' ? ` to ${guest.moving.target.name}` : ''), h('td', { class: 'n' }, bytes(guest.memory_bytes)), h('td', { class: 'n' }, guest.vcpus)))))
-              : h('p', { class: 'empty' }, 'No VMs on this node.')),
+              : h('p', { class: 'empty' }, one.witness ? 'This node is a witness: it helps to form a quorum, and runs no VMs.' : 'No VMs on this node.')),
           h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'),
-            h('dl', { class: 'facts list' }, fact('Raft role', role), fact('Address', h('span', { class: 'mono' }, one.address)), fact('Failure domain', one.failure_domain || 'none'),
-              fact('CPU', one.cpu_level ?? one.cpu_vendor, one.processor === 'software' ? h('small', {}, 'software emulation (no KVM): VMs run many times slower') : null), fact('Pools', one.pools.map((pool) => pool.name).join(', ') || 'none'), fact('Networks', one.networks.map((net) => net.name).join(', ') || 'none'),
+            h('dl', { class: 'facts list' }, fact('Raft role', one.witness ? `${role} (witness)` : role), fact('Address', h('span', { class: 'mono' }, one.address)), fact('Failure domain', one.failure_domain || 'none'),
+              one.witness ? null : fact('CPU', one.cpu_level ?? one.cpu_vendor, one.processor === 'software' ? h('small', {}, 'software emulation (no KVM): VMs run many times slower') : null), fact('Pools', one.pools.map((pool) => pool.name).join(', ') || 'none'), fact('Networks', one.networks.map((net) => net.name).join(', ') || 'none'),
               fact('Labels', Object.entries(one.labels).map(([key, value]) => h('span', { class: 'label' }, h('span', {}, `${key}=`), value)))))));
     },
   };

@@ -99,8 +99,8 @@ function nodeRow(node, guests) {
   const name = nodeState(node);
   return h('li', { key: node.id, class: `host ${name}` },
     h('div', { class: 'who' }, h('a', { href: to.node(node) }, node.name), name === 'ready' ? h('small', { title: `Failure domain: ${node.failure_domain}` }, node.failure_domain) : state(name)),
-    berths(node, all, usage),
-    h('dl', {},
+    node.witness ? h('small', {}, 'Witness: runs no VMs') : berths(node, all, usage),
+    node.witness ? null : h('dl', {},
       fact('Allocated', percent(share)),
       usage ? fact('In use', percent(1 - usage.available_bytes / node.memory_bytes)) : null,
       fact('vCPUs', `${node.used_vcpus} of ${cpus}`),

@@ -222,6 +222,7 @@ impl ClientIdentity {
             authority: self.authority.clone(),
             certificate: self.certificate.clone(),
             peers: Vec::new(),
+            witness: false,
         };
         let key = KeyPair::from_der(&self.key).expect("it was a key");
         super::Credentials::joined(joined, key)

@@ -52,6 +52,7 @@ impl Handler for Echo {
                         authority: self.authority.certificate().to_vec(),
                         certificate,
                         peers: Vec::new(),
+                        witness: false,
                     })
                     .into()
                 }
@@ -260,6 +261,7 @@ async fn who_has_no_certificate_can_join_and_nothing_else() {
         program: "0.1.0".into(),
         name: "node".into(),
         level: None,
+        witness: false,
     };
     let joined = join(&token, request.clone()).await.unwrap();
     assert_eq!(joined.node, id(9));
@@ -354,6 +356,7 @@ async fn nodes_talk_by_version_six_of_the_internet_protocol_as_well() {
         program: "0.1.0".into(),
         name: "node".into(),
         level: None,
+        witness: false,
     };
     let credentials = Credentials::joined(join(&token, request).await.unwrap(), key);
     let nine = Peers::bind(any, &credentials).unwrap();
@@ -408,6 +411,7 @@ async fn a_client_of_the_api_is_no_node_and_not_even_a_stranger() {
         program: "0.1.0".into(),
         name: "node".into(),
         level: None,
+        witness: false,
     });
     for request in [join, PeerRequest::Raft(vec![1])] {
         let refused = eve.call(&one.here, &request, LONG).await.unwrap_err();

@@ -209,6 +209,7 @@ mod tests {
             nodes: Counts::new(),
             admitted: Vec::new(),
             without_kvm: Vec::new(),
+            witnesses: Vec::new(),
             guests: Counts::new(),
             migrations: 0,
             survival: None,

@@ -27,6 +27,7 @@ fn a_new_cluster_has_the_current_level_and_tells_an_older_host_why_it_cannot_joi
             program: "0.1.0".into(),
             name: "new".into(),
             level,
+            witness: false,
         };
         runtime.block_on(godwit_peers::peers::join(&token, request))
     };

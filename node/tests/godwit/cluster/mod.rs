@@ -42,6 +42,7 @@ mod sites;
 mod sparse_disks;
 mod stamps;
 mod streams;
+mod two_hosts;
 mod upgrade;
 mod volume_safety;
 mod witness;

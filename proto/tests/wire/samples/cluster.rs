@@ -115,6 +115,7 @@ fn cpu() -> NodeCpu {
         level: Some(CpuLevel::V3),
         processor: NodeProcessor::Kvm,
         details: None,
+        witness: false,
     }
 }
 

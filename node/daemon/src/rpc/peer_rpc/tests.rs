@@ -78,6 +78,7 @@ impl TestNode {
             failure_domain: String::new(),
             labels: BTreeMap::new(),
             makes_cluster: None,
+            witness: false,
             guest_files: None,
             host_shutdown: Default::default(),
             processor: Default::default(),
@@ -307,6 +308,7 @@ fn request(
             program: "0.1.0".into(),
             name: "new".into(),
             level: None,
+            witness: false,
         }),
         "raft append" => raft(RaftCall::Append(AppendRequest {
             vote: vote(true),
@@ -592,6 +594,7 @@ fn with_token(one: &TestNode) -> JoinRequest {
         program: "0.1.0".into(),
         name: "new".into(),
         level: None,
+        witness: false,
     }
 }
 

@@ -71,7 +71,7 @@ impl Images {
 
 /// The nodes to ask for an image: its home first, then the others that hold a lease.
 fn sources(state: &State, image: &Image, me: NodeId) -> Vec<Peer> {
-    let others = state.nodes().map(|node| node.id);
+    let others = state.hosts().map(|node| node.id);
     let others = others.filter(|id| *id != image.home && state.holds_lease(*id));
     let all = std::iter::once(image.home).chain(others);
     all.filter(|id| *id != me)

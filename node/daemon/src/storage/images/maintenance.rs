@@ -137,12 +137,12 @@ impl Images {
     }
 }
 
-/// The images that `me` should keep: each is kept by its home and the node with the next id, among those with a lease.
+/// The images that `me` should keep: each is kept by its home and the host with the next id, among those with a lease.
 fn to_keep(state: &State, me: NodeId) -> Vec<Image> {
     if state.images().len() == 0 {
         return Vec::new();
     }
-    let ready = state.nodes().map(|node| node.id);
+    let ready = state.hosts().map(|node| node.id);
     let ready: Vec<NodeId> = ready.filter(|id| state.holds_lease(*id)).collect();
     let keeps = |image: &&Image| {
         let home = ready.partition_point(|id| *id < image.home);
@@ -155,4 +155,46 @@ fn to_keep(state: &State, me: NodeId) -> Vec<Image> {
 
 fn failed(error: &io::Error) -> CodedError {
     CodedError::from_error(ErrorCode::Disk, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_proto::cluster::{Command, ImageCommand, NodeCommand};
+
+    use super::*;
+
+    #[test]
+    fn both_hosts_keep_every_image_and_the_witness_keeps_none() {
+        let size = Size {
+            nodes: 2,
+            guests: 0,
+            services: 0,
+        };
+        let mut workload = Workload::new(size, 1);
+        let hosts: Vec<_> = workload.state.hosts().map(|host| host.id).collect();
+        let report = Box::new(workload.witness(2));
+        let witness = report.id;
+        let join = NodeCommand::Join {
+            report,
+            lower_baseline: false,
+        };
+        for command in [join, NodeCommand::GrantLease { node: witness }] {
+            workload.apply(Command::Node(command)).unwrap();
+        }
+        // The witness follows one of the two homes in the order of IDs.
+        for (number, home) in (1..).zip(&hosts) {
+            let create = ImageCommand::Create {
+                id: ImageId::from_bytes([number; 16]),
+                name: format!("image-{number}"),
+                size_bytes: 512,
+                digest: [0; 32],
+                home: *home,
+                provisioning: Default::default(),
+            };
+            workload.apply(Command::Image(create)).unwrap();
+        }
+        let kept = [hosts[0], hosts[1], witness].map(|node| to_keep(&workload.state, node).len());
+        assert_eq!(kept, [2, 2, 0]);
+    }
 }

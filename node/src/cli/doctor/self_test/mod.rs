@@ -68,9 +68,14 @@ impl SelfTest {
         let client = client
             .with_timeout(REQUEST_TIMEOUT)
             .with_retries(REQUEST_TIMEOUT);
-        let home = client.cluster_status().wait()?.node.name;
+        let mut home = client.cluster_status().wait()?.node.name;
         let mut nodes = client.list::<Node>().wait()?.items;
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        let on_witness = nodes.iter().any(|node| node.witness && node.name == home);
+        nodes.retain(|node| !node.witness);
+        if on_witness && let Some(host) = nodes.iter().find(|node| unavailable(node).is_none()) {
+            home.clone_from(&host.name);
+        }
         let usage = client.usage().wait().ok();
         self.findings.extend(
             nodes

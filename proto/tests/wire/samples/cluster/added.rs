@@ -22,6 +22,7 @@ pub(super) fn records() -> Vec<Sample> {
         record("heartbeat-answer-with-nic-filter", answer_with_nic_filter()),
         record("guest-with-boot-cpu", guest_with_boot_cpu()),
         record("node-with-cpu-details", node_with_cpu_details()),
+        record("node-witness", witness()),
         record("volume-with-fields", volume()),
         record(
             "migration-offline",
@@ -132,6 +133,15 @@ fn guest_with_boot_cpu() -> Guest {
         arch_capabilities: Some(ArchCapabilities(0x44)),
     });
     guest
+}
+
+fn witness() -> Node {
+    Node {
+        cpu: NodeCpu::of_witness(),
+        pools: Vec::new(),
+        networks: Vec::new(),
+        ..node(NodeState::Ready, Scheduling::Enabled)
+    }
 }
 
 fn node_with_cpu_details() -> Node {

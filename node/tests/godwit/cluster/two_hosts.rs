@@ -1,0 +1,55 @@
+//! Two hosts and a witness.
+
+use std::process::Command;
+
+use super::Cluster;
+use super::sites::Site;
+use crate::support::GODWIT;
+
+#[test]
+fn a_vm_fails_over_between_two_hosts_with_a_witness() {
+    let mut cluster = Cluster::of(2);
+    let witness = cluster.add(Site::shared());
+    let joined = Command::new(GODWIT)
+        .args(["cluster", "join", &cluster.token(), "--witness"])
+        .args([
+            "--name",
+            "c",
+            "--listen",
+            &cluster.nodes[witness].site.address,
+        ])
+        .arg("--data-dir")
+        .arg(&cluster.nodes[witness].dir)
+        .output()
+        .unwrap();
+    assert!(joined.status.success(), "{joined:?}");
+    // Without /dev/kvm, a host would refuse to start with this option.
+    cluster.start_as(witness, &["--accel", "kvm"], &[]);
+    for index in 0..3 {
+        cluster.until("all three nodes vote", |cluster| {
+            let status = cluster.lab.api(index).cluster_status().wait().ok()?;
+            (status.voters.len() == 3 && !status.voters_changing).then_some(())
+        });
+    }
+    cluster.kill(witness);
+    cluster.start(witness);
+    assert_eq!(
+        cluster.done(witness, &["node", "show", "c"])["witness"],
+        true
+    );
+    let status = cluster.done(witness, &["cluster", "status"]);
+    assert_eq!(status["witnesses"][0]["name"], "c");
+
+    cluster.create(witness, "ha", "restart");
+    let old = cluster.until("the VM runs", |cluster| cluster.runs_on(witness, "ha"));
+    let error = cluster.refused(old, &["vm", "migrate", "ha", "--to", "c"], 63);
+    assert!(error.contains("it is a witness"), "{error}");
+
+    cluster.lab.kill_node(old);
+    let new = 1 - old;
+    cluster.until("the VM runs on the other host", |cluster| {
+        (cluster.runs_on(witness, "ha")? == new).then_some(())
+    });
+    let error = cluster.refused(new, &["cluster", "leave", "--yes"], 24);
+    assert!(error.contains("last available host"), "{error}");
+}
