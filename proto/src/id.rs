@@ -235,6 +235,8 @@ growing_number! {
     PartialOrd,
     Ord,
     Hash,
+    serde::Serialize,
+    serde::Deserialize,
 )]
 pub struct Timestamp(u64);
 

@@ -41,6 +41,7 @@ pub mod peer;
 pub mod process;
 pub mod raft;
 pub mod record;
+pub mod replica_file;
 pub mod state;
 pub mod version;
 

@@ -428,6 +428,7 @@ impl State {
         let mut restarted = as_restarted(guest);
         restarted.ownership.lingers |= self.has_disk_lease(guest);
         let owner = guest.ownership.owner;
+        let lost: Vec<NodeId> = guest.ownership.runners().map(|(node, _)| node).collect();
         self.check_fits(&restarted, node, Purpose::Start)?;
         let message = format!(
             "restarting VM {} on {} because its node was lost",
@@ -435,6 +436,14 @@ impl State {
             self.name_of(node)
         );
         self.give(context, restarted, node)?;
+        // The new writer drops a replica without a server at once, instead of waiting for it.
+        self.change_replicas(context, id, |found| {
+            found
+                .replicas
+                .iter_mut()
+                .filter(|replica| lost.contains(&replica.node))
+                .for_each(|replica| replica.server = None)
+        });
         if let Owner::Moving(handoff) = owner {
             let error = CodedError::new(ErrorCode::NodeNotReady, "the VM's node was lost");
             self.abort_migration(context, handoff.migration, error);

@@ -308,6 +308,7 @@ impl Configure {
     #[must_use]
     pub fn over(&self, settings: &cluster::Settings) -> cluster::Desired {
         cluster::Desired {
+            replication: Default::default(),
             name: self.name.as_ref().unwrap_or(&settings.meta.name).clone(),
             overcommit: self.overcommit.map_or(settings.overcommit, |overcommit| {
                 cluster::Overcommit {

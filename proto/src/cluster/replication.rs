@@ -1,6 +1,8 @@
 //! The replicas of a volume in a local pool. `docs/spec/replication.md` has the rules.
 
 use rkyv::{Archive, Deserialize, Serialize};
+// The daemon passes these types to its processes as JSON.
+use serde::{Deserialize as Decode, Serialize as Encode};
 
 use super::{Pool, Volume};
 use crate::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
@@ -14,17 +16,7 @@ pub type ReplicaId = u64;
 pub type CertificateDigest = [u8; 32];
 
 /// The replicas of a volume, and who may write to them.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Debug, PartialEq, Eq)]
 pub struct Replication {
     /// The number of replicas that the volume should have.
     pub wanted: u8,
@@ -51,17 +43,7 @@ pub struct Replication {
 }
 
 /// One copy of a volume.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Debug, PartialEq, Eq)]
 pub struct VolumeReplica {
     /// Its ID.
     pub id: ReplicaId,
@@ -94,18 +76,7 @@ pub struct VolumeReplica {
 }
 
 /// How current a replica is.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncState {
     /// It has never had a complete copy.
     New,
@@ -116,17 +87,7 @@ pub enum SyncState {
 }
 
 /// Why a node cannot use the files of a replica.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaProblem {
     /// The cause and the fix.
     pub reason: String,
@@ -135,17 +96,7 @@ pub struct ReplicaProblem {
 }
 
 /// How a writer reaches a replica.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaServer {
     /// Its IP address and UDP port.
     pub address: String,
@@ -154,18 +105,7 @@ pub struct ReplicaServer {
 }
 
 /// The right to write to a volume.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeWriter {
     /// Orders the writers of the volume. A replica rejects a term below the highest that it has seen.
     pub term: u64,
@@ -179,17 +119,7 @@ pub struct VolumeWriter {
 
 /// The state of scrubbing, which compares all blocks of the in-sync replicas.
 #[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
+    Archive, Serialize, Deserialize, Decode, Encode, Clone, Copy, Debug, Default, PartialEq, Eq,
 )]
 pub struct Scrub {
     /// Whether a scrub is waiting or in progress.
@@ -244,17 +174,7 @@ pub enum ReplicaChange {
 }
 
 /// What a writer proposes.
-#[derive(
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    Clone,
-    Debug,
-    PartialEq,
-    Eq,
-)]
+#[derive(Archive, Serialize, Deserialize, Decode, Encode, Clone, Debug, PartialEq, Eq)]
 pub enum WriterReport {
     /// The writer has this certificate.
     Announce(CertificateDigest),

@@ -113,8 +113,7 @@ pub enum PeerRequest {
     /// A request for the leader that goes through a voter: from its origin to the voter, and from the voter to the leader.
     /// The response is that of the request. Released versions reject it.
     Relay(Box<Relayed>),
-    /// Read a local volume of the receiver, in the format of [`PeerRequest::ReadImage`]. Only the target of an offline
-    /// migration in progress may send this.
+    /// Reserved, and always rejected. Removing it would renumber the later requests.
     ReadVolume {
         /// The migration.
         migration: MigrationId,
