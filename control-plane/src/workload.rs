@@ -180,6 +180,7 @@ impl Workload {
     pub fn make(&mut self, new: NewGuest) {
         for attachment in &new.template.volumes {
             self.done(Command::Resource(ResourceCommand::CreateVolume {
+                replicas: 0,
                 id: attachment.volume,
                 name: format!("{}-root", new.name),
                 pool: PoolId::from_bytes([new.name.len() as u8 % POOLS; 16]),

@@ -72,6 +72,7 @@ fn moving(window: Window, token: Option<&str>) -> Move {
 
 fn state(revision: u64, guests: Vec<DesiredGuest>) -> DesiredState {
     DesiredState {
+        volumes: Vec::new(),
         node: NODE,
         revision: Revision::new(revision),
         incarnation: Some(Incarnation::new(1)),

@@ -96,6 +96,7 @@ impl World {
             let guest = new.id;
             if number % 3 == 0 {
                 let create = ResourceCommand::CreateVolume {
+                    replicas: 0,
                     id: new.template.volumes[0].volume,
                     name: new.name.clone(),
                     pool: POOL,

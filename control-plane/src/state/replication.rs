@@ -209,7 +209,7 @@ impl State {
                 && self.holds_lease(replica.node)
         });
         let has_enough =
-            self.is_primary_working(replication) && lasting.count() >= replication.wanted.into();
+            lasting.count() >= replication.wanted.into() && self.is_primary_working(replication);
         let unneeded = replication.replicas.iter().filter(|replica| {
             let is_used = Some(replica.node) == target
                 || replication

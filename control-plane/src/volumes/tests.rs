@@ -298,6 +298,7 @@ fn a_file_is_created_only_for_a_volume_that_never_had_data() {
     let home = world.nodes[0];
     for (number, is_blank) in [(1, Some(true)), (2, Some(false)), (3, None)] {
         let command = Command::Resource(ResourceCommand::CreateVolume {
+            replicas: 0,
             id: VolumeId::from_bytes([number; 16]),
             name: format!("v{number}"),
             pool: POOL,

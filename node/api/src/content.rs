@@ -109,6 +109,7 @@ fn plan(
         (named, _) => named,
     };
     let volume = Volume {
+        replication: None,
         id,
         meta: Meta {
             name: request.name.clone(),

@@ -53,6 +53,7 @@ fn a_node_with_everything_against_it_says_all_of_it() {
         Strength::Required,
     );
     world.apply(Command::Resource(ResourceCommand::CreateVolume {
+        replicas: 0,
         id: VolumeId::from_bytes([9; 16]),
         name: "shared".into(),
         pool: PoolId::from_bytes([0; 16]),

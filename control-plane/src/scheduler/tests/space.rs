@@ -31,6 +31,7 @@ fn world() -> (World, [NodeId; 2], [GuestId; 2]) {
     let guests = [1, 2].map(|number| {
         let name = format!("vm{number}");
         world.apply(Command::Resource(ResourceCommand::CreateVolume {
+            replicas: 0,
             id: volume(number),
             name: name.clone(),
             pool: POOL,

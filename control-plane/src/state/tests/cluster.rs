@@ -108,6 +108,7 @@ fn a_guest_with_a_local_volume_is_bound_to_its_node_and_has_no_failover() {
     let volume = VolumeId::from_bytes([9; 16]);
     let create = |node| {
         Command::Resource(ResourceCommand::CreateVolume {
+            replicas: 0,
             id: volume,
             name: "root".into(),
             pool,

@@ -35,6 +35,7 @@ impl World {
             join(&mut world.workload, node, vec![POOL]);
         }
         world.resource(ResourceCommand::CreateVolume {
+            replicas: 0,
             id: VOLUME,
             name: "root".into(),
             pool: POOL,

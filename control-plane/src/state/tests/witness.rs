@@ -104,6 +104,7 @@ fn a_witness_gets_no_vm_volume_or_image() {
     };
     workload.apply(Command::Resource(create)).unwrap();
     let volume = ResourceCommand::CreateVolume {
+        replicas: 0,
         id: VolumeId::from_bytes([99; 16]),
         name: "disk".into(),
         pool,

@@ -80,6 +80,7 @@ pub(super) fn desired() -> DesiredState {
         components: Vec::new(),
     };
     DesiredState {
+        volumes: Vec::new(),
         node: NODE,
         revision: REVISION,
         incarnation: Some(Incarnation::new(4)),

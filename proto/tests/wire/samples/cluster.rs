@@ -356,6 +356,7 @@ fn objects() -> Vec<Sample> {
         record(
             "volume",
             Volume {
+                replication: Default::default(),
                 id: VOLUME,
                 meta: meta("web-1-root"),
                 pool: POOL,

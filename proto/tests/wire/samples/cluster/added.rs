@@ -158,6 +158,7 @@ fn node_with_cpu_details() -> Node {
 
 fn volume() -> Volume {
     Volume {
+        replication: Default::default(),
         id: VOLUME,
         meta: meta("web-1-root"),
         pool: POOL,
@@ -232,6 +233,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         ..Settings::default().unchanged()
     };
     let create_volume = ResourceCommand::CreateVolume {
+        replicas: 0,
         id: VOLUME,
         name: "root".into(),
         pool: POOL,

@@ -229,6 +229,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
         },
         ResourceCommand::DeletePool { id: POOL },
         ResourceCommand::CreateVolume {
+            replicas: 0,
             id: VOLUME,
             name: "web-1-root".into(),
             pool: POOL,
