@@ -26,8 +26,19 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/network", Some(&["proto", "system"])),
     ("node/peers", Some(&["proto", "migration", "system"])),
     (
+        "node/mirror",
+        Some(&["proto", "migration", "control-plane", "system"]),
+    ),
+    (
         "node/guest",
-        Some(&["proto", "vmm", "migration", "control-plane", "system"]),
+        Some(&[
+            "proto",
+            "mirror",
+            "vmm",
+            "migration",
+            "control-plane",
+            "system",
+        ]),
     ),
     (
         "node/api",

@@ -69,6 +69,8 @@ pub(super) enum Carries {
 /// connections applies.
 #[derive(Clone, Debug)]
 pub struct Tuning {
+    /// The protocol's name in TLS.
+    pub protocol: &'static [u8],
     /// The congestion control for bulk data. Control and faults on a connection of their own always
     /// use Cubic.
     pub congestion: Congestion,
@@ -109,6 +111,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Self {
+            protocol: ALPN,
             congestion: Congestion::Shallow,
             // Jumbo frames: 9,000 bytes less the headers of IPv6 and UDP.
             mtu_limit: 8952,
@@ -234,7 +237,7 @@ impl Tuning {
             .dangerous()
             .with_custom_certificate_verifier(pin)
             .with_client_auth_cert(identity.chain(), identity.key().into())?;
-        tls.alpn_protocols = vec![ALPN.to_vec()];
+        tls.alpn_protocols = vec![self.protocol.to_vec()];
         // A resumed session would skip the check of the certificates.
         tls.resumption = rustls::client::Resumption::disabled();
         let crypto = QuicClientConfig::try_from(tls).expect("AES-128 is among the cipher suites");
@@ -270,7 +273,7 @@ impl Tuning {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(Arc::new(AnySource::new(provider())))
             .with_single_cert(identity.chain(), identity.key().into())?;
-        tls.alpn_protocols = vec![ALPN.to_vec()];
+        tls.alpn_protocols = vec![self.protocol.to_vec()];
         tls.send_tls13_tickets = 0;
         let crypto = QuicServerConfig::try_from(tls).expect("AES-128 is among the cipher suites");
         let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));

@@ -84,6 +84,7 @@ mod framed;
 mod identity;
 mod link;
 mod meter;
+pub mod pinned;
 mod port;
 mod receiver;
 mod shallow;

@@ -100,7 +100,10 @@ pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use released::{Released, RoomForNodeLoss};
-pub use replication::*;
+pub use replication::{
+    CertificateDigest, DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,
+    ReplicaServer, Replication, Scrub, SyncState, VolumeReplica, VolumeWriter, WriterReport,
+};
 pub use resource::*;
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};

@@ -1,0 +1,165 @@
+//! The protocol between the daemon and a process that has replicas: a VM process, or a replica's server.
+//!
+//! Each connection to the process's [`SOCKET`] carries one byte with the descriptors of [`ReplicaFiles`] if there are any, an
+//! [`Order`] as JSON, and then a [`Status`] as JSON in return. Both describe the whole state, so the daemon may restart at any time.
+//! Processes outlive upgrades: a new field must have a default.
+
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::mem::MaybeUninit;
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::time::Duration;
+
+use godwit_proto::cluster::{ReplicaId, ReplicaProblem, ReplicaServer, Replication, WriterReport};
+use godwit_proto::id::{Epoch, VolumeId};
+use godwit_system::unix_path;
+use godwit_system::wait::{self, Watched};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The name of the socket in the process's directory.
+pub const SOCKET: &str = "mirror.sock";
+const TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_MESSAGE_BYTES: u64 = 256 << 10;
+
+/// The open files of a replica.
+#[derive(Debug)]
+pub struct ReplicaFiles {
+    /// The data.
+    pub data: File,
+    /// The data, opened again for the guest: the kernel reports a write error only once to each open file.
+    pub guest_data: File,
+    /// The metadata.
+    pub metadata: File,
+}
+
+/// The committed state of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its replicas.
+    pub replication: Replication,
+    /// The limit for each resync, in bytes per second.
+    pub resync_rate: Option<u64>,
+    /// The epoch of the VM process that gets this order.
+    pub epoch: Option<Epoch>,
+    /// The replica whose files come with this order.
+    pub files: Option<ReplicaId>,
+    /// This node's replicas that cannot be used. The log may not have that yet.
+    pub problems: Vec<(ReplicaId, ReplicaProblem)>,
+}
+
+/// What a process needs from the daemon.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    /// What to propose, each with the writer's term.
+    pub reports: Vec<(u64, WriterReport)>,
+    /// A replica whose files the process lacks.
+    pub needs_files: Option<ReplicaId>,
+    /// Whether more reports will follow soon.
+    pub is_busy: bool,
+    /// Why the process cannot use its primary.
+    pub failure: Option<String>,
+    /// How to reach the process, if it is a server.
+    pub server: Option<ReplicaServer>,
+}
+
+/// Sends an order to the process in `dir`.
+///
+/// # Errors
+/// The process is gone, or does not respond in time.
+pub fn call(dir: &Path, order: &Order, files: Option<&ReplicaFiles>) -> io::Result<Status> {
+    let stream = unix_path::connect_at_once(&dir.join(SOCKET))?;
+    set_timeouts(&stream)?;
+    let descriptors = files.map(|files| {
+        [
+            files.data.as_fd(),
+            files.guest_data.as_fd(),
+            files.metadata.as_fd(),
+        ]
+    });
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    if let Some(descriptors) = &descriptors {
+        ancillary.push(SendAncillaryMessage::ScmRights(descriptors));
+    }
+    sendmsg(
+        &stream,
+        &[IoSlice::new(&[0])],
+        &mut ancillary,
+        SendFlags::NOSIGNAL,
+    )?;
+    send(&stream, order)?;
+    receive(&stream)
+}
+
+/// Starts a thread that passes the daemon's orders to `handle` for as long as the process lives.
+///
+/// # Errors
+/// The thread cannot be created.
+pub fn serve(
+    listener: UnixListener,
+    handle: impl Fn(Order, Option<ReplicaFiles>) -> Status + Send + 'static,
+) -> io::Result<()> {
+    let respond = move || {
+        wait::ready([Watched::readable(&listener)], None)?;
+        let (stream, _) = listener.accept()?;
+        set_timeouts(&stream)?;
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
+        let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+        recvmsg(
+            &stream,
+            &mut [IoSliceMut::new(&mut [0])],
+            &mut ancillary,
+            RecvFlags::CMSG_CLOEXEC,
+        )?;
+        let files = ancillary.drain().find_map(|message| {
+            let RecvAncillaryMessage::ScmRights(descriptors) = message else {
+                return None;
+            };
+            let mut files = descriptors.map(File::from);
+            Some(ReplicaFiles {
+                data: files.next()?,
+                guest_data: files.next()?,
+                metadata: files.next()?,
+            })
+        });
+        send(&stream, &handle(receive(&stream)?, files))
+    };
+    let run = move || loop {
+        if let Err(error) = respond() {
+            tracing::debug!(%error, "cannot respond to the daemon");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    };
+    std::thread::Builder::new()
+        .name("mirror-control".into())
+        .spawn(run)
+        .map(drop::<std::thread::JoinHandle<()>>)
+}
+
+fn set_timeouts(stream: &UnixStream) -> io::Result<()> {
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))
+}
+
+fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
+    stream.write_all(&serde_json::to_vec(message)?)?;
+    stream.shutdown(Shutdown::Write)
+}
+
+fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
+    let mut bytes = Vec::new();
+    stream.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes)?;
+    Ok(serde_json::from_slice(&bytes)?)
+}

@@ -1,0 +1,227 @@
+//! The data and metadata files of a replica.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::num::NonZeroU64;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use godwit_proto::replica_file::{MARKS_OFFSET, ReplicaHeader};
+use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
+use rustix::io::{Errno, retry_on_intr};
+
+use crate::control::ReplicaFiles;
+use crate::locked;
+use crate::rules::{Change, Medium, Metadata, Regions};
+
+/// The files of a replica, which another process may be using.
+#[derive(Debug)]
+pub(crate) struct Files {
+    pub(crate) open: ReplicaFiles,
+    /// A file lock does not exclude the other users of the same descriptor.
+    is_locked: AtomicBool,
+}
+
+/// The locked files. The lock is released with the last clone.
+#[derive(Clone, Debug)]
+pub(crate) struct LockedFiles {
+    guard: Arc<Guard>,
+    size: u64,
+}
+
+#[derive(Debug)]
+struct Guard {
+    files: Arc<Files>,
+    /// The data file's modification time at the last check, unless this process has changed it since.
+    modified: Mutex<Option<SystemTime>>,
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        if let Err(error) = self.files.open.metadata.unlock() {
+            tracing::warn!(%error, "cannot unlock a replica");
+        }
+        self.files.is_locked.store(false, Ordering::Release);
+    }
+}
+
+impl Files {
+    pub(crate) fn new(open: ReplicaFiles) -> Arc<Self> {
+        Arc::new(Self {
+            open,
+            is_locked: AtomicBool::new(false),
+        })
+    }
+
+    /// Takes the lock (REP-03). `None` if another writer or connection has it.
+    pub(crate) fn try_lock(self: &Arc<Self>) -> io::Result<Option<LockedFiles>> {
+        if self.is_locked.swap(true, Ordering::Acquire) {
+            return Ok(None);
+        }
+        let guard = Arc::new(Guard {
+            files: self.clone(),
+            modified: Mutex::default(),
+        });
+        match self.open.metadata.try_lock() {
+            Ok(()) => Ok(Some(LockedFiles {
+                guard,
+                size: self.header()?.size_bytes,
+            })),
+            Err(TryLockError::WouldBlock) => Ok(None),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    /// After a failed sync, the page cache has data that the disk lacks, and would pass a comparison.
+    pub(crate) fn drop_cache(&self) {
+        if let Err(error) = fadvise(&self.open.data, 0, None, Advice::DontNeed) {
+            tracing::warn!(%error, "cannot drop the cache of a replica that has failed");
+        }
+    }
+
+    fn header(&self) -> io::Result<ReplicaHeader> {
+        let mut bytes = [0; ReplicaHeader::BYTES];
+        self.open.metadata.read_exact_at(&mut bytes, 0)?;
+        let header = ReplicaHeader::decode(&bytes).filter(|header| header.inode != 0);
+        header.ok_or_else(|| io::Error::other("its files were modified by another program"))
+    }
+}
+
+impl LockedFiles {
+    /// Starts to write a range to the disk, so that the next sync has less to do. Pages under writeback stay in the cache.
+    pub(crate) fn start_writeback(&self, range: &Range<u64>) {
+        // This is only a hint. The next sync reports any error.
+        let _ = fadvise(
+            self.data(),
+            range.start,
+            NonZeroU64::new(range.end - range.start),
+            Advice::DontNeed,
+        );
+    }
+
+    /// Invalidates the replica if another program has written to it since the last call, while this process has not.
+    pub(crate) fn check_unmodified(&self) -> io::Result<()> {
+        let found = self.data().metadata()?.modified()?;
+        if locked(&self.guard.modified)
+            .replace(found)
+            .is_some_and(|known| known != found)
+        {
+            let header = ReplicaHeader {
+                inode: 0,
+                ..self.guard.files.header()?
+            };
+            self.metadata().write_all_at(&header.encode(), 0)?;
+            self.metadata().sync_data()?;
+        }
+        self.guard.files.header().map(drop)
+    }
+
+    fn data(&self) -> &File {
+        &self.guard.files.open.data
+    }
+
+    fn metadata(&self) -> &File {
+        &self.guard.files.open.metadata
+    }
+
+    fn zero(&self, range: &Range<u64>) -> io::Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        match retry_on_intr(|| fallocate(self.data(), flags, range.start, range.end - range.start))
+        {
+            Err(Errno::OPNOTSUPP) => {
+                let zeros = vec![0; Self::CHUNK_BYTES as usize];
+                range.clone().step_by(zeros.len()).try_for_each(|at| {
+                    self.data().write_all_at(
+                        &zeros[..(range.end - at).min(Self::CHUNK_BYTES) as usize],
+                        at,
+                    )
+                })
+            }
+            result => Ok(result?),
+        }
+    }
+}
+
+impl Medium for LockedFiles {
+    fn size(&self) -> u64 {
+        self.size
+    }
+
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let length = (range.end - range.start) as usize;
+        let mut data = Vec::with_capacity(length);
+        while data.len() < length {
+            let offset = range.start + data.len() as u64;
+            if retry_on_intr(|| {
+                rustix::io::pread(
+                    self.data(),
+                    rustix::buffer::spare_capacity(&mut data),
+                    offset,
+                )
+            })? == 0
+            {
+                return Err(io::Error::other("its file is too short"));
+            }
+        }
+        data.truncate(length);
+        Ok(data.into())
+    }
+
+    fn apply(&self, change: &Change) -> io::Result<()> {
+        *locked(&self.guard.modified) = None;
+        match change {
+            Change::Write(offset, data) => self.data().write_all_at(data, *offset),
+            Change::Zero(range) => self.zero(range),
+        }
+    }
+
+    fn next_data(&self, offset: u64) -> u64 {
+        match seek(self.data(), SeekFrom::Data(offset)) {
+            Ok(data) => data.max(offset).min(self.size),
+            // The missing end of a truncated file is not a hole.
+            Err(Errno::NXIO) => self
+                .data()
+                .metadata()
+                .map_or(offset, |file| file.len().max(offset).min(self.size)),
+            Err(_) => offset,
+        }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.data()
+            .sync_data()
+            .inspect_err(|_| self.guard.files.drop_cache())
+    }
+
+    fn load(&self) -> io::Result<Metadata> {
+        let header = self.guard.files.header()?;
+        let mut marks = vec![0; header.marks_bytes()];
+        self.metadata().read_exact_at(&mut marks, MARKS_OFFSET)?;
+        Ok(Metadata {
+            term: header.term,
+            seal: header.seal,
+            marks: Regions(marks),
+        })
+    }
+
+    fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
+        let found = self.guard.files.header()?;
+        // Always written: after a failed sync, the cached header may not be the one on the disk.
+        let header = ReplicaHeader {
+            term: metadata.term,
+            seal: metadata.seal,
+            ..found
+        };
+        self.metadata()
+            .write_all_at(&header.encode_file(&metadata.marks.0), 0)?;
+        if is_durable {
+            self.metadata().sync_data()
+        } else {
+            Ok(())
+        }
+    }
+}

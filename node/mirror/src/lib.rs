@@ -1,0 +1,28 @@
+//! Synchronous replication of volumes. `docs/spec/replication.md` has the rules.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`rules`] | the writer and the replica, without threads, sockets or a clock |
+//! | `mirror` | runs a writer for a guest's disk, or for a volume without a VM |
+//! | `link`, `server`, `wire` | the two ends of a connection, and its format |
+//! | `files` | a replica's data and metadata files |
+//! | [`control`] | the daemon's protocol with the process that has those files |
+
+#![forbid(unsafe_code)]
+
+pub mod control;
+mod files;
+mod link;
+mod mirror;
+pub mod rules;
+mod server;
+mod wire;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use mirror::{Host, Mirror, Start};
+pub use server::ReplicaProcess;
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

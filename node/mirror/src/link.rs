@@ -1,0 +1,174 @@
+//! The writer's end of a connection to a replica.
+
+use std::io;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use bytes::{BufMut, BytesMut};
+use godwit_migration::transport::{Fingerprint, Identity, pinned};
+use godwit_proto::cluster::ReplicaServer;
+use quinn::{RecvStream, SendStream};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::JoinHandle;
+
+use crate::locked;
+use crate::rules::{LinkEvent, Request, Weight};
+use crate::wire::{Frame, tuning};
+
+/// Smaller payloads are copied into one buffer, and larger ones are passed to QUIC as they are.
+const BATCH_BYTES: usize = 64 << 10;
+/// Repairs are compressed while a byte waits longer than this for the link, which is about 2 Gb/s.
+const SLOW_NANOS_PER_BYTE: u128 = 4;
+/// The amount of repairs over which that is measured; larger than QUIC's window.
+const SAMPLE_BYTES: u128 = 6 << 20;
+
+/// The thread and the certificate that all connections of this process use. A VM without replicas needs neither.
+pub(crate) struct Network {
+    pub(crate) runtime: Handle,
+    pub(crate) identity: Identity,
+}
+
+impl Network {
+    pub(crate) fn get() -> io::Result<&'static Self> {
+        static NETWORK: OnceLock<Network> = OnceLock::new();
+        static STARTING: Mutex<()> = Mutex::new(());
+        let _starting = locked(&STARTING);
+        if let Some(network) = NETWORK.get() {
+            return Ok(network);
+        }
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .thread_name("mirror-sync")
+            .build()?;
+        let network = Self {
+            runtime: runtime.handle().clone(),
+            identity: Identity::generate().map_err(io::Error::other)?,
+        };
+        std::thread::Builder::new()
+            .name("mirror-net".into())
+            .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+        Ok(NETWORK.get_or_init(|| network))
+    }
+
+    pub(crate) const fn certificate(&self) -> [u8; 32] {
+        *self.identity.fingerprint().as_bytes()
+    }
+}
+
+type Report = Arc<dyn Fn(LinkEvent) + Send + Sync>;
+
+/// A connection. Dropping it closes the connection.
+pub(crate) struct Link {
+    /// The writer limits what is in it.
+    queue: UnboundedSender<Request>,
+    task: JoinHandle<()>,
+}
+
+impl Link {
+    /// Connects to `server` for the writer with `term`. `report` must not block.
+    pub(crate) fn open(
+        network: &'static Network,
+        server: ReplicaServer,
+        term: u64,
+        report: Report,
+    ) -> Self {
+        let (queue, requests) = unbounded_channel();
+        let task = network.runtime.spawn(async move {
+            if let Err(error) = run(network, &server, term, requests, &report).await {
+                report(LinkEvent::Broken(format!(
+                    "no connection to UDP address {}: {error}",
+                    server.address
+                )));
+            }
+        });
+        Self { queue, task }
+    }
+
+    pub(crate) fn send(&self, request: Request) {
+        // If the task has ended, it has reported why.
+        let _ = self.queue.send(request);
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.task.is_finished()
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn run(
+    network: &Network,
+    server: &ReplicaServer,
+    term: u64,
+    requests: UnboundedReceiver<Request>,
+    report: &Report,
+) -> io::Result<()> {
+    let address = server.address.parse().map_err(io::Error::other)?;
+    let connection = pinned::connect(
+        address,
+        Fingerprint::from_bytes(server.certificate),
+        &network.identity,
+        &tuning(),
+    )
+    .await?;
+    let (mut sending, receiving) = connection.open_bi().await?;
+    sending.write_chunk(Frame::open(term).to_bytes()).await?;
+    tokio::select! {
+        biased;
+        result = receive(receiving, report) => result,
+        result = send(sending, requests, report) => result,
+    }
+}
+
+async fn receive(mut stream: RecvStream, report: &Report) -> io::Result<()> {
+    let mut buffer = BytesMut::new();
+    loop {
+        report(LinkEvent::Received(
+            Frame::read(&mut stream, &mut buffer).await?.try_into()?,
+        ));
+    }
+}
+
+async fn send(
+    mut stream: SendStream,
+    mut requests: UnboundedReceiver<Request>,
+    report: &Report,
+) -> io::Result<()> {
+    let (mut batch, mut weight) = (BytesMut::new(), Weight::default());
+    let (mut is_slow, mut waited, mut sampled) = (false, Duration::ZERO, 0);
+    while let Some(request) = requests.recv().await {
+        weight.add(&request);
+        let mut frame = Frame::from(request);
+        if is_slow {
+            frame.compress();
+        }
+        frame.put_header(&mut batch);
+        if frame.payload.len() < BATCH_BYTES {
+            batch.put(&mut frame.payload);
+            if batch.len() < BATCH_BYTES && !requests.is_empty() {
+                continue;
+            }
+        }
+        let began = Instant::now();
+        sampled += (batch.len() + frame.payload.len()) as u128;
+        stream.write_chunk(batch.split().freeze()).await?;
+        if !frame.payload.is_empty() {
+            stream.write_chunk(frame.payload).await?;
+        }
+        report(LinkEvent::Sent(std::mem::take(&mut weight)));
+        waited += began.elapsed();
+        if sampled >= SAMPLE_BYTES {
+            (is_slow, waited, sampled) = (
+                waited.as_nanos() > SLOW_NANOS_PER_BYTE * sampled,
+                Duration::ZERO,
+                0,
+            );
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,318 @@
+//! Runs the writers of one volume in this process.
+//!
+//! ```text
+//! guest's I/O thread --> write, flush --.                 .--> links, on the network thread
+//! control thread ------> handle --------+--> Writer (lock)+
+//! "mirror" thread -----> terms, jobs ---'        ^        '--> completions (eventfd)
+//!                                   inbox <-- link events
+//! ```
+//!
+//! The lock is held during writes to the primary. The network thread never waits for it: a slow primary would make the healthy
+//! replicas look dead. It leaves its events in the inbox, which whoever holds the lock empties.
+
+mod terms;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use godwit_proto::cluster::ReplicaId;
+use rustix::event::{EventfdFlags, eventfd};
+
+use crate::control::Order;
+use crate::files::{Files, LockedFiles};
+use crate::link::{Link, Network};
+use crate::locked;
+use crate::rules::{Change, LinkEvent, LinkId, Medium, Writer};
+
+/// How often a waiting thread checks whether to give up.
+const WAIT_STEP: Duration = Duration::from_millis(5);
+
+/// How a process gets a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// The volume has no replicas yet. The VM uses its file directly until the daemon sends an order.
+    Plain,
+    /// The VM boots from a replica.
+    Boot,
+    /// The VM arrives by a migration, and writes after [`Mirror::take_over`].
+    Incoming,
+    /// The process is the server of this replica.
+    Server(ReplicaId),
+}
+
+/// The VM that uses a volume.
+pub trait Host: Send + Sync {
+    /// Whether the VM reads this very file.
+    fn uses(&self, data: &File) -> bool;
+    /// Makes the VM read this file, which has the same content.
+    ///
+    /// # Errors
+    /// The VM still reads the old file.
+    fn switch_to(&self, data: &File) -> io::Result<()>;
+    /// Ends the VM, because its primary has failed. This must not block.
+    fn fail(&self, reason: &str);
+}
+
+/// One volume in a process.
+pub struct Mirror {
+    me: Weak<Self>,
+    inner: Mutex<Inner>,
+    inbox: Mutex<Vec<(LinkId, LinkEvent)>>,
+    host: Option<Box<dyn Host>>,
+    began: Instant,
+    flushed: AtomicU64,
+    completions: OwnedFd,
+    /// Each direct write holds a clone.
+    bypass: Arc<()>,
+    /// Set by the first order.
+    background: OnceLock<(Thread, &'static Network)>,
+}
+
+struct Inner {
+    start: Start,
+    order: Option<Order>,
+    files: BTreeMap<ReplicaId, Arc<Files>>,
+    writer: Option<Writer<LockedFiles>>,
+    links: BTreeMap<LinkId, Link>,
+    /// A term that has ended, and has yet to be sealed.
+    closing: Option<terms::Closing>,
+    is_sealing: bool,
+    /// No term up to this one starts again.
+    closed_term: u64,
+    tickets: u64,
+    /// Whether writes wait for a switch to another pool.
+    is_switching: bool,
+    failure: Option<String>,
+    waiting: Vec<Thread>,
+}
+
+impl Mirror {
+    /// The most data in one [`Change::Write`].
+    pub const MAX_WRITE_BYTES: u64 = LockedFiles::CHUNK_BYTES;
+
+    /// Creates a mirror. It has no threads until it gets an order.
+    ///
+    /// # Errors
+    /// There are too many open files.
+    pub fn new(start: Start, host: Option<Box<dyn Host>>) -> io::Result<Arc<Self>> {
+        let completions = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        Ok(Arc::new_cyclic(|me| Self {
+            me: me.clone(),
+            inner: Mutex::new(Inner {
+                start,
+                order: None,
+                files: BTreeMap::new(),
+                writer: None,
+                links: BTreeMap::new(),
+                closing: None,
+                is_sealing: false,
+                closed_term: 0,
+                tickets: 0,
+                is_switching: false,
+                failure: None,
+                waiting: Vec::new(),
+            }),
+            inbox: Mutex::default(),
+            host,
+            began: Instant::now(),
+            flushed: AtomicU64::new(0),
+            completions,
+            bypass: Arc::default(),
+            background: OnceLock::new(),
+        }))
+    }
+
+    /// Whether the volume has had replicas, and so migrates with them.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        self.with(|inner, _| inner.start != Start::Plain)
+    }
+
+    /// Allows one direct write or flush, if there is no other replica. The caller keeps the result until that has finished.
+    #[must_use]
+    pub fn bypass(&self) -> Option<Arc<()>> {
+        self.with(|inner, _| {
+            let is_alone = inner.start == Start::Plain
+                || inner.writer.as_mut().is_some_and(Writer::allow_bypass);
+            is_alone.then(|| self.bypass.clone())
+        })
+    }
+
+    /// Applies a change to the primary and queues it for the other replicas. `None` if it had to wait until `give_up`.
+    pub fn write(&self, change: &Change, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>> {
+        self.wait(give_up, |inner, now| {
+            let writer = inner.writable(now)?;
+            let result = writer.write(change, now);
+            writer.failure().is_none().then_some(result)
+        })
+    }
+
+    /// Starts a flush of the other replicas, and returns its ticket. `None` if it had to wait until `give_up`.
+    pub fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64> {
+        self.wait(give_up, |inner, now| inner.writable(now).map(Writer::flush))
+    }
+
+    /// Records that the caller has synced the primary for this flush.
+    pub fn primary_synced(&self, ticket: u64) {
+        self.with(|inner, _| {
+            inner
+                .writer
+                .as_mut()
+                .map(|writer| writer.primary_synced(ticket))
+        });
+    }
+
+    /// Records that the caller could not read or sync the primary. Returns whether the VM restarts on another replica; the guest
+    /// must not see the error then.
+    pub fn primary_failed(&self, error: &io::Error) -> bool {
+        self.with(|inner, now| {
+            let Some(writer) = &mut inner.writer else {
+                return false;
+            };
+            inner.files.values().for_each(|files| files.drop_cache());
+            writer.primary_failed(error, now);
+            writer.failure().is_some()
+        })
+    }
+
+    /// The highest ticket that the other replicas have synced.
+    #[must_use]
+    pub fn flushed(&self) -> u64 {
+        self.flushed.load(Ordering::Acquire)
+    }
+
+    /// Signals an edge whenever [`Mirror::flushed`] has increased.
+    #[must_use]
+    pub fn completions(&self) -> BorrowedFd<'_> {
+        self.completions.as_fd()
+    }
+
+    pub(crate) fn files(&self, replica: ReplicaId) -> Option<Arc<Files>> {
+        self.with(|inner, _| inner.files.get(&replica).cloned())
+    }
+
+    /// Repeats `attempt` until it has a result.
+    fn wait<T>(
+        &self,
+        give_up: &dyn Fn() -> bool,
+        mut attempt: impl FnMut(&mut Inner, Duration) -> Option<T>,
+    ) -> Option<T> {
+        loop {
+            let result = self.with(|inner, now| {
+                let result = attempt(inner, now);
+                if result.is_none()
+                    && inner
+                        .waiting
+                        .iter()
+                        .all(|known| known.id() != thread::current().id())
+                {
+                    inner.waiting.push(thread::current());
+                }
+                result
+            });
+            if result.is_some() || give_up() {
+                return result;
+            }
+            thread::park_timeout(WAIT_STEP);
+        }
+    }
+
+    fn with<T>(&self, action: impl FnOnce(&mut Inner, Duration) -> T) -> T {
+        let mut inner = locked(&self.inner);
+        if self.background.get().is_none() {
+            return action(&mut inner, Duration::ZERO);
+        }
+        let now = self.began.elapsed();
+        self.deliver(&mut inner, now);
+        let result = action(&mut inner, now);
+        self.release(inner);
+        result
+    }
+
+    /// Carries out the writer's decisions, and unlocks it without leaving events in the inbox.
+    fn release<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) {
+        loop {
+            self.dispatch(&mut inner);
+            drop(inner);
+            if locked(&self.inbox).is_empty() {
+                return;
+            }
+            let Ok(again) = self.inner.try_lock() else {
+                return;
+            };
+            inner = again;
+            self.deliver(&mut inner, self.began.elapsed());
+        }
+    }
+
+    fn deliver(&self, inner: &mut Inner, now: Duration) {
+        let events = std::mem::take(&mut *locked(&self.inbox));
+        let Some(writer) = inner.writer.as_mut().filter(|_| !events.is_empty()) else {
+            return;
+        };
+        let mut is_due = false;
+        for (link, event) in events {
+            is_due |= matches!(event, LinkEvent::Broken(_));
+            writer.handle(link, event, now);
+        }
+        if is_due || writer.next_job_at().is_some() {
+            self.wake();
+        }
+        inner.wake_waiting();
+    }
+
+    fn dispatch(&self, inner: &mut Inner) {
+        let (Some(writer), Some((_, network))) = (&mut inner.writer, self.background.get()) else {
+            return;
+        };
+        inner
+            .links
+            .retain(|id, _| writer.links().any(|(wanted, ..)| wanted == *id));
+        for (id, server, requests) in writer.links() {
+            let link = inner.links.entry(id).or_insert_with(|| {
+                let mirror = self.me.clone();
+                let report =
+                    move |event| mirror.upgrade().map_or((), |mirror| mirror.post(id, event));
+                Link::open(network, server.clone(), id.term, Arc::new(report))
+            });
+            requests.drain(..).for_each(|request| link.send(request));
+        }
+        let flushed = writer.flushed();
+        if self.flushed.fetch_max(flushed, Ordering::AcqRel) < flushed {
+            // The counter is never read, and cannot overflow in the life of a process.
+            let _ = rustix::io::write(&self.completions, &1u64.to_ne_bytes());
+        }
+    }
+
+    fn post(&self, link: LinkId, event: LinkEvent) {
+        locked(&self.inbox).push((link, event));
+        if let Ok(mut inner) = self.inner.try_lock() {
+            self.deliver(&mut inner, self.began.elapsed());
+            self.release(inner);
+        }
+    }
+
+    fn wake(&self) {
+        if let Some((thread, _)) = self.background.get() {
+            thread.unpark();
+        }
+    }
+}
+
+impl Inner {
+    fn writable(&mut self, now: Duration) -> Option<&mut Writer<LockedFiles>> {
+        self.writer
+            .as_mut()
+            .filter(|writer| !self.is_switching && writer.is_writable(now))
+    }
+
+    fn wake_waiting(&mut self) {
+        self.waiting.drain(..).for_each(|thread| thread.unpark());
+    }
+}

@@ -1,0 +1,213 @@
+//! Compares the primary with a replica, for a resync or a scrub (REP-07).
+//!
+//! A digest describes the replica at its place in the stream, and is compared with the primary as it is later. That is safe: the
+//! writes in between reach both, and applying them twice gives the same result as applying them once.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+
+use super::{Change, Medium, Regions, Response};
+
+/// The most chunks that are requested and not compared yet.
+const WINDOW: usize = 4;
+const ZEROS: [u8; 4096] = [0; 4096];
+
+pub(super) fn digest(block: &[u8], seed: u64) -> u128 {
+    xxhash_rust::xxh3::xxh3_128_with_seed(block, seed)
+}
+
+pub(super) const fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+    one.start < other.end && other.start < one.end
+}
+
+/// One pass over a set of regions.
+#[derive(Debug)]
+pub(super) struct Pass {
+    regions: Regions,
+    size: u64,
+    /// Everything before this offset was requested or skipped.
+    cursor: u64,
+    spans: VecDeque<Span>,
+}
+
+/// A range that was requested.
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    pub(super) range: Range<u64>,
+    /// `None` until the response has arrived, and empty if the replica has only zeros.
+    digests: Option<Vec<u128>>,
+    /// Whether the guest has written here since the request. A difference is no sign of damage then.
+    pub(super) was_written: bool,
+}
+
+/// The result of comparing the start of a span.
+#[derive(Debug)]
+pub(super) struct Difference {
+    /// What was read. Before it, both replicas have only zeros.
+    pub(super) read: Range<u64>,
+    pub(super) repairs: Vec<Change>,
+}
+
+impl Pass {
+    pub(super) const fn new(regions: Regions, size: u64) -> Self {
+        Self {
+            regions,
+            size,
+            cursor: 0,
+            spans: VecDeque::new(),
+        }
+    }
+
+    /// The offset of the next chunk to request.
+    pub(super) fn next_request<M: Medium>(&mut self) -> Option<u64> {
+        // In a hole, the next response may cover much more than a chunk.
+        let is_in_hole = self.spans.front().is_some_and(Span::is_hole);
+        if self.spans.len() >= if is_in_hole { 2 } else { WINDOW } {
+            return None;
+        }
+        while self.cursor < self.size && !self.regions.contains(self.cursor / M::REGION_BYTES) {
+            self.cursor = (self.cursor + 1).next_multiple_of(M::REGION_BYTES);
+        }
+        let offset = Some(self.cursor).filter(|offset| *offset < self.size)?;
+        self.cursor = (offset + M::CHUNK_BYTES).min(self.size);
+        self.spans.push_back(Span {
+            range: offset..self.cursor,
+            digests: None,
+            was_written: false,
+        });
+        Some(offset)
+    }
+
+    /// Takes the response to the oldest request. `None` if it does not fit.
+    pub(super) fn receive<M: Medium>(&mut self, response: Response) -> Option<()> {
+        let span = self.spans.iter_mut().find(|span| span.digests.is_none())?;
+        let blocks = (span.range.end - span.range.start).div_ceil(M::BLOCK_BYTES);
+        match response {
+            Response::Digests(digests) if digests.len() as u64 == blocks => {
+                span.digests = Some(digests);
+            }
+            Response::Hole(end) if (span.range.end..=self.size).contains(&end) => {
+                span.digests = Some(Vec::new());
+                let end = if end == self.size {
+                    end
+                } else {
+                    end - end % M::CHUNK_BYTES
+                };
+                if end > self.cursor {
+                    // Writes to this range were not tracked since the request.
+                    self.spans.push_back(Span {
+                        range: self.cursor..end,
+                        digests: Some(Vec::new()),
+                        was_written: true,
+                    });
+                    self.cursor = end;
+                }
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    pub(super) fn note_write(&mut self, range: &Range<u64>) {
+        self.spans
+            .iter_mut()
+            .for_each(|span| span.was_written |= overlap(&span.range, range));
+    }
+
+    /// The next span, if it can be compared.
+    pub(super) fn ready(&self) -> Option<&Span> {
+        self.spans.front().filter(|span| span.digests.is_some())
+    }
+
+    /// Records that the next span was compared up to `end`.
+    pub(super) fn advance(&mut self, end: u64) {
+        self.spans.pop_front_if(|span| {
+            span.range.start = end;
+            span.range.is_empty()
+        });
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.cursor >= self.size && self.spans.is_empty()
+    }
+
+    pub(super) fn percent<M: Medium>(&self) -> u8 {
+        let done = self
+            .spans
+            .front()
+            .map_or(self.cursor, |span| span.range.start);
+        let below = |offset: u64| {
+            let (region, rest) = (offset / M::REGION_BYTES, offset % M::REGION_BYTES);
+            self.regions.count_below(region) * M::REGION_BYTES
+                + rest * u64::from(self.regions.contains(region))
+        };
+        (below(done) * 100 / below(self.size).max(1)).min(99) as u8
+    }
+}
+
+impl Span {
+    pub(super) fn is_hole(&self) -> bool {
+        self.digests.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    /// Compares the primary with the replica. Of a hole, it reads only the first `limit` bytes of the primary's data.
+    pub(super) fn compare<M: Medium>(
+        &self,
+        primary: &M,
+        seed: u64,
+        limit: u64,
+    ) -> io::Result<Difference> {
+        let mut read = self.range.clone();
+        if self.is_hole() {
+            let data = primary.next_data(read.start);
+            if data >= read.end {
+                return Ok(Difference {
+                    read: read.end..read.end,
+                    repairs: Vec::new(),
+                });
+            }
+            read.start = data - data % M::BLOCK_BYTES;
+            read.end = read.end.min(
+                read.start
+                    + limit
+                        .clamp(1, M::CHUNK_BYTES)
+                        .next_multiple_of(M::BLOCK_BYTES),
+            );
+        }
+        let data = primary.read(read.clone())?;
+        let digests = self.digests.as_deref().unwrap_or_default();
+        let mut runs: Vec<(Range<usize>, bool)> = Vec::new();
+        for (index, block) in data.chunks(M::BLOCK_BYTES as usize).enumerate() {
+            let is_zero = *block == ZEROS[..block.len()];
+            if digests
+                .get(index)
+                .map_or(is_zero, |theirs| *theirs == digest(block, seed))
+            {
+                continue;
+            }
+            let start = index * M::BLOCK_BYTES as usize;
+            match runs.last_mut() {
+                Some((run, was_zero)) if run.end == start && *was_zero == is_zero => {
+                    run.end += block.len();
+                }
+                _ => runs.push((start..start + block.len(), is_zero)),
+            }
+        }
+        let repairs = runs.into_iter().map(|(run, is_zero)| {
+            let offset = read.start + run.start as u64;
+            match is_zero {
+                true => Change::Zero(offset..offset + run.len() as u64),
+                // A short slice would keep the whole chunk in memory while it is queued.
+                false if run.len() < data.len() / 2 => {
+                    Change::Write(offset, data[run].to_vec().into())
+                }
+                false => Change::Write(offset, data.slice(run)),
+            }
+        });
+        Ok(Difference {
+            repairs: repairs.collect(),
+            read,
+        })
+    }
+}

@@ -1,0 +1,170 @@
+//! The rules of replication. Time comes as an argument and disks are a [`Medium`], so the simulation runs this code unchanged.
+
+mod compare;
+mod peer;
+mod regions;
+mod replica;
+mod writer;
+
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use godwit_proto::cluster::ReplicaId;
+
+pub use regions::Regions;
+pub use replica::Replica;
+pub use writer::{Finished, Job, Writer};
+
+/// A replica's storage. Clones refer to the same storage. Every method may fail with the disk's error.
+#[allow(clippy::missing_errors_doc)]
+pub trait Medium: Clone {
+    /// The unit of comparison.
+    const BLOCK_BYTES: u64 = 4096;
+    /// The most data in one message; a multiple of a block.
+    const CHUNK_BYTES: u64 = 1 << 20;
+    /// The unit of marks; a multiple of a chunk.
+    const REGION_BYTES: u64 = godwit_proto::replica_file::REGION_BYTES;
+
+    /// The size of the volume.
+    fn size(&self) -> u64;
+    /// Reads a range.
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes>;
+    /// Changes a range. After an error, any part of it may have changed.
+    fn apply(&self, change: &Change) -> io::Result<()>;
+    /// An offset up to which everything from `offset` on is zero; at most the size.
+    fn next_data(&self, offset: u64) -> u64;
+    /// Makes all changes durable. After an error, reads return what the disk has.
+    fn sync(&self) -> io::Result<()>;
+    /// Reads the metadata.
+    fn load(&self) -> io::Result<Metadata>;
+    /// Writes the metadata. A power cut may leave any mix of old and new marks.
+    fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()>;
+}
+
+/// What a replica stores beside its data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Metadata {
+    /// The highest term that it has seen.
+    pub term: u64,
+    /// The term whose final content it has, or 0.
+    pub seal: u64,
+    /// The regions in which it may differ from other replicas.
+    pub marks: Regions,
+}
+
+/// A change of a volume's content.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Write at most a chunk at this offset.
+    Write(u64, Bytes),
+    /// Fill this range with zeros.
+    Zero(Range<u64>),
+}
+
+impl Change {
+    /// The bytes that it changes.
+    #[must_use]
+    pub fn range(&self) -> Range<u64> {
+        match self {
+            Self::Write(offset, data) => *offset..offset.saturating_add(data.len() as u64),
+            Self::Zero(range) => range.clone(),
+        }
+    }
+}
+
+/// A writer's message on an open connection. A replica handles them in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// A change by the guest.
+    Change(Change),
+    /// A change by a resync or a scrub.
+    Repair(Change),
+    /// Sync, and respond with this ticket.
+    Flush(u64),
+    /// Respond with this ticket.
+    Ping(u64),
+    /// Send the digests of the chunk at `offset`.
+    Digest {
+        /// The start of the chunk.
+        offset: u64,
+        /// Random, so that a guest cannot prepare blocks with equal digests.
+        seed: u64,
+    },
+    /// Clear all marks except these.
+    Clear(Regions),
+    /// The writer has finished. This is the last request.
+    Seal,
+}
+
+/// The size of requests in a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Weight {
+    /// Bytes of repairs.
+    pub repairs: u64,
+    /// Bytes of all other requests.
+    pub others: u64,
+}
+
+impl Weight {
+    /// What a request counts without its data.
+    const OVERHEAD: u64 = 64;
+
+    /// Adds a request.
+    pub fn add(&mut self, request: &Request) {
+        match request {
+            Request::Repair(Change::Write(_, data)) => {
+                self.repairs += Self::OVERHEAD + data.len() as u64;
+            }
+            Request::Repair(Change::Zero(_)) => self.repairs += Self::OVERHEAD,
+            Request::Change(Change::Write(_, data)) => {
+                self.others += Self::OVERHEAD + data.len() as u64;
+            }
+            _ => self.others += Self::OVERHEAD,
+        }
+    }
+}
+
+/// A replica's message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Response {
+    /// The replica has stored the writer's term. This is the first response.
+    Opened {
+        /// The seal that it had.
+        seal: u64,
+        /// Its marks.
+        marks: Regions,
+    },
+    /// See [`Request::Flush`].
+    Flushed(u64),
+    /// See [`Request::Ping`].
+    Pong(u64),
+    /// The digest of each block of the requested chunk.
+    Digests(Vec<u128>),
+    /// The requested chunk, and everything after it up to this offset, is zero.
+    Hole(u64),
+    /// The replica has failed for this reason, and closes the connection.
+    Failed(String),
+}
+
+/// One connection of a writer to a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LinkId {
+    /// The writer's term.
+    pub term: u64,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Counts the writer's connections to the replica.
+    pub attempt: u64,
+}
+
+/// What happened on a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LinkEvent {
+    /// Requests have left the queue.
+    Sent(Weight),
+    /// The replica has responded.
+    Received(Response),
+    /// The connection has ended, or could not be made.
+    Broken(String),
+}

@@ -1,0 +1,142 @@
+//! What a writer knows about one of the other replicas.
+
+use std::time::Duration;
+
+use godwit_proto::cluster::VolumeReplica;
+
+use super::compare::Pass;
+use super::{LinkId, Request, Weight};
+
+/// The first and the longest pause before the next connection: after a broken one, and after the replica has failed.
+const RECONNECT: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+
+/// How far a connection has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stage {
+    Down,
+    /// Waiting for the first response.
+    Opening,
+    /// From here on, the replica gets the guest's writes.
+    Resyncing,
+    /// All differences are sent, and the replica syncs them. From here on, it gets the guest's flushes.
+    Draining,
+    /// From here on, the guest's flushes wait for the replica. It has yet to confirm those that did not.
+    Joining,
+    /// It has every flushed write.
+    Synced,
+}
+
+#[derive(Debug)]
+pub(super) struct Peer {
+    /// The replica in the log.
+    pub(super) logged: VolumeReplica,
+    pub(super) link: LinkId,
+    pub(super) stage: Stage,
+    /// When the last connection was opened or lost.
+    pub(super) since: Duration,
+    /// When to connect again, or to compare the next chunk.
+    pub(super) next_at: Duration,
+    /// Why there is no connection.
+    pub(super) last_error: String,
+    /// Connections that failed since the last one that lasted.
+    pub(super) failures: u32,
+    pub(super) outbox: Vec<Request>,
+    /// The requests in the outbox or in the connection's queue.
+    pub(super) queued: Weight,
+    /// When the connection last made progress, or had nothing to do.
+    pub(super) active_at: Duration,
+    /// The highest ticket that it has synced, with all writes before it.
+    pub(super) flushed: u64,
+    /// The highest ticket that it has applied on this connection.
+    pub(super) applied: u64,
+    /// The ticket that ends the current stage.
+    pub(super) stage_ticket: u64,
+    /// A flush that only this replica has not finished, and since when.
+    pub(super) overdue: Option<(u64, Duration)>,
+    /// The resync or scrub in progress.
+    pub(super) pass: Option<Pass>,
+    pub(super) resync_bytes: u64,
+    pub(super) progress_at: Duration,
+    pub(super) is_scrubbed: bool,
+    /// Whether its admission was proposed for the current version, and may be committed at any time.
+    pub(super) is_proposed: bool,
+    /// The reason for a drop that is proposed for the current version.
+    pub(super) dropping: Option<String>,
+}
+
+impl Peer {
+    pub(super) fn new(term: u64, logged: VolumeReplica, now: Duration) -> Self {
+        Self {
+            link: LinkId {
+                term,
+                replica: logged.id,
+                attempt: 0,
+            },
+            logged,
+            stage: Stage::Down,
+            since: now,
+            next_at: now,
+            last_error: "it does not respond".into(),
+            failures: 0,
+            outbox: Vec::new(),
+            queued: Weight::default(),
+            active_at: now,
+            flushed: 0,
+            applied: 0,
+            stage_ticket: 0,
+            overdue: None,
+            pass: None,
+            resync_bytes: 0,
+            progress_at: now,
+            is_scrubbed: false,
+            is_proposed: false,
+            dropping: None,
+        }
+    }
+
+    /// Whether the log has it in the in-sync set, or may have it there.
+    pub(super) fn is_member(&self) -> bool {
+        self.logged.is_in_sync() || self.is_proposed
+    }
+
+    /// Whether flushes wait for it (REP-04).
+    pub(super) fn is_required(&self) -> bool {
+        self.is_member() || self.stage >= Stage::Joining
+    }
+
+    pub(super) fn send(&mut self, request: Request) {
+        self.queued.add(&request);
+        self.outbox.push(request);
+    }
+
+    /// Enters a stage that ends when the replica has synced everything so far.
+    pub(super) fn enter(&mut self, stage: Stage, tickets: &mut u64) {
+        *tickets += 1;
+        (self.stage, self.stage_ticket) = (stage, *tickets);
+        self.send(Request::Flush(*tickets));
+    }
+
+    /// Ends the connection. The replica may have lost unsynced writes, so the next one starts with a resync.
+    pub(super) fn disconnect(&mut self, now: Duration, reason: &str, has_failed: bool) {
+        if self.stage > Stage::Opening {
+            if now > self.since + RETRY.1 * 4 {
+                self.failures = 0;
+            }
+            self.since = now;
+        }
+        let (first, longest) = if has_failed { RETRY } else { RECONNECT };
+        self.next_at = now + (first * (1 << self.failures.min(10))).min(longest);
+        self.failures = self.failures.saturating_add(1);
+        self.last_error = reason
+            .chars()
+            .take(200)
+            .map(|c| if c.is_control() { ' ' } else { c })
+            .collect();
+        self.link.attempt += 1;
+        self.outbox.clear();
+        (self.stage, self.queued, self.applied, self.pass) =
+            (Stage::Down, Weight::default(), 0, None);
+        self.is_scrubbed = false;
+    }
+}

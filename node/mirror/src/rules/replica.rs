@@ -1,0 +1,155 @@
+//! A replica that is open for one writer: the primary, or the far end of a connection.
+
+use std::io;
+use std::ops::Range;
+
+use super::compare::digest;
+use super::{Medium, Metadata, Regions, Request, Response};
+
+/// A sequential writer marks this many more regions at a time, because each new mark costs a sync.
+const MARK_AHEAD: u64 = 3;
+
+/// An open replica. The caller holds its lock (REP-03) until this is dropped.
+#[derive(Debug)]
+pub struct Replica<M> {
+    medium: M,
+    /// Every mark in it is durable.
+    metadata: Metadata,
+    /// The seal that was found.
+    seal: u64,
+    /// The end of the last change.
+    position: u64,
+}
+
+impl<M: Medium> Replica<M> {
+    /// Opens a replica for the writer with `term`.
+    ///
+    /// # Errors
+    /// The replica has seen a higher term, or its disk fails.
+    pub fn open(medium: M, term: u64) -> io::Result<Self> {
+        let mut metadata = medium.load()?;
+        if metadata.term > term {
+            return Err(io::Error::other(format!(
+                "writer {term} was replaced by writer {}",
+                metadata.term
+            )));
+        }
+        // What a killed process left in the page cache must not be compared unless it has reached the disk.
+        medium.sync()?;
+        let seal = std::mem::take(&mut metadata.seal);
+        metadata.term = term;
+        medium.store(&metadata, true)?;
+        Ok(Self {
+            medium,
+            metadata,
+            seal,
+            position: u64::MAX,
+        })
+    }
+
+    /// The first response of a connection.
+    #[must_use]
+    pub fn opened(&self) -> Response {
+        Response::Opened {
+            seal: self.seal,
+            marks: self.metadata.marks.clone(),
+        }
+    }
+
+    /// Handles a request. The caller drops the replica after an error, and after [`Request::Seal`].
+    ///
+    /// # Errors
+    /// The request is out of range, or the disk fails.
+    pub fn handle(&mut self, request: &Request) -> io::Result<Option<Response>> {
+        match request {
+            Request::Change(change) | Request::Repair(change) => {
+                self.mark(&change.range())?;
+                self.medium.apply(change)?;
+            }
+            Request::Flush(ticket) => {
+                return self
+                    .medium
+                    .sync()
+                    .map(|()| Some(Response::Flushed(*ticket)));
+            }
+            Request::Ping(ticket) => return Ok(Some(Response::Pong(*ticket))),
+            Request::Digest { offset, seed } => return self.digests(*offset, *seed).map(Some),
+            Request::Clear(keep) => {
+                self.metadata.marks.intersect(keep);
+                self.medium.store(&self.metadata, false)?;
+            }
+            Request::Seal => {
+                self.medium.sync()?;
+                self.metadata.seal = self.metadata.term;
+                self.medium.store(&self.metadata, false)?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Durably marks the regions of `range` (REP-06), and returns them.
+    pub(super) fn mark(&mut self, range: &Range<u64>) -> io::Result<Range<u64>> {
+        self.check(range)?;
+        let regions = range.start / M::REGION_BYTES..range.end.div_ceil(M::REGION_BYTES);
+        let is_sequential = std::mem::replace(&mut self.position, range.end) == range.start;
+        if !regions
+            .clone()
+            .all(|region| self.metadata.marks.contains(region))
+        {
+            let end = regions.end + if is_sequential { MARK_AHEAD } else { 0 };
+            let mut marked = self.metadata.clone();
+            marked.marks.insert(regions.start..end.min(self.regions()));
+            self.medium.store(&marked, true)?;
+            self.metadata = marked;
+        }
+        Ok(regions)
+    }
+
+    pub(super) const fn medium(&self) -> &M {
+        &self.medium
+    }
+
+    pub(super) const fn marks(&self) -> &Regions {
+        &self.metadata.marks
+    }
+
+    pub(super) const fn term(&self) -> u64 {
+        self.metadata.term
+    }
+
+    pub(super) const fn seal(&self) -> u64 {
+        self.seal
+    }
+
+    pub(super) fn regions(&self) -> u64 {
+        self.medium.size().div_ceil(M::REGION_BYTES)
+    }
+
+    fn digests(&self, offset: u64, seed: u64) -> io::Result<Response> {
+        let range = offset
+            ..offset
+                .saturating_add(M::CHUNK_BYTES)
+                .min(self.medium.size());
+        self.check(&range)?;
+        let next_data = self.medium.next_data(offset);
+        if next_data >= range.end {
+            return Ok(Response::Hole(next_data));
+        }
+        let data = self.medium.read(range)?;
+        Ok(Response::Digests(
+            data.chunks(M::BLOCK_BYTES as usize)
+                .map(|block| digest(block, seed))
+                .collect(),
+        ))
+    }
+
+    fn check(&self, range: &Range<u64>) -> io::Result<()> {
+        match !range.is_empty() && range.end <= self.medium.size() {
+            true => Ok(()),
+            false => Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                format!("bytes {range:?} are not in the volume"),
+            )),
+        }
+    }
+}

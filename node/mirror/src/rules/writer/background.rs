@@ -1,0 +1,294 @@
+//! The writer's work beside the guest's: resyncs, scrubs, and clearing marks.
+
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Stage, Writer};
+use crate::rules::compare::{Difference, Span, overlap};
+
+/// A region keeps its mark until it has not been written for this long.
+const CLEAR_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the replicas are synced before a handover. The successor's first write waits for what is left.
+const HANDOVER_SYNC_INTERVAL: Duration = Duration::from_millis(200);
+/// The share of a replica's queue for repairs. The guest's is eight times larger, so it gets most of a saturated link.
+const REPAIR_CHUNKS: u64 = 2;
+/// How far a rate-limited pass may catch up after a delay.
+const BURST: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Default)]
+pub(super) struct Background {
+    /// The guest's writes since the running job began.
+    written: Option<Vec<Range<u64>>>,
+    /// The regions that were written since the last attempt to clear marks began.
+    recent: Regions,
+    clearing: Option<Clearing>,
+    clear_at: Duration,
+    /// Whether another replica may have marks that the primary lacks.
+    has_remote_marks: bool,
+    is_dirty: bool,
+    sync_at: Duration,
+    pub(super) repaired_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Clearing {
+    ticket: u64,
+    keep: Regions,
+    is_primary_synced: bool,
+}
+
+/// Slow I/O on the primary, which must not block the guest.
+#[derive(Debug)]
+pub struct Job<M> {
+    primary: M,
+    term: u64,
+    task: Task,
+}
+
+#[derive(Debug)]
+enum Task {
+    Sync {
+        ticket: u64,
+    },
+    Compare {
+        link: LinkId,
+        span: Span,
+        seed: u64,
+        limit: u64,
+    },
+}
+
+/// A job and its result.
+#[derive(Debug)]
+pub struct Finished<M>(Job<M>, io::Result<Option<Difference>>);
+
+impl<M: Medium> Job<M> {
+    /// Runs the job.
+    pub fn run(self) -> Finished<M> {
+        let result = match &self.task {
+            Task::Sync { .. } => self.primary.sync().map(|()| None),
+            Task::Compare {
+                span, seed, limit, ..
+            } => span.compare(&self.primary, *seed, *limit).map(Some),
+        };
+        Finished(self, result)
+    }
+}
+
+impl Background {
+    pub(super) fn note_write(&mut self, range: &Range<u64>, regions: Range<u64>) {
+        if let Some(written) = &mut self.written {
+            written.push(range.clone());
+        }
+        self.recent.insert(regions);
+        self.is_dirty = true;
+    }
+
+    pub(super) const fn clear_soon(&mut self) {
+        (self.has_remote_marks, self.clear_at) = (true, Duration::ZERO);
+    }
+
+    pub(super) fn cancel_clearing(&mut self) {
+        self.clearing = None;
+    }
+}
+
+impl<M: Medium> Writer<M> {
+    /// The next job, if one is due.
+    pub fn next_job(&mut self, now: Duration) -> Option<Job<M>> {
+        if self.failure.is_some() || self.peers.is_empty() {
+            return None;
+        }
+        self.begin_scrubs();
+        let task = self.next_sync(now).or_else(|| self.next_comparison(now))?;
+        Some(Job {
+            primary: self.primary.medium().clone(),
+            term: self.me.term,
+            task,
+        })
+    }
+
+    /// When the next comparison is due, unless it waits for a replica.
+    #[must_use]
+    pub fn next_job_at(&self) -> Option<Duration> {
+        self.comparable().map(|(peer, _)| peer.next_at)
+    }
+
+    /// Takes the result of a job.
+    pub fn finish_job(&mut self, Finished(job, result): Finished<M>, now: Duration) {
+        if job.term != self.me.term {
+            return;
+        }
+        let written = self.background.written.take().unwrap_or_default();
+        match (result, &job.task) {
+            (Err(error), _) => self.primary_failed(&error, now),
+            // Sending what was read would undo the guest's write. No write can interfere now.
+            (Ok(Some(found)), _) if written.iter().any(|range| overlap(range, &found.read)) => {
+                self.finish_job(job.run(), now);
+            }
+            (Ok(Some(found)), Task::Compare { link, .. }) => self.repair(*link, found, now),
+            (Ok(_), task) => {
+                if let (Some(clearing), Task::Sync { ticket }) =
+                    (&mut self.background.clearing, task)
+                {
+                    clearing.is_primary_synced |= *ticket >= clearing.ticket;
+                }
+            }
+        }
+    }
+
+    fn begin_scrubs(&mut self) {
+        for index in 0..self.peers.len() {
+            let peer = &mut self.peers[index];
+            if self.view.scrub.is_requested
+                && peer.stage == Stage::Synced
+                && !peer.is_scrubbed
+                && peer.pass.is_none()
+            {
+                peer.pass = Some(Pass::new(
+                    Regions::full(self.primary.regions()),
+                    self.primary.medium().size(),
+                ));
+                self.advance_pass(index);
+            }
+        }
+    }
+
+    fn comparable(&self) -> Option<(&Peer, &Span)> {
+        let peers = self
+            .peers
+            .iter()
+            .filter(|peer| peer.queued.repairs < REPAIR_CHUNKS * M::CHUNK_BYTES);
+        peers
+            .filter_map(|peer| Some((peer, peer.pass.as_ref()?.ready()?)))
+            .min_by_key(|(peer, _)| peer.next_at)
+    }
+
+    fn next_comparison(&mut self, now: Duration) -> Option<Task> {
+        let (peer, span) = self.comparable().filter(|(peer, _)| now >= peer.next_at)?;
+        let limit = self.resync_rate.map_or(u64::MAX, |rate| rate / 8);
+        let task = Task::Compare {
+            link: peer.link,
+            span: span.clone(),
+            seed: self.seed,
+            limit,
+        };
+        self.background.written = Some(Vec::new());
+        Some(task)
+    }
+
+    fn repair(&mut self, link: LinkId, found: Difference, now: Duration) {
+        let Some(index) = self.peers.iter().position(|peer| peer.link == link) else {
+            return;
+        };
+        let peer = &mut self.peers[index];
+        let Some(pass) = &mut peer.pass else { return };
+        let Some((is_hole, was_written)) =
+            pass.ready().map(|span| (span.is_hole(), span.was_written))
+        else {
+            return;
+        };
+        pass.advance(found.read.end);
+        let differing: u64 = found
+            .repairs
+            .iter()
+            .map(Change::range)
+            .map(|range| range.end - range.start)
+            .sum();
+        if peer.stage == Stage::Synced && !was_written {
+            self.background.repaired_bytes += differing;
+        }
+        let before = peer.queued.repairs;
+        found
+            .repairs
+            .into_iter()
+            .for_each(|change| peer.send(Request::Repair(change)));
+        peer.resync_bytes += peer.queued.repairs - before;
+        // The guest's flushes wait for the resync of a member, so it has no limit.
+        let rate = self
+            .resync_rate
+            .filter(|_| peer.stage == Stage::Synced || !peer.is_member());
+        let cost = if is_hole {
+            differing
+        } else {
+            found.read.end - found.read.start
+        };
+        peer.next_at = rate.map_or(now, |rate| {
+            peer.next_at.max(now.saturating_sub(BURST))
+                + Duration::from_secs_f64(cost as f64 / rate.max(1) as f64)
+        });
+        self.advance_pass(index);
+    }
+
+    /// Requests more digests, or ends the pass.
+    pub(super) fn advance_pass(&mut self, index: usize) {
+        let peer = &mut self.peers[index];
+        while let Some(offset) = peer.pass.as_mut().and_then(Pass::next_request::<M>) {
+            peer.send(Request::Digest {
+                offset,
+                seed: self.seed,
+            });
+        }
+        if peer.pass.take_if(|pass| pass.is_finished()).is_some() {
+            peer.is_scrubbed = peer.stage == Stage::Synced;
+            peer.enter(
+                if peer.is_scrubbed {
+                    Stage::Joining
+                } else {
+                    Stage::Draining
+                },
+                &mut self.tickets,
+            );
+        }
+    }
+
+    /// Clears marks in two steps: all replicas sync, and then clear what was not written since (REP-06).
+    fn next_sync(&mut self, now: Duration) -> Option<Task> {
+        let are_equal = self.peers.iter().all(|peer| peer.stage == Stage::Synced);
+        let flushed = self.flushed();
+        let background = &mut self.background;
+        if !are_equal {
+            background.cancel_clearing();
+        } else if let Some(mut done) = background
+            .clearing
+            .take_if(|found| found.is_primary_synced && flushed >= found.ticket)
+        {
+            done.keep.union(&background.recent);
+            let clear = Request::Clear(done.keep);
+            match self.primary.handle(&clear) {
+                Ok(_) => self.broadcast(&clear),
+                Err(error) => self.write_failed(&error, now),
+            }
+            return None;
+        } else if background.clearing.is_none() && now >= background.clear_at {
+            background.clear_at = now + CLEAR_INTERVAL;
+            let keep = std::mem::take(&mut background.recent);
+            if std::mem::take(&mut background.has_remote_marks)
+                || !self.primary.marks().is_subset(&keep)
+            {
+                let ticket = self.flush();
+                self.background.clearing = Some(Clearing {
+                    ticket,
+                    keep,
+                    is_primary_synced: false,
+                });
+                return Some(Task::Sync { ticket });
+            }
+        }
+        let next = self
+            .view
+            .successor
+            .and_then(|next| self.view.replica(next.replica));
+        if next.is_some_and(godwit_proto::cluster::VolumeReplica::is_in_sync)
+            && background.is_dirty
+            && now >= background.sync_at
+        {
+            (background.is_dirty, background.sync_at) = (false, now + HANDOVER_SYNC_INTERVAL);
+            return Some(Task::Sync {
+                ticket: self.flush(),
+            });
+        }
+        None
+    }
+}

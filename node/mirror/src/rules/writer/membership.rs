@@ -1,0 +1,225 @@
+//! The writer's side of the in-sync set: follows the log, detects slow replicas, and proposes changes.
+
+use std::time::Duration;
+
+use godwit_proto::cluster::{Replication, WriterReport};
+
+use super::{Medium, Pass, Peer, Stage, Writer};
+
+/// How long a replica may delay the guest (REP-05).
+const STALL_LIMIT: Duration = Duration::from_secs(2);
+/// How long a replica that delays nobody may be unreachable before that is reported.
+const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+/// How long a resync may make no progress.
+const RESYNC_STALL_LIMIT: Duration = Duration::from_secs(60);
+/// The shortest time between two progress entries in the log. If the percentage is unchanged, it is ten times longer.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+impl<M: Medium> Writer<M> {
+    /// Takes the committed state. It is ignored if it is older than the last one, or if this writer is no longer in it: a writer
+    /// that was replaced must keep waiting for the replicas that it knew.
+    pub fn set_view(&mut self, view: &Replication, resync_rate: Option<u64>, now: Duration) {
+        if view.version < self.view.version
+            || view.writers().all(|writer| writer.term != self.me.term)
+        {
+            return;
+        }
+        self.peers
+            .retain(|peer| view.replica(peer.logged.id).is_some());
+        for logged in view
+            .replicas
+            .iter()
+            .filter(|replica| replica.id != self.me.replica)
+        {
+            let Some(peer) = self
+                .peers
+                .iter_mut()
+                .find(|peer| peer.logged.id == logged.id)
+            else {
+                self.peers
+                    .push(Peer::new(self.me.term, logged.clone(), now));
+                continue;
+            };
+            if view.version > self.view.version {
+                // Every earlier proposal is either in this view or will be rejected.
+                (peer.is_proposed, peer.dropping) = (false, None);
+            }
+            if peer.logged.server != logged.server {
+                peer.disconnect(now, "it does not respond", false);
+                (peer.failures, peer.next_at, peer.since) = (0, now, now);
+            }
+            if resync_rate != self.resync_rate {
+                peer.next_at = now;
+            }
+            peer.is_scrubbed &= view.scrub == self.view.scrub;
+            peer.logged = logged.clone();
+        }
+        if view.scrub.count != self.view.scrub.count {
+            self.background.repaired_bytes = 0;
+        }
+        (self.view, self.resync_rate) = (view.clone(), resync_rate);
+        self.tick(now);
+    }
+
+    /// Connects to replicas, and checks the time limits.
+    pub fn tick(&mut self, now: Duration) {
+        let is_announced = self.view.writers().any(|writer| writer == self.me);
+        for index in 0..self.peers.len() {
+            let peer = &mut self.peers[index];
+            if self.failure.is_some() || !is_announced && peer.stage == Stage::Down {
+                peer.since = now;
+                continue;
+            }
+            if peer.stage == Stage::Down && peer.logged.server.is_some() && now >= peer.next_at {
+                (peer.stage, peer.active_at) = (Stage::Opening, now);
+            }
+            self.check_limits(index, now);
+        }
+    }
+
+    fn check_limits(&mut self, index: usize, now: Duration) {
+        let peer = &mut self.peers[index];
+        let is_behind = peer.is_required() && peer.flushed < self.synced;
+        let overdue = peer.overdue.filter(|(ticket, _)| peer.flushed < *ticket);
+        peer.overdue = is_behind.then(|| overdue.unwrap_or((self.synced, now)));
+        let is_overdue = peer
+            .overdue
+            .is_some_and(|(_, since)| now >= since + STALL_LIMIT);
+        let awaits_response = match &peer.pass {
+            Some(pass) => pass.ready().is_none(),
+            None => !matches!(peer.stage, Stage::Down | Stage::Synced),
+        };
+        if !awaits_response && peer.queued == Default::default() {
+            peer.active_at = now;
+        }
+        let limit = if Self::is_full(peer) {
+            STALL_LIMIT
+        } else {
+            RESYNC_STALL_LIMIT
+        };
+        if now >= peer.active_at + limit || is_overdue && peer.stage >= Stage::Joining {
+            self.fail_peer(index, "it is too slow, or does not respond", now);
+        } else if peer.stage > Stage::Opening {
+            if is_overdue {
+                peer.dropping
+                    .get_or_insert_with(|| "its resync takes too long to wait for".into());
+            }
+        } else {
+            let is_late = match (peer.is_member(), &peer.logged.server) {
+                // Without a VM nothing changes, so an absent replica stays current.
+                (true, _) if self.me.epoch.is_none() => false,
+                (true, None) => true,
+                (true, Some(_)) => is_overdue || now >= peer.since + STALL_LIMIT,
+                (false, server) => {
+                    server.is_some()
+                        && peer.logged.error.is_none()
+                        && now >= peer.since + CONNECT_LIMIT
+                }
+            };
+            if is_late {
+                peer.dropping.get_or_insert_with(|| peer.last_error.clone());
+            }
+        }
+    }
+
+    /// Disconnects a replica, and proposes its drop.
+    pub(super) fn fail_peer(&mut self, index: usize, reason: &str, now: Duration) {
+        let peer = &mut self.peers[index];
+        peer.disconnect(now, reason, true);
+        if peer.is_member() || peer.logged.error.as_ref() != Some(&peer.last_error) {
+            peer.dropping = Some(peer.last_error.clone());
+        }
+    }
+
+    /// Gives up the switch to the successor's replica, in a move to another pool.
+    pub fn fail_successor(&mut self, reason: &str, now: Duration) {
+        let next = self.view.successor.map(|next| next.replica);
+        if let Some(index) = self
+            .peers
+            .iter()
+            .position(|peer| Some(peer.logged.id) == next)
+        {
+            self.fail_peer(index, reason, now);
+        }
+    }
+
+    /// Whether the writer is waiting for something that will soon need a report or a new connection.
+    #[must_use]
+    pub fn is_busy(&self, now: Duration) -> bool {
+        self.peers.iter().any(|peer| match peer.stage {
+            Stage::Down | Stage::Opening => now < peer.since + 2 * STALL_LIMIT,
+            Stage::Synced => peer
+                .overdue
+                .is_some_and(|(_, since)| now > since + STALL_LIMIT / 2),
+            _ => true,
+        })
+    }
+
+    /// What to propose to the log, in this order. Proposals may be lost, delayed or repeated.
+    pub fn reports(&mut self, now: Duration) -> Vec<WriterReport> {
+        let (view, me, mut reports) = (&self.view, self.me, Vec::new());
+        if self.failure.is_some() {
+            return reports;
+        }
+        if view.writers().all(|writer| writer != me) {
+            reports.extend(me.certificate.map(WriterReport::Announce));
+        }
+        if view.writer.epoch == me.epoch
+            && view
+                .replica(me.replica)
+                .is_some_and(|own| own.term < me.term)
+        {
+            reports.push(WriterReport::Opened(me.replica));
+        }
+        if view.writer.term != me.term {
+            return reports;
+        }
+        for peer in &mut self.peers {
+            let (replica, version, bytes) = (peer.logged.id, view.version, peer.resync_bytes);
+            if let Some(reason) = peer.dropping.clone() {
+                reports.push(WriterReport::Drop {
+                    replica,
+                    version,
+                    reason,
+                });
+            } else if peer.logged.is_in_sync() {
+                if peer.stage > Stage::Opening && peer.logged.term < me.term {
+                    reports.push(WriterReport::Opened(replica));
+                }
+            } else if peer.stage == Stage::Synced && !view.is_handover_open {
+                peer.is_proposed = true;
+                reports.push(WriterReport::Admit {
+                    replica,
+                    version,
+                    bytes,
+                });
+            } else if now >= peer.progress_at + PROGRESS_INTERVAL
+                && let Some(percent) = peer.pass.as_ref().map(Pass::percent::<M>)
+                && (peer.logged.resync_percent != Some(percent)
+                    || now >= peer.progress_at + 10 * PROGRESS_INTERVAL)
+            {
+                peer.progress_at = now;
+                reports.push(WriterReport::Progress {
+                    replica,
+                    percent,
+                    bytes,
+                });
+            }
+        }
+        let mut members = self
+            .peers
+            .iter()
+            .filter(|peer| peer.logged.is_in_sync())
+            .peekable();
+        if view.scrub.is_requested
+            && members.peek().is_some()
+            && members.all(|peer| peer.is_scrubbed && peer.stage == Stage::Synced)
+        {
+            reports.push(WriterReport::Scrubbed {
+                count: view.scrub.count,
+                repaired_bytes: self.background.repaired_bytes,
+            });
+        }
+        reports
+    }
+}

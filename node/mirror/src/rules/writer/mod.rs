@@ -1,0 +1,340 @@
+//! The writer of a volume, for one term.
+//!
+//! The caller serializes all calls. After each, it opens and closes connections to match [`Writer::links`], and sends their
+//! requests. It calls [`Writer::tick`] regularly, runs one [`Job`] at a time without blocking other calls, and proposes
+//! [`Writer::reports`] to the log until [`Writer::set_view`] shows their effect.
+
+mod background;
+mod membership;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::time::Duration;
+
+use godwit_proto::cluster::{CertificateDigest, ReplicaServer, Replication, VolumeWriter};
+
+pub use self::background::{Finished, Job};
+use super::compare::Pass;
+use super::peer::{Peer, Stage};
+use super::{Change, LinkEvent, LinkId, Medium, Regions, Replica, Request, Response};
+
+/// The size of each replica's queue for the guest's writes.
+const QUEUE_CHUNKS: u64 = 16;
+/// How long the first write waits for sealed replicas to connect, which then need no resync.
+const SEAL_WAIT: Duration = Duration::from_millis(500);
+
+/// Mirrors changes from the primary to the other replicas, and decides which of them are in sync.
+#[derive(Debug)]
+pub struct Writer<M> {
+    primary: Replica<M>,
+    me: VolumeWriter,
+    view: Replication,
+    peers: Vec<Peer>,
+    seed: u64,
+    resync_rate: Option<u64>,
+    opened_at: Duration,
+    /// The primary's seal, until its content changes.
+    seal: u64,
+    /// The last ticket. A ticket stands for all writes before it.
+    tickets: u64,
+    /// The highest ticket of a guest's flush that the primary has finished.
+    synced: u64,
+    background: background::Background,
+    /// Why the primary cannot be used any more.
+    failure: Option<String>,
+}
+
+impl<M: Medium> Writer<M> {
+    /// Starts the term for which `primary` was opened. `None` if `view` has no such writer.
+    ///
+    /// `tickets` is the [last ticket](Self::last_ticket) of this process's previous writer, whose flushes may still be waiting.
+    #[must_use]
+    pub fn new(
+        primary: Replica<M>,
+        view: &Replication,
+        certificate: CertificateDigest,
+        seed: u64,
+        tickets: u64,
+        now: Duration,
+    ) -> Option<Self> {
+        let me = view
+            .writers()
+            .find(|writer| writer.term == primary.term())?;
+        let mut writer = Self {
+            seal: primary.seal(),
+            primary,
+            me: VolumeWriter {
+                certificate: Some(certificate),
+                ..me
+            },
+            view: view.clone(),
+            peers: Vec::new(),
+            seed,
+            resync_rate: None,
+            opened_at: now,
+            tickets,
+            synced: tickets,
+            background: background::Background::default(),
+            failure: None,
+        };
+        writer.set_view(view, None, now);
+        Some(writer)
+    }
+
+    /// The writer's term, replica and certificate.
+    #[must_use]
+    pub const fn identity(&self) -> VolumeWriter {
+        self.me
+    }
+
+    /// The last ticket that was issued.
+    #[must_use]
+    pub const fn last_ticket(&self) -> u64 {
+        self.tickets
+    }
+
+    /// Whether the caller may write to the primary directly, because there is no other replica. Such writes must have finished
+    /// before the next call of [`Writer::next_job`].
+    pub fn allow_bypass(&mut self) -> bool {
+        let is_alone = self.peers.is_empty() && self.failure.is_none();
+        if is_alone {
+            self.seal = 0;
+        }
+        is_alone
+    }
+
+    /// Whether the next write or flush may start.
+    #[must_use]
+    pub fn is_writable(&self, now: Duration) -> bool {
+        let awaits_seals = self.seal != 0 && now < self.opened_at + SEAL_WAIT;
+        let blocks = |peer: &Peer| {
+            Self::is_full(peer) || awaits_seals && peer.is_member() && peer.stage <= Stage::Opening
+        };
+        self.failure.is_none() && !self.peers.iter().any(blocks)
+    }
+
+    /// Applies a change to the primary, and queues it for the other replicas.
+    ///
+    /// # Errors
+    /// The primary's disk is full or has failed.
+    pub fn write(&mut self, change: &Change, now: Duration) -> io::Result<()> {
+        let range = change.range();
+        let regions = self
+            .primary
+            .mark(&range)
+            .inspect_err(|error| self.write_failed(error, now))?;
+        self.seal = 0;
+        self.background.note_write(&range, regions);
+        if let Err(error) = self.primary.medium().apply(change) {
+            self.write_failed(&error, now);
+            self.mirror_remains(range, now);
+            return Err(error);
+        }
+        self.mirror(change);
+        Ok(())
+    }
+
+    /// Starts a flush, and returns its ticket. The caller then syncs the primary and calls [`Writer::primary_synced`].
+    pub fn flush(&mut self) -> u64 {
+        self.tickets += 1;
+        self.broadcast(&Request::Flush(self.tickets));
+        self.tickets
+    }
+
+    /// Records that only the other replicas delay this flush.
+    pub fn primary_synced(&mut self, ticket: u64) {
+        self.synced = self.synced.max(ticket);
+    }
+
+    /// The highest ticket that the other replicas have synced (REP-04).
+    #[must_use]
+    pub fn flushed(&self) -> u64 {
+        let required = self.peers.iter().filter(|peer| peer.is_required());
+        let flushed = required
+            .map(|peer| peer.flushed)
+            .min()
+            .unwrap_or(self.tickets);
+        if self.failure.is_some() { 0 } else { flushed }
+    }
+
+    /// Records that the primary's disk has failed. The guest gets the error only if no other replica can take over.
+    pub fn primary_failed(&mut self, error: &io::Error, now: Duration) {
+        let has_spare = self
+            .peers
+            .iter()
+            .any(|peer| peer.is_member() && peer.logged.problem.is_none());
+        if has_spare || self.me.epoch.is_none() {
+            self.failure.get_or_insert_with(|| error.to_string());
+        }
+        self.seal = 0;
+        self.background.cancel_clearing();
+        for peer in &mut self.peers {
+            peer.disconnect(now, &format!("the primary's disk failed: {error}"), true);
+        }
+    }
+
+    /// Why the writer has stopped for good. Its process must exit, so that the VM restarts on another replica.
+    #[must_use]
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
+    }
+
+    /// Starts to check that the successor has applied every write (REP-08). Nothing may be written until the handover.
+    pub fn begin_handover(&mut self) -> u64 {
+        self.tickets += 1;
+        self.broadcast(&Request::Ping(self.tickets));
+        self.tickets
+    }
+
+    /// Whether the successor may take over, after [`Writer::begin_handover`] has returned `ticket`.
+    #[must_use]
+    pub fn can_hand_over(&self, ticket: u64) -> bool {
+        let next = self
+            .view
+            .successor
+            .filter(|_| self.view.is_handover_open && self.failure.is_none());
+        let peer = next.and_then(|next| {
+            self.peers
+                .iter()
+                .find(|peer| peer.logged.id == next.replica)
+        });
+        peer.is_some_and(|peer| {
+            peer.logged.is_in_sync()
+                && peer.stage >= Stage::Draining
+                && peer.applied >= ticket
+                && peer.dropping.is_none()
+        })
+    }
+
+    /// Ends the term. Returns the last requests, and the primary, on which the caller runs [`Request::Seal`] too.
+    #[must_use]
+    pub fn close(mut self) -> (BTreeMap<LinkId, Vec<Request>>, Option<Replica<M>>) {
+        self.broadcast(&Request::Seal);
+        let requests = self
+            .peers
+            .into_iter()
+            .map(|peer| (peer.link, peer.outbox))
+            .collect();
+        (requests, self.failure.is_none().then_some(self.primary))
+    }
+
+    /// The connections that should exist, each with the requests to take and send.
+    pub fn links(&mut self) -> impl Iterator<Item = (LinkId, &ReplicaServer, &mut Vec<Request>)> {
+        let peers = self
+            .peers
+            .iter_mut()
+            .filter(|peer| peer.stage > Stage::Down);
+        peers.filter_map(|peer| Some((peer.link, peer.logged.server.as_ref()?, &mut peer.outbox)))
+    }
+
+    /// Handles an event of a connection. Those of earlier connections are ignored.
+    pub fn handle(&mut self, link: LinkId, event: LinkEvent, now: Duration) {
+        let Some(index) = self
+            .peers
+            .iter()
+            .position(|peer| peer.link == link && peer.stage > Stage::Down)
+        else {
+            return;
+        };
+        let peer = &mut self.peers[index];
+        peer.active_at = now;
+        match event {
+            LinkEvent::Sent(weight) => {
+                peer.queued.repairs -= weight.repairs;
+                peer.queued.others -= weight.others;
+            }
+            LinkEvent::Broken(reason) => peer.disconnect(now, &reason, false),
+            LinkEvent::Received(Response::Failed(reason)) => self.fail_peer(index, &reason, now),
+            LinkEvent::Received(response) => match self.receive(index, response, now) {
+                Some(()) => self.advance_pass(index),
+                None => self.fail_peer(index, "it sent an unexpected response", now),
+            },
+        }
+    }
+
+    fn receive(&mut self, index: usize, response: Response, now: Duration) -> Option<()> {
+        let peer = &mut self.peers[index];
+        let is_valid = |ticket| peer.stage >= Stage::Draining && ticket <= self.tickets;
+        match response {
+            Response::Opened { seal, mut marks } if peer.stage == Stage::Opening => {
+                marks.union(self.primary.marks());
+                let regions = if seal != 0 && seal == self.seal {
+                    Regions::default()
+                } else {
+                    marks
+                };
+                peer.pass = Some(Pass::new(regions, self.primary.medium().size()));
+                (peer.stage, peer.resync_bytes) = (Stage::Resyncing, 0);
+                (peer.since, peer.next_at, peer.progress_at) = (now, now, now);
+            }
+            Response::Flushed(ticket) if is_valid(ticket) => {
+                (peer.flushed, peer.applied) = (peer.flushed.max(ticket), peer.applied.max(ticket));
+                match peer.stage {
+                    _ if ticket < peer.stage_ticket => {}
+                    Stage::Draining => peer.enter(Stage::Joining, &mut self.tickets),
+                    Stage::Joining => {
+                        peer.stage = Stage::Synced;
+                        self.background.clear_soon();
+                    }
+                    _ => {}
+                }
+            }
+            Response::Pong(ticket) if is_valid(ticket) => peer.applied = peer.applied.max(ticket),
+            response => {
+                if let Response::Digests(digests) = &response {
+                    peer.resync_bytes += size_of_val(digests.as_slice()) as u64;
+                }
+                peer.pass.as_mut()?.receive::<M>(response)?;
+            }
+        }
+        Some(())
+    }
+
+    fn mirror(&mut self, change: &Change) {
+        for peer in self
+            .peers
+            .iter_mut()
+            .filter(|peer| peer.stage >= Stage::Resyncing)
+        {
+            if let Some(pass) = &mut peer.pass {
+                pass.note_write(&change.range());
+            }
+            peer.send(Request::Change(change.clone()));
+        }
+    }
+
+    /// Mirrors whatever a failed change has left on the primary.
+    fn mirror_remains(&mut self, range: Range<u64>, now: Duration) {
+        let is_small = range.end - range.start <= M::CHUNK_BYTES;
+        match is_small.then(|| self.primary.medium().read(range.clone())) {
+            Some(Ok(data)) => self.mirror(&Change::Write(range.start, data)),
+            _ => self
+                .peers
+                .iter_mut()
+                .for_each(|peer| peer.disconnect(now, "a write to the primary failed", false)),
+        }
+    }
+
+    /// A VM waits for free space, as it does without replicas.
+    fn write_failed(&mut self, error: &io::Error, now: Duration) {
+        if !matches!(
+            error.kind(),
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+        ) {
+            self.primary_failed(error, now);
+        }
+    }
+
+    /// Sends a request to the replicas that equal the primary at this point of their streams.
+    fn broadcast(&mut self, request: &Request) {
+        self.peers
+            .iter_mut()
+            .filter(|peer| peer.stage >= Stage::Draining)
+            .for_each(|peer| peer.send(request.clone()));
+    }
+
+    const fn is_full(peer: &Peer) -> bool {
+        peer.queued.others >= QUEUE_CHUNKS * M::CHUNK_BYTES
+    }
+}

@@ -1,0 +1,243 @@
+//! The process of one replica: serves the volume's writer, and is the writer itself while the replica is the primary of a
+//! volume without a running VM.
+
+use std::io;
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use godwit_migration::transport::pinned;
+use godwit_proto::cluster::{CertificateDigest, ReplicaId, ReplicaServer};
+use quinn::{Endpoint, Incoming, RecvStream, SendStream};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{interval, sleep, timeout};
+
+use crate::control::{Order, ReplicaFiles, Status};
+use crate::files::{Files, LockedFiles};
+use crate::link::Network;
+use crate::rules::{Change, Replica, Request, Response};
+use crate::wire::{Frame, tuning};
+use crate::{Mirror, Start};
+
+/// The most connections at a time, including those that are not authenticated yet.
+const MAX_CONNECTIONS: usize = 32;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a writer that was replaced may still send, so that its seal arrives.
+const SEAL_GRACE: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A sync of up to this many bytes runs on the network thread, which saves two thread switches. Larger ones could time QUIC out.
+const INLINE_SYNC_BYTES: u64 = 256 << 10;
+/// Contiguous writes start to go to the disk once they add up to this.
+const WRITEBACK_BYTES: u64 = 4 << 20;
+/// Repairs are synced at this interval: one large sync at the end could stall the Raft log on the same disk.
+const REPAIR_SYNC_BYTES: u64 = 128 << 20;
+
+/// A replica's server.
+pub struct ReplicaProcess {
+    replica: ReplicaId,
+    server: ReplicaServer,
+    mirror: Arc<Mirror>,
+    access: watch::Sender<Access>,
+}
+
+#[derive(Default)]
+struct Access {
+    /// The term and the certificate of each writer that may connect.
+    writers: Vec<(u64, CertificateDigest)>,
+    files: Option<Arc<Files>>,
+    /// The term and the number of the newest connection, which replaces all others.
+    newest: (u64, u64),
+}
+
+impl ReplicaProcess {
+    /// Starts to listen. No writer is accepted before the daemon's first order.
+    ///
+    /// # Errors
+    /// A thread or the QUIC endpoint cannot be created.
+    pub fn start(replica: ReplicaId, socket: UdpSocket) -> io::Result<Self> {
+        let network = Network::get()?;
+        let server = ReplicaServer {
+            address: socket.local_addr()?.to_string(),
+            certificate: network.certificate(),
+        };
+        let _runtime = network.runtime.enter();
+        let access = watch::Sender::default();
+        tokio::spawn(accept(
+            pinned::listen(socket, &network.identity, &tuning())?,
+            access.clone(),
+        ));
+        Ok(Self {
+            replica,
+            server,
+            mirror: Mirror::new(Start::Server(replica), None)?,
+            access,
+        })
+    }
+
+    /// Handles an order of the daemon.
+    pub fn handle(&self, order: Order, files: Option<ReplicaFiles>) -> Status {
+        let view = &order.replication;
+        let writers = view
+            .writers()
+            .filter(|writer| *writer == view.writer || view.is_handover_open);
+        let writers: Vec<_> = writers
+            .filter_map(|writer| Some((writer.term, writer.certificate?)))
+            .collect();
+        let status = self.mirror.handle(order, files);
+        let files = self.mirror.files(self.replica);
+        self.access
+            .send_modify(|access| (access.writers, access.files) = (writers, files));
+        Status {
+            server: Some(self.server.clone()),
+            ..status
+        }
+    }
+}
+
+async fn accept(endpoint: Endpoint, access: watch::Sender<Access>) {
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    while let Some(incoming) = endpoint.accept().await {
+        // Forged source addresses can take only half of the slots.
+        if slots.available_permits() < MAX_CONNECTIONS / 2 && !incoming.remote_address_validated() {
+            let _ = incoming.retry();
+        } else if let Ok(slot) = slots.clone().try_acquire_owned() {
+            let access = access.clone();
+            tokio::spawn(async move {
+                if let Err(error) = serve(incoming, &access).await {
+                    tracing::info!(%error, "a connection has ended");
+                }
+                drop(slot);
+            });
+        }
+    }
+}
+
+async fn serve(incoming: Incoming, access: &watch::Sender<Access>) -> io::Result<()> {
+    let denied = || {
+        io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "the log does not name this writer",
+        )
+    };
+    let connection = timeout(HANDSHAKE_TIMEOUT, incoming).await??;
+    let certificate = *pinned::peer(&connection).ok_or_else(denied)?.as_bytes();
+    if access
+        .borrow()
+        .writers
+        .iter()
+        .all(|(_, known)| *known != certificate)
+    {
+        return Err(denied());
+    }
+    let (mut sending, mut receiving) = timeout(HANDSHAKE_TIMEOUT, connection.accept_bi()).await??;
+    let mut buffer = BytesMut::new();
+    let term = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receiving, &mut buffer))
+        .await??
+        .term()?;
+    let mut granted = None;
+    access.send_modify(|access| {
+        if access.writers.contains(&(term, certificate)) && term >= access.newest.0 {
+            access.newest = (term, access.newest.1 + 1);
+            granted = access.files.clone().map(|files| (files, access.newest));
+        }
+    });
+    let (files, id) = granted.ok_or_else(denied)?;
+    let replaced = async {
+        let mut changes = access.subscribe();
+        drop(
+            changes
+                .wait_for(|access| {
+                    access.newest != id || !access.writers.contains(&(term, certificate))
+                })
+                .await,
+        );
+        sleep(SEAL_GRACE).await;
+    };
+    let result = tokio::select! {
+        biased;
+        () = replaced => Ok(()),
+        result = session(&files, term, &mut sending, &mut receiving, buffer) => result,
+    };
+    if let Err(error) = &result {
+        let report = async {
+            sending
+                .write_chunk(Frame::from(Response::Failed(error.to_string())).to_bytes())
+                .await?;
+            io::Result::Ok(connection.closed().await)
+        };
+        // If the connection was the cause, the writer notices that itself.
+        let _ = timeout(HANDSHAKE_TIMEOUT, report).await;
+    }
+    result
+}
+
+/// Applies a writer's requests. If this is cancelled, I/O that is still running keeps the lock.
+async fn session(
+    files: &Arc<Files>,
+    term: u64,
+    sending: &mut SendStream,
+    receiving: &mut RecvStream,
+    mut buffer: BytesMut,
+) -> io::Result<()> {
+    let files = loop {
+        match files.try_lock()? {
+            Some(files) => break files,
+            None => sleep(Duration::from_millis(1)).await,
+        }
+    };
+    let medium = files.clone();
+    let mut replica = spawn_blocking(move || Replica::open(medium, term)).await??;
+    sending
+        .write_chunk(Frame::from(replica.opened()).to_bytes())
+        .await?;
+    let (mut unsynced, mut run, mut checks) = (0, 0..0, interval(CHECK_INTERVAL));
+    loop {
+        let request: Request = tokio::select! {
+            biased;
+            frame = Frame::read(receiving, &mut buffer) => frame?.try_into()?,
+            _ = checks.tick() => {
+                files.check_unmodified()?;
+                continue;
+            }
+        };
+        let response;
+        match &request {
+            Request::Seal => return on_thread(replica, request).await.map(drop),
+            Request::Flush(_) if std::mem::take(&mut unsynced) > INLINE_SYNC_BYTES => {
+                (replica, response) = on_thread(replica, request.clone()).await?;
+            }
+            _ => response = replica.handle(&request)?,
+        }
+        if let Some(response) = response {
+            sending
+                .write_chunk(Frame::from(response).to_bytes())
+                .await?;
+        }
+        if let Request::Change(Change::Write(offset, data))
+        | Request::Repair(Change::Write(offset, data)) = &request
+        {
+            let length = data.len() as u64;
+            unsynced += length;
+            if run.end != *offset && length >= INLINE_SYNC_BYTES {
+                run = *offset..*offset;
+            }
+            run.end += if run.end == *offset { length } else { 0 };
+            if run.end - run.start >= WRITEBACK_BYTES {
+                files.start_writeback(&run);
+                run.start = run.end;
+            }
+            if unsynced >= REPAIR_SYNC_BYTES && matches!(request, Request::Repair(_)) {
+                (replica, unsynced) = (on_thread(replica, Request::Flush(0)).await?.0, 0);
+            }
+        }
+    }
+}
+
+async fn on_thread(
+    mut replica: Replica<LockedFiles>,
+    request: Request,
+) -> io::Result<(Replica<LockedFiles>, Option<Response>)> {
+    spawn_blocking(move || replica.handle(&request).map(|response| (replica, response))).await?
+}

@@ -1,0 +1,250 @@
+//! The messages on a connection's one stream. Each has a header of little-endian numbers, and a payload:
+//! kind (u8), two arguments (u64), length of the payload (u32). A change of this format needs a new [`PROTOCOL`].
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use godwit_migration::transport::Tuning;
+use tokio::io::{AsyncRead, AsyncReadExt};
+
+use crate::files::LockedFiles;
+use crate::rules::{Change, Medium, Regions, Request, Response};
+
+/// The protocol's name in TLS.
+const PROTOCOL: &[u8] = b"godwit-mirror/1";
+const HEADER_BYTES: usize = 21;
+/// This also holds the marks of the largest volume.
+const MAX_PAYLOAD_BYTES: usize = LockedFiles::CHUNK_BYTES as usize;
+
+const OPEN: u8 = 1;
+const WRITE: u8 = 2;
+const ZERO: u8 = 3;
+const REPAIR: u8 = 4;
+const REPAIR_ZERO: u8 = 5;
+const REPAIR_ZSTD: u8 = 6;
+const FLUSH: u8 = 7;
+const PING: u8 = 8;
+const DIGEST: u8 = 9;
+const CLEAR: u8 = 10;
+const SEAL: u8 = 11;
+const HOLE: u8 = 12;
+const FAILED: u8 = 13;
+
+/// The QUIC settings of both ends.
+pub(crate) fn tuning() -> Tuning {
+    Tuning {
+        protocol: PROTOCOL,
+        bulk_streams: 0,
+        stream_window_bytes: 4 << 20,
+        keep_alive: Duration::from_secs(1),
+        dead_after: Duration::from_secs(5),
+        ..Tuning::default()
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Frame {
+    kind: u8,
+    arguments: [u64; 2],
+    pub(crate) payload: Bytes,
+}
+
+impl Frame {
+    const fn new(kind: u8, first: u64, second: u64) -> Self {
+        Self {
+            kind,
+            arguments: [first, second],
+            payload: Bytes::new(),
+        }
+    }
+
+    fn with(kind: u8, argument: u64, payload: impl Into<Bytes>) -> Self {
+        Self {
+            kind,
+            arguments: [argument, 0],
+            payload: payload.into(),
+        }
+    }
+
+    /// A writer's first message.
+    pub(crate) const fn open(term: u64) -> Self {
+        Self::new(OPEN, term, 0)
+    }
+
+    /// The term in a writer's first message.
+    pub(crate) fn term(&self) -> io::Result<u64> {
+        (self.kind == OPEN)
+            .then_some(self.arguments[0])
+            .ok_or_else(invalid)
+    }
+
+    /// Compresses a repair, if that makes it smaller.
+    pub(crate) fn compress(&mut self) {
+        if self.kind == REPAIR
+            && let Ok(packed) = zstd::bulk::compress(&self.payload, 1)
+            && packed.len() < self.payload.len()
+        {
+            (self.kind, self.payload) = (REPAIR_ZSTD, packed.into());
+        }
+    }
+
+    pub(crate) fn put_header(&self, buffer: &mut BytesMut) {
+        buffer.put_u8(self.kind);
+        self.arguments
+            .iter()
+            .for_each(|argument| buffer.put_u64_le(*argument));
+        buffer.put_u32_le(self.payload.len() as u32);
+    }
+
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        let mut buffer = BytesMut::with_capacity(HEADER_BYTES + self.payload.len());
+        self.put_header(&mut buffer);
+        buffer.put_slice(&self.payload);
+        buffer.freeze()
+    }
+
+    /// Reads the next frame. `buffer` keeps what was read ahead, so this may be cancelled and called again.
+    pub(crate) async fn read(
+        stream: &mut (impl AsyncRead + Unpin),
+        buffer: &mut BytesMut,
+    ) -> io::Result<Self> {
+        loop {
+            let length = buffer
+                .get(HEADER_BYTES - 4..HEADER_BYTES)
+                .map_or(0, |mut bytes| bytes.get_u32_le() as usize);
+            if length > MAX_PAYLOAD_BYTES {
+                return Err(invalid());
+            }
+            let missing = (HEADER_BYTES + length).saturating_sub(buffer.len());
+            if missing == 0 {
+                let (kind, arguments) =
+                    (buffer.get_u8(), [buffer.get_u64_le(), buffer.get_u64_le()]);
+                buffer.advance(4);
+                return Ok(Self {
+                    kind,
+                    arguments,
+                    payload: buffer.split_to(length).freeze(),
+                });
+            }
+            // Reading far past a large frame would mean moving the rest later.
+            let wanted = if length > 16 << 10 {
+                missing + HEADER_BYTES
+            } else {
+                64 << 10
+            };
+            buffer.reserve(wanted);
+            if stream.read_buf(&mut (&mut *buffer).limit(wanted)).await? == 0 {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "the connection was closed",
+                ));
+            }
+        }
+    }
+}
+
+fn invalid() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "invalid replication message")
+}
+
+impl From<Request> for Frame {
+    fn from(request: Request) -> Self {
+        match request {
+            Request::Change(Change::Write(offset, data)) => Self::with(WRITE, offset, data),
+            Request::Change(Change::Zero(range)) => Self::new(ZERO, range.start, range.end),
+            Request::Repair(Change::Write(offset, data)) => Self::with(REPAIR, offset, data),
+            Request::Repair(Change::Zero(range)) => Self::new(REPAIR_ZERO, range.start, range.end),
+            Request::Flush(ticket) => Self::new(FLUSH, ticket, 0),
+            Request::Ping(ticket) => Self::new(PING, ticket, 0),
+            Request::Digest { offset, seed } => Self::new(DIGEST, offset, seed),
+            Request::Clear(keep) => Self::with(CLEAR, 0, keep.0),
+            Request::Seal => Self::new(SEAL, 0, 0),
+        }
+    }
+}
+
+impl TryFrom<Frame> for Request {
+    type Error = io::Error;
+
+    fn try_from(
+        Frame {
+            kind,
+            arguments: [first, second],
+            payload,
+        }: Frame,
+    ) -> io::Result<Self> {
+        Ok(match kind {
+            WRITE => Self::Change(Change::Write(first, payload)),
+            ZERO => Self::Change(Change::Zero(first..second)),
+            REPAIR => Self::Repair(Change::Write(first, payload)),
+            REPAIR_ZSTD => Self::Repair(Change::Write(
+                first,
+                zstd::bulk::decompress(&payload, MAX_PAYLOAD_BYTES)?.into(),
+            )),
+            REPAIR_ZERO => Self::Repair(Change::Zero(first..second)),
+            FLUSH => Self::Flush(first),
+            PING => Self::Ping(first),
+            DIGEST => Self::Digest {
+                offset: first,
+                seed: second,
+            },
+            CLEAR => Self::Clear(Regions(payload.into())),
+            SEAL => Self::Seal,
+            _ => return Err(invalid()),
+        })
+    }
+}
+
+impl From<Response> for Frame {
+    fn from(response: Response) -> Self {
+        match response {
+            Response::Opened { seal, marks } => Self::with(OPEN, seal, marks.0),
+            Response::Flushed(ticket) => Self::new(FLUSH, ticket, 0),
+            Response::Pong(ticket) => Self::new(PING, ticket, 0),
+            Response::Digests(digests) => Self::with(
+                DIGEST,
+                0,
+                digests
+                    .into_iter()
+                    .flat_map(u128::to_le_bytes)
+                    .collect::<Vec<_>>(),
+            ),
+            Response::Hole(end) => Self::new(HOLE, end, 0),
+            Response::Failed(reason) => Self::with(FAILED, 0, reason),
+        }
+    }
+}
+
+impl TryFrom<Frame> for Response {
+    type Error = io::Error;
+
+    fn try_from(
+        Frame {
+            kind,
+            arguments: [first, _],
+            payload,
+        }: Frame,
+    ) -> io::Result<Self> {
+        Ok(match kind {
+            OPEN => Self::Opened {
+                seal: first,
+                marks: Regions(payload.into()),
+            },
+            FLUSH => Self::Flushed(first),
+            PING => Self::Pong(first),
+            DIGEST => Self::Digests(
+                payload
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .copied()
+                    .map(u128::from_le_bytes)
+                    .collect(),
+            ),
+            HOLE => Self::Hole(first),
+            FAILED => Self::Failed(String::from_utf8_lossy(&payload).into()),
+            _ => return Err(invalid()),
+        })
+    }
+}
