@@ -181,6 +181,7 @@ impl Hardware {
             files: &attachments.files,
             has_lease: attachments.has_lease,
             mtus: &attachments.mtus,
+            mirrors: &attachments.mirrors,
         };
         let mut counters = add_devices(
             &config,
@@ -476,6 +477,7 @@ struct Access<'a> {
     files: &'a OpenedFiles,
     has_lease: bool,
     mtus: &'a BTreeMap<String, u16>,
+    mirrors: &'a BTreeMap<String, Arc<dyn super::DiskMirror>>,
 }
 
 /// Builds each device of the list and puts it in its slot.
@@ -557,10 +559,12 @@ fn open_disk(disk: &BlockConfig, access: &Access<'_>) -> Result<Block, DiskError
         is_leased: access.has_lease,
         ..disk.clone()
     };
-    match access.claiming {
+    let mut block = match access.claiming {
         Claiming::Now => Block::open(&disk, access.files),
         Claiming::AtResume => Block::open_unclaimed(&disk, access.files),
-    }
+    }?;
+    block.set_mirror(access.mirrors.get(&disk.id).cloned());
+    Ok(block)
 }
 
 /// Opens the disk for the variables of firmware, which the guest does not see. It is claimed and moved as every disk, also

@@ -53,7 +53,7 @@ use crate::opened::OpenedFiles;
 use crate::processor::ProcessorChoice;
 use crate::vcpu::Throttle;
 
-pub use crate::devices::virtio::block::DiskContent;
+pub use crate::devices::virtio::block::{DiskContent, DiskMirror};
 pub use crate::devices::virtio::input::Pointer;
 pub use crate::processor::DirtyTracking;
 pub use error::GuestError;
@@ -91,6 +91,8 @@ pub struct Attachments {
     /// The largest packets that the networks of its cards carry, bytes, by the cards' ids. Other cards use the MTU of
     /// the tap that they open, or 1500 if the tap is in `taps` or `inherited`.
     pub mtus: BTreeMap<String, u16>,
+    /// The mirrors of the disks that can have replicas, by disk ID.
+    pub mirrors: BTreeMap<String, Arc<dyn DiskMirror>>,
 }
 
 /// The queues of taps, by the ids of their network cards.
@@ -118,6 +120,7 @@ impl Default for Attachments {
             files: OpenedFiles::default(),
             has_lease: false,
             mtus: BTreeMap::new(),
+            mirrors: BTreeMap::new(),
         }
     }
 }

@@ -73,6 +73,16 @@ pub(crate) fn discard(device: BorrowedFd<'_>, offset: u64, len: u64) -> io::Resu
     checked(unsafe { libc::ioctl(device.as_raw_fd(), BLKDISCARD, range.as_ptr()) })
 }
 
+/// Atomically makes the descriptor of `file` refer to the open file `to`.
+///
+/// # Errors
+/// The kernel's error.
+pub(crate) fn redirect(file: &std::fs::File, to: &std::fs::File) -> io::Result<()> {
+    // SAFETY: both descriptors are open. That of `file` stays open at all times, and `file` remains its only owner.
+    let result = unsafe { libc::dup3(to.as_raw_fd(), file.as_raw_fd(), libc::O_CLOEXEC) };
+    checked(result.min(0))
+}
+
 /// Zeroes `len` bytes from `offset` of a block device.
 ///
 /// # Errors

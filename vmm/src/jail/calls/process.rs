@@ -44,6 +44,8 @@ const FILES: &[i64] = &[
     SYS_getdents64,
     SYS_ftruncate,
     SYS_fallocate,
+    libc::SYS_fadvise64,
+    libc::SYS_dup3,
     SYS_fsync,
     SYS_fdatasync,
     SYS_copy_file_range,

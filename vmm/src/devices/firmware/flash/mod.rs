@@ -153,7 +153,7 @@ impl VariableFlash {
         if chip.unsaved.is_empty() || file.fence.is_closed() {
             return;
         }
-        match write_pages(&file.content, chip) {
+        match write_pages(file, chip) {
             Ok(()) => chip.unsaved.clear(),
             Err(error) => tracing::warn!(%error, "cannot save UEFI variables to their file"),
         }
@@ -182,14 +182,16 @@ impl VariableFlash {
 }
 
 /// Writes the unsaved pages, the first one last: a new file counts as new until everything else is in it.
-fn write_pages(file: &DiskContent, chip: &Chip) -> io::Result<()> {
-    for &number in chip.unsaved.iter().rev() {
-        if number == 0 && chip.unsaved.len() > 1 {
-            file.sync()?;
-        }
-        file.write(number as u64, chip.page(number))?;
+fn write_pages(file: &VariablesFile, chip: &Chip) -> io::Result<()> {
+    let (first, others): (Vec<usize>, Vec<usize>) =
+        chip.unsaved.iter().rev().partition(|number| **number == 0);
+    for numbers in [others, first].iter().filter(|numbers| !numbers.is_empty()) {
+        let pages = numbers
+            .iter()
+            .map(|number| (*number as u64, chip.page(*number)));
+        file.content.commit(pages, &|| file.fence.is_closed())?;
     }
-    file.sync()
+    Ok(())
 }
 
 impl BusDevice for VariableFlash {

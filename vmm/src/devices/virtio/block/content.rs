@@ -40,11 +40,66 @@ impl Written {
 pub struct DiskContent {
     disk: Arc<Disk>,
     written: Arc<Written>,
+    mirror: Option<Arc<dyn super::DiskMirror>>,
 }
 
 impl DiskContent {
     pub(super) fn new(disk: Arc<Disk>, written: Arc<Written>) -> Self {
-        Self { disk, written }
+        Self {
+            disk,
+            written,
+            mirror: None,
+        }
+    }
+
+    pub(super) fn with_mirror(self, mirror: Option<Arc<dyn super::DiskMirror>>) -> Self {
+        Self { mirror, ..self }
+    }
+
+    /// Writes single pages for the guest, and returns when they are durable on all replicas.
+    ///
+    /// # Errors
+    /// The kernel's error, or `give_up` returned true while a replica was awaited.
+    pub(crate) fn commit<'a>(
+        &self,
+        mut pages: impl Iterator<Item = (u64, &'a [u8])>,
+        give_up: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        let bypass = self.mirror.as_ref().and_then(|mirror| mirror.bypass());
+        let Some(mirror) = self.mirror.as_ref().filter(|_| bypass.is_none()) else {
+            pages.try_for_each(|(number, bytes)| self.write(number, bytes))?;
+            return self.sync();
+        };
+        let give_up = || give_up() || mirror.is_closed();
+        for (number, bytes) in pages {
+            mirror
+                .write(number * PAGE, bytes.to_vec(), &give_up)
+                .ok_or(io::ErrorKind::Interrupted)??;
+        }
+        let ticket = mirror.flush(&give_up).ok_or(io::ErrorKind::Interrupted)?;
+        self.sync().or_else(|error| {
+            if mirror.failed(&error) {
+                Ok(())
+            } else {
+                Err(error)
+            }
+        })?;
+        mirror.synced(ticket);
+        while mirror.flushed() < ticket {
+            if give_up() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            std::thread::sleep(std::time::Duration::from_micros(200));
+        }
+        Ok(())
+    }
+
+    /// Makes the disk use another file with the same content. No write may be in progress.
+    ///
+    /// # Errors
+    /// The kernel's error. The disk keeps its file then.
+    pub fn replace_file(&self, file: &std::fs::File) -> io::Result<()> {
+        self.disk.replace_file(file)
     }
 
     /// How many pages there are.

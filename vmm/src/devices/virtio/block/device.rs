@@ -70,6 +70,7 @@ impl Block {
                 fence: Arc::default(),
                 write_cache: Arc::new(AtomicBool::new(true)),
                 written: Arc::default(),
+                mirror: None,
             },
             asynchronous: true,
             worker: None,
@@ -84,6 +85,7 @@ impl Block {
     /// The disk's content, for a move that takes it along.
     pub(crate) fn content(&self) -> DiskContent {
         DiskContent::new(self.shared.disk.clone(), self.shared.written.clone())
+            .with_mirror(self.shared.mirror.clone())
     }
 
     /// Access to the disk for a device of another kind, which has its driver.
@@ -94,6 +96,11 @@ impl Block {
     /// The name of the disk.
     pub(crate) fn id(&self) -> &str {
         &self.shared.id
+    }
+
+    /// Sends all writes through `mirror`.
+    pub(crate) fn set_mirror(&mut self, mirror: Option<Arc<dyn super::DiskMirror>>) {
+        self.shared.mirror = mirror;
     }
 
     /// Starts no request while `fence` is closed.

@@ -246,6 +246,14 @@ impl Disk {
         Ok(())
     }
 
+    /// Makes the disk's descriptor refer to `file`. Reads in flight finish on the old one.
+    pub(super) fn replace_file(&self, file: &File) -> io::Result<()> {
+        if self.is_locked.load(Ordering::Relaxed) {
+            disk_ioctl::lock(file.as_fd(), !self.read_only)?;
+        }
+        disk_ioctl::redirect(&self.file, file)
+    }
+
     pub(super) fn file(&self) -> &File {
         &self.file
     }

@@ -21,6 +21,7 @@ mod counters;
 mod device;
 mod disk;
 mod engine;
+mod mirror;
 mod persist;
 mod reader;
 mod request;
@@ -31,6 +32,7 @@ mod worker;
 mod tests;
 
 pub use content::DiskContent;
+pub use mirror::DiskMirror;
 
 pub(crate) use config::{BlockConfig, CacheMode, ID_BYTES};
 pub(crate) use counters::BlockCounters;

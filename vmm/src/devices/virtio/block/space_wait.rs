@@ -63,18 +63,27 @@ impl SpaceWait {
     /// # Errors
     /// The ring is not in guest memory.
     pub(super) fn requeue(&mut self, queue: &mut Queue, memory: &GuestMemory) -> io::Result<()> {
-        self.failed.sort_unstable();
-        while let Some((_, head)) = self.failed.pop() {
-            let index = queue.next_avail().wrapping_sub(1);
-            let offset = RING + u64::from(index % queue.size()) * 2;
-            let slot = GuestAddress(queue.avail_ring().saturating_add(offset));
-            memory
-                .write_obj(head.to_le(), slot)
-                .map_err(io::Error::other)?;
-            queue.set_next_avail(index);
-        }
-        Ok(())
+        requeue(&mut self.failed, queue, memory)
     }
+}
+
+/// Puts requests back, each given by its sequence number and head. See [`SpaceWait::requeue`].
+pub(super) fn requeue(
+    requests: &mut Vec<(u64, u16)>,
+    queue: &mut Queue,
+    memory: &GuestMemory,
+) -> io::Result<()> {
+    requests.sort_unstable();
+    while let Some((_, head)) = requests.pop() {
+        let index = queue.next_avail().wrapping_sub(1);
+        let offset = RING + u64::from(index % queue.size()) * 2;
+        let slot = GuestAddress(queue.avail_ring().saturating_add(offset));
+        memory
+            .write_obj(head.to_le(), slot)
+            .map_err(io::Error::other)?;
+        queue.set_next_avail(index);
+    }
+    Ok(())
 }
 
 impl Drop for SpaceWait {

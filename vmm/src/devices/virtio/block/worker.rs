@@ -6,6 +6,8 @@
 //!                 \-> one interrupt per batch, if the driver wants one (EVENT_IDX)
 //! ```
 
+mod mirrored;
+
 use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
@@ -35,6 +37,7 @@ use crate::memory::GuestMemory;
 
 const KICK: u64 = 0;
 const FINISHED: u64 = 1;
+const MIRRORED: u64 = 2;
 /// After this many bytes the driver gets an interrupt before the end of the batch, so that it works
 /// on the first requests of a large batch while the last are copied. A lower value would cost more
 /// in interrupts than it gains: copying 256 KiB takes no longer than some guests need for one
@@ -69,6 +72,10 @@ pub(super) struct Pending {
     kind: Kind,
     offset: u64,
     bytes: u64,
+    /// The flush of the other replicas that it waits for.
+    ticket: Option<u64>,
+    /// Present while it may go directly to the file of a mirrored disk.
+    bypass: Option<Arc<()>>,
 }
 
 /// The state that the worker shares with the device.
@@ -83,6 +90,7 @@ pub(super) struct Shared {
     pub(super) write_cache: Arc<AtomicBool>,
     /// What was written, while a move wants to know.
     pub(super) written: Arc<Written>,
+    pub(super) mirror: Option<Arc<dyn super::DiskMirror>>,
 }
 
 /// Serves the single ring of a disk.
@@ -107,6 +115,8 @@ pub(super) struct BlockWorker {
     sequence: u64,
     /// Present from a request that found no space until its retry is completed.
     space_wait: Option<SpaceWait>,
+    /// Requests that wait for the mirror. A pause puts them back into the ring.
+    held: Vec<Pending>,
 }
 
 impl BlockWorker {
@@ -142,12 +152,13 @@ impl BlockWorker {
             taken: 0,
             sequence: 0,
             space_wait: None,
+            held: Vec::new(),
         }
     }
 
     /// Completes all requests in flight and returns the queue. Requests that wait for space stay in it.
     pub(super) fn finish(mut self) -> ActiveQueue {
-        if let Err(error) = self.settle() {
+        if let Err(error) = self.settle().and_then(|()| self.requeue_held()) {
             tracing::error!(disk = self.shared.id, %error, "cannot requeue requests that are waiting for free space");
         }
         self.queue
@@ -199,7 +210,7 @@ impl BlockWorker {
             self.queue.queue.disable_notification(&self.memory)?;
             while !self.lacks_space()
                 && self.shared.fence.wait_open(|| poller.stop_requested())
-                && self.engine.has_room()
+                && self.has_room()
             {
                 if budget == 0 {
                     poller.again(KICK);
@@ -210,7 +221,7 @@ impl BlockWorker {
                 }
                 budget -= 1;
                 self.taken += 1;
-                self.begin()?;
+                self.begin(poller)?;
             }
             if let Err(error) = self.engine.submit() {
                 tracing::warn!(disk = self.shared.id, %error, "the kernel is not accepting disk I/O");
@@ -228,7 +239,7 @@ impl BlockWorker {
             // worker.
             if budget == 0
                 || poller.stop_requested()
-                || !self.engine.has_room()
+                || !self.has_room()
                 || !self.queue.queue.enable_notification(&self.memory)?
             {
                 return Ok(());
@@ -237,7 +248,7 @@ impl BlockWorker {
     }
 
     /// Starts the request in `self.chain`.
-    fn begin(&mut self) -> Result<(), ServeError> {
+    fn begin(&mut self, poller: &Poller) -> Result<(), ServeError> {
         let request = Request::parse(&mut self.chain, &self.memory, &self.limits)?;
         self.sequence += 1;
         let mut pending = Pending {
@@ -247,6 +258,8 @@ impl BlockWorker {
             kind: Kind::Identify,
             offset: 0,
             bytes: 0,
+            ticket: None,
+            bypass: None,
         };
         let action = match request.action {
             Ok(action) => action,
@@ -257,6 +270,11 @@ impl BlockWorker {
                 return Ok(self.answer(&pending, refusal.status(), 0)?);
             }
         };
+        if let Some(mirror) = self.mirror_for(&action, &mut pending) {
+            return Ok(
+                self.begin_mirrored(&*mirror, &action, pending, &|| poller.stop_requested())?
+            );
+        }
         let progress = match action {
             Action::Read { offset } => {
                 pending.kind = Kind::Read;
@@ -310,7 +328,7 @@ impl BlockWorker {
             }
         };
         if let Progress::Done(pending, result) = progress {
-            self.conclude(&pending, result)?;
+            self.conclude_or_hold(pending, result)?;
         }
         Ok(())
     }
@@ -339,9 +357,9 @@ impl BlockWorker {
 
     fn answer_finished(&mut self) -> io::Result<()> {
         while let Some((pending, result)) = self.engine.next_done() {
-            self.conclude(&pending, result)?;
+            self.conclude_or_hold(pending, result)?;
         }
-        Ok(())
+        self.release_held()
     }
 
     /// Counts and completes a request that was tried.
@@ -356,6 +374,7 @@ impl BlockWorker {
             // A flush is never retried: after a failed `fdatasync` the kernel has dropped the data
             // that it could not write, and the next one would succeed without it.
             if full
+                && pending.ticket.is_none()
                 && matches!(
                     pending.kind,
                     Kind::Write | Kind::WriteZeroes | Kind::Discard
@@ -482,6 +501,9 @@ impl Handler for BlockWorker {
         if let Some(fd) = self.engine.completion_fd() {
             sources.push(Source::readable(&Fd(fd), FINISHED));
         }
+        if let Some(mirror) = &self.shared.mirror {
+            sources.push(Source::readable_edge(&mirror.completions(), MIRRORED));
+        }
         sources
     }
 
@@ -513,6 +535,7 @@ mod tests {
         std::fs::write(&path, [0; 4096]).unwrap();
         let disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
         let shared = Shared {
+            mirror: None,
             id: "vda".into(),
             disk: Arc::new(disk),
             counters: Arc::default(),
@@ -542,6 +565,8 @@ mod tests {
             (Kind::Read, libc::EOPNOTSUPP, Status::IoError, 5, 2),
         ] {
             let pending = Pending {
+                ticket: None,
+                bypass: None,
                 sequence: 0,
                 head: 0,
                 status,
@@ -571,6 +596,8 @@ mod tests {
         // As with io_uring: out of order, and some of them succeed.
         for (index, errno) in [(2, libc::EDQUOT), (1, 0), (0, libc::ENOSPC), (3, 0)] {
             let pending = Pending {
+                ticket: None,
+                bypass: None,
                 sequence: index as u64,
                 head: heads[index],
                 status: GuestAddress(0x8000),

@@ -1,0 +1,38 @@
+//! The interface through which a disk's writes reach its other replicas. Reads always go to the disk's own file.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
+
+/// Mirrors a disk. A method with `give_up` may block, and returns `None` without success once that function returns true.
+pub trait DiskMirror: Debug + Send + Sync {
+    /// Allows one write or flush directly on the file, if there is no other replica. The caller keeps the result until that
+    /// has finished.
+    fn bypass(&self) -> Option<Arc<()>>;
+    /// The most bytes for one [`DiskMirror::write`].
+    fn max_write_bytes(&self) -> u64;
+    /// Writes to the file, and queues the same bytes for the other replicas.
+    fn write(
+        &self,
+        offset: u64,
+        data: Vec<u8>,
+        give_up: &dyn Fn() -> bool,
+    ) -> Option<io::Result<()>>;
+    /// As [`DiskMirror::write`], for zeros.
+    fn zero(&self, range: Range<u64>, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>>;
+    /// Starts a flush of the other replicas, and returns its ticket. The caller syncs the file.
+    fn flush(&self, give_up: &dyn Fn() -> bool) -> Option<u64>;
+    /// Reports that the file was synced for this ticket.
+    fn synced(&self, ticket: u64);
+    /// The highest ticket that the other replicas have synced.
+    fn flushed(&self) -> u64;
+    /// Signals an edge whenever [`DiskMirror::flushed`] has increased.
+    fn completions(&self) -> BorrowedFd<'_>;
+    /// Reports that the file could not be read or synced. Returns whether the VM restarts on another replica; the guest must not
+    /// see the error then.
+    fn failed(&self, error: &io::Error) -> bool;
+    /// Whether nothing will complete any more, because the VM is ending.
+    fn is_closed(&self) -> bool;
+}

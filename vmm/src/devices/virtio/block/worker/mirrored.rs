@@ -1,0 +1,155 @@
+//! Requests to a disk that has other replicas (REP-04).
+//!
+//! A pause never waits for another node. Requests that do go back into the ring, and are repeated wherever the VM resumes.
+
+use std::io;
+use std::sync::Arc;
+
+use virtio_queue::QueueT;
+
+use super::super::{DiskMirror, space_wait};
+use super::{Action, BlockWorker, Kind, Pending, Progress, chain};
+
+/// The ticket of a request that this worker will not complete.
+const NEVER: Option<u64> = Some(u64::MAX);
+
+impl BlockWorker {
+    /// Whether another request can be taken. A driver that reuses descriptors cannot make the held ones grow.
+    pub(super) fn has_room(&self) -> bool {
+        self.engine.has_room() && self.held.len() < usize::from(self.queue.queue.size())
+    }
+
+    /// The mirror, if the request has to go through it.
+    pub(super) fn mirror_for(
+        &self,
+        action: &Action,
+        pending: &mut Pending,
+    ) -> Option<Arc<dyn DiskMirror>> {
+        let mirror = self
+            .shared
+            .mirror
+            .as_ref()
+            .filter(|_| !matches!(action, Action::Read { .. } | Action::Identify))?;
+        pending.bypass = mirror.bypass();
+        pending.bypass.is_none().then(|| mirror.clone())
+    }
+
+    pub(super) fn begin_mirrored(
+        &mut self,
+        mirror: &dyn DiskMirror,
+        action: &Action,
+        mut pending: Pending,
+        give_up: &dyn Fn() -> bool,
+    ) -> io::Result<()> {
+        let changed = match action {
+            Action::Write { offset } => {
+                (pending.kind, pending.offset, pending.bytes) =
+                    (Kind::Write, *offset, chain::total_len(&self.chain.readable));
+                self.write_mirrored(mirror, &pending, give_up)
+            }
+            Action::Discard(ranges) | Action::WriteZeroes(ranges) => {
+                pending.kind = if matches!(action, Action::Discard(_)) {
+                    Kind::Discard
+                } else {
+                    Kind::WriteZeroes
+                };
+                let mut results = ranges
+                    .iter()
+                    .map(|range| mirror.zero(range.offset..range.offset + range.len, give_up));
+                results
+                    .find(|result| !matches!(result, Some(Ok(()))))
+                    .unwrap_or(Some(Ok(())))
+            }
+            _ => {
+                pending.kind = Kind::Flush;
+                Some(Ok(()))
+            }
+        };
+        pending.ticket = match changed {
+            Some(Ok(())) if pending.kind == Kind::Flush || self.durable() => mirror.flush(give_up),
+            Some(result) => return self.conclude(&pending, result),
+            None => None,
+        };
+        if pending.ticket.is_none() {
+            self.held.push(Pending {
+                ticket: NEVER,
+                ..pending
+            });
+        } else if let Progress::Done(pending, result) = self.engine.sync(pending) {
+            self.conclude_or_hold(pending, result)?;
+        }
+        Ok(())
+    }
+
+    /// Copies the data once, so that all replicas get the same bytes even if the guest changes its buffer.
+    fn write_mirrored(
+        &mut self,
+        mirror: &dyn DiskMirror,
+        pending: &Pending,
+        give_up: &dyn Fn() -> bool,
+    ) -> Option<io::Result<()>> {
+        let (end, limit) = (pending.offset + pending.bytes, mirror.max_write_bytes());
+        for offset in (pending.offset..end).step_by(limit as usize) {
+            let mut data = vec![0; (end - offset).min(limit) as usize];
+            let segments = chain::split_front(&mut self.chain.readable, data.len() as u64);
+            let written = match chain::gather(&self.memory, &segments, &mut data) {
+                Ok(_) => mirror.write(offset, data, give_up)?,
+                Err(error) => Err(io::Error::other(error)),
+            };
+            if written.is_err() {
+                return Some(written);
+            }
+        }
+        Some(Ok(()))
+    }
+
+    /// Handles a request that the disk's own file has finished.
+    pub(super) fn conclude_or_hold(
+        &mut self,
+        mut pending: Pending,
+        result: io::Result<()>,
+    ) -> io::Result<()> {
+        // A guest must not be able to cause a failover with an invalid buffer.
+        let is_disk_fault = |error: &io::Error| match pending.kind {
+            Kind::Read => error.raw_os_error() == Some(libc::EIO),
+            _ => pending.kind == Kind::Flush || pending.ticket.is_some(),
+        };
+        match (&self.shared.mirror, &result, pending.ticket) {
+            (Some(mirror), Ok(()), Some(ticket)) => mirror.synced(ticket),
+            (Some(mirror), Err(error), _) if is_disk_fault(error) && mirror.failed(error) => {
+                pending.ticket = NEVER;
+            }
+            _ => return self.conclude(&pending, result),
+        }
+        self.held.push(pending);
+        Ok(())
+    }
+
+    /// Completes the requests that all replicas have synced.
+    pub(super) fn release_held(&mut self) -> io::Result<()> {
+        let Some(mirror) = self
+            .shared
+            .mirror
+            .as_ref()
+            .filter(|_| !self.held.is_empty())
+        else {
+            return Ok(());
+        };
+        let flushed = Some(mirror.flushed());
+        let done: Vec<Pending> = self
+            .held
+            .extract_if(.., |pending| pending.ticket <= flushed)
+            .collect();
+        done.iter()
+            .try_for_each(|pending| self.conclude(pending, Ok(())))
+    }
+
+    pub(super) fn requeue_held(&mut self) -> io::Result<()> {
+        let mut held = self
+            .held
+            .drain(..)
+            .map(|pending| (pending.sequence, pending.head))
+            .collect();
+        space_wait::requeue(&mut held, &mut self.queue.queue, &self.memory)
+    }
+}
