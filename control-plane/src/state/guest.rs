@@ -442,7 +442,7 @@ impl State {
                 .replicas
                 .iter_mut()
                 .filter(|replica| lost.contains(&replica.node))
-                .for_each(|replica| replica.server = None)
+                .for_each(|replica| replica.server = None);
         });
         if let Owner::Moving(handoff) = owner {
             let error = CodedError::new(ErrorCode::NodeNotReady, "the VM's node was lost");

@@ -151,7 +151,7 @@ impl State {
                 .replicas
                 .iter_mut()
                 .filter(|replica| replica.node == target)
-                .for_each(|replica| replica.error = None)
+                .for_each(|replica| replica.error = None);
         });
         self.finish_offline_migration(context, vm);
         Ok(object)

@@ -211,7 +211,7 @@ impl Edit<'_> {
             }
             ReplicaChange::Unavailable(id, problem) => self.unavailable(*id, problem)?,
             ReplicaChange::Erased(id) => {
-                self.replication.removed.retain(|replica| replica.id != *id)
+                self.replication.removed.retain(|replica| replica.id != *id);
             }
             ReplicaChange::Report(term, report) => self.report(*term, report)?,
         }
@@ -380,7 +380,7 @@ impl Edit<'_> {
                 }
                 // The VM has switched to the replica in the new pool.
                 WriterReport::Opened(id) if *id == next.replica && next.epoch == writer.epoch => {
-                    *writer = *next
+                    *writer = *next;
                 }
                 _ => {}
             }
@@ -388,7 +388,7 @@ impl Edit<'_> {
         self.require_current(self.replication.writer.term == term)?;
         match report {
             WriterReport::Announce(certificate) => {
-                self.replication.writer.certificate = Some(*certificate)
+                self.replication.writer.certificate = Some(*certificate);
             }
             WriterReport::Opened(id) => self.replica(*id)?.term = term,
             WriterReport::Admit {

@@ -84,7 +84,7 @@ pub fn deciding_volumes<'a>(state: &'a State, me: NodeId, command: &Command) -> 
     let attached = guest.into_iter().flat_map(|guest| &guest.template.volumes);
     let volumes = attached.filter_map(|attachment| state.volume(attachment.volume));
     volumes
-        .filter(|volume| volume.node.is_some_and(|node| node != me))
+        .filter(|volume| volume.replication.is_none() && volume.node.is_some_and(|node| node != me))
         .collect()
 }
 

@@ -1,5 +1,7 @@
 //! The rules for the files of volumes in local pools: which copy is the volume, and when another may be deleted.
 //!
+//! [`check_replica`] covers replicas. The rest is for the volumes of released versions, which migrate as pages of memory:
+//!
 //! ```text
 //! source  VOLUME, and a hard link VOLUME.leaving.MIGRATION.NODE  --> deleted when the log names the target
 //! target  VOLUME.arriving.MIGRATION.NODE                         --> renamed to VOLUME when the log names the target
@@ -16,6 +18,7 @@ mod files;
 mod handover;
 mod prepare;
 mod reconcile;
+mod replica_files;
 #[cfg(test)]
 mod tests;
 
@@ -23,3 +26,4 @@ pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles}
 pub use handover::{Handover, amend, deciding_volumes, doubt, may_need_amending};
 pub use prepare::{VolumeError, before_arrival, before_boot, before_departure};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
+pub use replica_files::{ReplicaAction, check_replica};

@@ -49,7 +49,8 @@ pub fn reconcile(state: &State, me: NodeId, pool: PoolId, files: &VolumeFiles) -
     let volume = state.volume(files.volume);
     let volume = volume.filter(|volume| volume.pool == pool);
     let location = match volume.and_then(|volume| Some((volume, volume.node?))) {
-        Some((volume, node)) if node == me => Location::Here(volume),
+        // The copies of earlier migrations are all older than a replica.
+        Some((volume, node)) if node == me && volume.mirrored().is_none() => Location::Here(volume),
         Some((volume, node)) if state.node(node).is_some() => Location::Member(volume),
         Some((volume, _)) => Location::RemovedNode(volume),
         None => Location::Nowhere,
@@ -64,7 +65,14 @@ pub fn reconcile(state: &State, me: NodeId, pool: PoolId, files: &VolumeFiles) -
         hosts: hosts.collect(),
         result: Reconciliation::default(),
     };
-    pass.main();
+    let replicas = state
+        .volume(files.volume)
+        .and_then(Volume::mirrored)
+        .into_iter();
+    let mut replicas = replicas.flat_map(|found| found.replicas.iter().chain(&found.removed));
+    if !replicas.any(|replica| (replica.node, replica.pool) == (me, pool)) {
+        pass.main();
+    }
     for (name, facts) in files.transit.iter().copied() {
         let migration = state.migration(name.migration);
         if migration.is_some_and(|migration| !migration.phase.is_finished()) {

@@ -274,6 +274,7 @@ impl DataDir {
             self.replica(),
             self.guests(),
             self.forecasts(),
+            self.replica_servers(),
             self.shutdown(),
             self.ledger(),
             self.membership(),
@@ -317,6 +318,12 @@ impl DataDir {
     #[must_use]
     pub fn forecasts(&self) -> PathBuf {
         self.0.join("forecasts")
+    }
+
+    /// The directory of the processes that serve the replicas of volumes.
+    #[must_use]
+    pub fn replica_servers(&self) -> PathBuf {
+        self.0.join("replica-servers")
     }
 
     /// The directory with the records of a [host shutdown](host_shutdown).

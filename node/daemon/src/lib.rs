@@ -192,14 +192,16 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let space = SpaceGuard::new(me, node.log.clone(), node.vm_requests.clone());
     agent.space.get_or_init(|| space.clone());
     tasks.spawn(space.clone().watch_arrivals());
-    let offline = storage::offline_target::OfflineTarget {
+    let replicas = Arc::new(storage::replicas::Replicas {
         me,
         log: node.log.clone(),
-        peers: peers.clone(),
         storage: storage.clone(),
-        space: space.clone(),
-    };
-    tasks.spawn(offline.run());
+        guests: guests.clone(),
+        program: options.program.clone(),
+        dir: data.replica_servers(),
+    });
+    tasks.spawn(replicas.clone().run(agent.volumes.subscribe()));
+    tasks.spawn(replicas.adopt_released_volumes());
     tasks.spawn(node.disk_leases.clone().run(node.leadership.clone()));
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
     tasks.spawn(stalls::run(me, node.log.clone(), guests));

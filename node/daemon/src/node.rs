@@ -30,7 +30,6 @@ use crate::rpc::peer_trust::PeerTrust;
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::rpc::vm_requests::VmRequests;
 use crate::storage::images::Images;
-use crate::storage::offline_source::OfflineSource;
 use crate::storage::pools::Pools;
 use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
@@ -168,17 +167,11 @@ impl Node {
             storage.clone(),
         );
         let volumes = Volumes::new(id, log.clone(), storage.clone());
-        let offline = OfflineSource::new(id, log.clone(), storage.clone());
         let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
         let links = Links::new(peers.clone(), replica.clone());
         let mesh = Mesh::new(links.clone());
-        let vm_handlers = VmHandlers::new(
-            opened.guests,
-            offline.clone(),
-            pools.clone(),
-            replica.clone(),
-            peers.clone(),
-        );
+        let vm_handlers =
+            VmHandlers::new(opened.guests, pools.clone(), replica.clone(), peers.clone());
         let vm_requests = Arc::new(VmRequests::new(
             id,
             replica.clone(),
@@ -197,7 +190,6 @@ impl Node {
             key: key.clone(),
             admission: admission.clone(),
             images: images.clone(),
-            offline,
             disk_leases: disk_leases.clone(),
             mesh: mesh.clone(),
             links,

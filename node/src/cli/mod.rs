@@ -47,6 +47,7 @@ mod private;
 mod processor;
 mod receipt;
 mod receive;
+mod replica_server;
 mod resource;
 mod restore;
 mod rule;
@@ -138,6 +139,8 @@ enum Command {
     #[command(hide = true)]
     CheckJail(check_jail::CheckJail),
     #[command(hide = true)]
+    Replica(replica_server::ReplicaServer),
+    #[command(hide = true)]
     LookAtDisk(look_at_disk::LookAtDisk),
     #[command(hide = true)]
     Vmm(vmm::Vmm),
@@ -191,6 +194,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::ManPages(command) => command.execute(),
         Command::KeepMemory(command) => command.execute(),
         Command::CheckJail(command) => command.execute(),
+        Command::Replica(command) => command.execute(),
         Command::LookAtDisk(command) => command.execute(),
         Command::Vmm(command) => command.execute(beside),
         Command::VmmCtl(command) => command.execute(),

@@ -23,6 +23,7 @@ use crate::priority;
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::files;
 use godwit_guest::guest_process::guest_slot::{GuestSlot, GuestSlotOptions};
+use godwit_guest::guest_process::mirrors::Mirrors;
 use godwit_guest::guest_process::server::Server;
 use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
@@ -113,12 +114,18 @@ impl Vmm {
             processor: self.processor.choice(),
             ..GuestSlotOptions::default()
         };
+        let mut mirror_socket = None;
         if let Some(assignment) = assignment.transpose()? {
             let open = match assignment.disks_arrive {
                 true => files::open_for_arrival,
                 false => files::open,
             };
             options.files = open(&assignment.described.spec, assignment.lease.as_deref());
+            if !assignment.local_disks.is_empty() {
+                options.mirrors = Mirrors::new(&assignment, &options.files).map_err(failed)?;
+                let path = self.socket.with_file_name(godwit_mirror::control::SOCKET);
+                mirror_socket = Some(Socket::bind(&path).map_err(|error| error.coded())?);
+            }
             options.described = Some(assignment.described);
             options.has_lease = assignment.lease.is_some();
             options.marks_handover = assignment.marks_handover;
@@ -135,7 +142,13 @@ impl Vmm {
             }
         }
         let signals = Signals::install().map_err(failed)?;
+        let mirrors = options.mirrors.clone();
         let machine = GuestSlot::new(options).map_err(failed)?;
+        if let Some(socket) = &mirror_socket {
+            mirrors
+                .serve(&machine, socket.listener().try_clone().map_err(failed)?)
+                .map_err(failed)?;
+        }
         beside(&machine);
         let server = Server::start(socket, machine.clone()).map_err(failed)?;
         loop {

@@ -16,6 +16,7 @@
 mod allowed_paths;
 mod directory;
 mod images;
+mod metadata_reserve;
 mod pool_space;
 mod pools;
 #[cfg(test)]
@@ -33,7 +34,7 @@ use ring::digest::{SHA256, digest};
 use self::allowed_paths::AllowedPaths;
 pub use self::images::{ImageReader, ImageWriter};
 pub use self::pool_space::AvailablePool;
-pub use self::volumes::{InitialContent, LocalCopy, VolumeWriter};
+pub use self::volumes::{InitialContent, LocalCopy};
 
 /// The storage of one node. A daemon must open only one, because it holds the lock for the local volumes.
 #[derive(Debug)]

@@ -30,6 +30,9 @@ impl Storage {
     /// unless the node `has_volumes` in the pool: then its file system is not mounted.
     pub fn probe_pool(&self, pool: &Pool, has_volumes: bool) -> Option<AvailablePool> {
         let directory = self.open_or_mark_pool(pool, has_volumes)?;
+        if pool.kind == godwit_proto::cluster::PoolKind::Local {
+            crate::metadata_reserve::fill(&directory);
+        }
         let capacity = directory.capacity().ok().map(|capacity| PoolRoom {
             pool: pool.id.to_string(),
             total_bytes: capacity.total,
@@ -79,6 +82,9 @@ fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpa
 fn allocated(pool: &Directory) -> io::Result<Vec<(String, u64)>> {
     let mut newest = BTreeMap::new();
     for name in pool.names()? {
+        if name.ends_with(godwit_proto::replica_file::SUFFIX) {
+            continue;
+        }
         let id = name.split('.').next().unwrap_or_default();
         let Ok(volume) = id.parse::<VolumeId>() else {
             continue;

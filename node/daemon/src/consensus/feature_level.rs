@@ -45,6 +45,11 @@ pub(crate) struct LevelGate {
     raising: RwLock<()>,
 }
 
+/// Whether the operator keeps the level from rising, so that the nodes can still be downgraded.
+pub(super) fn is_held() -> bool {
+    std::env::var_os("GODWIT_HOLD_FEATURE_LEVEL").is_some_and(|value| value == "1")
+}
+
 impl LevelGate {
     pub(crate) fn new(me: NodeId, replica: Replica, peers: Peers) -> Arc<Self> {
         Arc::new(Self {
@@ -163,7 +168,7 @@ impl LevelGate {
             self.replica
                 .with_state(|state| reports.raise(state, &voters))
         };
-        if possible().is_none() {
+        if is_held() || possible().is_none() {
             return Ok(());
         }
         let _alone = self.raising.write().await;

@@ -211,6 +211,7 @@ impl Leadership {
             if let Some(raise) = self
                 .replica
                 .with_state(|state| Reports::default().raise(state, &BTreeSet::new()))
+                && !super::feature_level::is_held()
             {
                 self.commit(Command::RaiseLevel(raise)).await?;
             }

@@ -29,7 +29,6 @@ use crate::rpc::peer_clocks::PeerClocks;
 use crate::rpc::peer_trust::{PeerTrust, no_member};
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::images::Images;
-use crate::storage::offline_source::OfflineSource;
 use crate::vms::agent::AgentLoop;
 use godwit_peers::peers::{BoxFuture, Handler, Peers, Reply};
 
@@ -46,7 +45,6 @@ pub(crate) struct PeerRpc {
     pub(crate) key: Arc<CaKey>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) images: Arc<Images>,
-    pub(crate) offline: Arc<OfflineSource>,
     pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) links: Arc<Links>,
@@ -119,13 +117,10 @@ impl PeerRpc {
                 Ok(()) => return self.images.answer(request).await,
                 Err(error) => PeerResponse::Error(error),
             },
-            PeerRequest::ReadVolume { migration, volume } => match self.trust.check_member(from).await {
-                Ok(()) => match self.offline.send(from, migration, volume).await {
-                    Ok(stream) => return Reply::Stream(stream),
-                    Err(error) => PeerResponse::Error(error),
-                },
-                Err(error) => PeerResponse::Error(error),
-            },
+            PeerRequest::ReadVolume { .. } => {
+                let reserved = CodedError::new(ErrorCode::NotFound, "volumes are copied as replicas");
+                PeerResponse::Error(self.trust.check_member(from).await.err().unwrap_or(reserved))
+            }
             PeerRequest::ReadDiskLease { guest } => match self.trust.check_member(from).await {
                 Ok(()) => self.disk_leases.respond(guest).await,
                 Err(error) => PeerResponse::Error(error),

@@ -22,7 +22,6 @@ use crate::host::clock::now_millis;
 use crate::host::resources;
 use crate::network::nat;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
-use crate::storage::offline_source::OfflineSource;
 use crate::storage::pools::Pools;
 use crate::vms::migrations;
 use crate::vms::processes::usage::Usage;
@@ -37,7 +36,6 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// Knows the guests of this node.
 pub(crate) struct VmHandlers {
     guests: Arc<Guests>,
-    offline: Arc<OfflineSource>,
     pools: Arc<Pools>,
     replica: Replica,
     peers: Peers,
@@ -46,14 +44,12 @@ pub(crate) struct VmHandlers {
 impl VmHandlers {
     pub(crate) fn new(
         guests: Arc<Guests>,
-        offline: Arc<OfflineSource>,
         pools: Arc<Pools>,
         replica: Replica,
         peers: Peers,
     ) -> Arc<Self> {
         Arc::new(Self {
             guests,
-            offline,
             pools,
             replica,
             peers,
@@ -64,10 +60,7 @@ impl VmHandlers {
     pub(crate) async fn answer(&self, request: PeerRequest) -> Reply {
         let response = match request {
             PeerRequest::Progress { migration } => {
-                let live = self.guests.progress(migration);
-                Ok(PeerResponse::Text(
-                    live.or_else(|| self.offline.progress(migration)),
-                ))
+                Ok(PeerResponse::Text(self.guests.progress(migration)))
             }
             PeerRequest::WatchProgress { migration } => {
                 // An offline migration keeps no history. The API then polls its progress.
@@ -151,7 +144,6 @@ impl VmHandlers {
     }
 
     fn cancel(&self, migration: MigrationId) {
-        self.offline.cancel(migration);
         let guest = |state: &State| state.migration(migration).map(|found| found.guest);
         if let Some(guest) = self.replica.with_state(guest) {
             self.guests.cancel_send(guest, migration);

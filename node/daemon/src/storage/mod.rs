@@ -2,9 +2,8 @@
 //! [`godwit_storage::Storage`] changes them.
 
 pub(crate) mod images;
-pub(crate) mod offline_source;
-pub(crate) mod offline_target;
 pub(crate) mod pools;
+pub(crate) mod replicas;
 pub(crate) mod space_guard;
 mod transfer;
 pub(crate) mod volume_gc;

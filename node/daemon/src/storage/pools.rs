@@ -46,9 +46,17 @@ impl Pools {
     /// Returns the pools that are available on this node, and records their capacities.
     pub(crate) fn probe(&self) -> Vec<PoolId> {
         let pools = self.replica.with_state(|state: &State| {
-            let own = state.volumes();
-            let own = own.filter(|volume| volume.node == Some(self.me));
-            let used: BTreeSet<_> = own.map(|volume| volume.pool).collect();
+            let own = state
+                .volumes()
+                .filter(|volume| volume.node == Some(self.me));
+            let replicas = state
+                .volumes()
+                .filter_map(|volume| volume.mirrored())
+                .flat_map(|found| &found.replicas);
+            let replicas = replicas
+                .filter(|replica| replica.node == self.me)
+                .map(|replica| replica.pool);
+            let used: BTreeSet<_> = own.map(|volume| volume.pool).chain(replicas).collect();
             let pools = state.pools();
             let pools = pools.map(|pool| (pool.clone(), used.contains(&pool.id)));
             pools.collect::<Vec<_>>()

@@ -84,7 +84,10 @@ impl SpaceGuard {
             let found = self.log.with_state(|state| {
                 let mut copying = self.arriving(state);
                 // Once the window is open, nearly everything is copied and the log accepts no abort from here.
-                copying.retain(|one| one.phase == MigrationPhase::Prepared && one.token.is_some());
+                copying.retain(|one| {
+                    one.phase == MigrationPhase::Prepared && one.token.is_some()
+                        || state.is_copying_disks(one)
+                });
                 copying.sort_by_key(|one| age(one));
                 copying.into_iter().rev().find_map(|one| {
                     let checked = space.check_rest(state, one, |other| age(other) < age(one));

@@ -1,19 +1,17 @@
-//! Sends an image or a stopped VM's volume to another node: parts with data, and between them how many zeros there are.
+//! Sends an image to another node: parts with data, and between them how many zeros there are.
 //! [`ReadImage`](godwit_proto::peer::PeerRequest::ReadImage) describes the format.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use godwit_peers::peers::Duplex;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::migrate::MIN_BANDWIDTH_CAP;
-use godwit_storage::{ImageReader, ImageWriter, VolumeWriter};
+use godwit_storage::{ImageReader, ImageWriter};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 
 /// The most bytes of a part.
 const PART: u64 = 1 << 20;
@@ -26,40 +24,26 @@ const ZEROS: [u8; 4096] = [0; 4096];
 /// The longest time that a sender reads zeros without sending a part.
 const KEEPALIVE: Duration = Duration::from_secs(1);
 
-/// Controls and measures a sender.
-#[derive(Default)]
-pub(super) struct Flow {
-    /// In bytes per second. The sender enforces it: a slow reader would fill the connection that Raft uses too.
-    pub(super) bandwidth: Option<u64>,
-    pub(super) sent_bytes: AtomicU64,
-    pub(super) is_cancelled: AtomicBool,
-}
-
 /// A stream with the content of `file`.
-pub(super) fn stream(file: ImageReader, flow: Arc<Flow>) -> Box<dyn Duplex> {
+pub(super) fn stream(file: ImageReader) -> Box<dyn Duplex> {
     let (here, there) = duplex(PART as usize);
     tokio::spawn(async move {
-        if let Err(error) = send(Arc::new(file), &flow, here).await {
+        if let Err(error) = send(Arc::new(file), here).await {
             tracing::info!(%error, "stopped sending a disk to another node");
         }
     });
     Box::new(there)
 }
 
-async fn send(
-    file: Arc<ImageReader>,
-    flow: &Flow,
-    mut to: impl AsyncWrite + Unpin,
-) -> io::Result<()> {
+async fn send(file: Arc<ImageReader>, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
     let size = file.size_bytes()?;
-    let rate = flow.bandwidth.unwrap_or(u64::MAX).max(MIN_BANDWIDTH_CAP);
     let (mut at, mut sent_to, mut sent_at) = (0, 0, Instant::now());
-    while at < size && !flow.is_cancelled.load(Ordering::Relaxed) {
+    while at < size {
         let from = file.clone();
         let part = spawn_blocking(move || {
             // The last byte is sent in any case, so that the receiver knows that it has everything.
             let start = from.next_data(at).unwrap_or(size).clamp(at, size - 1);
-            let mut part = vec![0; (size - start).min(PART).min(rate / 4) as usize];
+            let mut part = vec![0; (size - start).min(PART) as usize];
             from.read_exact_at(&mut part, start).map(|()| (start, part))
         });
         let (start, part) = part.await??;
@@ -69,15 +53,11 @@ async fn send(
         if at < size && sent_at.elapsed() < KEEPALIVE && part.chunks(ZEROS.len()).all(is_zero) {
             continue;
         }
-        if flow.bandwidth.is_some() {
-            sleep_until(sent_at + Duration::from_secs_f64(length as f64 / rate as f64)).await;
-        }
         sent_at = Instant::now();
         to.write_u64_le(start - sent_to).await?;
         to.write_u32_le(length as u32).await?;
         to.write_all(&part).await?;
         sent_to = at;
-        flow.sent_bytes.fetch_add(length, Ordering::Relaxed);
     }
     to.shutdown().await
 }
@@ -92,37 +72,14 @@ pub(super) async fn receive(
     size: u64,
     digest: [u8; 32],
 ) -> Result<(), CodedError> {
-    receive_with(from, size, move |mut received| {
+    let (parts, mut received) = mpsc::channel::<(u64, Vec<u8>)>(QUEUED);
+    let writing = spawn_blocking(move || {
         while let Some((zeros, part)) = received.blocking_recv() {
             new.skip(zeros)?;
             new.write(&part)?;
         }
         new.finish(Some(digest)).map(drop)
-    })
-    .await
-}
-
-/// Receives a volume. On success, `copy` is complete and durable.
-pub(super) async fn receive_volume(
-    from: impl AsyncRead + Unpin,
-    mut copy: VolumeWriter,
-) -> Result<(), CodedError> {
-    receive_with(from, copy.size_bytes(), move |mut received| {
-        while let Some((zeros, part)) = received.blocking_recv() {
-            copy.append(zeros, &part)?;
-        }
-        copy.finish()
-    })
-    .await
-}
-
-async fn receive_with(
-    from: impl AsyncRead + Unpin,
-    size: u64,
-    write: impl FnOnce(mpsc::Receiver<(u64, Vec<u8>)>) -> Result<(), CodedError> + Send + 'static,
-) -> Result<(), CodedError> {
-    let (parts, received) = mpsc::channel(QUEUED);
-    let writing = spawn_blocking(move || write(received));
+    });
     let read = read(from, size, parts).await;
     let written = writing.await;
     // If the other node stops, that is why the content is incomplete.
@@ -198,10 +155,7 @@ mod tests {
             let file = storage.open_image(IMAGE).unwrap().unwrap();
             storage.delete_image(IMAGE).unwrap();
             let mut sent = Vec::new();
-            stream(file, Arc::default())
-                .read_to_end(&mut sent)
-                .await
-                .unwrap();
+            stream(file).read_to_end(&mut sent).await.unwrap();
             assert!(sent.len() < (2 << 20) + 100, "{} bytes", sent.len());
             let new = storage.create_image(IMAGE, size).unwrap();
             receive(&sent[..], new, size, sha256(image)).await.unwrap();

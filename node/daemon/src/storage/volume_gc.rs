@@ -70,7 +70,19 @@ fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, bool)> {
         node.pools.contains(&volume.pool)
             && lease.is_some_and(|lease| lease.state == LeaseState::Held)
     };
-    let volumes = state.volumes().filter(|volume| volume.erasing);
+    // The other replicas go first. One on a node that is down stays there, and is reported as unexplained later.
+    let has_replicas = |volume: &Volume| {
+        volume.mirrored().is_some_and(|found| {
+            found.removed.iter().any(|replica| {
+                state.node(replica.node).is_some_and(|node| {
+                    state.holds_lease(node.id) && node.pools.contains(&replica.pool)
+                })
+            })
+        })
+    };
+    let volumes = state
+        .volumes()
+        .filter(|volume| volume.erasing && !has_replicas(volume));
     let own = volumes.filter_map(|volume| {
         let (eraser, has_file) = match volume.node {
             Some(node) if state.node(node).is_none() => (state.leader()?, false),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::agent::Launch;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes as rules;
+use godwit_guest::guest_process::assignment::LocalDisk;
 use godwit_proto::cluster::Command;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision, VolumeId};
@@ -28,7 +29,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 const REPORT_AFTER: Duration = Duration::from_secs(4);
 
 /// Prepares the volumes of a VM before its process is created. It blocks, so the process's supervisor thread calls it.
-pub(crate) type Preparation = Box<dyn FnOnce(&Launch) -> Result<(), CodedError> + Send>;
+pub(crate) type Preparation =
+    Box<dyn FnOnce(&Launch) -> Result<BTreeMap<String, LocalDisk>, CodedError> + Send>;
 
 /// Keeps this node's volumes in step with the log.
 pub(crate) struct Volumes {
@@ -64,10 +66,30 @@ impl Volumes {
                 runtime.block_on(volumes.catch_up(revision))?;
             }
             let (storage, log) = (&volumes.storage, &*volumes.log);
-            disks.iter().try_for_each(|disk| match migration {
-                None => storage.prepare_boot(log, disk.volume, launch.epoch),
-                Some(migration) => storage.prepare_arrival(log, disk.volume, migration),
-            })
+            let mut local = BTreeMap::new();
+            for disk in disks {
+                let volume = disk.volume;
+                let has_replicas = log.with_state(|state| {
+                    state
+                        .volume(volume)
+                        .is_some_and(|found| found.mirrored().is_some())
+                });
+                match migration {
+                    None => storage.prepare_boot(log, volume, launch.epoch)?,
+                    Some(_) if has_replicas => {}
+                    Some(migration) => storage.prepare_arrival(log, volume, migration)?,
+                }
+                if !disk.shared {
+                    local.insert(
+                        disk.id.clone(),
+                        LocalDisk {
+                            volume,
+                            has_replicas,
+                        },
+                    );
+                }
+            }
+            Ok(local)
         })
     }
 
@@ -79,7 +101,8 @@ impl Volumes {
             let guest = migration.and_then(|migration| state.guest(migration.guest));
             let attached = guest.into_iter().flat_map(|guest| &guest.template.volumes);
             let volumes = attached.filter_map(|attachment| state.volume(attachment.volume));
-            let here = volumes.filter(|volume| volume.node == Some(self.me));
+            let here = volumes
+                .filter(|volume| volume.node == Some(self.me) && volume.replication.is_none());
             here.map(|volume| volume.id).collect()
         });
         for id in leaving {

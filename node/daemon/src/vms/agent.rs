@@ -59,6 +59,8 @@ pub(crate) struct AgentLoop {
     renewals: LeaseRenewals,
     /// Checks free space before a migration is admitted. Set before the agent acts.
     pub(crate) space: OnceLock<Arc<SpaceGuard>>,
+    /// The volumes in the desired state.
+    pub(crate) volumes: tokio::sync::watch::Sender<Vec<godwit_proto::cluster::DesiredVolume>>,
 }
 
 impl AgentLoop {
@@ -80,6 +82,7 @@ impl AgentLoop {
             learned: Notify::new(),
             renewals: LeaseRenewals::default(),
             space: OnceLock::new(),
+            volumes: Default::default(),
         }))
     }
 
@@ -125,6 +128,11 @@ impl AgentLoop {
                     let learned = self.agent().answered(asked, &answer);
                     if let Err(error) = learned {
                         tracing::warn!(%error, "ignoring a desired state received from the leader");
+                    }
+                    if answer.desired.is_some()
+                        && let Some(desired) = self.agent().desired()
+                    {
+                        self.volumes.send_replace(desired.volumes.clone());
                     }
                     self.prove();
                     self.learned.notify_one();

@@ -25,10 +25,9 @@ pub(crate) fn of_guest(state: &State, guest: GuestId) -> Vec<MigrationId> {
 pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRequest> {
     let found = state.migration(migration)?;
     let mut terms = found.terms.clone();
-    if state
-        .guest(found.guest)
-        .is_some_and(|guest| has_local_volumes(state, guest))
-    {
+    if state.guest(found.guest).is_some_and(|guest| {
+        has_local_volumes(state, guest) && state.replicated_volumes(guest).next().is_none()
+    }) {
         // A migration that copies disks never uses retained memory (MIG-23), so the return would not either.
         terms.retain_ms = None;
     }

@@ -44,6 +44,17 @@ pub struct Assignment {
     pub marks_handover: bool,
     /// The jail that the process enters; `None`: no jail.
     pub jail: Option<Jail>,
+    /// The disks in local pools, by disk ID.
+    pub local_disks: BTreeMap<String, LocalDisk>,
+}
+
+/// A disk in a local pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LocalDisk {
+    /// Its volume.
+    pub volume: godwit_proto::id::VolumeId,
+    /// Whether the volume has had replicas. The VM then writes only in a term that the daemon sends.
+    pub has_replicas: bool,
 }
 
 impl Assignment {
@@ -62,6 +73,7 @@ impl Assignment {
             mtus: BTreeMap::new(),
             disks_arrive: false,
             marks_handover: false,
+            local_disks: BTreeMap::new(),
         }
     }
 }
@@ -116,6 +128,8 @@ struct Written {
     #[serde(default)]
     marks_handover: bool,
     jail: Option<Jail>,
+    #[serde(default)]
+    local_disks: BTreeMap<String, LocalDisk>,
 }
 
 impl Assignment {
@@ -138,6 +152,7 @@ impl Assignment {
             disks_arrive: self.disks_arrive,
             marks_handover: self.marks_handover,
             jail: self.jail.clone(),
+            local_disks: self.local_disks.clone(),
         };
         let path = dir.join(FILE);
         fs::write(&path, serde_json::to_vec(&written)?)?;
@@ -169,6 +184,7 @@ impl Assignment {
             disks_arrive: written.disks_arrive,
             marks_handover: written.marks_handover,
             jail: written.jail,
+            local_disks: written.local_disks,
         })
     }
 }

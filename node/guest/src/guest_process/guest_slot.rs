@@ -80,6 +80,8 @@ pub struct GuestSlotOptions {
     pub marks_handover: bool,
     /// The MTU of each network in bytes, by the id of the guest's network card.
     pub mtus: BTreeMap<String, u16>,
+    /// The mirrors of the local disks.
+    pub mirrors: super::mirrors::Mirrors,
 }
 
 /// The one guest of this process.
@@ -173,6 +175,7 @@ impl GuestSlot {
     /// The VMM's error, or there is a guest already. Nothing is left of the new guest then.
     pub fn create(self: &Arc<Self>, spec: &GuestSpec) -> Result<(), CodedError> {
         self.build(|| {
+            self.options.mirrors.wait_open()?;
             let (ends, attachments) = self.open_ends(spec)?;
             let guest = Guest::build(spec, attachments).map_err(|error| error.coded())?;
             Ok((guest, ends))
@@ -428,6 +431,7 @@ impl GuestSlot {
         }
         let before = std::mem::replace(&mut inner.slot, Slot::Ended(reason.clone()));
         drop(inner);
+        self.options.mirrors.close();
         let mut is_gone = true;
         if let Slot::Present(present) = before {
             self.cancel_migration();
@@ -479,6 +483,7 @@ impl GuestSlot {
         let opened = Ends::open(spec, self.options.attachable, files);
         let (ends, mut attachments) = opened.map_err(|error| error.coded())?;
         attachments.files = files.clone();
+        attachments.mirrors = self.options.mirrors.for_vmm();
         attachments.has_lease = self.options.has_lease;
         attachments.mtus.clone_from(&self.options.mtus);
         attachments.dirty_tracking = self.options.dirty_tracking;

@@ -21,6 +21,7 @@ pub mod files;
 pub mod guest_slot;
 mod handover;
 pub mod mandate;
+pub mod mirrors;
 pub mod retained_memory;
 mod screen;
 pub mod server;

@@ -185,11 +185,7 @@ impl GuestProcess {
             .stdout(log.try_clone().map_err(failed)?)
             .stderr(log.try_clone().map_err(failed)?);
         let child = match apart {
-            true => {
-                let kept = |(name, _): &(OsString, OsString)| KEPT.iter().any(|kept| name == kept);
-                command.env_clear().envs(std::env::vars_os().filter(kept));
-                jail::spawn_apart(&mut command)
-            }
+            true => spawn_jailed(&mut command),
             false => command.spawn(),
         };
         let child = child.map_err(failed)?;
@@ -319,6 +315,15 @@ impl GuestProcess {
             socket: self.socket.clone(),
         })
     }
+}
+
+/// Starts a process that will enter a jail: in its own PID namespace, and without this process's environment.
+///
+/// # Errors
+/// The process cannot be started.
+pub fn spawn_jailed(command: &mut Command) -> io::Result<Child> {
+    let kept = |(name, _): &(OsString, OsString)| KEPT.iter().any(|kept| name == kept);
+    jail::spawn_apart(command.env_clear().envs(std::env::vars_os().filter(kept)))
 }
 
 /// The last error in a log.

@@ -1,4 +1,4 @@
-//! Disks whose content moves with their guest.
+//! Copies the local disks of a VM that a released version has started. All others migrate as replicas (REP-08).
 //!
 //! A guest of a cluster may have disks that only its node has. Their pages follow those of its memory, so that one engine
 //! moves both, in the same rounds (MIG-23). Disks in shared pools stay where they are.

@@ -12,6 +12,7 @@ use godwit_vmm::memory::{DirtyLog, GuestRam};
 
 use super::disks::Disks;
 use crate::guest_process::mandate::Holder;
+use crate::guest_process::mirrors::Mirrors;
 
 /// Guest page size, bytes.
 const PAGE: u64 = ports::PAGE_BYTES as u64;
@@ -119,6 +120,8 @@ pub struct GuestPort {
     marks_handover: bool,
     /// The disks whose content arrives with the guest.
     disks: Option<Arc<Disks>>,
+    /// The disks that migrate as replicas.
+    mirrors: Mirrors,
 }
 
 impl GuestPort {
@@ -129,6 +132,7 @@ impl GuestPort {
             holder,
             arrives: false,
             marks_handover: false,
+            mirrors: Mirrors::default(),
             disks: None,
         }
     }
@@ -140,7 +144,17 @@ impl GuestPort {
             holder,
             arrives: true,
             marks_handover: false,
+            mirrors: Mirrors::default(),
             disks,
+        }
+    }
+
+    /// The same port, which hands these replicated disks over with the VM.
+    #[must_use]
+    pub fn with_mirrors(self, mirrors: Option<Mirrors>) -> Self {
+        Self {
+            mirrors: mirrors.unwrap_or_default(),
+            ..self
         }
     }
 
@@ -175,7 +189,7 @@ impl ports::Pausable for GuestPort {
             true => self.holder.handed_over(|| {
                 let disks = self.disks.as_deref().filter(|_| self.marks_handover);
                 disks.map_or(Ok(()), Disks::mark_handover)?;
-                run()
+                run().inspect(|()| self.mirrors.take_over())
             }),
             false => self.holder.goes_on(run),
         };
@@ -183,18 +197,20 @@ impl ports::Pausable for GuestPort {
     }
 
     fn save(&self) -> Result<Vec<u8>, PortError> {
-        Ok(self.guest.save()?)
+        Ok(self.mirrors.confirm_handover(|| self.guest.save())??)
     }
 
     fn restore(&self, state: &[u8]) -> Result<(), PortError> {
         if let Some(disks) = &self.disks {
             disks.settle()?;
         }
+        self.mirrors.check_ready_to_take_over()?;
         Ok(self.guest.take_state(state)?)
     }
 
     fn relinquish(&self) -> Result<(), PortError> {
         self.holder.relinquish();
+        self.mirrors.hand_over();
         Ok(self.guest.relinquish()?)
     }
 }

@@ -45,6 +45,8 @@ pub struct Leaver {
     pub id: Option<MigrationId>,
     /// The guest's right to run here.
     pub holder: Arc<Holder>,
+    /// The local disks, if they migrate as replicas.
+    pub mirrors: Option<crate::guest_process::mirrors::Mirrors>,
 }
 
 /// Moves `guest` to the target of `request`, and returns the receipt. If the guest came from there, as
@@ -171,8 +173,8 @@ impl Plan {
             let text = "a local migration requires the VM process's socket";
             return Err(CodedError::new(ErrorCode::Usage, text));
         }
-        let in_cluster = leaver.holder.mandate().is_some();
-        let disks = in_cluster.then(|| Disks::of(&guest)).flatten();
+        let sends_disks = leaver.holder.mandate().is_some() && leaver.mirrors.is_none();
+        let disks = sends_disks.then(|| Disks::of(&guest)).flatten();
         if disks.is_some() && request.terms.timeout_ms.is_none() {
             options.timeout = WITH_DISKS;
         }
@@ -227,7 +229,9 @@ impl Plan {
                     let mut shares = shares.iter().enumerate();
                     shares.try_for_each(|(index, &share)| Ok(throttled.throttle(index, share)?))
                 }),
-                guest: Arc::new(GuestPort::leaving(guest, leaver.holder)),
+                guest: Arc::new(
+                    GuestPort::leaving(guest, leaver.holder).with_mirrors(leaver.mirrors),
+                ),
             },
             offer,
             options,

@@ -447,6 +447,7 @@ impl Host {
     fn takes_disks(&self) -> bool {
         let described = self.described.as_ref();
         described.is_some_and(|guest| guest.spec.disks.iter().any(disks::moves))
+            && self.machine.replicated_disks().is_none()
     }
 
     fn take_guest(&self) -> Option<Arc<Guest>> {
@@ -515,7 +516,10 @@ impl TargetHost for Host {
             retained,
             restores_at_once: true,
             following: following.ok(),
-            guest: Arc::new(GuestPort::arriving(guest, holder, None)),
+            guest: Arc::new(
+                GuestPort::arriving(guest, holder, None)
+                    .with_mirrors(self.machine.replicated_disks()),
+            ),
         })
     }
 

@@ -2,9 +2,9 @@
 
 mod create;
 mod disk_path;
-mod offline;
 mod pool_files;
 mod reconcile;
+mod replicas;
 
 use std::io;
 use std::sync::{MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use godwit_proto::id::{Epoch, MigrationId, VolumeId};
 
 pub use self::create::InitialContent;
 pub use self::disk_path::LocalCopy;
-pub use self::offline::VolumeWriter;
+
 use crate::directory::Directory;
 use crate::{StateReader, Storage};
 
@@ -41,6 +41,20 @@ impl Storage {
             None => pool_files::of_shared(&pool, id),
         };
         let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
+        // The file of a replica is created and checked with its metadata.
+        if let Some(primary) = volume
+            .mirrored()
+            .and_then(|found| found.primary())
+            .filter(|primary| primary.node == self.node)
+        {
+            let checked = self.check_replica_in(&pool, &volume, primary).map(drop);
+            return checked.map_err(|problem| {
+                CodedError::new(
+                    ErrorCode::Disk,
+                    format!("cannot use volume {}: {}", volume.meta.name, problem.reason),
+                )
+            });
+        }
         let ops = rules::before_boot(&volume, self.node, epoch, &files);
         change(&volume, &pool, ops)
     }
@@ -117,7 +131,7 @@ impl Storage {
         let files = files.map_err(|error| unusable(&volume, &pool, &error))?;
         let names = files.transit.iter().map(|(name, _)| name.to_string());
         let ops = names
-            .chain([id.to_string()])
+            .chain([id.to_string(), replicas::metadata_name(id)])
             .map(|name| FileOp::Remove { name });
         change(&volume, &pool, Ok(ops.collect()))
     }

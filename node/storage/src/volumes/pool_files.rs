@@ -38,7 +38,7 @@ fn list_matching(pool: &Directory, me: NodeId, prefix: &str) -> io::Result<Listi
     Ok(Listing::new(me, files))
 }
 
-fn facts(pool: &Directory, name: &str) -> io::Result<Option<FileFacts>> {
+pub(super) fn facts(pool: &Directory, name: &str) -> io::Result<Option<FileFacts>> {
     Ok(pool.stat(name)?.map(|found| FileFacts {
         size_bytes: found.st_size.unsigned_abs(),
         inode: found.st_ino,

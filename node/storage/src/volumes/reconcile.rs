@@ -93,5 +93,12 @@ fn is_expected(directory: &Directory, name: &str) -> bool {
         let written = file.and_then(|file| file.modified());
         written.is_ok_and(|at| at.elapsed().map_or(true, |idle| idle < IMPORT_IDLE))
     };
-    name == MARKER || name == "lost+found" || name.starts_with('.') && is_being_written()
+    // If the data file is unexpected, that is reported.
+    let data = name
+        .strip_suffix(godwit_proto::replica_file::SUFFIX)
+        .filter(|data| data.parse::<godwit_proto::id::VolumeId>().is_ok());
+    name == MARKER
+        || data.is_some()
+        || name == "lost+found"
+        || name.starts_with('.') && is_being_written()
 }

@@ -65,7 +65,7 @@ impl Images {
             .storage
             .open_image(image)?
             .ok_or_else(|| absent(image))?;
-        Ok(transfer::stream(file, Default::default()))
+        Ok(transfer::stream(file))
     }
 }
 

@@ -39,14 +39,15 @@ impl GuestSupervisor {
     ) -> Result<Client, CodedError> {
         let failed = |error: io::Error| CodedError::from_error(ErrorCode::Other, &error);
         fs::create_dir_all(&self.dir).map_err(failed)?;
-        prepare_volumes(launch)?;
+        let local_disks = prepare_volumes(launch)?;
+        let has_replicas = local_disks.values().any(|disk| disk.has_replicas);
         let lease = launch
             .lease_pool
             .as_ref()
             .map(|pool| spec::text(&self.storage.lease_path(pool, launch.guest)?));
         let lease = lease.transpose()?;
         let incoming = awaited.map(|(incoming, _)| incoming);
-        let copy = match incoming {
+        let copy = match incoming.filter(|_| !has_replicas) {
             Some(incoming) => LocalCopy::Incoming(incoming.migration),
             None => LocalCopy::Current,
         };
@@ -64,6 +65,7 @@ impl GuestSupervisor {
             mtus: net::mtus(&launch.machine.nets),
             disks_arrive: incoming.is_some(),
             marks_handover: true,
+            local_disks,
             ..Assignment::new(launch.guest, described, lease, self.program.jail)
         };
         let end_file: OsString = self.dir.join(end::FILE).into();

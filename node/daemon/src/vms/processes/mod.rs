@@ -63,7 +63,7 @@ pub(crate) struct Guests {
     data: DataDir,
     dir: PathBuf,
     /// The address at which arriving guests are received.
-    address: IpAddr,
+    pub(crate) address: IpAddr,
     storage: Arc<Storage>,
     nat_activation: Arc<NatActivation>,
     processes: Mutex<BTreeMap<ProcessKey, Process>>,
@@ -436,6 +436,15 @@ impl Guests {
         let client = Client::connect(&dir.join("guest.sock"));
         let attached = client.and_then(|client| client.attach_console(which));
         attached.map_err(|error| error.coded())
+    }
+
+    /// The current epoch and the directory of each process of a VM.
+    pub(crate) fn directories(&self, guest: GuestId) -> Vec<(Epoch, PathBuf)> {
+        let mut found = Vec::new();
+        self.each(guest, |epoch, process| {
+            found.push((epoch, process.dir.clone()))
+        });
+        found
     }
 
     /// The directory of the newest process of a guest.

@@ -18,6 +18,7 @@ use godwit_vmm::guest::{Guest, InheritedResources};
 use tokio::sync::watch;
 
 use super::GuestSlot;
+use crate::guest_process::mirrors::Mirrors;
 use crate::guest_process::retained_memory;
 use crate::migrate::{self, Arrived, Leaver};
 
@@ -151,6 +152,16 @@ impl GuestSlot {
         moved
     }
 
+    /// The local disks, if they migrate as replicas.
+    pub(crate) fn replicated_disks(&self) -> Option<Mirrors> {
+        Some(self.options.mirrors.clone()).filter(Mirrors::are_replicated)
+    }
+
+    /// The content of one of the VM's disks.
+    pub(crate) fn disk_content(&self, id: &str) -> Option<godwit_vmm::guest::DiskContent> {
+        self.lease().ok()?.disk_content(id)
+    }
+
     /// Whether disks that arrive with the VM get the handover mark.
     #[must_use]
     pub fn marks_handover(&self) -> bool {
@@ -235,6 +246,7 @@ impl GuestSlot {
         Leaver {
             id,
             holder: self.holder().clone(),
+            mirrors: id.and_then(|_| self.replicated_disks()),
         }
     }
 

@@ -1,0 +1,108 @@
+//! Decides whether a node's files are the replica that the log names (REP-11).
+
+use godwit_proto::cluster::{ReplicaProblem, Replication, SyncState, Volume, VolumeReplica};
+use godwit_proto::replica_file::{MAX_VOLUME_BYTES, ReplicaHeader};
+
+use super::FileFacts;
+
+/// What to do with the files of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaAction {
+    /// They are valid.
+    Use,
+    /// The data file is the volume. It needs new, fully marked metadata.
+    Adopt,
+    /// Create both files. Existing ones belong to an earlier replica, or are unknown.
+    Create,
+    /// The primary has no metadata yet, which would show whether its node uses the same directory.
+    Wait,
+}
+
+/// Checks the `data` file at `path` and its metadata, as the replica's node has found them.
+///
+/// # Errors
+/// The files cannot be used.
+pub fn check_replica(
+    (volume, replication, replica): (&Volume, &Replication, &VolumeReplica),
+    path: &str,
+    data: Option<FileFacts>,
+    header: Option<ReplicaHeader>,
+) -> Result<ReplicaAction, ReplicaProblem> {
+    let problem = |is_lost, text: &str| {
+        Err(ReplicaProblem {
+            reason: format!("{path} {text}"),
+            is_lost,
+        })
+    };
+    let (size, is_alone) = (volume.size_bytes, replication.replicas.len() == 1);
+    if size > MAX_VOLUME_BYTES && !is_alone {
+        return problem(
+            false,
+            "is larger than 128 TiB, the limit for replicas; use a shared pool",
+        );
+    }
+    if header.is_some_and(|header| header.node != replica.node) {
+        return problem(
+            false,
+            "is in use by another node; if both nodes use the same directory, create a shared pool for it; otherwise move the volume's files away",
+        );
+    }
+    let is_new = !replica.is_created && replica.sync == SyncState::New;
+    if header
+        .is_some_and(|header| header.replica > replica.id || header.replica < replica.id && !is_new)
+    {
+        return problem(
+            false,
+            "is another copy of the volume; mount the pool's file system, or delete the .replica file beside it if this copy is the right one",
+        );
+    }
+    // An operator may enlarge the file of a volume without other replicas.
+    let has_size =
+        data.is_some_and(|data| data.size_bytes == size || data.size_bytes > size && is_alone);
+    let least_term = if replica.is_created || is_new {
+        replica.term
+    } else {
+        replication.writer.term
+    };
+    let fault = match (data, header.filter(|header| header.replica == replica.id)) {
+        (None, _) => "is missing",
+        _ if !has_size => "has the wrong size",
+        (_, None) => "has no valid .replica file beside it",
+        (Some(data), Some(header)) if data.inode != header.inode => {
+            "was replaced or modified by another program"
+        }
+        (_, Some(header)) if header.term < least_term => "was rolled back to an older state",
+        _ => return Ok(ReplicaAction::Use),
+    };
+    if is_new {
+        let is_ready = replication
+            .primary()
+            .is_some_and(|primary| primary.is_created);
+        return Ok(if is_ready {
+            ReplicaAction::Create
+        } else {
+            ReplicaAction::Wait
+        });
+    }
+    let is_only_copy = replication
+        .replicas
+        .iter()
+        .all(|other| other.id == replica.id || other.sync == SyncState::New);
+    if replica.is_created && !is_only_copy {
+        return problem(true, fault);
+    }
+    let is_blank = volume.content.is_some_and(|content| content.is_blank);
+    match data.map_or(0, |data| data.size_bytes) {
+        found if has_size || is_blank && found < size => Ok(ReplicaAction::Adopt),
+        found if found > size => problem(
+            false,
+            &format!(
+                "has {found} bytes instead of {size}; create a new volume from it with `godwit volume create --from`"
+            ),
+        ),
+        _ => problem(
+            true,
+            "is missing or incomplete; mount the pool's file system, or restore the file",
+        ),
+    }
+}

@@ -1,0 +1,376 @@
+//! Looks after this node's replicas of one volume, and the processes that use them.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::volumes::ReplicaAction;
+use godwit_mirror::control::{self, Order, ReplicaFiles, Status};
+use godwit_proto::cluster::{
+    Command, DesiredVolume, Pool, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,
+    ReplicaServer, Replication, VolumeReplica, limits,
+};
+use godwit_proto::id::{Epoch, Revision};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::{Replicas, ServerProcess};
+
+/// How often the processes are polled: while one is about to report, while a VM writes to other replicas, and otherwise.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+const WRITER_INTERVAL: Duration = Duration::from_millis(200);
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a proposal may take, and then its result to arrive, before it is repeated.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause before a server that has failed is started again.
+const RESTART_DELAY: Duration = Duration::from_secs(10);
+/// The most reports of a process at a time. It may be compromised.
+const MAX_REPORTS: usize = 16;
+
+pub(super) struct Supervisor {
+    node: Arc<Replicas>,
+    servers: BTreeMap<ReplicaId, ServerProcess>,
+    /// Why a process could not use a replica, and when.
+    failures: BTreeMap<ReplicaId, (String, Instant)>,
+}
+
+/// One pass over the files and processes.
+struct Pass<'a> {
+    supervisor: &'a mut Supervisor,
+    desired: &'a DesiredVolume,
+    replication: &'a Replication,
+    problems: Vec<(ReplicaId, ReplicaProblem)>,
+    changes: Vec<ReplicaChange>,
+    pause: Duration,
+}
+
+impl Supervisor {
+    pub(super) const fn new(
+        node: Arc<Replicas>,
+        servers: BTreeMap<ReplicaId, ServerProcess>,
+    ) -> Self {
+        Self {
+            node,
+            servers,
+            failures: BTreeMap::new(),
+        }
+    }
+
+    /// Runs until the volume has left the desired state.
+    pub(super) async fn run(mut self, mut desired: watch::Receiver<DesiredVolume>) {
+        let (mut awaited, mut quiet_until) = (Revision::new(0), Instant::now());
+        loop {
+            let current = desired.borrow_and_update().clone();
+            let (volume, revision) = (current.volume.id, current.volume.meta.revision);
+            let pass = spawn_blocking(move || (self.pass(&current), self));
+            let Ok(((mut changes, pause), supervisor)) = pass.await else {
+                return;
+            };
+            self = supervisor;
+            if revision < awaited && Instant::now() < quiet_until {
+                changes.clear();
+            }
+            for change in changes {
+                let command = Command::Replica(ReplicaCommand { volume, change });
+                match timeout(COMMIT_TIMEOUT, self.node.log.propose_as_node(command)).await {
+                    Ok(Ok(applied)) => {
+                        (awaited, quiet_until) = (applied.revision, Instant::now() + COMMIT_TIMEOUT)
+                    }
+                    Ok(Err(error)) => {
+                        tracing::debug!(%error, %volume, "a change of replicas was not committed");
+                        (awaited, quiet_until) = (
+                            awaited.max(revision.next()),
+                            Instant::now() + WRITER_INTERVAL,
+                        );
+                    }
+                    Err(_) => break,
+                }
+            }
+            if let Ok(Err(_)) = timeout(pause, desired.changed()).await {
+                break;
+            }
+        }
+        // A daemon that shuts down aborts this task, but may drop the sender first. Its servers must keep running.
+        tokio::time::sleep(IDLE_INTERVAL).await;
+        spawn_blocking(move || self.servers.into_values().for_each(ServerProcess::stop));
+    }
+
+    /// Returns what to propose, and when to look again.
+    fn pass(&mut self, desired: &DesiredVolume) -> (Vec<ReplicaChange>, Duration) {
+        let Some(replication) = desired.volume.mirrored() else {
+            return (Vec::new(), IDLE_INTERVAL);
+        };
+        let (me, is_erasing) = (self.node.me, desired.volume.erasing);
+        // A single replica needs a server only to confirm that it works, so that the others can be deleted.
+        let must_confirm = replication.writer.epoch.is_none()
+            && !replication.is_primary_confirmed()
+            && !replication.removed.is_empty();
+        let needs_server = (replication.replicas.len() > 1 || must_confirm) && !is_erasing;
+        let unneeded = self.servers.extract_if(.., |id, _| {
+            !needs_server || replication.replica(*id).is_none()
+        });
+        unneeded.for_each(|(_, server)| server.stop());
+        self.failures
+            .retain(|_, (_, at)| needs_server && at.elapsed() < RESTART_DELAY);
+        let mut pass = Pass {
+            supervisor: self,
+            desired,
+            replication,
+            problems: Vec::new(),
+            changes: Vec::new(),
+            pause: IDLE_INTERVAL,
+        };
+        for replica in replication
+            .replicas
+            .iter()
+            .filter(|replica| replica.node == me && !is_erasing)
+        {
+            // The files of the previous replica have the same names.
+            if replication
+                .removed
+                .iter()
+                .all(|old| (old.node, old.pool) != (me, replica.pool))
+            {
+                pass.check(replica, needs_server);
+            }
+        }
+        pass.call_vm();
+        replication
+            .removed
+            .iter()
+            .filter(|old| old.node == me && desired.may_erase)
+            .for_each(|old| pass.erase(old));
+        (pass.changes, pass.pause)
+    }
+}
+
+impl Pass<'_> {
+    fn check(&mut self, replica: &VolumeReplica, needs_server: bool) {
+        let Some(pool) = self.pool(replica) else {
+            return;
+        };
+        let (id, checked) = (
+            replica.id,
+            self.supervisor
+                .node
+                .storage
+                .check_replica(pool, &self.desired.volume, replica),
+        );
+        let failure = self
+            .supervisor
+            .failures
+            .get(&id)
+            .map(|(reason, _)| reason.clone());
+        if checked != Ok(ReplicaAction::Use) || failure.is_some() {
+            self.stop_server(id);
+        }
+        let mut problem = match (checked, failure) {
+            (Err(problem), _) => {
+                self.problems.push((id, problem.clone()));
+                problem
+            }
+            (Ok(_), Some(reason)) => ReplicaProblem {
+                reason,
+                is_lost: false,
+            },
+            (Ok(ReplicaAction::Wait), None) => return,
+            (Ok(_), None) => {
+                let server = if needs_server {
+                    self.call_server(id)
+                } else {
+                    None
+                };
+                let is_logged =
+                    replica.is_created && replica.problem.is_none() && replica.server == server;
+                if !is_logged && server.is_some() == needs_server {
+                    self.changes.push(ReplicaChange::Available(id, server));
+                }
+                return;
+            }
+        };
+        problem.reason = problem.reason
+            [..problem.reason.floor_char_boundary(limits::MAX_TEXT_BYTES)]
+            .replace(char::is_control, " ");
+        // A primary stays in the in-sync set until another replica has taken over.
+        let must_leave = problem.is_lost
+            && replica.is_in_sync()
+            && self
+                .replication
+                .writers()
+                .all(|writer| writer.replica != id);
+        if replica.problem.as_ref() != Some(&problem) || must_leave {
+            self.changes.push(ReplicaChange::Unavailable(id, problem));
+        }
+    }
+
+    /// Starts the replica's server if necessary, and returns its address if it responds.
+    fn call_server(&mut self, id: ReplicaId) -> Option<ReplicaServer> {
+        if !self.supervisor.servers.contains_key(&id) {
+            let started = ServerProcess::start(&self.supervisor.node, self.desired.volume.id, id);
+            let server = started
+                .map_err(|error| {
+                    self.fail(id, format!("cannot start the replica's server: {error}"))
+                })
+                .ok()?;
+            self.supervisor.servers.insert(id, server);
+        }
+        let dir = self.supervisor.servers.get(&id)?.dir.clone();
+        match self.call(&dir, None, &[id]) {
+            Ok(status) => status.server.filter(|_| status.failure.is_none()),
+            Err(error) => {
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+                ) {
+                    tracing::info!(volume = %self.desired.volume.id, "a replica's server has exited; restarting it");
+                    self.stop_server(id);
+                    self.pause = self.pause.min(WRITER_INTERVAL);
+                }
+                None
+            }
+        }
+    }
+
+    fn call_vm(&mut self) {
+        let (node, replication) = (self.supervisor.node.clone(), self.replication);
+        let is_here = |id| {
+            replication
+                .replica(id)
+                .is_some_and(|replica| replica.node == node.me)
+        };
+        let writers: Vec<_> = replication
+            .writers()
+            .filter(|writer| writer.epoch.is_some() && is_here(writer.replica))
+            .collect();
+        // A process that is starting waits for its first order. A migration's target starts once its replica is in sync.
+        let is_in_sync = |id| {
+            replication
+                .replica(id)
+                .is_some_and(VolumeReplica::is_usable)
+        };
+        if writers
+            .iter()
+            .any(|writer| writer.certificate.is_none() && is_in_sync(writer.replica))
+        {
+            self.pause = BUSY_INTERVAL;
+        } else if !writers.is_empty() && replication.replicas.len() > 1 {
+            self.pause = self.pause.min(WRITER_INTERVAL);
+        }
+        for (epoch, dir) in self
+            .desired
+            .volume
+            .attached
+            .into_iter()
+            .flat_map(|guest| node.guests.directories(guest))
+        {
+            let own: Vec<_> = writers
+                .iter()
+                .filter(|writer| writer.epoch == Some(epoch))
+                .map(|writer| writer.replica)
+                .collect();
+            if let Err(error) = self.call(&dir, Some(epoch), &own) {
+                tracing::trace!(%error, "a VM process does not respond about its replicas");
+            }
+        }
+    }
+
+    /// Sends the state to a process, which may use the replicas `own` and report for their writers.
+    fn call(&mut self, dir: &Path, epoch: Option<Epoch>, own: &[ReplicaId]) -> io::Result<Status> {
+        let (volume, replication) = (&self.desired.volume, self.replication);
+        let mut order = Order {
+            volume: volume.id,
+            replication: replication.clone(),
+            resync_rate: self.desired.resync_rate,
+            epoch,
+            files: None,
+            problems: self.problems.clone(),
+        };
+        let mut status = control::call(dir, &order, None)?;
+        let needed = status
+            .needs_files
+            .filter(|id| own.contains(id))
+            .and_then(|id| replication.replica(id));
+        if let Some((replica, pool)) = needed
+            .filter(|replica| replica.is_created)
+            .and_then(|replica| Some((replica, self.pool(replica)?)))
+        {
+            match self
+                .supervisor
+                .node
+                .storage
+                .open_replica(pool, volume, replica)
+            {
+                Ok([data, guest_data, metadata]) => {
+                    order.files = Some(replica.id);
+                    status = control::call(
+                        dir,
+                        &order,
+                        Some(&ReplicaFiles {
+                            data,
+                            guest_data,
+                            metadata,
+                        }),
+                    )?;
+                }
+                Err(error) => status.failure = Some(format!("cannot open its files: {error}")),
+            }
+        }
+        if let (Some(reason), Some(id)) = (&status.failure, own.last()) {
+            self.fail(*id, reason.clone());
+        } else if status.is_busy {
+            self.pause = BUSY_INTERVAL;
+        }
+        let is_own = |term| {
+            replication.writers().any(|writer| {
+                (writer.term, writer.epoch) == (term, epoch) && own.contains(&writer.replica)
+            })
+        };
+        let reports = status
+            .reports
+            .drain(..)
+            .take(MAX_REPORTS)
+            .filter(|(term, _)| is_own(*term));
+        self.changes
+            .extend(reports.map(|(term, report)| ReplicaChange::Report(term, report)));
+        Ok(status)
+    }
+
+    fn erase(&mut self, replica: &VolumeReplica) {
+        let (Some(pool), volume) = (self.pool(replica), self.desired.volume.id) else {
+            return;
+        };
+        match self
+            .supervisor
+            .node
+            .storage
+            .erase_replica(pool, volume, replica.id)
+        {
+            Ok(()) => self.changes.push(ReplicaChange::Erased(replica.id)),
+            Err(error) => {
+                tracing::debug!(%error, %volume, "cannot delete a removed replica; retrying")
+            }
+        }
+    }
+
+    fn fail(&mut self, id: ReplicaId, reason: String) {
+        self.supervisor
+            .failures
+            .insert(id, (reason, Instant::now()));
+    }
+
+    fn stop_server(&mut self, id: ReplicaId) {
+        if let Some(server) = self.supervisor.servers.remove(&id) {
+            server.stop();
+        }
+    }
+
+    fn pool(&self, replica: &VolumeReplica) -> Option<&Pool> {
+        self.desired
+            .pools
+            .iter()
+            .find(|pool| pool.id == replica.pool)
+    }
+}

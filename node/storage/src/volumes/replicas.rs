@@ -1,0 +1,217 @@
+//! Creates, checks, opens and deletes the files of this node's replicas.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use godwit_control_plane::volumes::{FileOp, ReplicaAction, check_replica};
+use godwit_proto::cluster::{Pool, ReplicaId, ReplicaProblem, Volume, VolumeReplica};
+use godwit_proto::id::VolumeId;
+use godwit_proto::replica_file::{MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SUFFIX};
+
+use super::pool_files;
+use crate::directory::Directory;
+use crate::{StateReader, Storage, metadata_reserve};
+
+const MAX_METADATA_BYTES: u64 = 2 << 20;
+
+pub(super) fn metadata_name(volume: VolumeId) -> String {
+    format!("{volume}{SUFFIX}")
+}
+
+impl Storage {
+    /// Checks the files of a replica, and creates those of a new one. Returns what it has done.
+    ///
+    /// # Errors
+    /// The files cannot be used.
+    pub fn check_replica(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        replica: &VolumeReplica,
+    ) -> Result<ReplicaAction, ReplicaProblem> {
+        let pool = self.require_pool(pool).map_err(|error| ReplicaProblem {
+            reason: error.message,
+            is_lost: false,
+        })?;
+        // The usual case must not wait for the deletion of a large file.
+        if inspect(&pool, volume, replica) == Ok(ReplicaAction::Use) {
+            return Ok(ReplicaAction::Use);
+        }
+        let _changing = self.lock_local_volumes();
+        self.check_replica_in(&pool, volume, replica)
+    }
+
+    /// Opens the files of a replica: its data twice, and its metadata.
+    ///
+    /// # Errors
+    /// The files are not valid, or cannot be opened.
+    pub fn open_replica(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        replica: &VolumeReplica,
+    ) -> io::Result<[File; 3]> {
+        let pool = self.require_pool(pool).map_err(io::Error::other)?;
+        let data = || pool.open_existing(&volume.id.to_string());
+        let files = [
+            data()?,
+            data()?,
+            pool.open_existing(&metadata_name(volume.id))?,
+        ];
+        for file in &files {
+            // With `O_NONBLOCK`, io_uring would fail instead of waiting for the disk.
+            rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::empty())?;
+        }
+        match inspect(&pool, volume, replica) {
+            Ok(ReplicaAction::Use) => Ok(files),
+            _ => Err(io::Error::other("the replica's files have changed")),
+        }
+    }
+
+    /// Deletes the files of a replica that the log has removed, or of an earlier one (REP-09). A data file that the metadata does
+    /// not name is kept.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or a file cannot be deleted.
+    pub fn erase_replica(
+        &self,
+        pool: &Pool,
+        volume: VolumeId,
+        replica: ReplicaId,
+    ) -> io::Result<()> {
+        let pool = self.require_pool(pool).map_err(io::Error::other)?;
+        let _changing = self.lock_local_volumes();
+        let Some(header) = read_header(&pool, volume)?
+            .filter(|header| header.node == self.node && header.replica <= replica)
+        else {
+            return Ok(());
+        };
+        let data = pool_files::facts(&pool, &volume.to_string())?
+            .filter(|data| data.inode == header.inode);
+        let names = data
+            .map(|_| volume.to_string())
+            .into_iter()
+            .chain([metadata_name(volume)]);
+        pool_files::apply(
+            &pool,
+            &names
+                .map(|name| FileOp::Remove { name })
+                .collect::<Vec<_>>(),
+        )
+    }
+
+    /// Whether a volume of a released version has no copies from migrations left here, so that it can get replicas.
+    pub fn is_settled(&self, cluster: &impl StateReader, id: VolumeId) -> bool {
+        let Ok((volume, pool)) = self.find_volume(cluster, id) else {
+            return false;
+        };
+        let _changing = self.lock_local_volumes();
+        self.reconciled(cluster, &volume, &pool)
+            .is_ok_and(|files| files.transit.is_empty())
+    }
+
+    /// The caller holds the lock.
+    pub(super) fn check_replica_in(
+        &self,
+        pool: &Directory,
+        volume: &Volume,
+        replica: &VolumeReplica,
+    ) -> Result<ReplicaAction, ReplicaProblem> {
+        let action = inspect(pool, volume, replica)?;
+        let done = match action {
+            ReplicaAction::Use | ReplicaAction::Wait => Ok(()),
+            ReplicaAction::Adopt => self.write_files(pool, volume, replica.id),
+            ReplicaAction::Create => set_aside(pool, volume.id, replica.id)
+                .and_then(|()| self.write_files(pool, volume, replica.id)),
+        };
+        done.map(|()| action)
+            .map_err(|error| inaccessible(pool, volume, &error))
+    }
+
+    /// Creates or extends the data file, and writes metadata that marks all of it.
+    fn write_files(&self, pool: &Directory, volume: &Volume, replica: ReplicaId) -> io::Result<()> {
+        let data = pool.open_or_create(&volume.id.to_string())?;
+        if data.metadata()?.len() < volume.size_bytes {
+            data.set_len(volume.size_bytes)?;
+            data.sync_all()?;
+            pool.sync()?;
+        }
+        let header = ReplicaHeader {
+            node: self.node,
+            replica,
+            size_bytes: volume.size_bytes.min(MAX_VOLUME_BYTES),
+            inode: data.metadata()?.ino(),
+            term: volume.mirrored().map_or(0, |found| found.writer.term),
+            seal: 0,
+        };
+        metadata_reserve::write(
+            pool,
+            &metadata_name(volume.id),
+            &header.encode_file(&vec![0xff; header.marks_bytes()]),
+        )
+    }
+}
+
+fn inspect(
+    pool: &Directory,
+    volume: &Volume,
+    replica: &VolumeReplica,
+) -> Result<ReplicaAction, ReplicaProblem> {
+    let Some(replication) = volume.mirrored() else {
+        return Ok(ReplicaAction::Wait);
+    };
+    let (name, failed) = (volume.id.to_string(), |error| {
+        inaccessible(pool, volume, &error)
+    });
+    let header = read_header(pool, volume.id).map_err(failed)?;
+    let data = pool_files::facts(pool, &name).map_err(failed)?;
+    check_replica(
+        (volume, replication, replica),
+        &pool.path().join(name).to_string_lossy(),
+        data,
+        header,
+    )
+}
+
+/// `None` if the file is missing or damaged.
+fn read_header(pool: &Directory, volume: VolumeId) -> io::Result<Option<ReplicaHeader>> {
+    // A read is not atomic with the write of the process that uses the file.
+    for _ in 0..3 {
+        let Some(bytes) = pool.read(&metadata_name(volume), MAX_METADATA_BYTES)? else {
+            break;
+        };
+        match ReplicaHeader::decode(&bytes) {
+            Some(header) if bytes.len() == MARKS_OFFSET as usize + header.marks_bytes() => {
+                return Ok(Some(header));
+            }
+            _ => std::thread::sleep(Duration::from_millis(10)),
+        }
+    }
+    Ok(None)
+}
+
+/// Keeps a file of unknown origin for the operator. One without data, as an interrupted creation leaves it, is removed.
+fn set_aside(pool: &Directory, volume: VolumeId, replica: ReplicaId) -> io::Result<()> {
+    let name = volume.to_string();
+    if pool.stat(&name)?.is_none() {
+        return Ok(());
+    }
+    match rustix::fs::seek(pool.open_existing(&name)?, rustix::fs::SeekFrom::Data(0)) {
+        Err(rustix::io::Errno::NXIO) => pool.remove(&name),
+        _ => pool.rename_no_replace(&name, &format!("{name}.stale.{replica}")),
+    }
+}
+
+fn inaccessible(pool: &Directory, volume: &Volume, error: &io::Error) -> ReplicaProblem {
+    let reason = format!(
+        "cannot access {}/{}: {error}; check the pool's disk and free space",
+        pool.path().display(),
+        volume.id
+    );
+    ReplicaProblem {
+        reason,
+        is_lost: false,
+    }
+}
