@@ -147,6 +147,7 @@ impl State {
         self.happened(context, object, EventKind::MigrationPrepared, message);
         // The writer reports an error again if it persists, which aborts the migration.
         self.change_replicas(context, vm, |found| {
+            found.scrub.is_requested |= terms.verify;
             found
                 .replicas
                 .iter_mut()

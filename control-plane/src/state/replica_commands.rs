@@ -162,6 +162,7 @@ impl Edit<'_> {
             ReplicaChange::MovePool(pool) => self.move_pool(*pool)?,
             ReplicaChange::Recover(id) => self.recover(*id)?,
             ReplicaChange::Scrub => {
+                self.require_no_migration()?;
                 self.require(
                     self.replication.in_sync().count() > 1,
                     "has only one replica in sync",
@@ -427,6 +428,13 @@ impl Edit<'_> {
                 repaired_bytes,
             } => {
                 self.require_current(count == self.replication.scrub.count)?;
+                // The scrub of a migration with `--verify` must include the target.
+                let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
+                self.require_current(migration.is_none_or(|found| {
+                    self.replication
+                        .on(found.target)
+                        .is_some_and(VolumeReplica::is_in_sync)
+                }))?;
                 self.replication.scrub = Scrub {
                     is_requested: false,
                     count: count + 1,

@@ -36,7 +36,7 @@ impl State {
         }
     }
 
-    /// Whether a migration is waiting for its target's replicas to be in sync. Memory is copied afterwards.
+    /// Whether a migration is waiting for its target's replicas to be in sync, and scrubbed if it verifies. Memory is copied afterwards.
     #[must_use]
     pub fn is_copying_disks(&self, migration: &Migration) -> bool {
         let guest = self.guest(migration.guest).into_iter();
@@ -46,6 +46,7 @@ impl State {
                 !found
                     .on(migration.target)
                     .is_some_and(VolumeReplica::is_usable)
+                    || migration.terms.verify && found.scrub.is_requested
             })
     }
 

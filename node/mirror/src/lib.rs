@@ -16,6 +16,8 @@ mod link;
 mod mirror;
 pub mod rules;
 mod server;
+#[cfg(test)]
+mod tests;
 mod wire;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -92,6 +92,14 @@ impl Mirrors {
         self.disks.iter().any(|disk| disk.mirror.is_replicated())
     }
 
+    /// The size of the disks that were copied for the migration in progress.
+    pub(crate) fn migrated_bytes(&self) -> u64 {
+        self.disks
+            .iter()
+            .map(|disk| disk.mirror.migrated_bytes())
+            .sum()
+    }
+
     pub(super) fn for_vmm(&self) -> BTreeMap<String, Arc<dyn DiskMirror>> {
         self.disks
             .iter()

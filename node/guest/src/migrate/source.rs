@@ -28,6 +28,7 @@ use super::ports::unit_pages;
 use super::threads::{Threads, processors};
 use super::{Arrived, ForecastIdentities, GuestPort, LogPort, MemoryPort, fault, fit, run_on};
 use crate::guest_process::mandate::Holder;
+use crate::guest_process::mirrors::Mirrors;
 use godwit_system::random;
 
 /// How long a guest can be watched for a forecast.
@@ -46,7 +47,7 @@ pub struct Leaver {
     /// The guest's right to run here.
     pub holder: Arc<Holder>,
     /// The local disks, if they migrate as replicas.
-    pub mirrors: Option<crate::guest_process::mirrors::Mirrors>,
+    pub mirrors: Option<Mirrors>,
 }
 
 /// Moves `guest` to the target of `request`, and returns the receipt. If the guest came from there, as
@@ -62,6 +63,7 @@ pub fn move_guest(
     controls: Controls,
     known: &Mutex<ForecastIdentities>,
 ) -> Result<Receipt, CodedError> {
+    let replicated_bytes = leaver.mirrors.as_ref().map_or(0, Mirrors::migrated_bytes);
     let (runtime, plan) = Plan::of(guest, request, leaver, arrived, &controls.faults, known)?;
     let asked = Request {
         asked_by: request.asked_by.clone(),
@@ -81,6 +83,7 @@ pub fn move_guest(
         let mut receipt =
             driver::migrate(link, reconnect, ports, offer, options, asked, controls).await;
         receipt.note_disks(disk_bytes);
+        receipt.disk_bytes += replicated_bytes;
         fault::report_missed(&faults);
         Ok(receipt)
     })

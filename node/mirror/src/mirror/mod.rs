@@ -134,6 +134,17 @@ impl Mirror {
         self.with(|inner, _| inner.start != Start::Plain)
     }
 
+    /// The size of the volume if the migration in progress has added a replica for it, and 0 otherwise.
+    #[must_use]
+    pub fn migrated_bytes(&self) -> u64 {
+        let size = |inner: &mut Inner, _| {
+            let view = &inner.order.as_ref()?.replication;
+            let source = view.replica(view.successor?.replica)?.replaces?;
+            Some(inner.files.get(&source)?.open.data.metadata().ok()?.len())
+        };
+        self.with(size).unwrap_or(0)
+    }
+
     /// Allows one direct write or flush, if there is no other replica. The caller keeps the result until that has finished.
     #[must_use]
     pub fn bypass(&self) -> Option<Arc<()>> {

@@ -188,7 +188,10 @@ impl Mirror {
             }
             _ => {}
         }
-        if let Some(primary) = primary.as_ref().filter(|_| self.host.is_none()) {
+        if let Some(primary) = primary
+            .as_ref()
+            .filter(|_| self.with(|inner, _| matches!(inner.start, Start::Server(_))))
+        {
             primary.check_unmodified()?;
         }
         self.run_job()

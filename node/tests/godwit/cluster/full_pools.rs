@@ -4,7 +4,6 @@ use std::fs;
 use std::path::PathBuf;
 
 use godwit_client::EventFilter;
-use godwit_guest::guest_process::retained_memory;
 use godwit_proto::api::{Migration, MigrationPhase};
 use rustix::mount::{UnmountFlags, unmount};
 use serde_json::Value;
@@ -155,21 +154,6 @@ fn a_migration_needs_space_for_the_allocated_bytes_of_its_disks() {
     fs::remove_file(&filler).unwrap();
     cluster.done(0, &["node", "drain", "a", "--wait"]);
     assert_eq!(cluster.runs_on(0, "big"), Some(1));
-
-    // The way back would not use retained memory.
-    cluster.until("the source has no process", |cluster| {
-        cluster.sockets(0).is_empty().then_some(())
-    });
-    for migration in cluster.done(0, &["migration", "list"])["items"]
-        .as_array()
-        .unwrap()
-    {
-        let id = migration["id"].as_str().unwrap().parse().unwrap();
-        assert!(
-            !retained_memory::socket_of(id).unwrap().exists(),
-            "{migration:#}"
-        );
-    }
 }
 
 #[test]

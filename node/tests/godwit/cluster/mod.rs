@@ -35,6 +35,7 @@ mod recovery;
 mod reference;
 mod released;
 mod remote;
+mod replicas;
 mod room;
 mod self_test;
 mod service;
@@ -101,6 +102,20 @@ impl Cluster {
     /// As [`Self::of`], with leases of the default length, for tests that must act before one expires.
     fn with_long_leases(count: usize) -> Self {
         Self::formed(false, (0..count).map(|_| Site::shared()).collect())
+    }
+
+    /// As [`Self::with_long_leases`], below feature level 3: local disks migrate as they do from a released version.
+    fn before_upgrade(count: usize) -> Self {
+        let mut cluster = Self::unformed(false, (0..count).map(|_| Site::shared()).collect());
+        for index in 0..count {
+            cluster.lab.set_command(
+                index,
+                vec!["env".into(), "GODWIT_HOLD_FEATURE_LEVEL=1".into()],
+            );
+        }
+        cluster.lab.form().unwrap();
+        cluster.reached_by("default", count);
+        cluster
     }
 
     fn formed(fast_leases: bool, sites: Vec<Site>) -> Self {

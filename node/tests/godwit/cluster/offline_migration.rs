@@ -64,7 +64,9 @@ impl StoppedVm {
         let pool = cluster.nodes[node].dir.join("guest-volumes");
         let files = cluster.until("only one copy is left", |cluster| {
             let files = self.files(cluster, node);
-            let is_settled = files.iter().all(|file| file.extension().is_none());
+            let is_settled = files
+                .iter()
+                .all(|file| file.extension().is_none_or(|found| found == "replica"));
             (is_settled && self.files(cluster, 1 - node).is_empty()).then_some(files)
         });
         assert!(
@@ -126,13 +128,15 @@ fn a_stopped_vm_migrates_with_its_disks_after_interruptions_and_in_a_drain() {
     }
     cluster.done(1, &["migration", "cancel", &id]);
     assert_eq!(failure_code(&cluster, &id), 43);
+    // The daemons take no part in the copy.
+    let id = begin_slowly(&cluster);
     for node in [1, 0] {
-        let id = begin_slowly(&cluster);
         cluster.kill(node);
         cluster.start(node);
-        failure_code(&cluster, &id);
-        vm.assert_only_on(&cluster, 0);
     }
+    cluster.done(1, &["migration", "cancel", &id]);
+    assert_eq!(failure_code(&cluster, &id), 43);
+    vm.assert_only_on(&cluster, 0);
 
     cluster.done(0, &["vm", "migrate", "db", "--target", "b"]);
     vm.assert_only_on(&cluster, 1);
@@ -159,6 +163,9 @@ fn a_stopped_vm_stays_while_its_target_is_full_or_its_file_is_missing() {
     let error = cluster.refused(0, &["vm", "migrate", "db"], 13);
     assert!(error.contains("is missing"), "{error}");
     fs::rename(away, file).unwrap();
+    cluster.until("the node finds the file", |cluster| {
+        (show_volume(cluster, "data")["replication"]["state"] == "in-sync").then_some(())
+    });
 
     let id = begin_slowly(&cluster);
     pool.resize(4);

@@ -12,13 +12,13 @@ use serde_json::Value;
 use super::Cluster;
 use crate::support::field;
 
-const WRITES: &str = "heartbeat=20 every=200 blk=rate:100,size:1M,flush:1";
+pub(super) const WRITES: &str = "heartbeat=20 every=200 blk=rate:100,size:1M,flush:1";
 const IDLE: &str = "heartbeat=20";
 /// A migration whose first round takes some seconds, and which then switches.
 const SLOWLY: &str = "vm migrate g --to b --detach --mode pre-copy --bandwidth 2M --compression off --downtime-limit 60000";
 
 impl Cluster {
-    fn with_default_pool(count: usize) -> Self {
+    pub(super) fn with_default_pool(count: usize) -> Self {
         let cluster = Self::of(count);
         cluster.reached_by("default", count);
         cluster
@@ -29,14 +29,14 @@ impl Cluster {
     }
 
     /// The names of a node's files of a volume.
-    fn copies(&self, node: usize, volume: &str) -> Vec<String> {
+    pub(super) fn copies(&self, node: usize, volume: &str) -> Vec<String> {
         let files = fs::read_dir(self.default_pool(node)).unwrap().flatten();
         let names = files.map(|file| file.file_name().into_string().unwrap());
         names.filter(|name| name.starts_with(volume)).collect()
     }
 
     /// Creates volume `v` on the first node from 4 MiB that do not compress. Returns its id and content.
-    fn import_volume(&self) -> (String, Vec<u8>) {
+    pub(super) fn import_volume(&self) -> (String, Vec<u8>) {
         let words = (0..1 << 19).map(|word: u64| word.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let content: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
         let image = self.lab.dir().join("image");
@@ -49,7 +49,7 @@ impl Cluster {
     }
 
     /// Runs VM `g` with volume `v` on the first node.
-    fn run_with_volume(&self, cmdline: &str) {
+    pub(super) fn run_with_volume(&self, cmdline: &str) {
         self.create_with(0, "g", "never", cmdline, &["--disk", "v", "--node", "a"]);
         self.until("the VM runs", |cluster| cluster.runs_on(0, "g"));
     }
@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     /// Waits until `g` has booted again on a node. Returns the last write that it found on its disk.
-    fn found_after_boot(&self, node: usize) -> u64 {
+    pub(super) fn found_after_boot(&self, node: usize) -> u64 {
         self.until("the VM boots again", |cluster| {
             let mut logs = cluster.sockets(node).into_iter();
             logs.find_map(|socket| {
@@ -120,10 +120,14 @@ impl Cluster {
     }
 
     /// Waits until the only file of a volume is its own on `node`.
-    fn await_only_copy(&self, node: usize, volume: &str) {
+    pub(super) fn await_only_copy(&self, node: usize, volume: &str) {
         self.until("one file of the volume is left", |cluster| {
             let is_right = |index| match index == node {
-                true => cluster.copies(index, volume) == [volume],
+                true => cluster
+                    .copies(index, volume)
+                    .iter()
+                    .filter(|name| !name.ends_with(".replica"))
+                    .eq([volume]),
                 false => cluster.copies(index, volume).is_empty(),
             };
             (0..cluster.nodes.len()).all(is_right).then_some(())
@@ -139,8 +143,7 @@ impl Cluster {
     /// Two nodes, and a VM that has flushed writes at the target of an unreported handover: the cluster, the volume's id
     /// and the last of these writes.
     fn after_unreported_handover() -> (Self, String, u64) {
-        let mut cluster = Self::with_long_leases(2);
-        cluster.reached_by("default", 2);
+        let mut cluster = Self::before_upgrade(2);
         let (volume, _) = cluster.import_volume();
         cluster.run_with_volume(WRITES);
         let flushed = cluster.hand_over_unreported();
@@ -150,7 +153,7 @@ impl Cluster {
 
 #[test]
 fn the_partial_copy_of_a_cancelled_migration_never_becomes_the_volume() {
-    let cluster = Cluster::with_default_pool(2);
+    let cluster = Cluster::before_upgrade(2);
     let (volume, content) = cluster.import_volume();
     cluster.run_with_volume(IDLE);
     cluster.begin_slow_migration();
@@ -215,10 +218,10 @@ fn a_vm_boots_afresh_when_the_target_that_ran_it_is_removed_by_force() {
 fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
     let cluster = Cluster::with_default_pool(2);
     let (volume, _) = cluster.import_volume();
-    cluster.run_with_volume(IDLE);
+    cluster.run_with_volume("heartbeat=20 every=200 check=4M,rate:1 blk=rate:50,size:1M,flush:1");
     let process = cluster.process_ids(0);
     cluster.begin_slow_migration();
-    let copy = File::open(cluster.default_pool(1).join(&cluster.copies(1, &volume)[0])).unwrap();
+    let copy = File::open(cluster.default_pool(1).join(&volume)).unwrap();
     fcntl_lock(&copy, FlockOperation::NonBlockingLockShared).unwrap();
     cluster.await_phase("g-2", "aborted");
     cluster.await_only_copy(0, &volume);

@@ -24,6 +24,7 @@ use super::{Sample, coded_error, record};
 
 mod added;
 mod commands;
+mod replicas;
 
 const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
 const OTHER: NodeId = NodeId::from_bytes([0x12; 16]);
@@ -42,6 +43,7 @@ pub(super) fn records() -> Vec<Sample> {
     let mut samples = objects();
     samples.extend(commands::records());
     samples.extend(added::records());
+    samples.extend(replicas::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples
 }

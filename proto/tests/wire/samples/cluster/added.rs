@@ -156,7 +156,7 @@ fn node_with_cpu_details() -> Node {
     node
 }
 
-fn volume() -> Volume {
+pub(super) fn volume() -> Volume {
     Volume {
         replication: Default::default(),
         id: VOLUME,
@@ -182,7 +182,7 @@ fn image() -> Image {
     }
 }
 
-fn heartbeat_answer() -> HeartbeatAnswer {
+pub(super) fn heartbeat_answer() -> HeartbeatAnswer {
     let mut desired = super::super::agent::desired();
     desired.guests.truncate(2);
     desired.guests[1].machine.boot.kernel = Kernel::BuiltIn;

@@ -20,6 +20,7 @@ use crate::opened::OpenedFiles;
 
 mod chains;
 mod life;
+mod mirrored;
 mod random;
 mod requests;
 

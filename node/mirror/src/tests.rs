@@ -1,0 +1,173 @@
+//! A writer and a server with real files and QUIC. The simulation in `tests` covers the rules.
+
+use std::fs::File;
+use std::net::UdpSocket;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use godwit_migration::transport::{Fingerprint, Identity, pinned};
+use godwit_proto::cluster::{ReplicaServer, Replication, VolumeReplica, WriterReport};
+use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
+use godwit_proto::replica_file::ReplicaHeader;
+
+use crate::control::{Order, ReplicaFiles};
+use crate::link::Network;
+use crate::rules::{Change, Request, Response};
+use crate::wire::{Frame, tuning};
+use crate::{Mirror, ReplicaProcess, Start};
+
+const SIZE: u64 = (20 << 20) + 512;
+const NODE: NodeId = NodeId::from_bytes([1; 16]);
+
+fn files(replica: u64) -> (ReplicaFiles, File) {
+    let [data, metadata] = [(); 2].map(|()| tempfile::tempfile().unwrap());
+    data.set_len(SIZE).unwrap();
+    let header = ReplicaHeader {
+        node: NODE,
+        replica,
+        size_bytes: SIZE,
+        inode: 1,
+        term: 0,
+        seal: 0,
+    };
+    metadata
+        .write_all_at(&header.encode_file(&[0xff]), 0)
+        .unwrap();
+    (
+        ReplicaFiles {
+            data: data.try_clone().unwrap(),
+            guest_data: data.try_clone().unwrap(),
+            metadata,
+        },
+        data,
+    )
+}
+
+/// The server of replica 2, its data, and an order for the writer of term 1.
+fn server() -> (ReplicaProcess, File, Order) {
+    let (pool, now, epoch) = (
+        PoolId::from_bytes([2; 16]),
+        Timestamp::from_millis(0),
+        Some(Epoch::new(1)),
+    );
+    let mut replication = Replication::new(NODE, pool, 2, now);
+    replication
+        .replicas
+        .push(VolumeReplica::new(2, NODE, pool, now));
+    (replication.writer.epoch, replication.writer.certificate) =
+        (epoch, Some(Network::get().unwrap().certificate()));
+    let mut order = Order {
+        volume: VolumeId::from_bytes([3; 16]),
+        replication,
+        resync_rate: None,
+        epoch,
+        files: Some(2),
+        problems: Vec::new(),
+    };
+    let process = ReplicaProcess::start(2, UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
+    let (files, data) = files(2);
+    order.replication.replicas[1].server = process.handle(order.clone(), Some(files)).server;
+    (
+        process,
+        data,
+        Order {
+            files: Some(1),
+            ..order
+        },
+    )
+}
+
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !holds() {
+        assert!(Instant::now() < deadline, "not in time: {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+#[test]
+fn a_new_replica_gets_the_old_data_and_the_writes_during_its_resync() {
+    let (_server, copy, order) = server();
+    let (files, primary) = files(1);
+    primary
+        .write_all_at(&vec![1; 5 << 20], SIZE - (5 << 20))
+        .unwrap();
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order.clone(), Some(files));
+    let mut count = 0;
+    eventually("the admission is proposed", || {
+        count += 1;
+        let offset = SIZE - (count % 50 + 1) * 100_352;
+        for change in [
+            Change::Write(offset, vec![count as u8; 70_000].into()),
+            Change::Zero(offset + 512..offset + 9216),
+        ] {
+            mirror.write(&change, &|| false).unwrap().unwrap();
+        }
+        mirror
+            .handle(order.clone(), None)
+            .reports
+            .iter()
+            .any(|(_, report)| matches!(report, WriterReport::Admit { .. }))
+    });
+    let ticket = mirror.flush(&|| false).unwrap();
+    eventually("the flush completes", || mirror.flushed() >= ticket);
+    let [primary, copy] = [primary, copy].map(|file| {
+        let mut content = vec![0; SIZE as usize];
+        file.read_exact_at(&mut content, 0).unwrap();
+        content
+    });
+    assert!(primary == copy);
+}
+
+#[test]
+fn only_the_certificates_and_the_term_in_the_log_are_accepted() {
+    let (_server, _, order) = server();
+    let ReplicaServer {
+        address,
+        certificate,
+    } = order.replication.replicas[1].server.clone().unwrap();
+    let network = Network::get().unwrap();
+    let open = |identity: &Identity, server, term| {
+        network.runtime.block_on(async {
+            let connection = pinned::connect(
+                address.parse().unwrap(),
+                Fingerprint::from_bytes(server),
+                identity,
+                &tuning(),
+            )
+            .await?;
+            let (mut sending, mut receiving) = connection.open_bi().await?;
+            sending.write_chunk(Frame::open(term).to_bytes()).await?;
+            Response::try_from(Frame::read(&mut receiving, &mut BytesMut::new()).await?)
+        })
+    };
+    assert!(open(&Identity::generate().unwrap(), certificate, 1).is_err());
+    assert!(open(&network.identity, [0; 32], 1).is_err());
+    assert!(open(&network.identity, certificate, 2).is_err());
+    assert!(matches!(
+        open(&network.identity, certificate, 1),
+        Ok(Response::Opened { .. })
+    ));
+}
+
+#[tokio::test]
+async fn frames_keep_their_format_and_their_size_is_limited() {
+    let read = async |bytes: &[u8]| {
+        Request::try_from(Frame::read(&mut &*bytes, &mut BytesMut::new()).await?)
+    };
+    let golden = b"\x02\0\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0x";
+    assert_eq!(
+        read(golden).await.unwrap(),
+        Request::Change(Change::Write(512, "x".into()))
+    );
+    for (bytes, is_valid) in [(1 << 20, true), ((1 << 20) + 1, false)] {
+        let repair = Request::Repair(Change::Write(0, vec![5; bytes].into()));
+        let mut frame = Frame::from(repair.clone());
+        assert_eq!(read(&frame.to_bytes()).await.is_ok(), is_valid);
+        frame.compress();
+        assert!(frame.payload.len() < 1000);
+        assert!(read(&frame.to_bytes()).await.ok() == is_valid.then_some(repair));
+    }
+}

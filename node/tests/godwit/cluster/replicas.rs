@@ -1,0 +1,304 @@
+//! Replicated volumes on nodes that share nothing. `chaos-tests/scenarios` has the power cuts.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use godwit_guest::guest_process::spawn::GuestProcess;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use super::volume_safety::WRITES;
+use super::{Cluster, NAMES};
+use crate::support::field;
+
+impl Cluster {
+    fn run(&self, node: usize, command: &str) -> Value {
+        self.done(node, &command.split(' ').collect::<Vec<_>>())
+    }
+
+    fn replication(&self, node: usize) -> Value {
+        self.run(node, "volume show v")["replication"].clone()
+    }
+
+    /// Waits until `v` has exactly `count` replicas, all in sync, and returns their nodes.
+    fn await_in_sync(&self, node: usize, count: usize) -> Vec<usize> {
+        self.until("the replicas are in sync", |cluster| {
+            let replication = cluster.replication(node);
+            let replicas = replication["replicas"]
+                .as_array()
+                .filter(|all| all.len() == count)?
+                .iter();
+            replicas
+                .map(|one| {
+                    NAMES
+                        .iter()
+                        .position(|name| one["node"]["name"] == *name && one["state"] == "in-sync")
+                })
+                .collect()
+        })
+    }
+
+    /// Waits until the VM on `node` has flushed another write, and returns that.
+    fn await_flush(&self, node: usize) -> u64 {
+        let durable = |cluster: &Self| {
+            let line = cluster.last_line(node, "blk ")?;
+            assert_eq!(
+                ["lost", "repeated", "foreign", "errors"].map(|wrong| field(&line, wrong)),
+                [0; 4],
+                "{line}"
+            );
+            Some(field(&line, "durable"))
+        };
+        let before = self.until("the VM writes", durable);
+        self.until("the VM flushes", |cluster| {
+            durable(cluster).filter(|now| *now > before)
+        })
+    }
+
+    fn replica_server(&self, node: usize) -> Pid {
+        let dir = fs::read_dir(self.nodes[node].dir.join("replica-servers"))
+            .unwrap()
+            .next()
+            .unwrap()
+            .unwrap();
+        Pid::from_raw(
+            GuestProcess::adopt(&dir.path().join("mirror.sock"))
+                .unwrap()
+                .pid(),
+        )
+        .unwrap()
+    }
+
+    fn await_identical(&self, files: &[PathBuf]) {
+        self.until("the replicas are identical", |_| {
+            let contents: Vec<_> = files
+                .iter()
+                .map(|file| fs::read(file).ok())
+                .collect::<Option<_>>()?;
+            contents
+                .windows(2)
+                .all(|pair| pair[0] == pair[1])
+                .then_some(())
+        });
+    }
+}
+
+#[test]
+fn a_running_vm_gains_a_replica_and_fails_over_with_every_flushed_write() {
+    let mut cluster = Cluster::with_default_pool(3);
+    let (volume, content) = cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    cluster.run(0, "vm set g --failover restart");
+    let other = cluster.await_in_sync(0, 2)[1];
+    let status = fs::read_to_string(format!(
+        "/proc/{}/status",
+        cluster.replica_server(other).as_raw_nonzero()
+    ))
+    .unwrap();
+    assert!(
+        status.contains("Seccomp:\t2"),
+        "the server is not jailed: {status}"
+    );
+
+    let flushed = cluster.await_flush(0);
+    cluster.lab.kill_node(0);
+    assert!(cluster.found_after_boot(other) >= flushed);
+    cluster.await_flush(other);
+    assert_eq!(cluster.replication(other)["state"], "degraded");
+
+    cluster.start(0);
+    cluster.await_in_sync(other, 2);
+    let resynced = cluster.replication(other)["replicas"][0]["resync_bytes"]
+        .as_u64()
+        .unwrap();
+    assert!(
+        resynced < content.len() as u64 / 3,
+        "the guest writes only to a quarter: {resynced}"
+    );
+    cluster.run(other, "vm stop g --force");
+    cluster.await_identical(&[0, other].map(|node| cluster.default_pool(node).join(&volume)));
+    cluster.run(other, "vm delete g --volumes --yes");
+    cluster.until("no file and no server is left", |cluster| {
+        let is_clean = |node: usize| {
+            cluster.copies(node, &volume).is_empty()
+                && fs::read_dir(cluster.nodes[node].dir.join("replica-servers"))
+                    .unwrap()
+                    .count()
+                    == 0
+        };
+        (is_clean(0) && is_clean(other)).then_some(())
+    });
+}
+
+#[test]
+fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations() {
+    let mut cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    let (volume, _) = cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    assert!(
+        cluster
+            .refused(0, &["volume", "set", "v", "--replicas", "3"], 65)
+            .contains("add a node")
+    );
+    cluster.run(0, "volume set v --replicas 2");
+    cluster.await_in_sync(0, 2);
+    let server = cluster.replica_server(1);
+    cluster.kill(1);
+    cluster.await_flush(0);
+    cluster.start(1);
+
+    kill_process(server, Signal::STOP).unwrap();
+    cluster.await_event("the replica on node b is out of sync");
+    cluster.await_flush(0);
+    kill_process(server, Signal::CONT).unwrap();
+    cluster.await_in_sync(0, 2);
+
+    cluster.run(0, "vm migrate g --to b");
+    cluster.await_flush(1);
+    assert_eq!(
+        cluster.replica_server(1),
+        server,
+        "the replica was not reused"
+    );
+    cluster.run(0, "volume set v --replicas 1");
+    cluster.await_only_copy(1, &volume);
+    let mode = if godwit_vmm::post_copy::check().is_ok() {
+        "post-copy"
+    } else {
+        "pre-copy"
+    };
+    cluster.run(0, &format!("vm migrate g --to a --mode {mode}"));
+    cluster.await_flush(0);
+    cluster.await_only_copy(0, &volume);
+}
+
+#[test]
+fn a_volume_moves_to_another_pool_while_its_vm_writes() {
+    let cluster = Cluster::with_default_pool(1);
+    let (volume, content) = cluster.import_volume();
+    let fast = cluster.lab.dir().join("fast");
+    fs::create_dir(&fast).unwrap();
+    cluster.run(
+        0,
+        &format!("pool create fast --kind local --path {}", fast.display()),
+    );
+    cluster.reached_by("fast", 1);
+    cluster.run_with_volume(WRITES);
+    let process = cluster.process_ids(0);
+    cluster.run(0, "volume move v --pool fast");
+    cluster.until("the old file is deleted", |cluster| {
+        cluster.copies(0, &volume).is_empty().then_some(())
+    });
+    let flushed = cluster.await_flush(0);
+    assert_eq!(cluster.process_ids(0), process);
+    assert!(fs::read(fast.join(&volume)).unwrap()[2 << 20..] == content[2 << 20..]);
+
+    cluster.run(0, "vm stop g --force");
+    cluster.run(0, "volume move v --pool default");
+    cluster.run(0, "vm start g");
+    assert!(cluster.found_after_boot(0) >= flushed);
+}
+
+#[test]
+fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
+    let mut cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    let (volume, _) = cluster.import_volume();
+    cluster.run(0, "volume set v --replicas 2");
+    let files = [
+        cluster.default_pool(0).join(&volume),
+        cluster.default_pool(1).join(&volume),
+        cluster.lab.dir().join("image"),
+    ];
+    let await_repair = |cluster: &Cluster| {
+        cluster.await_identical(&files);
+        cluster.await_in_sync(0, 2);
+    };
+    await_repair(&cluster);
+
+    // Nothing notices this while the node is down.
+    cluster.lab.kill_node(1);
+    File::options()
+        .write(true)
+        .open(&files[1])
+        .unwrap()
+        .write_all_at(b"rot", 1 << 20)
+        .unwrap();
+    cluster.start(1);
+    cluster.run(0, "volume scrub v");
+    await_repair(&cluster);
+
+    fs::remove_file(&files[1]).unwrap();
+    await_repair(&cluster);
+
+    let other = cluster.lab.dir().join("other");
+    fs::write(&other, vec![7; 4 << 20]).unwrap();
+    fs::rename(other, &files[0]).unwrap();
+    await_repair(&cluster);
+    assert!(
+        cluster
+            .copies(0, &volume)
+            .iter()
+            .any(|name| name.contains(".stale.")),
+        "the operator's file was not kept"
+    );
+}
+
+#[test]
+fn a_stale_replica_is_used_only_by_force() {
+    let mut cluster = Cluster::with_default_pool(3);
+    cluster.import_volume();
+    cluster.create_with(0, "g", "restart", WRITES, &["--disk", "v", "--node", "a"]);
+    let other = cluster.await_in_sync(0, 2)[1];
+    let (flushed, server) = (cluster.await_flush(0), cluster.replica_server(other));
+    kill_process(server, Signal::STOP).unwrap();
+    cluster.until("the replica is dropped", |cluster| {
+        (cluster.replication(0)["state"] == "degraded").then_some(())
+    });
+    cluster.lab.kill_node(0);
+    kill_process(server, Signal::CONT).unwrap();
+    cluster.until("the volume is unavailable", |cluster| {
+        (cluster.replication(other)["state"] == "unavailable").then_some(())
+    });
+
+    let warned = cluster.answered(other, &["volume", "recover", "v", "--node", NAMES[other]]);
+    assert!(
+        warned.code != Some(0) && warned.stderr.contains("--force"),
+        "{}",
+        warned.stderr
+    );
+    assert!(
+        cluster.sockets(other).is_empty(),
+        "the VM started on stale data"
+    );
+    cluster.run(
+        other,
+        &format!("volume recover v --node {} --force", NAMES[other]),
+    );
+    assert!(cluster.found_after_boot(other) >= flushed);
+    cluster.start(0);
+    cluster.await_in_sync(other, 2);
+}
+
+#[test]
+fn a_volume_from_before_the_upgrade_gets_replicas_afterwards() {
+    let mut cluster = Cluster::before_upgrade(2);
+    cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    cluster.refused(0, &["volume", "set", "v", "--replicas", "2"], 80);
+    cluster.kill(0);
+    cluster.lab.set_command(0, Vec::new());
+    cluster.start(0);
+    cluster.until("the volume is converted", |cluster| {
+        (cluster
+            .ask(0, &["volume", "set", "v", "--replicas", "2"])
+            .code?
+            == 0)
+            .then_some(())
+    });
+    cluster.await_in_sync(0, 2);
+    cluster.run(0, "vm migrate g --to b");
+    cluster.await_flush(1);
+}

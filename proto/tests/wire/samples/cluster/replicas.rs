@@ -1,0 +1,120 @@
+//! Samples of replicated volumes.
+
+use godwit_proto::cluster::{
+    DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaProblem, ReplicaServer, Replication,
+    SyncState, VolumeReplica, VolumeWriter, WriterReport,
+};
+
+use super::*;
+
+pub(super) fn records() -> Vec<Sample> {
+    let server = ReplicaServer {
+        address: "192.0.2.1:40000".into(),
+        certificate: [3; 32],
+    };
+    let problem = ReplicaProblem {
+        reason: "it is missing".into(),
+        is_lost: true,
+    };
+    let mut replication = Replication::new(NODE, POOL, 2, NOW);
+    replication
+        .removed
+        .push(VolumeReplica::new(2, OTHER, POOL, NOW));
+    replication.replicas.push(VolumeReplica {
+        sync: SyncState::Stale,
+        is_created: true,
+        term: 4,
+        replaces: Some(1),
+        server: Some(server.clone()),
+        problem: Some(problem.clone()),
+        error: Some("it is slow".into()),
+        resync_percent: Some(5),
+        resync_bytes: 6,
+        ..VolumeReplica::new(3, OTHER, POOL, NOW)
+    });
+    replication.successor = Some(VolumeWriter {
+        term: 7,
+        replica: 3,
+        epoch: Some(Epoch::new(8)),
+        certificate: Some([9; 32]),
+    });
+    let volume = Volume {
+        node: Some(NODE),
+        replication: Some(Box::new(replication)),
+        ..added::volume()
+    };
+    let mut answer = added::heartbeat_answer();
+    let desired = DesiredVolume {
+        volume: volume.clone(),
+        pools: Vec::new(),
+        resync_rate: Some(10),
+        may_erase: true,
+    };
+    answer.desired.as_mut().unwrap().volumes.push(desired);
+    let mut settings = settings(Strategy::Pack);
+    settings.replication.resync_rate = 11;
+    let (replica, version, bytes) = (1, 2, 3);
+    let report = |report| ReplicaChange::Report(4, report);
+    let changes = [
+        ("set-wanted", ReplicaChange::SetWanted(2)),
+        ("move-pool", ReplicaChange::MovePool(POOL)),
+        ("recover", ReplicaChange::Recover(replica)),
+        ("scrub", ReplicaChange::Scrub),
+        ("add", ReplicaChange::Add(NODE)),
+        ("retire", ReplicaChange::Retire(replica)),
+        ("discard", ReplicaChange::Discard(replica)),
+        ("promote", ReplicaChange::Promote(replica)),
+        ("adopt", ReplicaChange::Adopt(NODE, Some(Epoch::new(5)))),
+        ("available", ReplicaChange::Available(replica, Some(server))),
+        ("unavailable", ReplicaChange::Unavailable(replica, problem)),
+        ("erased", ReplicaChange::Erased(replica)),
+        ("announce", report(WriterReport::Announce([6; 32]))),
+        ("opened", report(WriterReport::Opened(replica))),
+        (
+            "admit",
+            report(WriterReport::Admit {
+                replica,
+                version,
+                bytes,
+            }),
+        ),
+        (
+            "drop",
+            report(WriterReport::Drop {
+                replica,
+                version,
+                reason: "it is slow".into(),
+            }),
+        ),
+        (
+            "progress",
+            report(WriterReport::Progress {
+                replica,
+                percent: 7,
+                bytes,
+            }),
+        ),
+        (
+            "scrubbed",
+            report(WriterReport::Scrubbed {
+                count: 8,
+                repaired_bytes: bytes,
+            }),
+        ),
+    ];
+    let commands = changes.map(|(name, change)| {
+        record(
+            &format!("replica-command-{name}"),
+            ReplicaCommand {
+                volume: VOLUME,
+                change,
+            },
+        )
+    });
+    let objects = [
+        record("volume-with-replicas", volume),
+        record("heartbeat-answer-with-replicas", answer),
+        record("settings-with-repair", settings),
+    ];
+    objects.into_iter().chain(commands).collect()
+}

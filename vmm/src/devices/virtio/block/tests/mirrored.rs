@@ -1,0 +1,122 @@
+//! Tests of a disk that has other replicas.
+
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use super::super::DiskMirror;
+use super::*;
+
+/// Records changes, and confirms flushes when the test says so.
+#[derive(Debug)]
+struct Remote {
+    changes: Mutex<Vec<(Range<u64>, Vec<u8>)>>,
+    tickets: AtomicU64,
+    synced: AtomicU64,
+    flushed: AtomicU64,
+    event: OwnedFd,
+}
+
+impl DiskMirror for Remote {
+    fn bypass(&self) -> Option<Arc<()>> {
+        None
+    }
+    fn max_write_bytes(&self) -> u64 {
+        1024
+    }
+    fn write(&self, offset: u64, data: Vec<u8>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
+        self.changes
+            .lock()
+            .unwrap()
+            .push((offset..offset + data.len() as u64, data));
+        Some(Ok(()))
+    }
+    fn zero(&self, range: Range<u64>, _: &dyn Fn() -> bool) -> Option<io::Result<()>> {
+        self.changes.lock().unwrap().push((range, Vec::new()));
+        Some(Ok(()))
+    }
+    fn flush(&self, _: &dyn Fn() -> bool) -> Option<u64> {
+        Some(self.tickets.fetch_add(1, SeqCst) + 1)
+    }
+    fn synced(&self, ticket: u64) {
+        self.synced.store(ticket, SeqCst);
+    }
+    fn flushed(&self) -> u64 {
+        self.flushed.load(SeqCst)
+    }
+    fn completions(&self) -> BorrowedFd<'_> {
+        self.event.as_fd()
+    }
+    fn failed(&self, _: &io::Error) -> bool {
+        false
+    }
+    fn is_closed(&self) -> bool {
+        false
+    }
+}
+
+fn mirrored(mode: Mode) -> (Rig, Arc<Remote>) {
+    let event = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
+    let remote = Arc::new(Remote {
+        changes: Mutex::default(),
+        tickets: 0.into(),
+        synced: 0.into(),
+        flushed: 0.into(),
+        event,
+    });
+    let mut rig = Rig::new(mode);
+    let queues = rig.device.quiesce();
+    rig.device.set_mirror(Some(remote.clone()));
+    rig.activate(queues);
+    (rig, remote)
+}
+
+#[test]
+fn writes_reach_the_mirror_in_pieces_and_discards_as_zeros() {
+    let (mut rig, remote) = mirrored(MODE);
+    let data = [vec![1; 1024], vec![2; 512]];
+    assert_eq!(rig.write(1, &data.concat()), VIRTIO_BLK_S_OK);
+    let list = ranges(&rig, &[(8, 8, 0)]);
+    assert_eq!(
+        rig.request(VIRTIO_BLK_T_DISCARD, 0, &[list]).0,
+        VIRTIO_BLK_S_OK
+    );
+    let [first, second] = data;
+    assert_eq!(
+        *remote.changes.lock().unwrap(),
+        [
+            (512..1536, first),
+            (1536..2048, second),
+            (4096..8192, Vec::new())
+        ]
+    );
+}
+
+#[test]
+fn a_flush_waits_for_the_replicas_but_reads_and_a_pause_do_not() {
+    for mode in modes() {
+        let (mut rig, remote) = mirrored(mode);
+        let mut chain = vec![readable(HEADER + 32, 16), writable(STATUS + 1, 1)];
+        rig.header(HEADER + 32, VIRTIO_BLK_T_FLUSH, 0);
+        // For a driver that cannot flush, every write is one.
+        if mode.features & bit(VIRTIO_BLK_F_FLUSH) == 0 {
+            rig.header(HEADER + 32, VIRTIO_BLK_T_OUT, 0);
+            chain.insert(1, readable(DATA, 512));
+        }
+        let head = rig.ring.post(&chain);
+        rig.ring.kick();
+        eventually("the file is synced", || remote.synced.load(SeqCst) == 1);
+        assert_eq!(rig.read(0, 4096).0, VIRTIO_BLK_S_OK);
+
+        let queues = rig.device.quiesce();
+        rig.activate(queues);
+        rig.ring.kick();
+        eventually("the flush is repeated", || remote.synced.load(SeqCst) == 2);
+        assert!(rig.ring.pop_used().is_none(), "{mode:?}");
+        remote.flushed.store(2, SeqCst);
+        rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
+        assert_eq!(rig.ring.wait_used().0, head, "{mode:?}");
+    }
+}
