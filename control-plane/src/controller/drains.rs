@@ -167,6 +167,7 @@ impl Controller {
                 operation: drain.id,
                 blockers,
                 plan: Some(Box::new(plan)),
+                volumes: drain.volume_blockers.clone(),
             };
             let change = Command::Cluster(report);
             let subject = Subject::Operation(drain.id);
@@ -230,7 +231,8 @@ impl Controller {
         blockers: Vec<Blocker>,
         commands: &mut Vec<Command>,
     ) {
-        if blockers == drain.blockers {
+        let volumes = self.repairs.blockers(state, drain);
+        if blockers == drain.blockers && volumes == drain.volume_blockers {
             return;
         }
         let told = self.blockers_told.get(&drain.id);
@@ -245,6 +247,7 @@ impl Controller {
             operation: drain.id,
             blockers,
             plan: None,
+            volumes,
         });
         let subject = Subject::Operation(drain.id);
         self.propose(subject, report, now, state, commands);

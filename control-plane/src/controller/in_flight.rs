@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, Revision};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, Revision, VolumeId};
 
 use crate::state::State;
 
@@ -20,6 +20,7 @@ pub(super) enum Subject {
     Guest(GuestId),
     Migration(MigrationId),
     Operation(OperationId),
+    Volume(VolumeId),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +82,7 @@ impl InFlight {
 fn revision(state: &State, subject: Subject) -> Revision {
     let meta = match subject {
         Subject::Lease(id) => state.lease(id).map(|lease| &lease.meta),
+        Subject::Volume(id) => state.volume(id).map(|volume| &volume.meta),
         Subject::Guest(id) => state.guest(id).map(|guest| &guest.meta),
         Subject::Migration(id) => state.migration(id).map(|migration| &migration.meta),
         Subject::Operation(id) => state.operation(id).map(|operation| &operation.meta),

@@ -14,6 +14,8 @@ use crate::state::State;
 
 /// How long a target may take to become ready.
 const READY_IN: Duration = Duration::from_secs(120);
+/// How long a migration without a timeout may take to copy its disks.
+const COPY_TIMEOUT: Duration = Duration::from_hours(24);
 
 impl Controller {
     /// Aborts migrations that can never finish, as long as their window is closed. Once the window
@@ -36,7 +38,15 @@ impl Controller {
                     && !state.is_copying_disks(migration)
             })
         });
+        let deadlines = std::mem::take(&mut self.copy_deadlines);
         for migration in prepared {
+            if state.is_copying_disks(migration) {
+                let deadline = deadlines.get(&migration.id).copied();
+                self.copy_deadlines.insert(
+                    migration.id,
+                    deadline.unwrap_or(now + copy_timeout(migration)),
+                );
+            }
             if migration.token.is_none() && !state.is_copying_disks(migration) {
                 self.unready.entry(migration.id).or_insert(now);
             }
@@ -70,6 +80,18 @@ impl Controller {
             let message = "the VM is being stopped";
             return Some(CodedError::new(ErrorCode::Cancelled, message));
         }
+        if self
+            .copy_deadlines
+            .get(&migration.id)
+            .is_some_and(|deadline| now >= *deadline)
+        {
+            let message = format!(
+                "the disks were not copied within {:?}",
+                copy_timeout(migration)
+            );
+            let error = CodedError::new(ErrorCode::TimedOut, message);
+            return Some(error.with_fix("raise the migration's timeout or its bandwidth limit"));
+        }
         let since = self.unready.get(&migration.id)?;
         (now >= *since + READY_IN).then(|| {
             let seconds = READY_IN.as_secs();
@@ -78,9 +100,19 @@ impl Controller {
         })
     }
 
-    /// When the next target runs out of time, after `now`.
+    /// When the next migration runs out of time, after `now`.
     pub(super) fn unready_deadline(&self, now: Duration) -> Option<Duration> {
         let until = self.unready.values().map(|since| *since + READY_IN);
-        until.filter(|until| *until > now).min()
+        until
+            .chain(self.copy_deadlines.values().copied())
+            .filter(|until| *until > now)
+            .min()
     }
+}
+
+fn copy_timeout(migration: &Migration) -> Duration {
+    migration
+        .terms
+        .timeout_ms
+        .map_or(COPY_TIMEOUT, Duration::from_millis)
 }

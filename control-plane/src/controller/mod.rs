@@ -26,6 +26,7 @@ mod failover;
 mod in_flight;
 mod migrations;
 mod patience;
+mod replicas;
 mod restarts;
 #[cfg(test)]
 mod tests;
@@ -77,6 +78,9 @@ pub struct Controller {
     moves: Patience<GuestId>,
     /// When each migration began to wait for its target to become ready.
     unready: BTreeMap<MigrationId, Duration>,
+    /// When each migration that is copying disks times out.
+    copy_deadlines: BTreeMap<MigrationId, Duration>,
+    repairs: replicas::Repairs,
     /// When each drain's blockers were last reported.
     blockers_told: BTreeMap<OperationId, Duration>,
     /// When blockers can be reported that had to wait.
@@ -115,6 +119,8 @@ impl Controller {
             restarts: Patience::new(restarts::FIRST, restarts::LONGEST),
             moves: Patience::new(drains::FIRST, drains::LONGEST),
             unready: BTreeMap::new(),
+            copy_deadlines: BTreeMap::new(),
+            repairs: replicas::Repairs::default(),
             blockers_told: BTreeMap::new(),
             tell_at: None,
             space: Some(Space::default()),
@@ -259,6 +265,7 @@ impl Controller {
             self.end_migrations(now, state, &mut commands);
             self.fail_over(now, state, &mut commands);
             self.restart(now, state, &mut commands);
+            self.repair(now, state, &mut commands);
             self.drain(now, state, &mut commands);
         }
         commands
@@ -278,6 +285,7 @@ impl Controller {
             self.restarts.deadline(now),
             self.moves.deadline(now),
             self.unready_deadline(now),
+            self.repairs.wake_at.map(|at| at.max(self.plan_again)),
             self.tell_at,
             self.failover_at.map(|at| at.max(self.plan_again)),
             is_news.then_some(self.plan_again),
@@ -294,6 +302,7 @@ impl Controller {
         waited.iter().any(|patience| patience.is_any_due(now))
             || self.in_flight.expired()
             || self.failover_at.is_some_and(|at| now >= at)
+            || self.repairs.wake_at.is_some_and(|at| now >= at)
             || self.tell_at.is_some_and(|at| now >= at)
             || self
                 .unready_deadline(Duration::ZERO)

@@ -8,7 +8,9 @@ use godwit_proto::id::{GuestId, NodeId};
 
 use super::Draft;
 use super::drain::{of_node, source_blocker};
+use super::drained_volumes::{DrainedVolume, drained_volumes};
 use super::node_loss::{Survival, survival_with};
+use super::standby::Horizon;
 use crate::scheduler::{Purpose, Space, explain};
 use crate::state::State;
 
@@ -21,6 +23,8 @@ pub struct Evacuation {
     pub blocked: Vec<Blocker>,
     /// What the cluster could lose while the node is empty.
     pub after: Survival,
+    /// The volumes with a replica on the node.
+    pub volumes: Vec<DrainedVolume>,
 }
 
 /// The place of one guest.
@@ -40,6 +44,18 @@ pub struct Evacuated {
 /// explained, which takes much longer.
 #[must_use]
 pub fn evacuate(state: &State, space: &Space, node: NodeId, reasons: bool) -> Evacuation {
+    evacuate_with(state, space, node, reasons, false)
+}
+
+/// As [`evacuate`], for a drain that may also move the node's replicas.
+#[must_use]
+pub fn evacuate_with(
+    state: &State,
+    space: &Space,
+    node: NodeId,
+    reasons: bool,
+    move_replicas: bool,
+) -> Evacuation {
     let mut draft = Draft::with_space(state, space);
     draft.inventory.close(node);
     draft.inventory.unlimited();
@@ -96,8 +112,14 @@ pub fn evacuate(state: &State, space: &Space, node: NodeId, reasons: bool) -> Ev
         });
     }
     draft.plan.blocked.truncate(limits::MAX_BLOCKERS);
-    let after = survival_with(state, &draft.inventory, &moved, Some(node));
+    let horizon = Horizon {
+        drained: Some(node),
+        is_settled: move_replicas,
+        moves_replicas: move_replicas,
+    };
+    let after = survival_with(state, &draft.inventory, &moved, horizon);
     Evacuation {
+        volumes: drained_volumes(state, space, node, &planned, move_replicas),
         moves: planned,
         blocked: draft.plan.blocked,
         after,

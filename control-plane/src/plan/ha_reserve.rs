@@ -15,6 +15,7 @@ use godwit_proto::id::{GuestId, NodeId, OperationId};
 
 use super::drain::{moves, of_node, owned_by};
 use super::node_loss::{Losses, Survival, by_size};
+use super::standby::Horizon;
 use crate::scheduler::{Amount, Demand, Inventory, Purpose, Scheduler, check};
 use crate::state::State;
 
@@ -71,7 +72,11 @@ pub fn check_room_to_start(state: &State, guest: &Guest, node: NodeId) -> Result
 ///
 /// # Errors
 /// As [`check_room`].
-pub fn check_room_to_drain(state: &State, node: NodeId) -> Result<(), CodedError> {
+pub fn check_room_to_drain(
+    state: &State,
+    node: NodeId,
+    move_replicas: bool,
+) -> Result<(), CodedError> {
     let operation = OperationId::from_bytes([0; 16]);
     check_room(
         state,
@@ -81,6 +86,7 @@ pub fn check_room_to_drain(state: &State, node: NodeId) -> Result<(), CodedError
             plan: None,
             use_reserve: false,
             stopped_vms: false,
+            move_replicas,
         }),
     )
 }
@@ -104,11 +110,26 @@ fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedE
     if is_closed {
         return Ok(());
     }
+    let keeps_replicas = matches!(
+        command,
+        NodeCommand::Drain {
+            move_replicas: false,
+            ..
+        }
+    );
+    let has_replicas = || {
+        state
+            .volumes_on(node)
+            .any(|volume| volume.mirrored().is_some_and(|found| found.wanted > 1))
+    };
     let refusal = RefusedChange {
         sentence: format!("cannot {verb} node {}", found.meta.name),
         fix: match command {
             NodeCommand::Remove { .. } => {
                 "add a node, stop some VMs, or first cordon this node with --force"
+            }
+            _ if keeps_replicas && has_replicas() => {
+                "drain with --move-replicas, add a node, or stop some VMs"
             }
             _ => "add a node, or stop some VMs",
         },
@@ -117,6 +138,10 @@ fn check_node_command(state: &State, command: &NodeCommand) -> Result<(), CodedE
     };
     let mut after = Outlook::of(state);
     after.inventory.close(node);
+    if !matches!(command, NodeCommand::Cordon { .. }) {
+        after.horizon.drained = Some(node);
+        after.horizon.moves_replicas = !keeps_replicas;
+    }
     if is_drain {
         after.empty(node);
     }
@@ -196,6 +221,7 @@ struct Outlook<'a> {
     inventory: Inventory,
     /// The guests that are then somewhere else than in the state, or not part of it yet.
     moved: BTreeMap<GuestId, Guest>,
+    horizon: Horizon,
     scheduler: Scheduler,
 }
 
@@ -207,6 +233,10 @@ impl<'a> Outlook<'a> {
             state,
             inventory,
             moved: BTreeMap::new(),
+            horizon: Horizon {
+                is_settled: true,
+                ..Horizon::default()
+            },
             scheduler: Scheduler::new(),
         };
         let under_way = state.migrations().filter(|one| !one.phase.is_finished());
@@ -267,7 +297,12 @@ impl<'a> Outlook<'a> {
     }
 
     fn losses(&self) -> Losses<'_> {
-        Losses::new(self.state, self.inventory.clone(), &self.moved)
+        Losses::new(
+            self.state,
+            self.inventory.clone(),
+            &self.moved,
+            self.horizon,
+        )
     }
 
     /// Checks that no loss leaves more guests without a place than in the cluster `before` the change.
@@ -334,7 +369,13 @@ fn closest(
         let missing_mib = needed.memory_mib.saturating_sub(free.memory_mib);
         let missing_cpu = needed.cpu_milli.saturating_sub(free.cpu_milli);
         let reasons = check(state, inventory, demand, node);
-        let distance = (reasons.len(), missing_mib, missing_cpu, node.id);
+        let distance = (
+            !demand.has_volumes_on(node.id),
+            reasons.len(),
+            missing_mib,
+            missing_cpu,
+            node.id,
+        );
         (distance, &node.meta.name, reasons)
     });
     let (_, node, reasons) = rejected.min_by_key(|(distance, ..)| *distance)?;

@@ -6,13 +6,17 @@
 //! loses steps, but does no harm. The caller makes a new plan after a while instead of retrying.
 
 mod drain;
+mod drained_volumes;
 mod evacuation;
 mod failback;
 mod failover;
 mod ha_reserve;
 mod node_loss;
+mod protection;
 mod rebalance;
+mod replicas;
 mod restart;
+mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -25,12 +29,16 @@ use crate::scheduler::{
 use crate::state::{State, truncate_error};
 
 pub use drain::{Round, drain, drain_round};
-pub use evacuation::{Evacuated, Evacuation, evacuate};
+pub use drained_volumes::DrainedVolume;
+pub use evacuation::{Evacuated, Evacuation, evacuate, evacuate_with};
 pub use failback::{Return, call_home, return_home, returns};
 pub use failover::{fail_over, fail_over_except};
 pub use ha_reserve::{check_room, check_room_to_drain, check_room_to_start};
 pub use node_loss::{Survival, survival};
+pub use protection::{Protection, survives_node_loss};
 pub use rebalance::rebalance;
+pub(crate) use replicas::replica_fault;
+pub use replicas::{MAX_COPIES_PER_NODE, ReplicaFacts, ReplicaPlan, replicas};
 pub use restart::restart;
 
 /// The maximum number of steps in a plan.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use godwit_proto::cluster::{FailoverPolicy, Guest, NodeState, Owner, RunIntent};
 use godwit_proto::id::{GuestId, NodeId};
 
+use super::standby::Horizon;
 use crate::scheduler::{Demand, Inventory, Purpose, Scheduler};
 use crate::state::{State, as_restarted};
 
@@ -36,21 +37,26 @@ impl Survival {
 /// Tries out the loss of each ready node by the scheduler's own rules, as a failover would place the guests.
 #[must_use]
 pub fn survival(state: &State) -> Survival {
-    survival_with(state, state.inventory(), &BTreeMap::new(), None)
+    survival_with(
+        state,
+        state.inventory(),
+        &BTreeMap::new(),
+        Horizon::default(),
+    )
 }
 
-/// The same once the guests in `moved` are where their ownership says, with `drained` empty and closed. The inventory must
+/// The same once the guests in `moved` are where their ownership says, with the drained node empty and closed. The inventory must
 /// count them there.
 pub(super) fn survival_with(
     state: &State,
     inventory: &Inventory,
     moved: &BTreeMap<GuestId, Guest>,
-    drained: Option<NodeId>,
+    horizon: Horizon,
 ) -> Survival {
-    let mut losses = Losses::new(state, inventory.clone(), moved);
+    let mut losses = Losses::new(state, inventory.clone(), moved, horizon);
     let mut worst = Survival::default();
     for node in losses.fullest() {
-        if Some(node) == drained {
+        if Some(node) == horizon.drained {
             continue;
         }
         let loss = losses.of(node);
@@ -68,6 +74,7 @@ pub(super) struct Losses<'a> {
     inventory: Inventory,
     /// Guests that are somewhere else than in the state, or not part of it yet.
     moved: &'a BTreeMap<GuestId, Guest>,
+    horizon: Horizon,
     scheduler: Scheduler,
 }
 
@@ -77,11 +84,13 @@ impl<'a> Losses<'a> {
         state: &'a State,
         inventory: Inventory,
         moved: &'a BTreeMap<GuestId, Guest>,
+        horizon: Horizon,
     ) -> Self {
         Self {
             state,
             inventory,
             moved,
+            horizon,
             scheduler: Scheduler::new(),
         }
     }
@@ -129,10 +138,14 @@ impl<'a> Losses<'a> {
                 guest,
                 Purpose::Start,
             );
-            if priority(guest).is_none() || demand.is_bound() {
+            let demand = priority(guest).and_then(|_| {
+                self.horizon
+                    .restrict(self.state, &self.inventory, guest, node, demand)
+            });
+            let Some(demand) = demand else {
                 loss.waiting.push(guest.id);
                 continue;
-            }
+            };
             let Some(target) = self.scheduler.choose(&self.inventory, &demand) else {
                 homeless(&self.inventory, &demand, guest);
                 without_place.push(guest);

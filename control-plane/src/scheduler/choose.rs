@@ -8,6 +8,7 @@ use godwit_proto::id::NodeId;
 
 use super::demand::{CpuNeed, Demand, Purpose};
 use super::inventory::Inventory;
+use super::locality::common_nodes;
 use super::rules::IndexedRule;
 use super::set::{NodeSet, Slot};
 
@@ -31,8 +32,8 @@ impl Scheduler {
     /// The best node for a guest by the cluster's strategy, or `None` if no node can take it.
     ///
     /// Nodes that can take the guest are ordered by these criteria: nodes where the guest did not
-    /// fail, nodes with KVM, the total weight of the preferred rules that are met, the strategy,
-    /// and the lower id. If only nodes are left where the guest failed, the one with the oldest
+    /// fail, nodes with KVM, the total weight of the preferred rules that are met, the VM's replicas,
+    /// the strategy, and the lower id. If only nodes are left where the guest failed, the one with the oldest
     /// failure is chosen.
     pub fn choose(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> Option<NodeId> {
         self.filter(inventory, demand);
@@ -89,6 +90,9 @@ impl Scheduler {
     fn filter(&mut self, inventory: &Inventory, demand: &Demand<'_>) {
         let candidates = &mut self.candidates;
         candidates.copy_from(&inventory.schedulable);
+        for slot in &demand.last_resort {
+            candidates.insert(*slot);
+        }
         for (most, nodes) in inventory.in_software() {
             if demand.vcpus > most {
                 candidates.subtract(nodes);
@@ -119,11 +123,10 @@ impl Scheduler {
         for network in &demand.networks {
             keep(inventory.having(*network));
         }
-        if let Some((_, node)) = demand.bound {
+        if !demand.bound.is_empty() {
             let mut only = NodeSet::new();
-            inventory
-                .slot(node)
-                .into_iter()
+            common_nodes(&demand.bound)
+                .filter_map(|node| inventory.slot(node))
                 .for_each(|slot| only.insert(slot));
             candidates.intersect(&only);
         }
@@ -168,9 +171,16 @@ impl Scheduler {
     }
 
     /// Adds up, for each candidate, the weights of the preferred rules that the guest would meet
-    /// there. Returns whether there is any preferred rule.
+    /// there. They count double, so that replicas only break ties. Returns whether there is any preference.
     fn weigh(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> bool {
-        let mut weighed = false;
+        let mut weighed = !demand.favored.is_empty();
+        if weighed {
+            self.weights.clear();
+            self.weights.resize(inventory.slots(), 0);
+            for slot in &demand.favored {
+                self.weights[slot.index()] = 1;
+            }
+        }
         for (rule, weight) in preferred(inventory, demand) {
             if !weighed {
                 weighed = true;
@@ -179,7 +189,7 @@ impl Scheduler {
             }
             let mut add = |followers: &NodeSet| {
                 for slot in self.candidates.iter_common(followers) {
-                    self.weights[slot.index()] += u32::from(weight);
+                    self.weights[slot.index()] += 2 * u32::from(weight);
                 }
             };
             match &rule.rule.kind {

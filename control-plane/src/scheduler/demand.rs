@@ -3,10 +3,11 @@
 use godwit_proto::cluster::{
     BootCpu, CpuChoice, CpuLevel, Guest, Labels, Owner, PoolKind, RunIntent,
 };
-use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
+use godwit_proto::id::{BaselineId, GuestId, NetworkId, NodeId, PoolId, RuleId};
 
 use super::host::Amount;
 use super::inventory::Inventory;
+use super::locality::{Binding, bindings, common_nodes};
 use super::ports::{Port, host_ports};
 use super::set::Slot;
 use super::space::{LocalVolume, local_volumes};
@@ -44,8 +45,12 @@ pub struct Demand<'a> {
     pub(super) boot_cpu: Option<BootCpu>,
     pub(super) selector: &'a Labels,
     pub(super) pools: Vec<PoolId>,
-    /// The local volume that binds the guest to a node, and that node.
-    pub(super) bound: Option<(VolumeId, NodeId)>,
+    /// The local volumes, which restrict the nodes on which the VM can start.
+    pub(super) bound: Vec<Binding>,
+    /// The nodes that its replicas favor: the primary's for a start, and those that need no copy for a migration.
+    pub(super) favored: Vec<Slot>,
+    /// Cordoned or draining nodes that a failover may use, because no other node has the VM's volumes.
+    pub(super) last_resort: Vec<Slot>,
     /// The volumes that its migration copies.
     pub(super) copied: Vec<LocalVolume>,
     pub(super) networks: Vec<NetworkId>,
@@ -81,7 +86,7 @@ impl<'a> Demand<'a> {
     pub fn new(state: &State, inventory: &Inventory, guest: &'a Guest, purpose: Purpose) -> Self {
         let template = &guest.template;
         let mut pools = Vec::new();
-        let mut bound = None;
+        let mut bound = Vec::new();
         for attachment in &template.volumes {
             let Some(volume) = state.volume(attachment.volume) else {
                 continue;
@@ -89,7 +94,7 @@ impl<'a> Demand<'a> {
             let kind = state.pool(volume.pool).map(|pool| pool.kind);
             let is_local = kind == Some(PoolKind::Local);
             match volume.node.filter(|_| is_local && purpose != Purpose::Move) {
-                Some(node) => bound = Some((volume.id, node)),
+                Some(_) => bound.push(Binding::of(state, volume)),
                 None => pools.push(volume.pool),
             }
         }
@@ -115,6 +120,19 @@ impl<'a> Demand<'a> {
         let stays_stopped = purpose == Purpose::Move
             && (guest.intent, guest.ownership.owner) == (RunIntent::Stopped, Owner::Nobody);
         let slot = |node: &NodeId| inventory.slot(*node);
+        // Volumes of released versions have no replicas, so their log entries keep their results.
+        let is_replicated = state
+            .replicated_volumes(guest)
+            .any(|(_, found)| found.replicas.len() > 1 || found.wanted > 1);
+        let favored = match purpose {
+            _ if !is_replicated => Vec::new(),
+            Purpose::Start => state.volume_node(guest).into_iter().collect(),
+            Purpose::Move | Purpose::MoveWithoutVolumes => {
+                common_nodes(&bindings(state, guest)).collect()
+            }
+        };
+        let is_failover =
+            is_replicated && purpose == Purpose::Start && guest.intent == RunIntent::Running;
         Self {
             guest: guest.id,
             purpose,
@@ -127,6 +145,11 @@ impl<'a> Demand<'a> {
             boot_cpu: guest.boot_cpu.filter(|_| purpose.is_move()),
             selector: &template.node_selector,
             pools,
+            favored: favored.iter().filter_map(slot).collect(),
+            last_resort: match is_failover {
+                true => last_resort(state, inventory, &bound),
+                false => Vec::new(),
+            },
             bound,
             copied: match purpose {
                 Purpose::Move => local_volumes(state, guest).collect(),
@@ -179,9 +202,50 @@ impl<'a> Demand<'a> {
             .chain(volume.and_then(|volume| inventory.slot(volume.node)))
     }
 
-    /// Whether the guest has a volume that only one node has, and can therefore start on that node alone.
-    #[must_use]
-    pub const fn is_bound(&self) -> bool {
-        self.bound.is_some()
+    /// The same requirements, as if every node had the VM's local volumes.
+    pub(crate) fn unbound(self) -> Self {
+        Self {
+            bound: Vec::new(),
+            last_resort: Vec::new(),
+            ..self
+        }
     }
+
+    /// Replaces the locations of the local volumes, to simulate a failover.
+    pub(crate) fn bind_for_failover(
+        &mut self,
+        state: &State,
+        inventory: &Inventory,
+        bound: Vec<Binding>,
+    ) {
+        self.last_resort = last_resort(state, inventory, &bound);
+        self.bound = bound;
+    }
+
+    /// Adds a pool that the node must have.
+    pub(crate) fn require_pool(&mut self, pool: PoolId) {
+        if !self.pools.contains(&pool) {
+            self.pools.push(pool);
+        }
+    }
+
+    /// Whether the VM's local volumes allow it to start on `node`.
+    pub(crate) fn has_volumes_on(&self, node: NodeId) -> bool {
+        self.bound
+            .iter()
+            .all(|binding| binding.nodes.contains(&node))
+    }
+
+    /// Whether no node has all local volumes of the VM.
+    pub(crate) fn is_stranded(&self) -> bool {
+        !self.bound.is_empty() && common_nodes(&self.bound).next().is_none()
+    }
+}
+
+fn last_resort(state: &State, inventory: &Inventory, bound: &[Binding]) -> Vec<Slot> {
+    if common_nodes(bound).any(|node| inventory.is_open(node)) {
+        return Vec::new();
+    }
+    let up = common_nodes(bound).filter(|node| state.holds_lease(*node));
+    up.filter_map(|node| inventory.slot(node)).collect()
 }

@@ -83,6 +83,8 @@ pub enum Behind {
     Software,
     /// The preferred rules.
     Preference,
+    /// The chosen node has the VM's primary replicas or, for a migration, in-sync ones.
+    Replica,
     /// The strategy.
     Strategy,
     /// Only the id.
@@ -148,6 +150,9 @@ impl Explanation {
             }
             _ if others.contains(&Behind::Preference) => {
                 format!("the best match for the preferred rules among {able} eligible nodes")
+            }
+            _ if others.contains(&Behind::Replica) => {
+                "it has in-sync replicas of the VM's volumes".into()
             }
             _ if !others.contains(&Behind::Strategy) => {
                 format!("tied for best among {able} eligible nodes")
@@ -217,7 +222,8 @@ pub fn explain(
         let behind = match () {
             () if own.0 != best.0 => Behind::Failure,
             () if own.1 != best.1 => Behind::Software,
-            () if own.2 != best.2 => Behind::Preference,
+            () if own.2 / 2 != best.2 / 2 => Behind::Preference,
+            () if own.2 != best.2 => Behind::Replica,
             () if own.3 != best.3 => Behind::Strategy,
             () => Behind::Id,
         };
@@ -261,7 +267,8 @@ pub(super) fn order(
             (inventory.bands.band(slot) as i64) << 32 | skew
         }
     };
-    let preference = i64::from(preference(inventory, demand, slot));
+    let preference = 2 * i64::from(preference(inventory, demand, slot))
+        + i64::from(demand.favored.contains(&slot));
     (
         failed,
         inventory.has_software(slot),

@@ -12,7 +12,7 @@ use super::cpu::TargetCpu;
 use super::demand::{CpuNeed, Demand};
 use super::inventory::Inventory;
 use super::rules::IndexedRule;
-use super::space::{self, Shortage};
+use super::space::Shortage;
 use crate::state::State;
 
 /// A reason why a node cannot take a guest.
@@ -95,6 +95,25 @@ pub enum Rejection {
         volume: String,
         /// The other node's name.
         node: String,
+    },
+    /// The node has no in-sync replica of a volume.
+    NoReplica {
+        /// The volume's name.
+        volume: String,
+        /// Whether another node that is up has one.
+        is_available: bool,
+    },
+    /// The node's replica of a volume is stale, and no in-sync replica works.
+    OnlyStaleReplicas {
+        /// The volume's name.
+        volume: String,
+    },
+    /// The node cannot use its replica of a volume.
+    ReplicaFailed {
+        /// The volume's name.
+        volume: String,
+        /// The cause.
+        reason: String,
     },
     /// The node lacks a network of the guest.
     NoNetwork {
@@ -200,6 +219,17 @@ impl fmt::Display for Rejection {
             Self::VolumeElsewhere { volume, node } => {
                 write!(f, "volume {volume} is local to node {node}")
             }
+            Self::NoReplica { volume, .. } => {
+                write!(f, "it has no in-sync replica of volume {volume}")
+            }
+            Self::OnlyStaleReplicas { volume } => write!(
+                f,
+                "its replica of volume {volume} is stale, and no in-sync replica is available (see `godwit volume recover`)"
+            ),
+            Self::ReplicaFailed { volume, reason } => write!(
+                f,
+                "its replica of volume {volume} is unavailable ({reason})"
+            ),
             Self::NoNetwork { network } => write!(f, "it does not have network {network}"),
             Self::Port { protocol, port } => write!(
                 f,
@@ -277,7 +307,11 @@ impl Rejection {
                     "start the VM on node {home}, or move its volumes first with `godwit vm migrate`"
                 )
             }
-            Self::NoNetwork { network } => {
+            Self::NoReplica { is_available: false, .. } => return None,
+Self::NoReplica { .. } => "start the VM on a node with an in-sync replica, or move its volumes first with `godwit vm migrate`".into(),
+Self::OnlyStaleReplicas { volume } => format!("accept the loss of newer writes with `godwit volume recover {volume} --node {node}`"),
+Self::ReplicaFailed { volume, .. } => format!("restore the files of volume {volume} on node {node}"),
+Self::NoNetwork { network } => {
                 format!(
                     "add the bridge for network {network} to node {node}, and allow its daemon to create tap devices"
                 )
@@ -315,6 +349,9 @@ impl Rejection {
             Self::PoolUnreachable { .. } => "without a required pool",
             Self::PoolSpace { .. } => "with insufficient free space in a pool",
             Self::VolumeElsewhere { .. } => "without access to a local volume",
+            Self::NoReplica { .. } => "without an in-sync replica",
+            Self::OnlyStaleReplicas { .. } => "with a stale replica (see `godwit volume recover`)",
+            Self::ReplicaFailed { .. } => "with a failed replica",
             Self::NoNetwork { .. } => "without a required network",
             Self::Port { .. } => "with a published port in use",
             Self::NodeAffinity { .. } => "excluded by node affinity",
@@ -341,7 +378,10 @@ pub fn check(
     let Some(slot) = inventory.slot(node.id) else {
         return vec![Rejection::NotReady { state: node.state }];
     };
-    let mut found = check_node(node);
+    let mut found = match demand.last_resort.contains(&slot) {
+        true => Vec::new(),
+        false => check_node(node),
+    };
     let host = inventory.host(slot);
     let (needed, free) = (demand.amount, host.free());
     if needed.memory_mib > free.memory_mib {
@@ -384,12 +424,7 @@ pub fn check(
         .conflicts(demand)
         .filter(|(at, _)| *at == slot);
     found.extend(ports.map(|(_, (protocol, port))| Rejection::Port { protocol, port }));
-    let shortages = inventory.space.shortages(&demand.copied, node.id);
-    found.extend(
-        shortages
-            .into_iter()
-            .map(|one| space::rejection(state, one)),
-    );
+    found.extend(inventory.space.rejections(state, &demand.copied, node.id));
     for rule in required(inventory, demand) {
         found.extend(check_rule(state, inventory, demand, rule, node));
     }
@@ -405,7 +440,8 @@ pub fn check(
     found
 }
 
-fn check_node(node: &Node) -> Vec<Rejection> {
+/// Why a node accepts neither VMs nor replicas.
+pub(crate) fn check_node(node: &Node) -> Vec<Rejection> {
     let mut found = Vec::new();
     if node.state != NodeState::Ready {
         found.push(Rejection::NotReady { state: node.state });
@@ -447,14 +483,13 @@ fn check_resources(state: &State, demand: &Demand<'_>, node: &Node) -> Vec<Rejec
             });
         }
     }
-    if let Some((volume, home)) = demand.bound.filter(|(_, home)| *home != node.id) {
-        let volume_name = state.volume(volume).map(|volume| volume.meta.name.clone());
-        let home_name = state.node(home).map(|node| node.meta.name.clone());
-        found.push(Rejection::VolumeElsewhere {
-            volume: volume_name.unwrap_or_else(|| volume.to_string()),
-            node: home_name.unwrap_or_else(|| home.to_string()),
-        });
-    }
+    let absent = demand
+        .bound
+        .iter()
+        .filter(|binding| !binding.nodes.contains(&node.id));
+    let absent = absent.map(|binding| binding.rejection(state, node.id));
+    // One volume is reason enough, preferably one that needs a decision from the user.
+    found.extend(absent.max_by_key(|one| matches!(one, Rejection::OnlyStaleReplicas { .. })));
     for id in &demand.networks {
         if !node.networks.contains(id) {
             let network = state.network(*id).map(|network| network.meta.name.clone());

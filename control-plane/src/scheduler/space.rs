@@ -4,11 +4,11 @@
 //! [`Inventory`]. The state's own inventory has none, so applying a command never depends on it. What was not measured
 //! constrains nothing; the target node checks again before and while it receives data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use godwit_proto::api::{HostUsage, PoolSpace};
-use godwit_proto::cluster::{Guest, Migration, MigrationPhase};
+use godwit_proto::cluster::{Guest, Migration, MigrationPhase, SyncState, Volume};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
 
@@ -27,10 +27,12 @@ pub struct Space {
     allocated: BTreeMap<(NodeId, VolumeId), u64>,
     /// The bytes that migrations have yet to write, by node and file system.
     incoming: BTreeMap<(NodeId, u64), u64>,
+    /// The new replicas that `incoming` includes.
+    reserved: BTreeSet<(NodeId, VolumeId)>,
 }
 
 /// A volume that a migration copies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalVolume {
     /// The volume.
     pub id: VolumeId,
@@ -38,18 +40,39 @@ pub struct LocalVolume {
     pub pool: PoolId,
     /// The node that has it.
     pub node: NodeId,
+    /// The nodes with a replica, and whether it is in sync.
+    replicas: Vec<(NodeId, bool)>,
+}
+
+impl LocalVolume {
+    /// `None` for a volume that is not in a local pool.
+    pub(crate) fn of(volume: &Volume) -> Option<Self> {
+        let replicas = volume
+            .mirrored()
+            .into_iter()
+            .flat_map(|found| &found.replicas);
+        Some(Self {
+            id: volume.id,
+            pool: volume.mirrored().map_or(volume.pool, |found| found.pool),
+            node: volume.node?,
+            replicas: replicas
+                .map(|replica| (replica.node, replica.is_usable()))
+                .collect(),
+        })
+    }
+
+    fn is_in_sync_on(&self, node: NodeId) -> bool {
+        self.replicas.contains(&(node, true))
+    }
 }
 
 /// The volumes of a VM that are in local pools.
 pub fn local_volumes(state: &State, guest: &Guest) -> impl Iterator<Item = LocalVolume> {
-    guest.template.volumes.iter().filter_map(|attachment| {
-        let volume = state.volume(attachment.volume)?;
-        Some(LocalVolume {
-            id: volume.id,
-            pool: volume.pool,
-            node: volume.node?,
-        })
-    })
+    guest
+        .template
+        .volumes
+        .iter()
+        .filter_map(|attachment| LocalVolume::of(state.volume(attachment.volume)?))
 }
 
 /// Whether a migration of the VM copies volumes.
@@ -139,7 +162,7 @@ impl Space {
     pub fn inventory(&self, state: &State) -> Inventory {
         let mut inventory = state.inventory().clone();
         if !self.pools.is_empty() {
-            inventory.space = self.with_migrations(state, |_| true);
+            inventory.space = self.with_copies(state);
         }
         inventory
     }
@@ -150,7 +173,7 @@ impl Space {
     /// The pools that are too full, with the figures and the fix.
     pub fn check(&self, state: &State, guest: &Guest, target: NodeId) -> Result<(), CodedError> {
         let volumes: Vec<_> = local_volumes(state, guest).collect();
-        let space = self.with_migrations(state, |_| true);
+        let space = self.with_copies(state);
         verdict(state, guest, target, space.shortages(&volumes, target))
     }
 
@@ -172,6 +195,49 @@ impl Space {
             self.with_migrations(state, |other| other.id != migration.id && precedes(other));
         let shortages = space.lacks(migration.target, self.rest(state, migration));
         verdict(state, guest, migration.target, shortages)
+    }
+
+    /// These measurements, less what migrations and new replicas still need.
+    pub(crate) fn with_copies(&self, state: &State) -> Self {
+        let mut space = self.with_migrations(state, |_| true);
+        for volume in state.volumes().filter(|_| self.is_measured()) {
+            let (Some(replication), Some(source)) = (volume.mirrored(), volume.node) else {
+                continue;
+            };
+            let guest = volume.attached.and_then(|guest| state.guest(guest));
+            let counted = guest
+                .and_then(|guest| state.migration_of(guest))
+                .map(|found| found.target);
+            for replica in replication
+                .replicas
+                .iter()
+                .filter(|one| Some(one.node) != counted)
+            {
+                // A short copy may have started and finished since the measurement.
+                let is_unmeasured = volume.meta.revision > self.revision
+                    && !self.allocated.contains_key(&(replica.node, volume.id));
+                if replica.sync == SyncState::New || is_unmeasured {
+                    let rest = self
+                        .allocated(source, volume.id)
+                        .saturating_sub(self.allocated(replica.node, volume.id));
+                    space.take(replica.node, vec![(replica.pool, rest)]);
+                    space.reserved.insert((replica.node, volume.id));
+                }
+            }
+        }
+        space
+    }
+
+    /// Why `target` has too little space for these volumes.
+    pub(crate) fn rejections(
+        &self,
+        state: &State,
+        volumes: &[LocalVolume],
+        target: NodeId,
+    ) -> impl Iterator<Item = Rejection> {
+        self.shortages(volumes, target)
+            .into_iter()
+            .map(|one| rejection(state, one))
     }
 
     fn with_migrations(&self, state: &State, counts: impl Fn(&Migration) -> bool) -> Self {
@@ -198,6 +264,9 @@ impl Space {
     fn rest(&self, state: &State, migration: &Migration) -> Vec<(PoolId, u64)> {
         let guest = state.guest(migration.guest).into_iter();
         let volumes = guest.flat_map(|guest| local_volumes(state, guest));
+        let volumes = volumes.filter(|volume| {
+            migration.phase.is_finished() || !volume.is_in_sync_on(migration.target)
+        });
         let rest = volumes.map(|volume| {
             let all = self.allocated(migration.source, volume.id);
             let copied = self.allocated(migration.target, volume.id);
@@ -208,8 +277,23 @@ impl Space {
 
     /// The bytes that a new migration to `target` would write for each volume.
     fn needs(&self, volumes: &[LocalVolume], target: NodeId) -> Vec<(PoolId, u64)> {
-        let copied = volumes.iter().filter(|volume| volume.node != target);
-        let needs = copied.map(|volume| (volume.pool, self.allocated(volume.node, volume.id)));
+        let copied = volumes.iter().filter(|volume| {
+            volume.node != target
+                && !volume.is_in_sync_on(target)
+                && !self.reserved.contains(&(target, volume.id))
+        });
+        let needs = copied.map(|volume| {
+            // A stale replica is updated in place.
+            let present = match volume.replicas.contains(&(target, false)) {
+                true => self.allocated(target, volume.id),
+                false => 0,
+            };
+            (
+                volume.pool,
+                self.allocated(volume.node, volume.id)
+                    .saturating_sub(present),
+            )
+        });
         needs.collect()
     }
 
@@ -264,7 +348,7 @@ impl Space {
     }
 }
 
-pub(super) fn rejection(state: &State, (pool, shortage): (PoolId, Shortage)) -> Rejection {
+fn rejection(state: &State, (pool, shortage): (PoolId, Shortage)) -> Rejection {
     let name = state.pool(pool).map(|pool| pool.meta.name.clone());
     Rejection::PoolSpace {
         pool: name.unwrap_or_else(|| pool.to_string()),

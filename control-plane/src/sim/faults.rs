@@ -350,6 +350,7 @@ impl World {
                     plan: None,
                     use_reserve: false,
                     stopped_vms: self.truth.supports_offline_migration(),
+                    move_replicas: false,
                 }))
             }
             3 => {

@@ -2,7 +2,7 @@
 
 use godwit_proto::cluster::{
     Blocker, ClusterCommand, Desired, DrainWay, EventKind, ObjectRef, Operation, OperationKind,
-    OperationState, Reign, Scheduling, limits,
+    OperationState, Reign, Scheduling, VolumeBlocker, limits,
 };
 use godwit_proto::id::{NodeId, OperationId, Revision};
 
@@ -40,6 +40,7 @@ impl State {
                 operation,
                 blockers,
                 plan,
+                volumes,
             } => self.with_plan(
                 plan.as_deref(),
                 |state, plan| {
@@ -47,7 +48,7 @@ impl State {
                     current.is_some_and(|current| current.node == plan.node)
                         && (plan.operation, plan.way) == (*operation, DrainWay::Out)
                 },
-                |state| state.report_blockers(context, *operation, blockers),
+                |state| state.report_blockers(context, *operation, blockers, volumes),
             ),
             ClusterCommand::Admit { by, machine } => self.admit(context, by, machine),
             ClusterCommand::Revoke { node } => self.revoke(context, *node),
@@ -193,6 +194,7 @@ impl State {
         };
         operation.state = state;
         operation.blockers = Vec::new();
+        operation.volume_blockers = Vec::new();
         let message = format!("{} {verb}", operation.meta.name);
         self.put_operation(context, operation);
         let object = ObjectRef::Operation(id);
@@ -204,9 +206,10 @@ impl State {
         context: &Context<'_>,
         id: OperationId,
         blockers: &[Blocker],
+        volumes: &[VolumeBlocker],
     ) -> Result<ObjectRef, Refusal> {
         let mut operation = self.want_operation(id)?.clone();
-        if blockers.len() > limits::MAX_BLOCKERS {
+        if blockers.len().max(volumes.len()) > limits::MAX_BLOCKERS {
             let max = limits::MAX_BLOCKERS;
             return Err(Refusal::invalid(
                 "blockers",
@@ -217,7 +220,12 @@ impl State {
             self.guests.want(blocker.guest)?;
             check_error(&blocker.error)?;
         }
+        for blocker in volumes {
+            self.volumes.want(blocker.volume)?;
+            check_error(&blocker.error)?;
+        }
         operation.blockers = blockers.to_vec();
+        operation.volume_blockers = volumes.to_vec();
         self.put_operation(context, operation);
         Ok(ObjectRef::Operation(id))
     }

@@ -34,6 +34,7 @@ mod offline_migration;
 mod ownership;
 mod refusal;
 mod replica_commands;
+mod replica_queries;
 mod replication;
 mod resource;
 mod snapshot;

@@ -62,13 +62,14 @@ impl State {
                 operation,
                 plan,
                 stopped_vms,
+                move_replicas,
                 ..
             } => self.with_plan(
                 plan.as_deref(),
                 |_, plan| {
                     (plan.node, plan.operation, plan.way) == (*node, *operation, DrainWay::Out)
                 },
-                |state| state.drain(context, *node, *operation, *stopped_vms),
+                |state| state.drain(context, *node, *operation, *stopped_vms, *move_replicas),
             ),
             NodeCommand::Remove { node, force } => self.remove_node(context, *node, *force),
         }
@@ -401,6 +402,7 @@ impl State {
         id: NodeId,
         operation: OperationId,
         stopped_vms: bool,
+        move_replicas: bool,
     ) -> Result<ObjectRef, Refusal> {
         let mut node = self.nodes.want(id)?.clone();
         if let Scheduling::Draining { operation } = node.scheduling {
@@ -435,6 +437,8 @@ impl State {
             state: OperationState::Running,
             blockers: Vec::new(),
             stopped_vms,
+            move_replicas,
+            volume_blockers: Vec::new(),
         };
         self.drain_plans.remove(&id);
         self.put_operation(context, drain);

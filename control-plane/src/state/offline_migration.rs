@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use godwit_proto::cluster::{
     AbortCause, EventKind, FeatureLevel, Guest, Migration, MigrationPhase, ObjectRef, Owner,
-    Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
@@ -89,15 +88,11 @@ impl State {
         self.drains_stopped_vms(node)
             && (self.volume_users(node).next().is_some()
                 || self.offline_migrations().any(|found| found.target == node))
+            || self.drain_awaits_replicas(node)
     }
 
     fn drains_stopped_vms(&self, node: NodeId) -> bool {
-        match self.node(node).map(|node| &node.scheduling) {
-            Some(Scheduling::Draining { operation }) => self
-                .operation(*operation)
-                .is_some_and(|drain| drain.stopped_vms),
-            _ => false,
-        }
+        self.drain_of(node).is_some_and(|drain| drain.stopped_vms)
     }
 
     fn volume_users(&self, node: NodeId) -> impl Iterator<Item = GuestId> {

@@ -286,6 +286,13 @@ impl Edit<'_> {
                 ),
             ));
         }
+        let mut existing = self.replication.replicas.iter_mut();
+        if let Some(replica) =
+            existing.find(|one| one.is_retiring && (one.node, one.pool) == (id, pool.id))
+        {
+            replica.is_retiring = false;
+            return Ok(());
+        }
         let replicas = &self.replication.replicas;
         let is_new = replicas
             .iter()

@@ -212,6 +212,7 @@ impl State {
             .flat_map(|found| found.replicas.iter().chain(&found.removed));
         let nodes: Vec<NodeId> = replicas
             .map(|replica| replica.node)
+            .chain(volume.node)
             .filter(|node| self.node(*node).is_some())
             .collect();
         let object = self.delete_object::<Volume>(context, id)?;

@@ -1,13 +1,15 @@
 //! What stopping a node costs even after it was drained.
 
+use godwit_control_plane::plan::DrainedVolume;
 use godwit_control_plane::state::State;
+use godwit_proto::api::DrainEffect;
 use godwit_proto::cluster::{NodeState, Scheduling};
 use godwit_proto::id::NodeId;
 
 use crate::cluster::ClusterStatus;
 use crate::view::named_node;
 
-/// The most VMs that a warning names.
+/// The most VMs or volumes that a warning names.
 const MAX_NAMED: usize = 8;
 
 /// Whether `node` is a voter whose vote the leader moves to another node when it is drained.
@@ -43,21 +45,58 @@ pub(crate) fn warnings(state: &State, status: &ClusterStatus, node: NodeId) -> V
         were_skipped.then_some("drain the node without --skip-stopped")
     };
     let stopped = state.stopped_on(node).into_iter();
-    let mut stopped: Vec<&str> = stopped.map(|vm| vm.meta.name.as_str()).collect();
+    let stopped: Vec<&str> = stopped.map(|vm| vm.meta.name.as_str()).collect();
     if let Some(fix) = fix
         && !stopped.is_empty()
     {
-        stopped.sort_unstable();
-        let more = match stopped.split_off(stopped.len().min(MAX_NAMED)).len() {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
         warnings.push(format!(
-            "the disks of these stopped VMs stay on node {name}: {}{more}; to migrate them, {fix}",
-            stopped.join(", ")
+            "the disks of these stopped VMs stay on node {name}: {}; to migrate them, {fix}",
+            list(stopped)
         ));
     }
     warnings
+}
+
+/// The replicated volumes that lose a replica while `node` is down.
+pub(crate) fn volume_warnings(
+    state: &State,
+    node: NodeId,
+    volumes: &[DrainedVolume],
+) -> Vec<String> {
+    let name = named_node(state, node).name;
+    let effects = [
+        (DrainEffect::Unavailable, "unavailable"),
+        (DrainEffect::Degraded, "degraded"),
+    ];
+    let warnings = effects.into_iter().filter_map(|(effect, word)| {
+        let affected = volumes
+            .iter()
+            .filter(|one| one.effect == effect && one.blocker.is_none());
+        let names: Vec<&str> = affected
+            .filter_map(|one| state.volume(one.volume))
+            .filter(|volume| {
+                volume
+                    .replication
+                    .as_ref()
+                    .is_some_and(|found| found.wanted > 1)
+            })
+            .map(|volume| volume.meta.name.as_str())
+            .collect();
+        let names = Some(list(names)).filter(|names| !names.is_empty())?;
+        let fix = "to avoid that, drain it with --move-replicas";
+        Some(format!(
+            "these volumes are {word} while node {name} is down: {names}; {fix}"
+        ))
+    });
+    warnings.collect()
+}
+
+fn list(mut names: Vec<&str>) -> String {
+    names.sort_unstable();
+    match names.split_off(names.len().min(MAX_NAMED)).len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
+    }
 }
 
 fn loses_quorum(state: &State, status: &ClusterStatus, node: NodeId) -> bool {

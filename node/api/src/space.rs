@@ -16,11 +16,11 @@ pub(super) async fn for_guest(api: &Api, name: &str) -> Space {
 }
 
 /// The space for a drain of the node with this name.
-pub(super) async fn for_drain(api: &Api, name: &str) -> Space {
+pub(super) async fn for_drain(api: &Api, name: &str, move_replicas: bool) -> Space {
     measure(api, |state| {
         find::node(state, name).is_ok_and(|node| {
             let mut guests = state.guests_on(node.id).chain(state.stopped_on(node.id));
-            guests.any(|guest| has_local_volumes(state, guest))
+            move_replicas || guests.any(|guest| has_local_volumes(state, guest))
         })
     })
     .await

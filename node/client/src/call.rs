@@ -93,6 +93,11 @@ impl<T> Call<T> {
         self.flag("force", force)
     }
 
+    /// For the plan of a drain: include moving the node's replicas.
+    pub fn move_replicas(self, move_replicas: bool) -> Self {
+        self.flag("move_replicas", move_replicas)
+    }
+
     /// For a write: use this idempotency key instead of a random one. A write without a key is never resent.
     pub fn idempotency_key(mut self, key: Option<&str>) -> Self {
         self.spec.key = key.map_or(Key::None, |key| Key::Given(key.into()));

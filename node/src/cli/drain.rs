@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use godwit_client::{Call, Client};
 use godwit_proto::api::{
-    DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, ReturnState, Scheduling,
-    StartDrain, StartRestore, Survival, Written,
+    DrainEffect, DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, ReturnState,
+    Scheduling, StartDrain, StartRestore, Survival, Written,
 };
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Terms;
 
+use super::drain_volumes;
 use super::find::Purpose;
 use super::session::{LOOK_EVERY, Session};
 use super::table::Table;
@@ -54,6 +55,9 @@ pub(super) struct Drain {
     /// Leave the local disks of stopped VMs on the node
     #[arg(long, conflicts_with = "what")]
     skip_stopped: bool,
+    /// Also move all replicas of local volumes to other nodes, so that none is degraded while the node is down
+    #[arg(long, conflicts_with_all = ["skip_stopped", "pause", "resume", "abort"])]
+    move_replicas: bool,
     /// Return once the drain has started, without waiting for the node to be empty
     #[arg(long, alias = "no-wait", conflicts_with_all = ["wait", "timeout"])]
     detach: bool,
@@ -98,7 +102,11 @@ impl Drain {
     pub(super) fn execute(&self, session: &mut Session) -> Result<(), CodedError> {
         let name = &session.find::<Node>(&self.node, Purpose::End)?;
         if self.plan {
-            return session.show(session.client.plan_drain(name), plan_text);
+            let plan = session
+                .client
+                .plan_drain(name)
+                .move_replicas(self.move_replicas);
+            return session.show(plan, plan_text);
         }
         let actions: [(bool, Action, &str); 3] = [
             (self.pause, Client::pause_operation, "is paused"),
@@ -119,6 +127,7 @@ impl Drain {
         let request = StartDrain {
             plan: None,
             parallel: self.parallel,
+            move_replicas: self.move_replicas,
             stopped_vms: !self.skip_stopped && migrates_stopped_vms(&session.client)?,
             terms: Terms {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
@@ -136,6 +145,14 @@ impl Drain {
             Err(error) if error.code() == ErrorCode::InUse => match drained_by(session, name) {
                 Ok(operation) => {
                     let text = format!("node {name} is already being drained");
+                    let current: Operation = session.get(&operation)?;
+                    if self.move_replicas
+                        && current.replicas_left.is_none()
+                        && current.ended.is_none()
+                    {
+                        let fix = "wait for that drain or abort it, then use --move-replicas";
+                        return Err(CodedError::new(ErrorCode::InUse, text).with_fix(fix));
+                    }
                     session.output.say(&text);
                     session.client.show::<Operation>(&operation).raw().wait()?
                 }
@@ -150,8 +167,8 @@ impl Drain {
             false => {
                 self.follow(session, name)?;
                 let line = match warn_before_stop(session, name) {
-                    0 => format!("node {name} is empty"),
-                    _ => format!("no VMs are running on node {name}"),
+                    false => format!("node {name} is empty"),
+                    true => format!("no VMs are running on node {name}"),
                 };
                 session.done(&changed, &line)
             }
@@ -196,16 +213,19 @@ impl Drain {
                 told = standing;
             }
             let paused = operation.state == OperationState::Paused;
-            let all_held = operation.blockers.len() as u64 >= now.guests && now.guests > 0;
+            let all_held = operation.blockers.len() as u64 >= now.guests && now.guests > 0
+                || drain_volumes::are_all_blocked(&operation, now.guests);
             if !all_held && !paused {
                 moved_at = Instant::now();
             }
             let no_place = ErrorCode::Unschedulable.exit_code();
-            let patience = match operation
+            let volumes = operation.volume_blockers.iter().map(|one| &one.failure);
+            let mut failures = operation
                 .blockers
                 .iter()
-                .all(|one| one.failure.code == no_place)
-            {
+                .map(|one| &one.failure)
+                .chain(volumes);
+            let patience = match failures.all(|failure| failure.code == no_place) {
                 true => STANDSTILL_WITHOUT_PLACE,
                 false => STANDSTILL,
             };
@@ -219,9 +239,9 @@ impl Drain {
     }
 }
 
-/// Waits until the node's vote has moved, and reports what stopping the node would still cost. Returns the number of
-/// stopped VMs with disks on the node.
-fn warn_before_stop(session: &Session, name: &str) -> u64 {
+/// Waits until the node's vote has moved, and reports what stopping the node would still cost. Returns whether
+/// disks of stopped VMs or replicas of degraded volumes stay on it.
+fn warn_before_stop(session: &Session, name: &str) -> bool {
     let begun = Instant::now();
     // The drain has succeeded, also if an older node cannot plan one.
     while let Ok(plan) = session.client.plan_drain(name).stale(true).wait() {
@@ -235,9 +255,13 @@ fn warn_before_stop(session: &Session, name: &str) -> u64 {
             )]);
         }
         session.warn(&plan.warnings);
-        return plan.stopped_guests;
+        return plan.stopped_guests > 0
+            || plan
+                .volumes
+                .iter()
+                .any(|one| one.effect == DrainEffect::Degraded);
     }
-    0
+    false
 }
 
 /// Whether drains migrate stopped VMs. If not, the daemon may be too old to accept `stopped_vms`.
@@ -260,6 +284,9 @@ fn drained_by(session: &mut Session, name: &str) -> Result<String, CodedError> {
 /// The error for a drain that cannot go on by itself.
 fn held_up(name: &str, node: &Node, running: u64, operation: &Operation) -> CodedError {
     let left = node.guests;
+    if let (0, Some(replicas @ 1..)) = (left, operation.replicas_left) {
+        return drain_volumes::stalled(name, operation, replicas);
+    }
     let total = operation.guests_total.unwrap_or(left);
     if operation.state == OperationState::Paused {
         let text = format!("the drain of node {name} is paused, with {left} of {total} VMs left");
@@ -295,7 +322,9 @@ fn held_up(name: &str, node: &Node, running: u64, operation: &Operation) -> Code
 fn left_of(node: &Node, drain: Option<&Operation>) -> String {
     let name = &node.name;
     let total = drain.and_then(|drain| drain.guests_total);
+    let replicas = drain.and_then(|drain| drain.replicas_left).unwrap_or(0);
     let mut text = match (node.guests, node.serves, total) {
+        (0, 0, _) if replicas > 0 => format!("replicas left on node {name}: {replicas}"),
         (0, serves, _) => {
             format!("migrated VMs that still have memory on node {name}: {serves}")
         }
@@ -317,13 +346,21 @@ fn left_of(node: &Node, drain: Option<&Operation>) -> String {
     text
 }
 
-/// Why guests are not moved away.
+/// Why VMs and replicas are not moved away.
 pub(super) fn held_up_by(drain: Option<&Operation>) -> impl Iterator<Item = String> {
     let blockers = drain.into_iter().flat_map(|drain| &drain.blockers);
-    blockers.map(|blocker| {
+    let volumes = drain
+        .into_iter()
+        .flat_map(|drain| &drain.volume_blockers)
+        .map(|blocker| {
+            let error = CodedError::from(blocker.failure.clone());
+            format!("volume {} cannot move: {error}", blocker.volume.name)
+        });
+    let vms = blockers.map(|blocker| {
         let error = CodedError::from(blocker.failure.clone());
         format!("{} cannot migrate: {error}", blocker.guest.name)
-    })
+    });
+    vms.chain(volumes)
 }
 
 fn plan_text(plan: &DrainPlan) -> String {
@@ -350,6 +387,7 @@ fn plan_text(plan: &DrainPlan) -> String {
             blocked.guest.name
         ));
     }
+    text.push_str(&drain_volumes::plan_text(plan));
     match plan.total_ms {
         Some(total) if !plan.steps.is_empty() => {
             text.push_str(&format!("estimated total time: {}\n", span(total)));

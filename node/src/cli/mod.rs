@@ -22,6 +22,7 @@ mod doctor;
 #[cfg(test)]
 mod documented;
 mod drain;
+mod drain_volumes;
 mod event;
 mod find;
 pub mod format;

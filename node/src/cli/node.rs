@@ -148,6 +148,7 @@ impl NodeArgs {
                 let node = node.find(session, Purpose::End)?;
                 if *force {
                     super::volume::warn_of_newer_copies(session, &node)?;
+                    super::drain_volumes::warn_of_last_copies(session, &node)?;
                 }
                 confirm.ask(&match force {
                     true => format!(

@@ -36,6 +36,39 @@ pub struct DrainPlan {
     /// What to consider before stopping the node, such as a loss of the quorum or stopped VMs whose disks stay on it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The volumes with a replica on the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<DrainVolume>,
+}
+
+/// A volume with a replica on a node that is drained.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct DrainVolume {
+    /// The volume.
+    pub volume: Named,
+    /// What the drain and the maintenance after it do to the volume.
+    pub effect: DrainEffect,
+    /// Whether the node currently has the volume's last in-sync replica.
+    pub last_copy: bool,
+    /// With `move_replicas`, the reason the replica cannot move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<Failure>,
+}
+
+/// The effect of a drain on a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum DrainEffect {
+    /// The replica migrates with its VM.
+    Migrates,
+    /// A replica on another node replaces it.
+    Moves,
+    /// The volume has too few in-sync replicas while the node is down.
+    Degraded,
+    /// The volume has no in-sync replica while the node is down.
+    Unavailable,
 }
 
 /// The planned migration of one VM in a drain.
@@ -113,6 +146,10 @@ pub struct StartDrain {
     /// Also migrate the local disks of stopped VMs. Below feature level 3, they always stay.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stopped_vms: bool,
+    /// Also move all replicas of local volumes to other nodes, and complete only then. Implies `stopped_vms`, and requires
+    /// feature level 3.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub move_replicas: bool,
     /// Options for every migration.
     pub terms: Terms,
 }

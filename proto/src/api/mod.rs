@@ -54,8 +54,8 @@ pub use cluster::{
 };
 pub use collection::{CreateRequest, Resource};
 pub use drain::{
-    DrainPlan, DrainStep, MoveForecast, Restore, ReturnState, Returning, StartDrain, StartRestore,
-    Survival,
+    DrainEffect, DrainPlan, DrainStep, DrainVolume, MoveForecast, Restore, ReturnState, Returning,
+    StartDrain, StartRestore, Survival,
 };
 pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
@@ -69,7 +69,7 @@ pub use nic::{NetworkCard, NewNetworkCard, SetNic};
 pub use node::{
     Cordon, LeaseState, Node, NodeState, NodeUsage, PoolRoom, Processor, ReplaceLabels, Scheduling,
 };
-pub use operation::{Blocker, Departure, Operation, OperationState};
+pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker};
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};

@@ -40,6 +40,12 @@ pub struct Operation {
     /// VMs whose target node differs from the original plan.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departures: Vec<Departure>,
+    /// Number of volumes that still have a replica on the node. Only present while a drain moves replicas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas_left: Option<u64>,
+    /// The first few volumes whose replicas cannot move.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volume_blockers: Vec<VolumeBlocker>,
 }
 
 /// A VM whose target node differs from the original plan.
@@ -77,6 +83,16 @@ pub enum OperationState {
 pub struct Blocker {
     /// The VM.
     pub guest: Named,
+    /// The reason, and how to fix it.
+    pub failure: Failure,
+}
+
+/// A volume that blocks an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct VolumeBlocker {
+    /// The volume.
+    pub volume: Named,
     /// The reason, and how to fix it.
     pub failure: Failure,
 }

@@ -202,6 +202,9 @@ pub enum NodeCommand<Cpu = NodeCpu> {
         /// Whether the local volumes of stopped VMs migrate too.
         #[rkyv(with = Required<{ field::name("drain.stopped") }, 3>)]
         stopped_vms: bool,
+        /// Whether to move all replicas to other nodes too.
+        #[rkyv(with = Required<{ field::name("drain.replicas") }, 3>)]
+        move_replicas: bool,
     },
     /// Remove a node.
     Remove {
@@ -629,6 +632,9 @@ pub enum ClusterCommand {
         /// The new plan of the drain, if it has changed.
         #[rkyv(with = Required<{ field::name("blockers.plan") }, 3>)]
         plan: Option<Box<DrainPlan>>,
+        /// The first few volumes whose replicas cannot move.
+        #[rkyv(with = Required<{ field::name("blockers.volumes") }, 3>)]
+        volumes: Vec<super::VolumeBlocker>,
     },
     /// A leader was elected. Its reign begins at the revision of this command, and the previous
     /// reign ends.

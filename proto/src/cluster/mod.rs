@@ -97,7 +97,7 @@ pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason};
 pub use node::{Capacity, Node, NodeState, Scheduling};
 pub use object::{Object, ObjectRef};
-pub use operation::{Blocker, Operation, OperationKind, OperationState};
+pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlocker};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{

@@ -5,7 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::Meta;
 use crate::codes::CodedError;
 use crate::field::{self, Required};
-use crate::id::{GuestId, NodeId, OperationId, Timestamp};
+use crate::id::{GuestId, NodeId, OperationId, Timestamp, VolumeId};
 use crate::record;
 use crate::record::Kind;
 
@@ -25,6 +25,12 @@ pub struct Operation {
     /// Whether the drain also migrates the local volumes of stopped VMs.
     #[rkyv(with = Required<{ field::name("op.stopped") }, 3>)]
     pub stopped_vms: bool,
+    /// Whether the drain moves all replicas to other nodes, and completes only then.
+    #[rkyv(with = Required<{ field::name("op.replicas") }, 3>)]
+    pub move_replicas: bool,
+    /// The first few volumes whose replicas cannot move.
+    #[rkyv(with = Required<{ field::name("op.volumes") }, 3>)]
+    pub volume_blockers: Vec<VolumeBlocker>,
 }
 record!(Operation, Kind::Operation, version = 1);
 
@@ -73,6 +79,15 @@ impl OperationState {
 pub struct Blocker {
     /// The guest.
     pub guest: GuestId,
+    /// The reason, and how to fix it.
+    pub error: CodedError,
+}
+
+/// A volume that blocks an operation.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct VolumeBlocker {
+    /// The volume.
+    pub volume: VolumeId,
     /// The reason, and how to fix it.
     pub error: CodedError,
 }

@@ -153,7 +153,7 @@ pub enum ReplicaChange {
     Recover(ReplicaId),
     /// Compare and repair the in-sync replicas.
     Scrub,
-    /// Add a replica on this node.
+    /// Add a replica on this node, or keep the one that is retiring there.
     Add(NodeId),
     /// Remove this replica once enough others are in sync.
     Retire(ReplicaId),

@@ -144,12 +144,14 @@ impl<Cpu> NodeCommand<Cpu> {
                 plan,
                 use_reserve,
                 stopped_vms,
+                move_replicas,
             } => NodeCommand::Drain {
                 node,
                 operation,
                 plan,
                 use_reserve,
                 stopped_vms,
+                move_replicas,
             },
             Self::Remove { node, force } => NodeCommand::Remove { node, force },
         })

@@ -33,6 +33,7 @@ impl Drained {
             plan: None,
             use_reserve: false,
             stopped_vms: false,
+            move_replicas: false,
         }));
         Self {
             world,
@@ -128,6 +129,7 @@ fn a_drain_reports_blockers_whose_explanation_is_too_long_for_the_log() {
         plan: None,
         use_reserve: false,
         stopped_vms: false,
+        move_replicas: false,
     }));
     world.pass(8, &[]);
     let state = &world.workload.state;
@@ -150,6 +152,7 @@ fn a_drain_reports_a_vm_whose_volumes_may_not_migrate_and_migrates_it_when_they_
         plan: None,
         use_reserve: false,
         stopped_vms: false,
+        move_replicas: false,
     }));
     world.pass(8, &[]);
     let state = &world.workload.state;

@@ -310,6 +310,7 @@ fn a_node_that_is_drained_is_emptied_in_rounds() {
         plan: None,
         use_reserve: false,
         stopped_vms: false,
+        move_replicas: false,
     }));
     let limit = world.workload.state.settings().migrations_per_node as usize;
     for _ in 0..60 {
@@ -359,6 +360,7 @@ fn a_guest_whose_move_failed_waits_and_lets_others_go_first() {
         plan: None,
         use_reserve: false,
         stopped_vms: false,
+        move_replicas: false,
     }));
     world.settle();
     let moving = |world: &World| -> Vec<(GuestId, MigrationId)> {

@@ -41,6 +41,7 @@ fn begin(workload: &mut Workload, node: NodeId, planned: &Evacuation) {
         plan: Some(Box::new(plan)),
         use_reserve: false,
         stopped_vms: false,
+        move_replicas: false,
     });
     workload.apply(begin).unwrap();
 }
@@ -74,6 +75,7 @@ fn change_plan(workload: &mut Workload, plan: DrainPlan) {
     let report = ClusterCommand::ReportBlockers {
         operation: DRAIN,
         blockers: Vec::new(),
+        volumes: Vec::new(),
         plan: Some(Box::new(plan)),
     };
     let change = Command::Cluster(report);

@@ -98,6 +98,7 @@ impl Trio {
             plan: None,
             use_reserve: false,
             stopped_vms: false,
+            move_replicas: false,
         })
     }
 

@@ -55,6 +55,7 @@ pub(super) fn cluster(seed: u64) -> Workload {
                 plan: None,
                 use_reserve: false,
                 stopped_vms: false,
+                move_replicas: false,
             },
             2 => NodeCommand::LapseLease {
                 node,

@@ -40,6 +40,7 @@ fn drain(workload: &mut Workload, node: NodeId) -> Result<(), Refusal> {
             plan: None,
             use_reserve: false,
             stopped_vms: false,
+            move_replicas: false,
         },
     )
 }

@@ -132,6 +132,7 @@ fn a_drain_waits_until_a_stopped_vm_has_migrated_or_is_deleted() {
             plan: None,
             use_reserve: false,
             stopped_vms,
+            move_replicas: false,
         };
         apply(&mut world, Command::Node(drain)).unwrap();
         assert_eq!(is_done(&world), !stopped_vms);
@@ -183,6 +184,7 @@ fn a_stopped_vm_waits_for_the_running_ones() {
         plan: None,
         use_reserve: false,
         stopped_vms: true,
+        move_replicas: false,
     };
     apply(&mut world, Command::Node(drain)).unwrap();
     let state = &world.workload.state;

@@ -170,6 +170,7 @@ impl Commands {
                 plan: None,
                 use_reserve: false,
                 stopped_vms: false,
+                move_replicas: false,
             },
             _ => NodeCommand::Remove {
                 node,

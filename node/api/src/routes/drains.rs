@@ -6,7 +6,7 @@ use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::controller::needs_space;
-use godwit_control_plane::plan::{Evacuation, call_home, evacuate};
+use godwit_control_plane::plan::{Evacuation, call_home, evacuate_with};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{self, StartDrain, StartRestore};
@@ -33,22 +33,41 @@ impl Collection for Operation {
     }
 }
 
+/// Query parameters for the plan of a drain.
+#[derive(Clone, Copy, Debug, Default, serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(in super::super) struct PlanQuery {
+    /// Allow stale data: read the local state of the responding node, even without quorum.
+    #[serde(default)]
+    stale: bool,
+    /// Plan a drain that also moves the node's replicas.
+    #[serde(default)]
+    move_replicas: bool,
+}
+
 pub(in super::super) async fn plan(
     Of(api): Of<Api>,
-    Query(query): Query<ReadQuery>,
+    Query(PlanQuery {
+        stale,
+        move_replicas,
+    }): Query<PlanQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
+    let query = ReadQuery { stale };
     let node = |state: &State| find::node(state, &name).map(|node| node.id);
     let (_, node) = api.read(query, node).await?;
     // A read of old data must not wait for other nodes.
     let (usage, space) = match query.stale {
         true => (None, Space::default()),
-        false => tokio::join!(api.cluster.host_usage(node), space::for_drain(&api, &name)),
+        false => tokio::join!(
+            api.cluster.host_usage(node),
+            space::for_drain(&api, &name, move_replicas)
+        ),
     };
     let guests = usage.map(|usage| usage.guests).unwrap_or_default();
     let status = api.cluster.status();
     let plan = |state: &State| {
-        let planned = evacuate(state, &space, node, true);
+        let planned = evacuate_with(state, &space, node, true, move_replicas);
         Ok(view::drain_plan(
             state,
             &status,
@@ -56,6 +75,7 @@ pub(in super::super) async fn plan(
             &planned,
             digest(&planned),
             &guests,
+            move_replicas,
         ))
     };
     let (revision, plan) = api.read(ReadQuery { stale: true }, plan).await?;
@@ -87,10 +107,10 @@ pub(in super::super) async fn begin(
         return Err(ApiError::invalid("parallel must be at least 1"));
     }
     let operation = OperationId::from_bytes(random::id()?);
-    let space = space::for_drain(&api, &name).await;
+    let space = space::for_drain(&api, &name, false).await;
     let decide = |state: &State| {
         let node = find::node(state, &name)?.id;
-        let planned = evacuate(state, &space, node, false);
+        let planned = evacuate_with(state, &space, node, false, false);
         if request
             .plan
             .as_ref()
@@ -102,7 +122,8 @@ pub(in super::super) async fn begin(
             );
             return Err(error.with_fix("review the new plan"));
         }
-        let stopped_vms = request.stopped_vms && state.supports_offline_migration();
+        let stopped_vms =
+            (request.stopped_vms || request.move_replicas) && state.supports_offline_migration();
         let moves = planned
             .moves
             .iter()
@@ -127,6 +148,7 @@ pub(in super::super) async fn begin(
             plan: Some(Box::new(plan)),
             use_reserve: query.force,
             stopped_vms,
+            move_replicas: request.move_replicas,
         };
         Ok(Decision::again(Command::Node(drain)))
     };

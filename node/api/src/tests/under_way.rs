@@ -237,6 +237,7 @@ async fn operations_are_shown() {
         plan: None,
         use_reserve: false,
         stopped_vms: false,
+        move_replicas: false,
     };
     world.fake.apply(Command::Node(drain)).unwrap();
     let page = world.get("/v1/operations").await.ok();

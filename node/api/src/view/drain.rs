@@ -6,14 +6,15 @@ use godwit_control_plane::plan::{self, Evacuation, Return};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    Blocker, DrainPlan, DrainStep, GuestUsage, Restore, ReturnState, Returning, Survival,
+    Blocker, DrainPlan, DrainStep, DrainVolume, GuestUsage, Named, Restore, ReturnState, Returning,
+    Survival, VolumeBlocker,
 };
 use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::NodeId;
+use godwit_proto::id::{NodeId, VolumeId};
 
 use super::super::cluster::ClusterStatus;
-use super::super::drain_warnings::{moves_vote, warnings};
+use super::super::drain_warnings::{moves_vote, volume_warnings, warnings};
 use super::super::forecast::{PastMoves, together};
 use super::{named_guest, named_node};
 
@@ -28,6 +29,7 @@ pub(in super::super) fn drain_plan(
     planned: &Evacuation,
     id: String,
     usage: &BTreeMap<String, GuestUsage>,
+    move_replicas: bool,
 ) -> DrainPlan {
     let past = PastMoves::of(state);
     let steps = planned.moves.iter().map(|one| {
@@ -51,6 +53,14 @@ pub(in super::super) fn drain_plan(
     let totals = steps
         .iter()
         .map(|step| step.forecast.as_ref().map(|forecast| forecast.total_ms));
+    let volumes = planned.volumes.iter().map(|one| DrainVolume {
+        volume: named_volume(state, one.volume),
+        effect: one.effect,
+        last_copy: one.is_last_copy,
+        failure: one.blocker.as_ref().map(Into::into),
+    });
+    let mut volumes: Vec<_> = volumes.collect();
+    volumes.sort_by(|a, b| a.volume.name.cmp(&b.volume.name));
     DrainPlan {
         revision: state.revision().get(),
         node: named_node(state, node),
@@ -60,9 +70,14 @@ pub(in super::super) fn drain_plan(
         blocked: blockers(state, &planned.blocked),
         moves_vote: moves_vote(state, status, node),
         stopped_guests: state.stopped_on(node).len() as u64,
-        warnings: warnings(state, status, node),
+        warnings: [
+            warnings(state, status, node),
+            volume_warnings(state, node, &planned.volumes),
+        ]
+        .concat(),
+        volumes,
         after: survival(state, &planned.after),
-        refused: plan::check_room_to_drain(state, node)
+        refused: plan::check_room_to_drain(state, node, move_replicas)
             .err()
             .map(|error| (&error).into()),
     }
@@ -74,6 +89,27 @@ pub(in super::super) fn blockers(state: &State, blockers: &[cluster::Blocker]) -
         failure: (&blocker.error).into(),
     });
     blockers.collect()
+}
+
+pub(super) fn volume_blockers(
+    state: &State,
+    blockers: &[cluster::VolumeBlocker],
+) -> Vec<VolumeBlocker> {
+    let blockers = blockers.iter().map(|blocker| VolumeBlocker {
+        volume: named_volume(state, blocker.volume),
+        failure: (&blocker.error).into(),
+    });
+    blockers.collect()
+}
+
+fn named_volume(state: &State, id: VolumeId) -> Named {
+    Named {
+        id: id.to_string(),
+        name: state
+            .volume(id)
+            .map(|volume| volume.meta.name.clone())
+            .unwrap_or_default(),
+    }
 }
 
 pub(in super::super) fn survival(state: &State, survival: &plan::Survival) -> Survival {

@@ -53,6 +53,7 @@ fn verdict(explanation: &Explanation, node: &NodeVerdict) -> api::Verdict {
                 (Behind::Strategy, Strategy::Balanced) => {
                     "another node is less allocated, or has a better CPU and memory balance"
                 }
+                (Behind::Replica, _) => "the VM's replicas favor another node",
                 (Behind::Id, _) => "another node has the same score and a lower ID",
             };
             (api::VerdictKind::Fits, Some(*score), vec![reason.into()])

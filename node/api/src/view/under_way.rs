@@ -122,5 +122,8 @@ pub(in super::super) fn operation(state: &State, operation: &Operation) -> api::
         guests_total: plan.map(|_| moved + left),
         guests_moved: plan.map(|_| moved),
         departures: departures.collect(),
+        replicas_left: (operation.move_replicas && !operation.state.is_finished())
+            .then(|| state.volumes_on(node).count() as u64),
+        volume_blockers: super::drain::volume_blockers(state, &operation.volume_blockers),
     }
 }

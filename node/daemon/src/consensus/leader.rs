@@ -48,6 +48,8 @@ pub(crate) struct Leadership {
     reign: Mutex<Option<Reign>>,
     /// A heartbeat brought something new for the controller.
     looked: Notify,
+    /// Signaled when [`Leadership::awaits_space`] may have become true.
+    pub(crate) space_requested: Notify,
     /// The settings for a new cluster.
     new: Option<NewCluster>,
 }
@@ -73,6 +75,7 @@ impl Leadership {
             levels,
             reign: Mutex::default(),
             looked: Notify::new(),
+            space_requested: Notify::new(),
             new,
         })
     }
@@ -92,6 +95,13 @@ impl Leadership {
             self.looked.notify_one();
         }
         Some(answer)
+    }
+
+    /// Whether the controller needs a measurement to place a replica.
+    pub(crate) fn awaits_space(&self) -> bool {
+        self.reign()
+            .as_ref()
+            .is_some_and(|reign| reign.controller.awaits_space())
     }
 
     /// Gives the controller the measured space in local pools, if this node leads.
@@ -271,6 +281,9 @@ impl Leadership {
         let now = boot_time();
         self.replica.with_state(|state| {
             let commands = reign.controller.tick(now, state);
+            if reign.controller.awaits_space() {
+                self.space_requested.notify_one();
+            }
             let wake = reign.controller.next_wake(now, state);
             (commands, wake.saturating_sub(now))
         })

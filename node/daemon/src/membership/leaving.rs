@@ -103,9 +103,11 @@ impl Leaving {
             let is_empty = state.guests_on(self.me).next().is_none();
             match state.node(self.me).map(|node| &node.scheduling) {
                 Some(Scheduling::Draining { operation }) => {
-                    let blockers = state.operation(*operation).map(|found| &found.blockers);
-                    let first = blockers.and_then(|blockers| blockers.first());
-                    Stage::Draining(first.map(|blocker| blocker.error.to_string()))
+                    let first = state.operation(*operation).and_then(|drain| {
+                        let volume = drain.volume_blockers.first().map(|one| &one.error);
+                        drain.blockers.first().map(|one| &one.error).or(volume)
+                    });
+                    Stage::Draining(first.map(ToString::to_string))
                 }
                 Some(Scheduling::Cordoned { .. }) if is_empty => Stage::Empty,
                 _ => Stage::InUse,
@@ -120,6 +122,7 @@ impl Leaving {
             plan: None,
             use_reserve: false,
             stopped_vms: false,
+            move_replicas: false,
         };
         self.log
             .propose_as_node(Command::Node(drain))
@@ -166,15 +169,17 @@ impl Leaving {
         if let Err(refusal) = state.check_host_remains(self.me, false) {
             return Some(refusal.to_coded_error());
         }
-        let mut volumes = state.volumes();
-        if let Some(volume) = volumes.find(|volume| volume.node == Some(self.me)) {
-            let text = format!("volume {} exists only on this node", volume.meta.name);
+        if let Some(volume) = state.last_copies_on(self.me).next() {
+            let text = format!(
+                "the current data of volume {} exists only on this node",
+                volume.meta.name
+            );
             return Some(CodedError::new(ErrorCode::InUse, text).with_fix(
-                "delete the volume, or stop the daemon and remove the node and its volumes with `godwit node remove \
-                 --force`",
+                "move it with `godwit node drain --move-replicas`, delete the volume, or stop the daemon and remove the \
+                 node and its volumes with `godwit node remove --force`",
             ));
         }
-        let refused = check_room_to_drain(state, self.me).err()?;
+        let refused = check_room_to_drain(state, self.me, false).err()?;
         let name = &self.name;
         Some(refused.with_fix(format!(
             "add a node, or force a drain of this node before it leaves with `godwit node drain {name} --force`"

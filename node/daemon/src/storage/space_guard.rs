@@ -113,7 +113,7 @@ impl SpaceGuard {
         }
     }
 
-    /// Measures all nodes for the controller while this node leads and a drain or a restore copies volumes.
+    /// Measures all nodes for the controller while this node leads and a drain, a restore or a new replica needs space.
     pub(crate) async fn supply_drains(
         self: Arc<Self>,
         replica: Replica,
@@ -123,15 +123,19 @@ impl SpaceGuard {
         loop {
             changes.borrow_and_update();
             let leads = replica.role().borrow().am_leader;
-            if leads && replica.with_state(needs_space) {
+            if leads && (leadership.awaits_space() || replica.with_state(needs_space)) {
                 let all = |state: &State| state.nodes().map(|node| node.id).collect();
                 leadership.set_space(Some(self.measure(all).await));
                 sleep(DRAIN_INTERVAL).await;
             } else {
                 leadership.set_space(None);
                 sleep(IDLE_INTERVAL).await;
-                // Fails at once after the replica has stopped.
-                if let Ok(Err(_)) = timeout(DRAIN_INTERVAL, changes.changed()).await {
+                let changed = tokio::select! {
+                    changed = timeout(DRAIN_INTERVAL, changes.changed()) => changed,
+                    () = leadership.space_requested.notified() => continue,
+                };
+                // Fails immediately after the replica has stopped.
+                if let Ok(Err(_)) = changed {
                     sleep(DRAIN_INTERVAL).await;
                 }
             }

@@ -254,6 +254,8 @@ fn operation(state: OperationState) -> Operation {
         id: OPERATION,
         meta: meta("drain-host-1"),
         stopped_vms: false,
+        move_replicas: false,
+        volume_blockers: Vec::new(),
         kind: OperationKind::Drain { node: NODE },
         state,
         blockers: vec![blocker()],

@@ -46,6 +46,35 @@ pub(super) fn records() -> Vec<Sample> {
                 plan: None,
                 use_reserve: false,
                 stopped_vms: true,
+                move_replicas: false,
+            },
+        ),
+        record(
+            "operation-moving-replicas",
+            Operation {
+                move_replicas: true,
+                volume_blockers: volume_blockers(),
+                ..operation(OperationState::Running)
+            },
+        ),
+        record::<NodeCommand>(
+            "node-command-drain-replicas",
+            NodeCommand::Drain {
+                node: NODE,
+                operation: OPERATION,
+                plan: None,
+                use_reserve: false,
+                stopped_vms: true,
+                move_replicas: true,
+            },
+        ),
+        record(
+            "cluster-command-report-volume-blockers",
+            ClusterCommand::ReportBlockers {
+                operation: OPERATION,
+                blockers: Vec::new(),
+                plan: None,
+                volumes: volume_blockers(),
             },
         ),
         record("image-with-fields", image()),
@@ -123,6 +152,13 @@ fn answer_with_nic_filter() -> HeartbeatAnswer {
     nic.filter.host_isolation = true;
     nic.subnet = Some("172.29.0.0/16".into());
     answer
+}
+
+fn volume_blockers() -> Vec<godwit_proto::cluster::VolumeBlocker> {
+    vec![godwit_proto::cluster::VolumeBlocker {
+        volume: volume().id,
+        error: super::blocker().error,
+    }]
 }
 
 fn guest_with_boot_cpu() -> Guest {
@@ -265,6 +301,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 plan: plan.clone(),
                 use_reserve,
                 stopped_vms: false,
+                move_replicas: false,
             }),
         ),
         (
@@ -273,6 +310,7 @@ fn commands() -> Vec<(&'static str, Command)> {
                 operation,
                 blockers: Vec::new(),
                 plan,
+                volumes: Vec::new(),
             }),
         ),
         (

@@ -80,6 +80,7 @@ fn node_commands() -> impl Iterator<Item = (&'static str, NodeCommand)> {
             plan: None,
             use_reserve: false,
             stopped_vms: false,
+            move_replicas: false,
         },
         NodeCommand::Remove {
             node: NODE,
@@ -318,6 +319,7 @@ fn cluster_commands() -> impl Iterator<Item = (&'static str, ClusterCommand)> {
         ClusterCommand::ReportBlockers {
             operation,
             blockers: vec![blocker()],
+            volumes: Vec::new(),
             plan: None,
         },
         ClusterCommand::Lead { node: NODE },

@@ -1,0 +1,269 @@
+//! Proposes the changes of the [replica planner](plan::replicas), and keeps its timers.
+//!
+//! The timers are not in the log, so a new leader waits the full time again before it replaces a replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+use std::time::Duration;
+
+use godwit_proto::cluster::{
+    Command, Operation, OperationKind, ReplicaChange, ReplicaCommand, ReplicaId, Replication,
+    Scheduling, Volume, VolumeBlocker, limits,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, VolumeId};
+
+use super::Controller;
+use super::in_flight::Subject;
+use crate::plan::{self, ReplicaFacts, ReplicaPlan, replica_fault};
+use crate::scheduler::Space;
+use crate::state::{State, truncate_error};
+
+/// The shortest time for which a replica on a cordoned node may be absent.
+const MAINTENANCE_GRACE: Duration = Duration::from_hours(24);
+/// The pause between two measurements for a volume that found no space.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(30);
+/// The first pause between two discards of one volume's replicas. It doubles each time.
+const FIRST_DISCARD_PAUSE: Duration = Duration::from_secs(1);
+/// The longest such pause.
+const LONGEST_DISCARD_PAUSE: Duration = Duration::from_mins(10);
+
+/// What the controller remembers about replicas.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Repairs {
+    outages: BTreeMap<(VolumeId, ReplicaId), Outage>,
+    /// The volumes that get a replica as soon as space is measured.
+    unmeasured: BTreeSet<VolumeId>,
+    /// When to measure again for the volumes that got none.
+    postponed: BTreeMap<VolumeId, Duration>,
+    /// The end and the length of the pause after each volume's last discard.
+    discards: BTreeMap<VolumeId, (Duration, Duration)>,
+    /// By volume and number of scrubs: a time on this leader's clock, and the age of the last scrub at that time.
+    scrub_ages: BTreeMap<(VolumeId, u64), (Duration, Duration)>,
+    blocked: BTreeMap<VolumeId, CodedError>,
+    /// When the next timer expires.
+    pub(super) wake_at: Option<Duration>,
+}
+
+/// Lasts from a replica's first fault until it is in sync, so a resync that keeps failing does not reset it.
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    since: Duration,
+    is_maintenance: bool,
+    is_overdue: bool,
+}
+
+impl Controller {
+    /// Whether a new replica is waiting for [`Controller::set_space`].
+    #[must_use]
+    pub fn awaits_space(&self) -> bool {
+        !self.repairs.unmeasured.is_empty()
+    }
+
+    pub(super) fn repair(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+        self.repairs.wake_at = None;
+        let mut changes = self.repairs.plan(now, state, self.space.as_ref());
+        changes.retain(|one| {
+            !matches!(one.change, ReplicaChange::Discard(_))
+                || self.repairs.may_discard(now, one.volume)
+        });
+        changes.extend(self.repairs.scrubs(now, state));
+        for change in changes {
+            self.propose(
+                Subject::Volume(change.volume),
+                Command::Replica(change),
+                now,
+                state,
+                commands,
+            );
+        }
+    }
+}
+
+impl Repairs {
+    /// The volumes whose replicas `drain` cannot move.
+    pub(super) fn blockers(&self, state: &State, drain: &Operation) -> Vec<VolumeBlocker> {
+        if !drain.move_replicas {
+            return Vec::new();
+        }
+        let OperationKind::Drain { node } = drain.kind;
+        let blockers = state.volumes_on(node).filter_map(|volume| {
+            let waiting = |found| {
+                let text = format!("volume {} {found}", volume.meta.name);
+                CodedError::new(ErrorCode::WrongState, text)
+                    .with_fix("check that its nodes are up and can access its pool")
+            };
+            let error = match (&volume.replication, volume.attached) {
+                _ if volume.erasing => waiting("is still being deleted"),
+                (None, None) => waiting("has not been converted since the upgrade"),
+                _ => self.blocked.get(&volume.id)?.clone(),
+            };
+            Some(VolumeBlocker {
+                volume: volume.id,
+                error: truncate_error(error),
+            })
+        });
+        blockers.take(limits::MAX_BLOCKERS).collect()
+    }
+
+    fn plan(&mut self, now: Duration, state: &State, space: Option<&Space>) -> Vec<ReplicaCommand> {
+        self.discards
+            .retain(|_, (until, _)| now < *until + LONGEST_DISCARD_PAUSE);
+        self.postponed.retain(|_, until| now < *until);
+        let facts = ReplicaFacts {
+            overdue: self.overdue(now, state),
+            postponed: self
+                .postponed
+                .keys()
+                .copied()
+                .filter(|_| space.is_none())
+                .collect(),
+            vacated: None,
+        };
+        let ReplicaPlan {
+            mut commands,
+            mut blocked,
+        } = plan::replicas(state, space.unwrap_or(&Space::default()), &facts);
+        let is_add = |command: &ReplicaCommand| matches!(command.change, ReplicaChange::Add(_));
+        let added: BTreeSet<_> = commands
+            .iter()
+            .filter(|one| is_add(one))
+            .map(|one| one.volume)
+            .collect();
+        if space.is_some() {
+            let without = &take(&mut self.unmeasured) - &added;
+            self.postponed.extend(
+                without
+                    .into_iter()
+                    .map(|volume| (volume, now + MEASURE_INTERVAL)),
+            );
+            self.postponed.retain(|volume, _| !added.contains(volume));
+        } else {
+            commands.retain(|command| !is_add(command));
+            // A lack of space stays the reason until the next measurement.
+            blocked.extend(
+                added
+                    .union(&facts.postponed)
+                    .filter_map(|volume| self.blocked.remove_entry(volume)),
+            );
+            self.unmeasured = added;
+        }
+        self.blocked = blocked;
+        self.wake_at = self.postponed.values().copied().chain(self.wake_at).min();
+        commands
+    }
+
+    /// Whether `deadline` has passed. If not, the controller wakes up then.
+    fn has_passed(&mut self, now: Duration, deadline: Duration) -> bool {
+        if now < deadline {
+            self.wake_at = Some(self.wake_at.map_or(deadline, |at| at.min(deadline)));
+        }
+        now >= deadline
+    }
+
+    fn overdue(&mut self, now: Duration, state: &State) -> BTreeSet<(VolumeId, ReplicaId)> {
+        let before = take(&mut self.outages);
+        let limit = Duration::from_secs(state.settings().replication.replace_after_s.into());
+        for (volume, replication) in mirrored(state) {
+            for replica in replication
+                .replicas
+                .iter()
+                .filter(|one| !state.is_replica_working(one))
+            {
+                let key = (volume.id, replica.id);
+                let has_fault = replica_fault(state, replica).is_some();
+                let is_maintenance = state
+                    .node(replica.node)
+                    .is_some_and(|node| node.scheduling != Scheduling::Enabled);
+                let known = before
+                    .get(&key)
+                    .copied()
+                    .filter(|known| known.is_maintenance == is_maintenance);
+                let new = Outage {
+                    since: now,
+                    is_maintenance,
+                    is_overdue: false,
+                };
+                let Some(mut outage) = known.or(has_fault.then_some(new)) else {
+                    continue;
+                };
+                let grace = if is_maintenance {
+                    limit.max(MAINTENANCE_GRACE)
+                } else {
+                    limit
+                };
+                outage.is_overdue = !limit.is_zero()
+                    && (outage.is_overdue
+                        || has_fault && self.has_passed(now, outage.since + grace));
+                self.outages.insert(key, outage);
+            }
+        }
+        self.outages
+            .iter()
+            .filter(|(_, outage)| outage.is_overdue)
+            .map(|(key, _)| *key)
+            .collect()
+    }
+
+    /// Slows down the cycle of discarding and copying on a node that keeps losing its files.
+    fn may_discard(&mut self, now: Duration, volume: VolumeId) -> bool {
+        let (until, pause) = self.discards.get(&volume).copied().unwrap_or_default();
+        let is_due = self.has_passed(now, until);
+        if is_due {
+            let pause = (pause * 2).clamp(FIRST_DISCARD_PAUSE, LONGEST_DISCARD_PAUSE);
+            self.discards.insert(volume, (now + pause, pause));
+        }
+        is_due
+    }
+
+    /// The scrubs to start, the most overdue first. Each node takes part in one at a time.
+    fn scrubs(&mut self, now: Duration, state: &State) -> Vec<ReplicaCommand> {
+        let before = take(&mut self.scrub_ages);
+        let interval = Duration::from_secs(state.settings().replication.scrub_interval_s.into());
+        let (mut busy, mut due) = (BTreeSet::<NodeId>::new(), Vec::new());
+        for (volume, replication) in mirrored(state) {
+            let working = replication
+                .in_sync()
+                .filter(|replica| state.is_replica_working(replica));
+            if interval.is_zero() || working.count() < 2 || !state.is_primary_working(replication) {
+                continue;
+            }
+            if replication.scrub.is_requested {
+                busy.extend(volume.current_nodes());
+                continue;
+            }
+            // The age starts from the log's time, or frequent elections would postpone scrubs forever.
+            let last = replication.scrub.finished.unwrap_or(volume.meta.created);
+            let age =
+                Duration::from_millis(state.now().as_millis().saturating_sub(last.as_millis()));
+            let key = (volume.id, replication.scrub.count);
+            let (seen, age) = before.get(&key).copied().unwrap_or((now, age));
+            self.scrub_ages.insert(key, (seen, age));
+            let guest = volume.attached.and_then(|guest| state.guest(guest));
+            if self.has_passed(now, seen + interval.saturating_sub(age))
+                && guest.is_none_or(|guest| state.migration_of(guest).is_none())
+            {
+                due.push((last, volume));
+            }
+        }
+        due.sort_by_key(|(last, _)| *last);
+        let mut commands = Vec::new();
+        for (_, volume) in due {
+            if volume.current_nodes().all(|node| !busy.contains(&node)) {
+                busy.extend(volume.current_nodes());
+                commands.push(ReplicaCommand {
+                    volume: volume.id,
+                    change: ReplicaChange::Scrub,
+                });
+            }
+        }
+        commands
+    }
+}
+
+fn mirrored(state: &State) -> impl Iterator<Item = (&Volume, &Replication)> {
+    state
+        .volumes()
+        .filter(|volume| !volume.erasing)
+        .filter_map(|volume| Some((volume, volume.mirrored()?)))
+}

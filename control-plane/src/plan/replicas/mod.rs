@@ -1,0 +1,260 @@
+//! Plans the replicas of local volumes: which to add, promote and remove.
+//!
+//! The volumes of a VM are planned together, because it can only start on a node that has all of them. Each round selects the
+//! nodes that should have a volume's replicas, adds what is missing there, and retires the rest once the selected ones are in
+//! sync. A round changes each volume at most once.
+
+mod primaries;
+mod selection;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use godwit_proto::cluster::{
+    Guest, Owner, ReplicaChange, ReplicaCommand, ReplicaId, Replication, SyncState, Volume,
+    VolumeReplica,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, VolumeId};
+
+use crate::scheduler::{LocalVolume, Space};
+use crate::state::State;
+use selection::Load;
+
+/// The most full copies that repairs run from or to one node at a time.
+pub const MAX_COPIES_PER_NODE: usize = 2;
+
+/// What the planner needs to know besides the state.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaFacts {
+    /// The replicas that have been absent or failing for so long that they are to be replaced.
+    pub overdue: BTreeSet<(VolumeId, ReplicaId)>,
+    /// The volumes that get no new replica in this round.
+    pub postponed: BTreeSet<VolumeId>,
+    /// For a dry run: a node whose replicas are to move, as if its VMs had left.
+    pub vacated: Option<NodeId>,
+}
+
+/// One round of changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaPlan {
+    /// The commands to propose.
+    pub commands: Vec<ReplicaCommand>,
+    /// The volumes that cannot get their replicas in sync on the selected nodes, with the reason.
+    pub blocked: BTreeMap<VolumeId, CodedError>,
+}
+
+type Member<'a> = (&'a Volume, &'a Replication);
+
+/// The local volumes of a VM, or one volume that is not attached.
+struct Group<'a> {
+    guest: Option<&'a Guest>,
+    /// Each volume follows the nodes of those before it, so the large ones are not copied to join the small ones.
+    volumes: Vec<Member<'a>>,
+}
+
+struct Planner<'a> {
+    state: &'a State,
+    facts: &'a ReplicaFacts,
+    space: Space,
+    load: Load,
+    plan: ReplicaPlan,
+}
+
+/// Plans the next changes of all replicas. Pools that are not measured in `space` count as having enough.
+#[must_use]
+pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPlan {
+    let (mut groups, mut guests) = (Vec::new(), BTreeSet::new());
+    for volume in state.volumes().filter(|volume| !volume.erasing) {
+        let Some(replication) = volume.replication.as_deref() else {
+            continue;
+        };
+        let is_leaving =
+            |node| facts.vacated == Some(node) || state.drain_moving_replicas(node).is_some();
+        if (replication.wanted, replication.replicas.len()) == (1, 1)
+            && !replication.is_moving()
+            && !volume.node.is_some_and(is_leaving)
+        {
+            continue;
+        }
+        let guest = volume.attached.and_then(|guest| state.guest(guest));
+        let mut volumes = match guest {
+            None => vec![(volume, replication)],
+            Some(guest) if guests.insert(guest.id) => state.replicated_volumes(guest).collect(),
+            Some(_) => continue,
+        };
+        volumes
+            .sort_by_key(|(volume, found)| (found.wanted, Reverse(volume.size_bytes), volume.id));
+        groups.push(Group { guest, volumes });
+    }
+    if groups.is_empty() {
+        return ReplicaPlan::default();
+    }
+    // Copies are limited, so the volumes that are closest to being lost go first.
+    groups.sort_by_cached_key(|group| {
+        let working = |(_, found): &Member<'_>| {
+            found
+                .in_sync()
+                .filter(|one| state.is_replica_working(one))
+                .count()
+        };
+        group.volumes.iter().map(working).min()
+    });
+    let mut planner = Planner {
+        state,
+        facts,
+        space: space.with_copies(state),
+        load: Load::of(state, &groups),
+        plan: ReplicaPlan::default(),
+    };
+    for group in &groups {
+        let is_migrating = group
+            .guest
+            .is_some_and(|guest| state.migration_of(guest).is_some());
+        let is_promoting = facts.vacated.is_none() && planner.promote(group, is_migrating);
+        if !is_promoting && !is_migrating {
+            planner.reconcile(group);
+        }
+    }
+    planner.plan
+}
+
+/// Why a replica is absent or failing, if it is.
+pub(crate) fn replica_fault<'a>(state: &State, replica: &'a VolumeReplica) -> Option<&'a str> {
+    let problem = replica
+        .problem
+        .as_ref()
+        .map(|problem| problem.reason.as_str());
+    match state.holds_lease(replica.node) {
+        true => problem.or(replica.error.as_deref()),
+        false => Some("its node is down"),
+    }
+}
+
+impl Planner<'_> {
+    fn reconcile(&mut self, group: &Group<'_>) {
+        let state = self.state;
+        let (mut shared, mut surplus, mut is_copying) = (Vec::new(), Vec::new(), false);
+        for &(volume, replication) in &group.volumes {
+            if let Some(primary) = replication
+                .primary()
+                .filter(|one| !state.is_replica_working(one))
+            {
+                let fix = "restore that replica, or use another one with `godwit volume recover`";
+                self.block(volume, primary, fix);
+                continue;
+            }
+            let nodes = self.select(group, (volume, replication), &shared);
+            shared.extend(&nodes);
+            let selected: Vec<_> = nodes
+                .iter()
+                .filter_map(|node| lasting_on(replication, *node))
+                .collect();
+            for replica in &selected {
+                self.block(
+                    volume,
+                    replica,
+                    "restore that replica, or replace it with `godwit volume discard-replica`",
+                );
+                is_copying |=
+                    replica.sync == SyncState::New && replica_fault(state, replica).is_none();
+            }
+            let mut removable = replication.replicas.iter().filter(|replica| {
+                replication
+                    .writers()
+                    .all(|writer| writer.replica != replica.id)
+                    && (replica.sync == SyncState::New || state.is_primary_working(replication))
+            });
+            let lost = removable
+                .clone()
+                .find(|one| one.problem.as_ref().is_some_and(|problem| problem.is_lost));
+            let working = selected
+                .iter()
+                .filter(|replica| state.is_replica_working(replica));
+            if let Some(lost) = lost {
+                self.change(volume, ReplicaChange::Discard(lost.id));
+            } else if let Some(node) = nodes
+                .iter()
+                .find(|node| lasting_on(replication, **node).is_none())
+            {
+                is_copying = true;
+                self.add(group, (volume, replication), *node);
+            } else if working.count() >= replication.wanted.into() {
+                // This includes replicas that are already retiring: only a command makes the state check them again.
+                let extra =
+                    removable.find(|replica| selected.iter().all(|kept| kept.id != replica.id));
+                surplus.extend(extra.map(|replica| (volume, replica.id)));
+            }
+        }
+        // The VM can fail over to the old node until the new one has all of its volumes.
+        for (volume, replica) in surplus.into_iter().filter(|_| !is_copying) {
+            self.change(volume, ReplicaChange::Retire(replica));
+        }
+    }
+
+    fn add(&mut self, group: &Group<'_>, (volume, replication): Member<'_>, node: NodeId) {
+        if self.facts.postponed.contains(&volume.id) {
+            return;
+        }
+        if replica_on(replication, node).is_none() {
+            // A new VM does not wait for the repairs of others, and a dry run counts the space of all copies.
+            let is_exempt =
+                replication.is_plain() && replication.wanted > 1 || self.facts.vacated.is_some();
+            let mut ends = volume.node.into_iter().chain([node]);
+            if !is_exempt && ends.any(|end| self.load.copies(end) >= MAX_COPIES_PER_NODE) {
+                return;
+            }
+            self.load.count_copy(volume, node);
+            self.load.count_replica(self.state, group, volume, node);
+            self.space.plan(LocalVolume::of(volume).as_slice(), node);
+        }
+        self.change(volume, ReplicaChange::Add(node));
+    }
+
+    fn change(&mut self, volume: &Volume, change: ReplicaChange) {
+        self.plan.commands.push(ReplicaCommand {
+            volume: volume.id,
+            change,
+        });
+    }
+
+    /// Records the fault of a replica that the volume depends on, if it has one.
+    fn block(&mut self, volume: &Volume, replica: &VolumeReplica, fix: &str) {
+        if let Some(fault) = replica_fault(self.state, replica) {
+            let node = self
+                .state
+                .node(replica.node)
+                .map_or("(removed)", |node| &node.meta.name);
+            let text = format!(
+                "the replica of volume {} on node {node} is unavailable: {fault}",
+                volume.meta.name
+            );
+            let error = CodedError::new(ErrorCode::Disk, text).with_fix(fix);
+            self.plan.blocked.entry(volume.id).or_insert(error);
+        }
+    }
+
+    /// Whether a drain moves the group's replicas off `node`. If it migrates the VM, that comes first.
+    fn is_vacated(&self, group: &Group<'_>, node: NodeId) -> bool {
+        self.facts.vacated == Some(node)
+            || self.state.drain_moving_replicas(node).is_some_and(|drain| {
+                !group.guest.is_some_and(|guest| {
+                    self.state.volume_node(guest) == Some(node)
+                        && (drain.stopped_vms || guest.ownership.owner != Owner::Nobody)
+                })
+            })
+    }
+}
+
+/// The replica on `node` in the pool that the volume should be in.
+fn replica_on(replication: &Replication, node: NodeId) -> Option<&VolumeReplica> {
+    replication
+        .replicas
+        .iter()
+        .find(|replica| (replica.node, replica.pool) == (node, replication.pool))
+}
+
+/// As [`replica_on`], unless that replica is retiring.
+fn lasting_on(replication: &Replication, node: NodeId) -> Option<&VolumeReplica> {
+    replica_on(replication, node).filter(|replica| !replica.is_retiring)
+}

@@ -1,0 +1,332 @@
+//! Selects the nodes that should have the replicas of a volume.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use godwit_proto::cluster::{FailoverPolicy, Node, OperationState, Replication, SyncState, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, Timestamp};
+
+use super::{Group, Member, Planner, replica_fault, replica_on};
+use crate::scheduler::{Amount, Demand, LocalVolume, Purpose, Rejection, check, check_node};
+use crate::state::{State, as_restarted};
+
+/// The most nodes whose rejections an error lists.
+const MAX_CAUSES: usize = 8;
+/// How long a volume or a replica counts as just created, in milliseconds. It only affects preferences and pacing.
+const RECENT_MS: u64 = 60_000;
+
+/// What replicas demand of each node.
+#[derive(Default)]
+pub(super) struct Load {
+    copies: BTreeMap<NodeId, usize>,
+    /// The groups with a replica on each node.
+    groups: BTreeMap<NodeId, usize>,
+    /// The VMs that may fail over from the first node to the second.
+    standby: BTreeMap<(Option<NodeId>, NodeId), Amount>,
+}
+
+/// What a node has of a volume, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Holding {
+    Working,
+    Behind,
+    Incomplete,
+    /// A replica that is retiring, or that a paused drain will move. It is kept rather than starting a new copy.
+    Leaving,
+    Nothing,
+}
+
+/// The criteria for a node, the most important first. The lowest rank is the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_secondary: bool,
+    is_overdue: bool,
+    is_apart_from_group: bool,
+    prevents_failover: bool,
+    holding: Holding,
+    volumes_of_group: Reverse<usize>,
+    cannot_run_vm: bool,
+    shares_domain: bool,
+    lacks_failover_capacity: bool,
+    is_emulated: bool,
+    groups: usize,
+    node: NodeId,
+}
+
+impl Load {
+    pub(super) fn of(state: &State, groups: &[Group<'_>]) -> Self {
+        let mut load = Self::default();
+        for group in groups {
+            for (volume, replication) in &group.volumes {
+                let source = replication
+                    .primary()
+                    .filter(|primary| state.is_replica_working(primary));
+                for replica in &replication.replicas {
+                    load.count_replica(state, group, volume, replica.node);
+                    // A copy that cannot advance, for example because an upload never finished, must not block others.
+                    let can_advance = source
+                        .is_some_and(|source| source.is_created || is_recent(state, replica.since));
+                    if replica.sync == SyncState::New
+                        && can_advance
+                        && replica_fault(state, replica).is_none()
+                    {
+                        load.count_copy(volume, replica.node);
+                    }
+                }
+            }
+        }
+        load
+    }
+
+    pub(super) fn copies(&self, node: NodeId) -> usize {
+        self.copies.get(&node).copied().unwrap_or(0)
+    }
+
+    pub(super) fn count_copy(&mut self, volume: &Volume, target: NodeId) {
+        for node in volume
+            .node
+            .filter(|source| *source != target)
+            .into_iter()
+            .chain([target])
+        {
+            *self.copies.entry(node).or_default() += 1;
+        }
+    }
+
+    pub(super) fn count_replica(
+        &mut self,
+        state: &State,
+        group: &Group<'_>,
+        volume: &Volume,
+        node: NodeId,
+    ) {
+        // Volumes that are created in a row are probably for one VM, and should not repel each other.
+        let awaits_vm = group.guest.is_none() && is_recent(state, volume.meta.created);
+        if awaits_vm
+            || group
+                .volumes
+                .last()
+                .is_none_or(|(last, _)| last.id != volume.id)
+        {
+            return;
+        }
+        *self.groups.entry(node).or_default() += 1;
+        if let Some(guest) = group
+            .guest
+            .filter(|guest| guest.failover != FailoverPolicy::Never)
+        {
+            let standby = self.standby.entry((volume.node, node)).or_default();
+            *standby = standby.plus(Amount::of_guest(&guest.template));
+        }
+    }
+}
+
+impl Planner<'_> {
+    /// The nodes for the replicas of a volume. `shared` has those of the group's earlier volumes. If there are too few, the
+    /// volume is recorded as blocked.
+    pub(super) fn select(
+        &mut self,
+        group: &Group<'_>,
+        member: Member<'_>,
+        shared: &[NodeId],
+    ) -> Vec<NodeId> {
+        let (state, (volume, replication)) = (self.state, member);
+        let wanted = usize::from(replication.wanted);
+        let restarted = group.guest.map(as_restarted);
+        let demand = restarted
+            .as_ref()
+            .map(|guest| Demand::new(state, state.inventory(), guest, Purpose::Start).unbound());
+        let against_vm = |node| {
+            demand.as_ref().map_or_else(Vec::new, |demand| {
+                check(state, state.inventory(), demand, node)
+            })
+        };
+
+        let existing = replication
+            .replicas
+            .iter()
+            .filter(|one| one.pool == replication.pool && !self.is_vacated(group, one.node));
+        let mut ranks: Vec<Rank> = existing
+            .filter_map(|replica| state.node(replica.node))
+            .map(|node| self.rank(group, member, shared, node, &against_vm(node)))
+            .collect();
+        let good = ranks
+            .iter()
+            .filter(|rank| !rank.is_overdue && !rank.prevents_failover);
+        let is_complete = good.count() >= wanted
+            && shared
+                .iter()
+                .chain(&volume.node)
+                .all(|node| replica_on(replication, *node).is_some());
+        // One slot stays free for a migration.
+        let has_slot = replication.replicas.len() + 1 < Replication::MAX_REPLICAS;
+        let mut rejected = Vec::new();
+        if !is_complete && has_slot {
+            let others = state.nodes().filter(|node| {
+                replica_on(replication, node.id).is_none() && !self.is_vacated(group, node.id)
+            });
+            for node in others {
+                let against_vm = against_vm(node);
+                let rank = self.rank(group, member, shared, node, &against_vm);
+                let mut rejections = self.check_storage(group, member, node);
+                rejections.extend(
+                    against_vm
+                        .into_iter()
+                        .filter(|one| rank.prevents_failover && is_permanent(one)),
+                );
+                match rejections.into_iter().next() {
+                    None => ranks.push(rank),
+                    Some(rejection) => rejected.push((node, rejection)),
+                }
+            }
+        }
+
+        let domain = |node| {
+            state
+                .node(node)
+                .map(|node| &node.failure_domain)
+                .filter(|name| !name.is_empty())
+        };
+        let mut nodes = Vec::new();
+        while nodes.len() < wanted {
+            let Some(best) = ranks.iter().min().map(|rank| rank.node) else {
+                self.plan
+                    .blocked
+                    .insert(volume.id, no_node(member, &rejected));
+                break;
+            };
+            nodes.push(best);
+            ranks.retain(|rank| rank.node != best);
+            for rank in &mut ranks {
+                rank.shares_domain |= domain(best).is_some() && domain(rank.node) == domain(best);
+            }
+        }
+        nodes
+    }
+
+    fn rank(
+        &self,
+        group: &Group<'_>,
+        (volume, replication): Member<'_>,
+        shared: &[NodeId],
+        node: &Node,
+        against_vm: &[Rejection],
+    ) -> Rank {
+        let (state, node) = (self.state, node.id);
+        let is_secondary = volume.node != Some(node);
+        let of_group = group
+            .volumes
+            .iter()
+            .filter_map(|(other, found)| Some((other.id, found.on(node)?.id)));
+        let failover = group
+            .guest
+            .filter(|guest| is_secondary && guest.failover != FailoverPolicy::Never);
+        let free = state.inventory().free(node).unwrap_or_default();
+        let standby = self
+            .load
+            .standby
+            .get(&(volume.node, node))
+            .copied()
+            .unwrap_or_default();
+        let needed = failover
+            .map(|guest| standby.plus(Amount::of_guest(&guest.template)))
+            .unwrap_or_default();
+        let is_paused = state
+            .drain_of(node)
+            .is_some_and(|drain| drain.move_replicas && drain.state == OperationState::Paused);
+        Rank {
+            is_secondary,
+            // One failing replica makes the node useless for the whole VM.
+            is_overdue: of_group
+                .clone()
+                .any(|key| self.facts.overdue.contains(&key)),
+            is_apart_from_group: !shared.contains(&node),
+            prevents_failover: failover.is_some() && against_vm.iter().any(is_permanent),
+            holding: match replica_on(replication, node) {
+                None => Holding::Nothing,
+                Some(replica) if replica.is_retiring || is_paused => Holding::Leaving,
+                Some(replica) if state.is_replica_working(replica) => Holding::Working,
+                Some(replica) if replica.sync == SyncState::New => Holding::Incomplete,
+                Some(_) => Holding::Behind,
+            },
+            volumes_of_group: Reverse(of_group.count()),
+            cannot_run_vm: !against_vm.is_empty(),
+            shares_domain: false,
+            lacks_failover_capacity: needed.memory_mib > free.memory_mib
+                || needed.cpu_milli > free.cpu_milli,
+            is_emulated: state.inventory().is_in_software(node),
+            groups: self.load.groups.get(&node).copied().unwrap_or(0),
+            node,
+        }
+    }
+
+    /// Why `node` cannot store a new replica of the volume, and of those that will follow it there.
+    fn check_storage(
+        &self,
+        group: &Group<'_>,
+        (volume, _): Member<'_>,
+        node: &Node,
+    ) -> Vec<Rejection> {
+        // A move to another pool needs a replica beside the primary, even on a cordoned node.
+        let mut rejections = if volume.node == Some(node.id) {
+            Vec::new()
+        } else {
+            check_node(node)
+        };
+        let following = group
+            .volumes
+            .iter()
+            .skip_while(|(other, _)| other.id != volume.id);
+        let copied: Vec<_> = following
+            .filter(|(_, found)| replica_on(found, node.id).is_none())
+            .filter_map(|(other, _)| LocalVolume::of(other))
+            .collect();
+        let missing = copied
+            .iter()
+            .filter(|one| !node.pools.contains(&one.pool))
+            .filter_map(|one| self.state.pool(one.pool));
+        rejections.extend(missing.map(|pool| Rejection::PoolUnreachable {
+            pool: pool.meta.name.clone(),
+        }));
+        rejections.extend(self.space.rejections(self.state, &copied, node.id));
+        rejections
+    }
+}
+
+/// Whether a rejection is a property of the node, and does not depend on its state or on other VMs.
+const fn is_permanent(rejection: &Rejection) -> bool {
+    matches!(
+        rejection,
+        Rejection::CpuFeatures { .. }
+            | Rejection::CpuLevel { .. }
+            | Rejection::SoftwareVcpus { .. }
+            | Rejection::Label { .. }
+            | Rejection::PoolUnreachable { .. }
+            | Rejection::NoNetwork { .. }
+            | Rejection::NodeAffinity { .. }
+    )
+}
+
+fn is_recent(state: &State, time: Timestamp) -> bool {
+    state.now().as_millis().saturating_sub(time.as_millis()) < RECENT_MS
+}
+
+fn no_node((volume, replication): Member<'_>, rejected: &[(&Node, Rejection)]) -> CodedError {
+    let text = format!(
+        "no other node can store a replica of volume {}",
+        volume.meta.name
+    );
+    let mut error = CodedError::new(ErrorCode::Unschedulable, text);
+    let causes = rejected.iter().take(MAX_CAUSES);
+    error.causes = causes
+        .map(|(node, rejection)| format!("{}: {rejection}", node.meta.name))
+        .collect();
+    let mut with_pools = rejected.iter().filter(|(node, _)| !node.pools.is_empty());
+    let remedy = with_pools.find_map(|(node, rejection)| rejection.remedy(&node.meta.name));
+    let remedy = remedy.unwrap_or_else(|| "add a node".into());
+    error.with_fix(match replication.wanted {
+        1 => remedy,
+        _ => format!("{remedy}, or keep fewer replicas with `godwit volume set --replicas`"),
+    })
+}
