@@ -182,6 +182,7 @@ export default function drain([name]) {
         running ? bar(done / Math.max(1, done + here), `${done} of ${done + here} VMs migrated`, 'big') : null,
         operation?.state === 'done' ? null : survival(plan, one),
         held(blockers),
+        (running ? (operation.volume_blockers ?? []).map((one) => one.failure.message) : plan.warnings ?? []).map((text) => h('p', { class: 'warn' }, text)),
         h('div', { class: 'columns even' }, steps(plan, one, moves), plan.steps.length && !operation?.ended ? afterwards(one, plan) : null));
     },
   };
