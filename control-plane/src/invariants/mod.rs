@@ -11,6 +11,7 @@ mod leases_match;
 mod nothing_outlives_its_use;
 mod numbers_grow;
 mod one_handoff;
+mod replicas_follow_owner;
 mod taken_only_when_lapsed;
 mod volumes_have_one_guest;
 
@@ -29,7 +30,11 @@ pub struct Violation {
 type OfState = fn(&State) -> Vec<String>;
 type OfStep = fn(&State, &State) -> Vec<String>;
 
-const OF_STATE: [(&str, OfState); 7] = [
+const OF_STATE: [(&str, OfState); 8] = [
+    (
+        "a volume's primary is in sync and follows its VM",
+        replicas_follow_owner::check,
+    ),
     ("memory is bounded", bounded::check),
     ("a drain finishes when its node is empty", drains_end::check),
     ("indexes match the state", index_follows::check),
@@ -45,7 +50,11 @@ const OF_STATE: [(&str, OfState); 7] = [
     ),
 ];
 
-const OF_STEP: [(&str, OfStep); 3] = [
+const OF_STEP: [(&str, OfStep); 4] = [
+    (
+        "replica changes are fenced",
+        replicas_follow_owner::check_step,
+    ),
     (
         "every new owner of a VM has a fresh epoch",
         fresh_epochs::check,

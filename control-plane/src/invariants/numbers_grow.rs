@@ -1,4 +1,4 @@
-//! Revisions, generations, epochs, incarnations and the state's time never decrease.
+//! Revisions, generations, epochs, incarnations, replica terms and versions, and the state's time never decrease.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +51,15 @@ fn numbers(state: &State) -> BTreeMap<(ObjectRef, &'static str), u64> {
     for guest in state.guests() {
         let object = ObjectRef::Guest(guest.id);
         numbers.insert((object, "epoch"), guest.ownership.highest.get());
+    }
+    for volume in state.volumes() {
+        if let Some(replication) = &volume.replication {
+            let object = ObjectRef::Volume(volume.id);
+            numbers.insert((object, "version"), replication.version);
+            numbers.insert((object, "term"), replication.writer.term);
+            numbers.insert((object, "highest term"), replication.last_term);
+            numbers.insert((object, "highest replica ID"), replication.last_replica);
+        }
     }
     for lease in state.leases() {
         let object = ObjectRef::Lease(lease.node);

@@ -2,6 +2,7 @@
 
 mod by_plan;
 mod ha_reserve;
+mod replicas;
 
 use std::collections::BTreeSet;
 

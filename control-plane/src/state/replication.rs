@@ -164,6 +164,7 @@ impl State {
         }
         if !replication.is_plain() {
             follow_owner(&mut replication, owner);
+            drop_lost(&mut replication, context.now);
             retire_after_migration(&mut replication, target);
             self.remove_unneeded(&mut replication, target, volume.erasing);
         }
@@ -300,7 +301,7 @@ impl State {
         self.put_guest(context, guest);
     }
 
-    /// The volumes whose only usable replicas are on `node`.
+    /// The volumes that are in sync on `node`, and on no other node that is up.
     pub fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &Volume> {
         self.volumes()
             .filter(move |volume| match volume.mirrored() {
@@ -308,9 +309,9 @@ impl State {
                 None => volume.node == Some(node),
                 Some(found) => {
                     found.in_sync().any(|replica| replica.node == node)
-                        && found
-                            .in_sync()
-                            .all(|replica| replica.node == node || !replica.is_usable())
+                        && found.in_sync().all(|replica| {
+                            replica.node == node || !self.is_replica_working(replica)
+                        })
                 }
             })
     }
@@ -450,6 +451,20 @@ fn follow_owner(replication: &mut Replication, owner: Owner) {
             next.map(|(replica, epoch)| next_writer(replication, replica, epoch));
     }
     replication.is_handover_open = is_open && next.is_some();
+}
+
+/// Takes lost replicas out of the in-sync set once no writer uses them (REP-11).
+fn drop_lost(replication: &mut Replication, now: Timestamp) {
+    let used: Vec<_> = replication.writers().map(|writer| writer.replica).collect();
+    for replica in &mut replication.replicas {
+        let is_lost = replica
+            .problem
+            .as_ref()
+            .is_some_and(|problem| problem.is_lost);
+        if is_lost && replica.is_in_sync() && !used.contains(&replica.id) {
+            (replica.sync, replica.since) = (SyncState::Stale, now);
+        }
+    }
 }
 
 /// Retires the source's replica after a migration that completed, and the target's after one that failed.

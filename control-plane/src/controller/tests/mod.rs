@@ -2,6 +2,7 @@
 //! noticed.
 
 mod drains;
+mod replicas;
 mod speed;
 
 use std::time::Duration;

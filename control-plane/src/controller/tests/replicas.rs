@@ -1,0 +1,305 @@
+//! The replica planner, with the controller's timers. Every proposal must be accepted.
+
+use std::time::Duration;
+
+use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
+use godwit_proto::cluster::{ReplicaChange, WriterReport};
+
+use crate::controller::Controller;
+use crate::lease::ClockBound;
+use crate::plan::MAX_COPIES_PER_NODE;
+use crate::scheduler::Space;
+use crate::state::tests::replicated::{Cluster, node, pool, volume};
+
+const DAY: u64 = 86_400;
+
+struct Leader {
+    controller: Controller,
+    now: Duration,
+}
+
+impl Leader {
+    fn of(cluster: &Cluster) -> Self {
+        let now = Duration::ZERO;
+        Self {
+            controller: Controller::elected(now, ClockBound::DEFAULT, cluster.state()),
+            now,
+        }
+    }
+
+    /// Plans after `seconds` until there is nothing to propose. Leases do not expire.
+    fn run(&mut self, cluster: &mut Cluster, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+        for _ in 0..10 {
+            let (state, mut commands) = (cluster.state(), Vec::new());
+            // A proposal without an effect is repeated immediately, so that it shows as a loop.
+            self.controller.in_flight.settle(Duration::MAX, state);
+            self.controller
+                .end_migrations(self.now, state, &mut commands);
+            self.controller.repair(self.now, state, &mut commands);
+            self.controller.drain(self.now, state, &mut commands);
+            if commands.is_empty() {
+                return;
+            }
+            for command in commands {
+                cluster.apply(command).unwrap();
+            }
+        }
+        panic!("the controller loops");
+    }
+
+    fn settle(&mut self, cluster: &mut Cluster) {
+        for _ in 0..4 {
+            cluster.sync();
+            self.run(cluster, 0);
+        }
+    }
+}
+
+/// The free bytes of each node. Volume 1 has 10 bytes on node 1.
+fn space(cluster: &Cluster, free: &[u64]) -> Space {
+    let mut space = Space::at(cluster.state().revision());
+    for (number, &free_bytes) in (1..).zip(free) {
+        let measured = HostSpace {
+            pools: [(
+                pool(1).to_string(),
+                PoolSpace {
+                    file_system: 1,
+                    free_bytes,
+                    reserve_bytes: 1,
+                },
+            )]
+            .into(),
+            volumes: [(volume(1).to_string(), if number == 1 { 10 } else { 0 })].into(),
+        };
+        space.add(
+            node(number),
+            &HostUsage {
+                space: Some(measured),
+                ..HostUsage::default()
+            },
+        );
+    }
+    space
+}
+
+#[test]
+fn replicas_go_to_a_suitable_node_in_another_failure_domain() {
+    let mut cluster = Cluster::new(7);
+    for number in [1, 2] {
+        cluster.join(number, |report| report.failure_domain = "rack".into());
+    }
+    cluster.cordon(3);
+    cluster.join(4, |report| report.pools.clear());
+    cluster.join(5, |report| report.networks.clear());
+    cluster.create_plain(1, 1, 1).unwrap();
+    cluster.create_plain(2, 1, 1).unwrap();
+    cluster.create_vm(&[1, 2]);
+    let mut leader = Leader::of(&cluster);
+    leader
+        .controller
+        .set_space(Some(space(&cluster, &[99, 99, 99, 99, 99, 10, 11])));
+    leader.settle(&mut cluster);
+    assert_eq!([cluster.layout(1), cluster.layout(2)], ["1* 7", "1* 7"]);
+}
+
+#[test]
+fn volumes_that_were_replicated_separately_join_the_same_nodes() {
+    let mut cluster = Cluster::new(3);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_volume(2, &[3, 2]);
+    cluster.create_vm(&[1, 2]);
+    Leader::of(&cluster).settle(&mut cluster);
+    assert_eq!([cluster.layout(1), cluster.layout(2)], ["1 2*", "1 2*"]);
+}
+
+#[test]
+fn an_absent_replica_is_replaced_after_the_timeout_or_after_a_day_of_maintenance() {
+    for (is_cordoned, wait) in [(false, 600), (true, DAY)] {
+        let mut cluster = Cluster::running(3);
+        if is_cordoned {
+            cluster.cordon(2);
+        }
+        cluster.lapse(2).unwrap();
+        cluster.drop_replica(1, 2).unwrap();
+        let mut leader = Leader::of(&cluster);
+        leader.run(&mut cluster, 0);
+        leader.run(&mut cluster, wait - 1);
+        assert_eq!(cluster.layout(1), "1* 2?");
+        assert_eq!(
+            leader.controller.repairs.wake_at,
+            Some(Duration::from_secs(wait))
+        );
+        leader.run(&mut cluster, 1);
+        assert_eq!(cluster.layout(1), "1* 2? 3?");
+        let mut returned = cluster.clone();
+        leader.settle(&mut cluster);
+        assert_eq!(cluster.layout(1), "1* 3");
+        returned.grant(2).unwrap();
+        returned.admit(1, 2).unwrap();
+        leader.run(&mut returned, 0);
+        assert_eq!(returned.layout(1), "1* 2", "the copy is canceled");
+    }
+}
+
+#[test]
+fn one_failing_replica_moves_all_volumes_of_its_vm() {
+    let mut cluster = Cluster::new(3);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_volume(2, &[1, 2]);
+    cluster.create_vm(&[1, 2]);
+    cluster.damage(2, 2, false).unwrap();
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    leader.run(&mut cluster, 600);
+    cluster.admit(2, 3).unwrap();
+    leader.run(&mut cluster, 0);
+    leader.settle(&mut cluster);
+    assert_eq!([cluster.layout(1), cluster.layout(2)], ["1* 3", "1* 3"]);
+}
+
+#[test]
+fn two_hosts_recreate_lost_files_once_the_new_primary_works() {
+    let mut cluster = Cluster::new(2);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.damage(1, 1, true).unwrap();
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    assert_eq!((cluster.layout(1), cluster.id(1, 1)), ("1? 2*".into(), 1));
+    leader.settle(&mut cluster);
+    assert_eq!((cluster.layout(1), cluster.id(1, 1)), ("1 2*".into(), 3));
+    cluster.damage(1, 1, true).unwrap();
+    leader.settle(&mut cluster);
+    assert_eq!(cluster.id(1, 1), 3, "repeated losses back off");
+    leader.run(&mut cluster, 1);
+    assert_eq!(cluster.id(1, 1), 4);
+}
+
+#[test]
+fn repairs_take_turns() {
+    let mut cluster = Cluster::new(3);
+    (1..=5).for_each(|number| cluster.create_volume(number, &[1, 2]));
+    cluster.remove(2, false).unwrap();
+    let count = |cluster: &Cluster, layout| {
+        (1..=5)
+            .filter(|number| cluster.layout(*number) == layout)
+            .count()
+    };
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    assert_eq!(count(&cluster, "1* 3?"), MAX_COPIES_PER_NODE);
+    leader.settle(&mut cluster);
+    assert_eq!(count(&cluster, "1* 3"), 5);
+}
+
+#[test]
+fn a_retiring_replica_is_removed_when_the_node_of_its_replacement_returns() {
+    let mut cluster = Cluster::running(3);
+    cluster.change(1, ReplicaChange::Add(node(3))).unwrap();
+    cluster.sync();
+    cluster.lapse(3).unwrap();
+    cluster.change(1, ReplicaChange::Retire(2)).unwrap();
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    cluster.grant(3).unwrap();
+    assert_eq!(cluster.layout(1), "1* 2 3");
+    leader.run(&mut cluster, 0);
+    assert_eq!(cluster.layout(1), "1* 3");
+}
+
+#[test]
+fn scrubs_start_after_the_interval_one_at_a_time() {
+    let mut cluster = Cluster::running(3);
+    cluster.create_volume(2, &[2, 3]);
+    let requested = |cluster: &Cluster| [1, 2].map(|number| cluster.of(number).scrub.is_requested);
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    leader.run(&mut cluster, 7 * DAY - 1);
+    assert_eq!(requested(&cluster), [false, false]);
+    leader.run(&mut cluster, 1);
+    assert_eq!(requested(&cluster), [true, false]);
+    cluster
+        .report(
+            1,
+            WriterReport::Scrubbed {
+                count: 0,
+                repaired_bytes: 0,
+            },
+        )
+        .unwrap();
+    leader.run(&mut cluster, 0);
+    assert_eq!(requested(&cluster), [false, true]);
+}
+
+#[test]
+fn a_migration_that_copies_disks_is_aborted_at_its_timeout() {
+    for (timeout_ms, wait) in [(None, DAY), (Some(5000), 5)] {
+        let mut cluster = Cluster::running(3);
+        cluster.terms.timeout_ms = timeout_ms;
+        cluster.migrate(3).unwrap();
+        let mut leader = Leader::of(&cluster);
+        leader.run(&mut cluster, 0);
+        leader.run(&mut cluster, wait - 1);
+        assert!(cluster.is_migrating());
+        leader.run(&mut cluster, 1);
+        assert!(!cluster.is_migrating());
+        assert_eq!(cluster.layout(1), "1* 2");
+    }
+}
+
+#[test]
+fn a_migration_to_an_in_sync_replica_needs_no_space() {
+    let cluster = Cluster::running(3);
+    let full = space(&cluster, &[0, 0, 0]);
+    full.check(cluster.state(), cluster.vm(), node(2)).unwrap();
+    full.check(cluster.state(), cluster.vm(), node(3))
+        .unwrap_err();
+}
+
+#[test]
+fn a_drain_moves_replicas_only_on_request() {
+    for (move_replicas, layouts) in [(false, ["1 2*", "1*"]), (true, ["2* 3", "3*"])] {
+        let mut cluster = Cluster::running(3);
+        cluster.create_volume(2, &[1]);
+        cluster.drain(1, move_replicas).unwrap();
+        let mut leader = Leader::of(&cluster);
+        leader.run(&mut cluster, 0);
+        cluster.open_window().unwrap();
+        cluster.complete().unwrap();
+        assert_eq!(cluster.state().drain_of(node(1)).is_some(), move_replicas);
+        leader.settle(&mut cluster);
+        assert_eq!([cluster.layout(1), cluster.layout(2)], layouts);
+        assert_eq!(cluster.state().drain_of(node(1)), None);
+    }
+}
+
+#[test]
+fn a_blocked_drain_gives_the_reason_and_rarely_measures_space() {
+    let mut cluster = Cluster::running(3);
+    cluster.cordon(3);
+    cluster.drain(2, true).unwrap();
+    let mut leader = Leader::of(&cluster);
+    let mut expect =
+        |cluster: &mut Cluster, seconds, free: Option<u64>, reason: &str, awaits_space| {
+            leader
+                .controller
+                .set_space(free.map(|free| space(cluster, &[free; 3])));
+            leader.run(cluster, seconds);
+            let blockers = format!(
+                "{:?}",
+                cluster.state().drain_of(node(2)).unwrap().volume_blockers
+            );
+            assert!(blockers.contains(reason), "{reason}: {blockers}");
+            assert_eq!(leader.controller.awaits_space(), awaits_space, "{reason}");
+        };
+    expect(&mut cluster, 0, None, "cordoned", false);
+    cluster.uncordon(3).unwrap();
+    expect(&mut cluster, 5, None, "cordoned", true);
+    expect(&mut cluster, 0, Some(0), "insufficient free space", false);
+    expect(&mut cluster, 29, None, "insufficient free space", false);
+    expect(&mut cluster, 1, None, "insufficient free space", true);
+    expect(&mut cluster, 0, Some(99), "[]", false);
+    cluster.damage(1, 3, false).unwrap();
+    expect(&mut cluster, 5, None, "bad disk", false);
+    assert_eq!(cluster.layout(1), "1* 2 3?");
+}

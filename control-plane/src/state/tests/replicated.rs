@@ -1,0 +1,418 @@
+//! A cluster with replicated volumes for tests. Nodes, pools and volumes are numbered from 1.
+
+use godwit_proto::cluster::{
+    AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, Guest, GuestCommand, Labels,
+    MigrationCommand, MigrationReason, NodeCommand, NodeReport, ObservedState, PoolKind,
+    RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem, Replication,
+    ResourceCommand, VolumeAttachment, WriterReport,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, PoolId, VolumeId};
+use godwit_proto::migrate::Terms;
+
+use crate::invariants;
+use crate::state::{Refusal, State};
+use crate::workload::{Size, Workload};
+
+pub(crate) const VM: GuestId = GuestId::from_bytes([1; 16]);
+const EMPTY: Size = Size {
+    nodes: 0,
+    guests: 0,
+    services: 0,
+};
+
+type Outcome = Result<(), Refusal>;
+
+pub(crate) const fn node(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 16])
+}
+
+pub(crate) const fn volume(number: u8) -> VolumeId {
+    VolumeId::from_bytes([number; 16])
+}
+
+pub(crate) const fn pool(number: u8) -> PoolId {
+    PoolId::from_bytes([0x70 + number; 16])
+}
+
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    pub(crate) workload: Workload,
+    pub(crate) terms: Terms,
+}
+
+impl Cluster {
+    /// Equal nodes with two local pools.
+    pub(crate) fn new(nodes: u8) -> Self {
+        let mut this = Self {
+            workload: Workload::new(EMPTY, 3),
+            terms: Terms::default(),
+        };
+        let raise = RaiseLevel {
+            level: FeatureLevel::COMMITTED,
+            supporters: Vec::new(),
+        };
+        this.apply(Command::RaiseLevel(raise)).unwrap();
+        for number in [1, 2] {
+            let create = ResourceCommand::CreatePool {
+                id: pool(number),
+                name: format!("p{number}"),
+                kind: PoolKind::Local,
+                path: format!("/p{number}"),
+            };
+            this.apply(Command::Resource(create)).unwrap();
+        }
+        for number in 1..=nodes {
+            this.join(number, |_| {});
+            this.grant(number).unwrap();
+        }
+        this
+    }
+
+    /// The VM runs on node 1, and volume 1 is in sync on nodes 1 and 2.
+    pub(crate) fn running(nodes: u8) -> Self {
+        let mut this = Self::new(nodes);
+        this.create_volume(1, &[1, 2]);
+        this.create_vm(&[1]);
+        this.start(1).unwrap();
+        this.sync();
+        this
+    }
+
+    pub(crate) const fn state(&self) -> &State {
+        &self.workload.state
+    }
+
+    pub(crate) fn vm(&self) -> &Guest {
+        self.state().guest(VM).unwrap()
+    }
+
+    /// Applies a command, and checks the invariants.
+    pub(crate) fn apply(&mut self, command: Command) -> Outcome {
+        let before = self.state().clone();
+        let result = self.workload.apply(command.clone()).map(drop);
+        let violations = [
+            invariants::check(self.state()),
+            invariants::check_step(&before, self.state()),
+        ];
+        assert_eq!(
+            violations.concat(),
+            [],
+            "{command:?} on {:#?}",
+            before.volumes().collect::<Vec<_>>()
+        );
+        assert!(
+            result.is_ok() || before.volumes().eq(self.state().volumes()),
+            "{command:?}"
+        );
+        result
+    }
+
+    pub(crate) fn join(&mut self, number: u8, change: impl FnOnce(&mut NodeReport)) {
+        let mut report = Box::new(NodeReport {
+            id: node(number),
+            name: format!("n{number}"),
+            pools: vec![pool(1), pool(2)],
+            failure_domain: String::new(),
+            ..Workload::new(EMPTY, 9).node(0)
+        });
+        change(&mut report);
+        self.apply(Command::Node(NodeCommand::Join {
+            report,
+            lower_baseline: false,
+        }))
+        .unwrap();
+    }
+
+    pub(crate) fn grant(&mut self, number: u8) -> Outcome {
+        self.apply(Command::Node(NodeCommand::GrantLease {
+            node: node(number),
+        }))
+    }
+
+    pub(crate) fn lapse(&mut self, number: u8) -> Outcome {
+        let (node, reign) = (node(number), self.state().reign());
+        let incarnation = self
+            .state()
+            .lease(node)
+            .map(|lease| lease.incarnation)
+            .unwrap_or_default();
+        self.apply(Command::Node(NodeCommand::LapseLease {
+            node,
+            incarnation,
+            reign,
+        }))
+    }
+
+    pub(crate) fn cordon(&mut self, number: u8) {
+        self.apply(Command::Node(NodeCommand::Cordon {
+            node: node(number),
+            reason: String::new(),
+            use_reserve: false,
+        }))
+        .unwrap();
+    }
+
+    pub(crate) fn uncordon(&mut self, number: u8) -> Outcome {
+        self.apply(Command::Node(NodeCommand::Uncordon {
+            node: node(number),
+            plan: None,
+        }))
+    }
+
+    pub(crate) fn drain(&mut self, number: u8, move_replicas: bool) -> Outcome {
+        let operation = OperationId::from_bytes(self.new_id());
+        self.apply(Command::Node(NodeCommand::Drain {
+            node: node(number),
+            operation,
+            plan: None,
+            use_reserve: false,
+            stopped_vms: true,
+            move_replicas,
+        }))
+    }
+
+    pub(crate) fn remove(&mut self, number: u8, force: bool) -> Outcome {
+        self.apply(Command::Node(NodeCommand::Remove {
+            node: node(number),
+            force,
+        }))
+    }
+
+    fn new_id(&self) -> [u8; 16] {
+        u128::from(self.state().revision().get()).to_be_bytes()
+    }
+
+    /// Creates a volume with one file. With `replicas` 0, it is one of a released version.
+    pub(crate) fn create_plain(&mut self, number: u8, on: u8, replicas: u8) -> Outcome {
+        self.apply(Command::Resource(ResourceCommand::CreateVolume {
+            id: volume(number),
+            name: format!("v{number}"),
+            pool: pool(1),
+            node: Some(node(on)),
+            size_bytes: 1 << 30,
+            content: None,
+            replicas,
+        }))
+    }
+
+    /// Creates a volume that is in sync on `nodes`. The first has the primary.
+    pub(crate) fn create_volume(&mut self, number: u8, nodes: &[u8]) {
+        self.create_plain(number, nodes[0], nodes.len() as u8)
+            .unwrap();
+        for other in &nodes[1..] {
+            self.change(number, ReplicaChange::Add(node(*other)))
+                .unwrap();
+        }
+        self.sync();
+    }
+
+    pub(crate) fn create_vm(&mut self, volumes: &[u8]) {
+        let mut new = self.workload.guest();
+        (new.id, new.labels, new.failover) =
+            (VM, Labels::none(), FailoverPolicy::Restart { priority: 1 });
+        let template = &mut new.template;
+        (template.cpu, template.node_selector) = (CpuChoice::Host, Labels::none());
+        template.networks.truncate(1);
+        template
+            .networks
+            .iter_mut()
+            .for_each(|nic| nic.network = godwit_proto::id::NetworkId::from_bytes([0; 16]));
+        let attach = |number: &u8| VolumeAttachment {
+            id: format!("disk{number}"),
+            volume: volume(*number),
+            read_only: false,
+        };
+        template.volumes = volumes.iter().map(attach).collect();
+        self.apply(Command::Guest(GuestCommand::Create(Box::new(new))))
+            .unwrap();
+    }
+
+    pub(crate) fn start(&mut self, on: u8) -> Outcome {
+        self.apply(Command::Guest(GuestCommand::Start {
+            guest: VM,
+            node: node(on),
+            expected: None,
+            use_reserve: false,
+        }))?;
+        self.observe(ObservedState::Running)
+    }
+
+    pub(crate) fn observe(&mut self, state: ObservedState) -> Outcome {
+        let result = self.workload.report(VM, state).map(drop);
+        assert_eq!(invariants::check(self.state()), []);
+        result
+    }
+
+    pub(crate) fn fail_over(&mut self, to: u8) -> Outcome {
+        self.apply(Command::Guest(GuestCommand::FailOver {
+            guest: VM,
+            node: node(to),
+        }))
+    }
+
+    pub(crate) fn migrate(&mut self, to: u8) -> Outcome {
+        let prepare = MigrationCommand::Prepare {
+            migration: MigrationId::from_bytes(self.new_id()),
+            guest: VM,
+            target: node(to),
+            reason: MigrationReason::Asked,
+            terms: self.terms.clone(),
+            expected: None,
+        };
+        self.apply(Command::Migration(
+            self.state().with_own_volumes(VM, prepare),
+        ))
+    }
+
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.state().migration_of(self.vm()).is_some()
+    }
+
+    fn advance(&mut self, command: impl FnOnce(MigrationId) -> MigrationCommand) -> Outcome {
+        let id = self
+            .state()
+            .migration_of(self.vm())
+            .map_or(MigrationId::from_bytes([0; 16]), |found| found.id);
+        self.apply(Command::Migration(command(id)))
+    }
+
+    pub(crate) fn open_window(&mut self) -> Outcome {
+        self.advance(|migration| MigrationCommand::OpenWindow { migration })
+    }
+
+    pub(crate) fn complete(&mut self) -> Outcome {
+        let (epoch, receipt) = (self.vm().ownership.highest, Some("{}".into()));
+        self.advance(|migration| MigrationCommand::Complete {
+            migration,
+            epoch,
+            receipt,
+        })
+    }
+
+    pub(crate) fn abort(&mut self, cause: AbortCause) -> Outcome {
+        let error = CodedError::new(ErrorCode::Cancelled, "test");
+        self.advance(|migration| MigrationCommand::Abort {
+            migration,
+            cause,
+            error,
+        })
+    }
+
+    pub(crate) fn of(&self, number: u8) -> &Replication {
+        self.state()
+            .volume(volume(number))
+            .unwrap()
+            .replication
+            .as_deref()
+            .unwrap()
+    }
+
+    /// The ID of a volume's replica on a node, or 0.
+    pub(crate) fn id(&self, number: u8, on: u8) -> ReplicaId {
+        self.of(number).on(node(on)).map_or(0, |replica| replica.id)
+    }
+
+    /// The nodes of a volume's replicas in ascending order, with `*` for the primary and `?` for one that is not in sync.
+    pub(crate) fn layout(&self, number: u8) -> String {
+        let found = self.of(number);
+        let mut all: Vec<_> = found
+            .replicas
+            .iter()
+            .map(|one| {
+                let mark = match one.is_in_sync() {
+                    true if one.id == found.writer.replica => "*",
+                    true => "",
+                    false => "?",
+                };
+                format!("{}{mark}", one.node.as_bytes()[0])
+            })
+            .collect();
+        all.sort();
+        all.join(" ")
+    }
+
+    pub(crate) fn change(&mut self, number: u8, change: ReplicaChange) -> Outcome {
+        self.apply(Command::Replica(ReplicaCommand {
+            volume: volume(number),
+            change,
+        }))
+    }
+
+    pub(crate) fn report(&mut self, number: u8, report: WriterReport) -> Outcome {
+        self.change(
+            number,
+            ReplicaChange::Report(self.of(number).writer.term, report),
+        )
+    }
+
+    pub(crate) fn admit(&mut self, number: u8, replica: ReplicaId) -> Outcome {
+        self.report(
+            number,
+            WriterReport::Admit {
+                replica,
+                version: self.of(number).version,
+                bytes: 0,
+            },
+        )
+    }
+
+    pub(crate) fn drop_replica(&mut self, number: u8, on: u8) -> Outcome {
+        let (replica, version) = (self.id(number, on), self.of(number).version);
+        self.report(
+            number,
+            WriterReport::Drop {
+                replica,
+                version,
+                reason: "timed out".into(),
+            },
+        )
+    }
+
+    pub(crate) fn damage(&mut self, number: u8, on: u8, is_lost: bool) -> Outcome {
+        let problem = ReplicaProblem {
+            reason: "bad disk".into(),
+            is_lost,
+        };
+        self.change(
+            number,
+            ReplicaChange::Unavailable(self.id(number, on), problem),
+        )
+    }
+
+    /// Acts as the writers: opens the primaries, and admits every replica that can be reached.
+    pub(crate) fn sync(&mut self) {
+        let mirrored = self
+            .state()
+            .volumes()
+            .filter_map(|one| Some((one.id.as_bytes()[0], one.mirrored()?.clone())));
+        for (number, found) in mirrored.collect::<Vec<_>>() {
+            if let Some(next) = found
+                .successor
+                .filter(|next| next.epoch == found.writer.epoch)
+            {
+                self.change(
+                    number,
+                    ReplicaChange::Report(next.term, WriterReport::Opened(next.replica)),
+                )
+                .unwrap();
+            }
+            if !self
+                .state()
+                .is_replica_working(self.of(number).primary().unwrap())
+            {
+                continue;
+            }
+            if !self.of(number).is_primary_confirmed() {
+                self.report(number, WriterReport::Opened(self.of(number).writer.replica))
+                    .unwrap();
+            }
+            for replica in found.replicas.iter().filter(|one| !one.is_in_sync()) {
+                if self.state().holds_lease(replica.node) {
+                    // A damaged replica is rejected, and so is any while a handover is open.
+                    self.admit(number, replica.id).ok();
+                }
+            }
+        }
+    }
+}
