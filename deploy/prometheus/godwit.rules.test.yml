@@ -103,3 +103,28 @@ tests:
         eval_time: 30h
         exp_samples:
           - {labels: '{client="eve"}', value: 1}
+
+  - name: lasting problems with replicas raise alerts, but a short repair and a node without a quorum do not
+    interval: 1m
+    input_series:
+      - {series: 'godwit_raft_has_quorum{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_volumes{instance="alpha", cluster="east", state="unavailable"}', values: '1x400'}
+      - {series: 'godwit_volumes{instance="alpha", cluster="east", state="degraded"}', values: '1x400'}
+      - {series: 'godwit_volumes{instance="alpha", cluster="east", state="resyncing"}', values: '1x400'}
+      - {series: 'godwit_volumes_repaired{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_guests_unprotected{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_raft_has_quorum{instance="delta", cluster="west"}', values: '1x400'}
+      - {series: 'godwit_volumes{instance="delta", cluster="west", state="in-sync"}', values: '9x400'}
+      - {series: 'godwit_volumes{instance="delta", cluster="west", state="degraded"}', values: '0x380 1x20'}
+      - {series: 'godwit_volumes{instance="delta", cluster="west", state="resyncing"}', values: '0x300 1x100'}
+      - {series: 'godwit_raft_has_quorum{instance="echo", cluster="west"}', values: '0x400'}
+      - {series: 'godwit_volumes{instance="echo", cluster="west", state="unavailable"}', values: '1x400'}
+    promql_expr_test:
+      - expr: count by (alertname, severity, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 390m
+        exp_samples:
+          - {labels: '{alertname="GodwitVolumesUnavailable", severity="critical", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitVolumesDegraded", severity="warning", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitResyncSlow", severity="warning", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitScrubRepaired", severity="warning", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitGuestsUnprotected", severity="warning", cluster="east"}', value: 1}

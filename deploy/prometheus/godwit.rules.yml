@@ -125,6 +125,51 @@ groups:
           summary: '{{ $value }} VMs should be running but are not.'
           description: '`godwit vm list` names them, and `godwit vm show` gives the reason for each.'
 
+      - alert: GodwitVolumesUnavailable
+        expr: max by (cluster) (godwit_volumes{state="unavailable"} and ignoring (state) godwit_raft_has_quorum == 1) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value }} volumes have no usable in-sync replica.'
+          description: 'Their VMs cannot start. `godwit volume show` names the nodes to bring back. As a last resort, `godwit volume recover` uses a stale replica.'
+
+      - alert: GodwitVolumesDegraded
+        expr: max by (cluster) (godwit_volumes{state="degraded"} and ignoring (state) godwit_raft_has_quorum == 1) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} volumes have too few replicas in sync, and are not being repaired.'
+          description: '`godwit volume list` names them, and `godwit volume show` gives the reason. Start the missing node, free space, or add a node.'
+
+      - alert: GodwitResyncSlow
+        expr: max by (cluster) (sum without (state) (godwit_volumes{state=~"resyncing|degraded"}) and godwit_raft_has_quorum == 1) > 0
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} volumes are still not in sync after six hours.'
+          description: '`godwit volume show` has the progress and any errors. Check the network and the disks, or raise `godwit cluster settings --resync-rate`.'
+
+      - alert: GodwitScrubRepaired
+        expr: max by (cluster) (godwit_volumes_repaired and godwit_raft_has_quorum == 1) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} volumes had replicas that differed in their last scrub.'
+          description: 'They were repaired from the primary, which may itself be damaged. `godwit volume list -o json` has `scrub_repaired_bytes` for each volume. Check the disks and the data; a clean `godwit volume scrub` clears this alert.'
+
+      - alert: GodwitGuestsUnprotected
+        expr: max by (cluster) (godwit_guests_unprotected and godwit_raft_has_quorum == 1) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} HA VMs would not survive the loss of their node.'
+          description: '`godwit cluster status` names them, and `godwit vm show` gives the reason for each.'
+
       - alert: GodwitMoveFailed
         expr: max by (cluster) (increase(godwit_migrations_ended_total{result="failed"}[30m])) > 0
         labels:

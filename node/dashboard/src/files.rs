@@ -33,6 +33,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "make-guest.js"
         "memory-strip.js"
         "plot.js"
+        "replicas.js"
         "store.js"
         "theme.js"
         "ui.js"

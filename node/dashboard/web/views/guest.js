@@ -4,6 +4,7 @@ import * as api from '../api.js';
 import { h } from '../dom.js';
 import { ago, bytes, count, percent, rate, span } from '../format.js';
 import { openConsole } from '../console.js';
+import { replicas } from '../replicas.js';
 import { changed, db, learn, readUsage } from '../store.js';
 import { act, ask, bar, button, fact, failed, link, state, stateOf, to } from '../ui.js';
 import { since, why } from './overview.js';
@@ -37,6 +38,8 @@ export default function guest([name, tab = 'placement']) {
     asking = true;
     view.at = db.revision;
     try {
+      // Replicas and protection depend on volumes and other nodes, so they change without a change of the VM.
+      view.current = await api.get(`${path}?stale=true`);
       view.told = await api.get(`${path}/explain?stale=true`);
       view.failure = null;
     } catch (failure) {
@@ -101,6 +104,7 @@ export default function guest([name, tab = 'placement']) {
   function about(one) {
     const used = db.usage.guests[one.id];
     const restart = one.failover.restart;
+    const { disks, protection } = view.current ?? one;
     return h('dl', { class: 'facts list' },
       used ? [
         fact('CPU usage', percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
@@ -108,8 +112,9 @@ export default function guest([name, tab = 'placement']) {
         fact('Memory', bytes(one.memory_bytes), h('small', {}, `${bytes(used.resident_bytes)} resident`)),
       ] : [fact('vCPUs', String(one.vcpus)), fact('Memory', bytes(one.memory_bytes))],
       fact('Failover (HA)', restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
+      restart && protection ? fact('Protected', protection.survives_node_loss ? 'Yes' : h('span', { class: 'warn' }, 'No'), h('small', {}, protection.reason ?? 'it would survive the loss of its node now')) : null,
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),
-      one.disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, 'read-only') : null)),
+      disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, 'read-only') : null, disk.replication ? replicas(disk.replication) : null)),
       one.networks.map((card) => fact(card.id, card.network.name, h('small', { class: 'mono' }, card.address ?? card.mac))),
       fact('ID', h('span', { class: 'mono' }, one.id)));
   }

@@ -5,7 +5,7 @@ import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
 import { plot, roundUp } from '../plot.js';
 import { changed, db } from '../store.js';
-import { act, button, fact, failed, icon } from '../ui.js';
+import { act, bar, button, fact, failed, icon } from '../ui.js';
 import { since, why } from './overview.js';
 
 const PAGE = 4096;
@@ -17,6 +17,7 @@ const limitOf = (move) => move.terms.downtime_limit_ms ?? LIMIT_MS;
 function telling(now, move) {
   const { source, target } = move;
   if (move.offline) return 'Copying the disks of the stopped VM.';
+  if (now?.phase === 'copying-disks') return 'Copying the local disks while the VM keeps running. Memory is copied afterwards.';
   switch (now?.phase) {
     case undefined: case 'preparing': return `${target.name} is preparing to receive the VM.`;
     case 'copying':
@@ -82,9 +83,12 @@ export default function move([id]) {
       view.once = true;
       return changed();
     }
+    Object.assign(view, { lines: [], start: 0 });
     try {
       await api.watch(`/v1/migrations/${id}/progress?watch=true`, (line) => {
-        view.lines.push(reading(line, view.lines));
+        // A disk copy can take hours, and the charts are about memory, so only its latest sample is kept.
+        if (view.lines.at(-1)?.phase === 'copying-disks') view.start = view.lines.pop().at_ms;
+        view.lines.push(reading(line.phase === 'copying-disks' ? line : { ...line, at_ms: line.at_ms - view.start }, view.lines));
         changed();
       }, stop.signal);
     } catch {
@@ -114,6 +118,13 @@ export default function move([id]) {
     return h('div', { class: `course ${one.phase}`, 'aria-hidden': 'true' }, h('span', {}, one.source.name),
       h('div', {}, h('i', { style: { width: `${part}%` } }), h('b', { style: { left: `${part}%` } }, one.guest.name)), h('span', {}, one.target.name));
   }
+
+  const diskCopy = (now) => [
+    h('dl', { class: 'facts strip' },
+      fact('Disks copied', h('b', {}, percent(now.disk_percent / 100)), h('small', {}, `${span(now.at_ms)} elapsed`)),
+      fact('Data sent', h('b', {}, bytes(now.sent_bytes)), h('small', {}, `${rate(now.link_rate)} on average`))),
+    bar(now.disk_percent / 100, `${percent(now.disk_percent / 100)} of the disks copied`, 'big'),
+  ];
 
   function figures(one) {
     const last = view.lines.at(-1), limit = limitOf(one);
@@ -214,7 +225,8 @@ export default function move([id]) {
         one.failure ? failed(one.failure) : null,
         one.ended ? (view.receipt ? receipt(one) : null)
           : view.once ? [figures(one), h('p', { class: 'note' }, 'This API version does not stream migration progress.', button('Refresh', () => readOnce(one, true)))]
-            : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);
+            : now?.phase === 'copying-disks' ? diskCopy(now)
+              : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);
     },
   };
 }

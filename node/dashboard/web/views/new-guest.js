@@ -79,7 +79,7 @@ export default function newGuest() {
       explain();
       const image = db.images.get(values.image), pool = db.pools.get(values.pool);
       const images = [...db.images.values()].filter((one) => one.startup !== 'nothing').map((one) => [one.id, `${one.name}, ${bytes(one.size_bytes)}`]);
-      const stays = image && pool?.kind === 'local';
+      const isLocal = image && pool?.kind === 'local';
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
         h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New VM')),
@@ -99,7 +99,7 @@ export default function newGuest() {
             db.pools.size > 1 && image ? entry('Pool', choice(values, 'pool', pairs(db.pools, (one) => `, ${one.kind}`))) : null,
             entry('Network', choice(values, 'network', [...pairs(db.networks, (one) => (one.nodes.length ? '' : ' (not available on any node)')), ['', 'None']])),
             entry('Failover (HA)', choice(values, 'failover', [['never', 'Disabled: wait for the node to return'], ['10', 'Restart on another node'], ['100', 'Restart on another node, high priority']]),
-              stays && values.failover !== 'never' ? `This VM cannot fail over because its disk is in local pool ${pool.name}` : null),
+              isLocal && values.failover !== 'never' ? (pool.nodes.length < 2 ? `Failover needs a second node with pool ${pool.name}` : 'Its disks get a second replica. The VM is protected once that copy is in sync.') : null),
             entry('Node', choice(values, 'node', [['', 'Automatic (best fit)'], ...pairs(db.nodes).filter(([id]) => !db.nodes.get(id).witness)])),
             entry('Labels', text(values, 'labels', { placeholder: 'app=web tier=front' }), 'Placement rules select VMs by label')),
           h('section', { class: 'aside', 'aria-labelledby': 'place' }, h('h2', { id: 'place' }, 'Placement preview'), placement())));

@@ -8,7 +8,7 @@ import { db, need } from '../store.js';
 import { say } from '../ui.js';
 
 export default function newVolume() {
-  const values = { size: '', image: '' };
+  const values = { size: '', image: '', replicas: '1' };
   const view = {};
   const make = async (tell) => {
     const pool = db.pools.get(values.pool);
@@ -16,6 +16,7 @@ export default function newVolume() {
     const made = await send('POST', '/v1/volumes', {
       name: values.name, pool: pool.id, size_bytes: sizeOf(values.size),
       ...(pool.kind === 'local' ? { node: values.node } : {}), ...(values.image ? { image: values.image } : {}),
+      ...(pool.kind === 'local' && values.replicas !== '1' ? { replicas: Number(values.replicas) } : {}),
     });
     say(made.warnings?.length ? made.warnings.join(' ') : `Created volume ${values.name}`);
     location.hash = '#/volumes';
@@ -37,7 +38,8 @@ export default function newVolume() {
             entry('Source', choice(values, 'image', [['', 'Empty'], ...[...db.images.values()].map((image) => [image.id, `Image ${image.name}, ${bytes(image.size_bytes)}`])])),
             entry('Size (GiB)', text(values, 'size', { type: 'number', min: values.image ? 0 : 0.001, step: 'any', required: !values.image }), values.image ? 'Defaults to the image size' : 'Thin-provisioned: only written data uses space'),
             pools.length > 1 ? entry('Pool', choice(values, 'pool', pools.map((one) => [one.id, `${one.name}, ${one.kind}`]))) : null,
-            pool.kind === 'local' ? entry('Node', choice(values, 'node', pool.nodes.map((node) => [node.id, node.name])), 'The volume is stored on this node, so its VM runs there') : null));
+            pool.kind === 'local' ? entry('Node', choice(values, 'node', pool.nodes.map((node) => [node.id, node.name])), 'The volume is stored on this node, so its VM runs there') : null,
+            pool.kind === 'local' ? entry('Replicas', choice(values, 'replicas', [['1', '1'], ['2', '2'], ['3', '3']]), 'Copies on different hosts. Failover needs two.') : null));
     },
   };
 }

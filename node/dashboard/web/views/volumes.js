@@ -2,6 +2,7 @@
 
 import { h } from '../dom.js';
 import { bytes } from '../format.js';
+import { replicas } from '../replicas.js';
 import { db, need } from '../store.js';
 import { act, ask, button, link } from '../ui.js';
 
@@ -15,6 +16,7 @@ async function remove(volume) {
 const row = (volume) => h('tr', { key: volume.id },
   h('th', { scope: 'row' }, volume.name), h('td', { class: 'n' }, bytes(volume.size_bytes)),
   h('td', {}, volume.pool.name, volume.node ? [' on ', link('node', volume.node)] : null),
+  h('td', {}, volume.replication ? replicas(volume.replication) : '–'),
   h('td', {}, volume.deleting ? 'Deleting' : volume.attached ? link('guest', volume.attached) : 'Not attached'),
   h('td', { class: 'n' }, volume.attached || volume.deleting ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
 
@@ -28,7 +30,7 @@ export default function volumes() {
           h('a', { class: 'button primary', href: '#/new/volume' }, 'New volume')),
         h('div', { class: 'columns' },
           db.volumes.size ? h('div', { class: 'scroll' }, h('table', { class: 'plain' },
-            h('thead', {}, h('tr', {}, ['Volume', 'Size', 'Pool', 'VM', ''].map((text) => (text ? h('th', { scope: 'col', class: text === 'Size' ? 'n' : '' }, text) : h('td', {}))))),
+            h('thead', {}, h('tr', {}, ['Volume', 'Size', 'Pool', 'Replicas', 'VM', ''].map((text) => (text ? h('th', { scope: 'col', class: text === 'Size' ? 'n' : '' }, text) : h('td', {}))))),
             h('tbody', {}, byName(db.volumes).map(row)))) : h('p', { class: 'empty' }, 'No volumes yet.'),
           h('div', { class: 'aside' },
             h('section', { 'aria-labelledby': 'images' }, h('h2', { id: 'images' }, 'Images'),

@@ -1,0 +1,19 @@
+// The state of a volume's replicas.
+
+import { h } from './dom.js';
+import { percent } from './format.js';
+import { state, stateWord } from './ui.js';
+
+function describe(replica, showPool) {
+  const place = `${replica.node.name}${showPool ? `, pool ${replica.pool.name}` : ''}${replica.primary ? ' (primary)' : ''}`;
+  const progress = replica.state === 'resyncing' ? ` ${percent((replica.resync_percent ?? 0) / 100)}` : '';
+  return `${place}: ${stateWord(replica.state).toLowerCase()}${progress}${replica.message ? ` (${replica.message})` : ''}`;
+}
+
+/** The state of the volume, then one line for each replica. */
+export function replicas(found) {
+  if (found.replicas.length === 1 && found.state === 'in-sync') return h('div', {}, 'Not replicated');
+  const inSync = new Set(found.replicas.filter((one) => one.state === 'in-sync').map((one) => one.node.id));
+  return h('div', {}, state(found.state), `, ${inSync.size} of ${found.wanted}`, found.moving_to ? `, moving to pool ${found.moving_to.name}` : null,
+    found.replicas.map((one) => h('div', {}, h('small', {}, describe(one, found.moving_to)))));
+}
