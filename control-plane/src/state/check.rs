@@ -235,6 +235,26 @@ pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
     if limits.iter().any(|limit| !(1..=10_000).contains(limit)) {
         return Err(Refusal::invalid("migration limits", "must be 1 to 10000"));
     }
+    const YEAR_S: u32 = 365 * 86_400;
+    let replication = settings.replication;
+    if replication.resync_rate != 0 && !(64 << 10..=1 << 40).contains(&replication.resync_rate) {
+        return Err(Refusal::invalid(
+            "resync rate",
+            "must be 64 KiB/s to 1 TiB/s, or 0 for no limit",
+        ));
+    }
+    if replication.replace_after_s > YEAR_S {
+        return Err(Refusal::invalid(
+            "replica replacement delay",
+            "must be at most 365 days, or 0 for never",
+        ));
+    }
+    if !matches!(replication.scrub_interval_s, 0 | 60..=YEAR_S) {
+        return Err(Refusal::invalid(
+            "scrub interval",
+            "must be 1 minute to 365 days, or 0 for never",
+        ));
+    }
     let lease = settings.lease;
     if !(1_000..=600_000).contains(&lease.duration_ms) {
         return Err(Refusal::invalid("lease", "duration must be 1 s to 10 min"));

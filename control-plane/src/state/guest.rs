@@ -176,8 +176,8 @@ impl State {
                 return Err(Refusal::invalid(
                     "failover",
                     format!(
-                        "is not possible with volume {name}, which is local to one node; use a shared pool, or disable \
-                         failover"
+                        "is not possible with volume {name}, which is local to one node and has not been converted since the \
+                         upgrade; upgrade all nodes, then migrate or restart its VM once"
                     ),
                 ));
             }

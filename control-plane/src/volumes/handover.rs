@@ -115,7 +115,8 @@ pub fn amend(state: &State, command: Command, handover: Handover) -> Option<Comm
 #[must_use]
 pub fn doubt(state: &State, volume: &Volume) -> Option<(NodeId, String)> {
     let guest = state.guest(volume.attached?)?;
-    let source = volume.node?;
+    // With replicas, the in-sync set says which copies are current.
+    let source = volume.node.filter(|_| volume.replication.is_none())?;
     let (target, _) = guest
         .ownership
         .runners()

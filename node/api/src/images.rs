@@ -60,6 +60,7 @@ pub(super) fn has_created(
             | ErrorCode::LimitReached
             | ErrorCode::RequestInvalid
             | ErrorCode::KeyReused
+            | ErrorCode::Unschedulable
             | ErrorCode::FeatureLevel
     );
     is_refused.then_some(false)

@@ -39,6 +39,7 @@ mod openapi;
 mod placing;
 mod pool_space;
 mod progress;
+mod replica_space;
 mod response;
 mod route_table;
 mod router;

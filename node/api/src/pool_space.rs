@@ -89,6 +89,7 @@ mod tests {
                 image: None,
                 seed: None,
                 content_follows: false,
+                replicas: None,
             };
             fits(&request, "stick", room)
         };

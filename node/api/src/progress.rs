@@ -2,13 +2,16 @@
 //!
 //! The source keeps the readings, so a watch can begin late, at any node. If the source cannot be reached it is asked again,
 //! until the cluster's state says that the migration has ended.
+//! Before the source has readings, local disks are copied. The log has the progress of that phase.
 
 use std::time::Duration;
 
 use axum::body::Bytes;
 use godwit_control_plane::state::State;
+use godwit_proto::api::DiskCopy;
 use godwit_proto::id::{MigrationId, Timestamp};
 use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::time::sleep;
 
@@ -16,6 +19,7 @@ use super::cluster::Stream;
 use super::connection::Connection;
 use super::lines::Lines;
 use super::service::{Api, now};
+use super::view;
 
 /// The pause before a source that could not be reached is asked again.
 const AGAIN: Duration = Duration::from_millis(500);
@@ -36,6 +40,8 @@ pub(super) struct ProgressWatch {
     asked: bool,
     /// The time of the last reading that was sent.
     last_ms: f64,
+    /// The time of the last sample of the disk copy. The source counts its time from the end of that phase.
+    disks_ms: Option<f64>,
 }
 
 impl ProgressWatch {
@@ -53,11 +59,29 @@ impl ProgressWatch {
             source: None,
             asked: false,
             last_ms: f64::NEG_INFINITY,
+            disks_ms: None,
         }
     }
 
     /// The next reading; `None` when the migration has ended and all is told.
     async fn reading(&mut self) -> Option<Bytes> {
+        if !self.asked {
+            if self.disks_ms.is_some() {
+                sleep(AGAIN).await;
+            }
+            let (copy, is_offline) = self.api.look(|state| {
+                let found = state.migration(self.migration)?;
+                Some((view::disk_copy(state, found), found.offline))
+            })?;
+            if let Some(copy) = copy {
+                self.last_ms = elapsed_ms(self.created).max(self.last_ms + 1.0);
+                self.disks_ms = Some(self.last_ms);
+                return Some((disk_sample(copy, self.last_ms) + "\n").into());
+            }
+            if is_offline {
+                return None;
+            }
+        }
         loop {
             let Some(source) = &mut self.source else {
                 if std::mem::replace(&mut self.asked, true) {
@@ -103,11 +127,17 @@ impl ProgressWatch {
         }
         let age: Age = serde_json::from_slice(text).ok()?;
         let mut line = text.trim_ascii().to_vec();
-        let at_ms = age.at_ms.unwrap_or_else(|| {
+        let mut at_ms = age.at_ms.unwrap_or_else(|| {
             let since = now().as_millis().saturating_sub(self.created.as_millis());
             line.splice(..1, format!("{{\"at_ms\":{since},").into_bytes());
             since as f64
         });
+        if let (Some(offset), Some(_)) = (self.disks_ms, age.at_ms) {
+            at_ms += offset;
+            let mut sample: Value = serde_json::from_slice(&line).ok()?;
+            *sample.get_mut("at_ms")? = at_ms.into();
+            line = sample.to_string().into_bytes();
+        }
         if at_ms <= self.last_ms {
             return None;
         }
@@ -115,6 +145,29 @@ impl ProgressWatch {
         line.push(b'\n');
         Some(line.into())
     }
+}
+
+pub(super) fn elapsed_ms(since: Timestamp) -> f64 {
+    now().as_millis().saturating_sub(since.as_millis()) as f64
+}
+
+/// A sample of the disk copy. It has all fields of a source's samples, because clients rely on them.
+pub(super) fn disk_sample(copy: DiskCopy, at_ms: f64) -> String {
+    let sample = json!({
+        "at_ms": at_ms,
+        "phase": "copying-disks",
+        "disk_percent": copy.percent,
+        "round": 0,
+        "remaining_pages": 0,
+        "sent_bytes": copy.sent_bytes,
+        "link_rate": copy.sent_bytes as f64 * 1e3 / at_ms.max(1e3),
+        "dirty_rate": 0.0,
+        "throttle_percent": 0,
+        "predicted_downtime_ms": null,
+        "eta_ms": null,
+        "eta_late": false,
+    });
+    sample.to_string()
 }
 
 /// Whether a migration has ended, with the memory that follows the guest.

@@ -61,7 +61,7 @@ fn of_guests(routes: Routes) -> Routes {
                 "explainNewGuest",
                 "Explains where a new VM would be placed, without creating it.",
             )
-            .fails(&[NotFound]),
+            .fails(&[NotFound, Unschedulable]),
         )
         .get(
             "/v1/guests/{guest}",
@@ -104,7 +104,7 @@ fn of_guests(routes: Routes) -> Routes {
                 "`labels` replaces all labels of the VM, so include the labels you want to \
                  keep.",
             )
-            .fails(&[Conflict, NoRoomForNodeLoss]),
+            .fails(&[Conflict, NoRoomForNodeLoss, Unschedulable]),
         )
         .put(
             "/v1/guests/{guest}/size",

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use godwit_proto::api::{
-    ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DrainPlan, Event, Explanation,
-    Guest, MigrateGuest, Migration, Node, Operation, Page, ReplaceLabels, Resource, Restore,
-    SetNic, SetPolicy, SetSize, Settings, StartDrain, StartGuest, StartRestore, Usage, Volume,
-    WatchLine, Written,
+    ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica, DrainPlan, Event,
+    Explanation, Guest, MigrateGuest, Migration, MoveVolume, Node, Operation, Page, RecoverVolume,
+    ReplaceLabels, Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings,
+    StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -163,6 +163,38 @@ impl Client {
     /// Explains where a new VM would be placed, without creating it.
     pub fn explain_new_guest(&self, request: &CreateGuest) -> Call<Explanation> {
         self.call(Method::POST, &[Guest::COLLECTION, "explain"])
+            .json(request)
+    }
+}
+
+/// The replicas of local volumes. A volume's `replication` shows the progress of each change.
+impl Client {
+    /// Sets the number of replicas.
+    pub fn set_volume_replicas(&self, volume: &str, replicas: u8) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::PUT, volume, "replicas")
+            .json(&SetReplicas { replicas })
+    }
+
+    /// Starts moving a volume to another local pool.
+    pub fn move_volume(&self, volume: &str, pool: &str) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::POST, volume, "move")
+            .json(&MoveVolume { pool: pool.into() })
+    }
+
+    /// Starts comparing the in-sync replicas, and repairing them from the primary.
+    pub fn scrub_volume(&self, volume: &str) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::POST, volume, "scrub")
+    }
+
+    /// Deletes the replica on a node.
+    pub fn discard_replica(&self, volume: &str, node: &str) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::POST, volume, "discard-replica")
+            .json(&DiscardReplica { node: node.into() })
+    }
+
+    /// Makes a stale replica the current one. Newer writes are lost.
+    pub fn recover_volume(&self, volume: &str, request: &RecoverVolume) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::POST, volume, "recover")
             .json(request)
     }
 }

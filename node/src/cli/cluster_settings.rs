@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use godwit_proto::api::{Configure, Lease, Overcommit, Settings, Strategy};
 use godwit_proto::cluster::LeaseProfile;
 use godwit_proto::codes::CodedError;
+use godwit_system::size::{Size, bytes};
 
 use super::session::{Reach, Session};
 use super::table::Facts;
@@ -41,6 +42,15 @@ pub(super) struct SettingsArgs {
     /// little capacity to restart the VMs of a failed node. Use --force on those commands to override
     #[arg(long, value_enum, value_name = "on|off", hide_possible_values = true)]
     keep_room_for_node_loss: Option<Switch>,
+    /// Bandwidth limit for each resync or scrub of a replica, in bytes per second; accepts K, M or G; 0 for no limit
+    #[arg(long, value_name = "SIZE")]
+    resync_rate: Option<Size>,
+    /// Replace a replica that has been absent for this long, in seconds or with an m, h or d suffix; 0 for never
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    replace_replicas_after: Option<u32>,
+    /// Time between two scrubs of a replicated volume, in seconds or with an m, h or d suffix; 0 for never
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    scrub_interval: Option<u32>,
     /// Raise the CPU baseline to all features that the current nodes have in common, for VMs started afterward. Use this
     /// after removing the last node with fewer features
     #[arg(long)]
@@ -88,6 +98,45 @@ impl FromStr for Ratio {
             _ => Err("use a number such as 4 or 1.5".into()),
         }
     }
+}
+
+/// The suffixes of durations, with their seconds.
+const UNITS: [(char, u32); 4] = [('d', 86_400), ('h', 3600), ('m', 60), ('s', 1)];
+
+fn parse_seconds(text: &str) -> Result<u32, &'static str> {
+    let split = UNITS
+        .into_iter()
+        .find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, unit)));
+    let (number, unit) = split.unwrap_or((text, 1));
+    let seconds = number
+        .parse()
+        .ok()
+        .and_then(|number| unit.checked_mul(number));
+    seconds.ok_or("use a duration of up to 365d, such as 90, 10m, 12h or 7d")
+}
+
+/// A duration in the largest unit that is exact, after `prefix`.
+fn period(prefix: &str, seconds: u32) -> String {
+    match UNITS
+        .into_iter()
+        .find(|(_, unit)| seconds > 0 && seconds.is_multiple_of(*unit))
+    {
+        Some((suffix, unit)) => format!("{prefix} {}{suffix}", seconds / unit),
+        None => "never".into(),
+    }
+}
+
+/// `None` if the daemon's version has no replicas.
+fn replication(settings: &Settings) -> Option<String> {
+    let rate = match settings.resync_bytes_per_second? {
+        0 => "unlimited".into(),
+        rate => format!("{}/s", bytes(rate)),
+    };
+    let replace = period("after", settings.replace_replicas_after_seconds?);
+    let scrub = period("every", settings.scrub_interval_seconds?);
+    Some(format!(
+        "resync rate: {rate}; replace if absent: {replace}; scrub: {scrub}"
+    ))
 }
 
 impl SettingsArgs {
@@ -138,6 +187,9 @@ impl SettingsArgs {
             keep_room_for_node_loss: self
                 .keep_room_for_node_loss
                 .map(|switch| switch == Switch::On),
+            resync_bytes_per_second: self.resync_rate.map(|rate| rate.0),
+            replace_replicas_after_seconds: self.replace_replicas_after,
+            scrub_interval_seconds: self.scrub_interval,
             revision: None,
         })
     }
@@ -189,6 +241,7 @@ fn facts(settings: &Settings) -> String {
                 false => "no failover capacity is reserved",
             },
         )
+        .add("replicas", replication(settings).unwrap_or_default())
         .add(
             "cpu baseline",
             baseline.map_or_else(String::new, |baseline| {

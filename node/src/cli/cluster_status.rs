@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use godwit_proto::api::{Admitted, ClusterStatus, Counts, SlowLink, Standing};
+use godwit_proto::api::{Admitted, ClusterStatus, Counts, Named, SlowLink, Standing};
 
 use super::drain::survival;
 use super::session::Reach;
@@ -66,6 +66,8 @@ fn facts(status: &ClusterStatus) -> String {
         .add("not joined", not_joined(&status.admitted))
         .add("without kvm", without_kvm(status).unwrap_or_default())
         .add("vms", counts(&status.guests))
+        .add("volumes", volumes(status))
+        .add("unprotected", unprotected(status))
         .add("migrations", format!("{} in progress", status.migrations))
         .add("failover", node_loss(status));
     let facts = match &status.fault {
@@ -87,6 +89,36 @@ fn facts(status: &ClusterStatus) -> String {
     facts
         .add(label, status.held_up.as_deref().unwrap_or(""))
         .to_string()
+}
+
+fn volumes(status: &ClusterStatus) -> String {
+    match status.resync_percent {
+        _ if status.volumes.is_empty() => String::new(),
+        Some(percent) => format!(
+            "{}; the slowest resync is at {percent}%",
+            counts(&status.volumes)
+        ),
+        None => counts(&status.volumes),
+    }
+}
+
+/// The HA VMs that would not survive the loss of their node.
+fn unprotected(status: &ClusterStatus) -> String {
+    match status.unprotected.as_slice() {
+        [] => String::new(),
+        vms => format!(
+            "{}: cannot fail over now; `godwit vm show` gives the reason",
+            first_names(vms)
+        ),
+    }
+}
+
+fn first_names(all: &[Named]) -> String {
+    let shown = names(&all[..all.len().min(MAX_SHOWN)], ", ");
+    match all.len().saturating_sub(MAX_SHOWN) {
+        0 => shown,
+        others => format!("{shown} and {others} more"),
+    }
 }
 
 /// What the loss of a node would mean, and whether the cluster keeps room for it.
@@ -113,12 +145,12 @@ pub(super) fn slow_links(links: &[SlowLink]) -> String {
 /// The nodes without KVM, where guests are slow.
 pub(super) fn without_kvm(status: &ClusterStatus) -> Option<String> {
     let nodes = &status.without_kvm;
-    let shown = names(&nodes[..nodes.len().min(MAX_SHOWN)], ", ");
-    let others = match nodes.len().saturating_sub(MAX_SHOWN) {
-        0 => String::new(),
-        others => format!(" and {others} more"),
-    };
-    (!nodes.is_empty()).then(|| format!("{shown}{others}: VMs run on the much slower emulator"))
+    (!nodes.is_empty()).then(|| {
+        format!(
+            "{}: VMs run on the much slower emulator",
+            first_names(nodes)
+        )
+    })
 }
 
 fn feature_level(status: &ClusterStatus) -> String {

@@ -8,6 +8,7 @@ use godwit_proto::codes::CodedError;
 
 use super::find::Purpose;
 use super::receipt::receipt;
+use super::replica_text::disk_copy;
 use super::resource::{Listed, list};
 use super::session::{Reach, Session};
 use super::text::age;
@@ -104,7 +105,8 @@ impl Listed for Migration {
             self.guest.name.clone(),
             self.source.name.clone(),
             self.target.name.clone(),
-            self.phase.name().into(),
+            self.disk_copy
+                .map_or_else(|| self.phase.name().into(), disk_copy),
             age(self.created),
             failure.map_or_else(String::new, |failure| failure.message.clone()),
         ]

@@ -49,6 +49,8 @@ mod processor;
 mod receipt;
 mod receive;
 mod replica_server;
+mod replica_text;
+mod replicas;
 mod resource;
 mod restore;
 mod rule;

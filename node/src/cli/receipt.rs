@@ -1,13 +1,21 @@
 //! Formats the progress and the receipt of a migration for people.
 
+use godwit_proto::api::DiskCopy;
 use serde_json::Value;
 
 use super::migrate::{line, number, summary, text};
+use super::replica_text::disk_copy;
 use super::table::Facts;
 use godwit_system::size::bytes;
 
 /// Progress in one line.
 pub(super) fn progress(progress: &Value) -> String {
+    if progress["phase"] == "copying-disks" {
+        return disk_copy(DiskCopy {
+            percent: number(progress, "disk_percent") as u8,
+            sent_bytes: number(progress, "sent_bytes") as u64,
+        });
+    }
     let left = match progress.get("eta_ms").and_then(Value::as_f64) {
         Some(eta) if progress["eta_late"] == true => format!(", more than {:.1} s", eta / 1e3),
         Some(eta) => format!(", {:.1} s remaining", eta / 1e3),

@@ -39,6 +39,7 @@ use self::stop::Stop;
 use super::cluster_status::without_kvm;
 use super::console;
 use super::find::Purpose;
+use super::replica_text::{protection, report_pending_protection, summary};
 use super::resource::{self, Listed};
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::table::{Facts, Table};
@@ -265,8 +266,11 @@ fn facts(guest: &Guest) -> String {
             (false, true) => ", read-only",
             (false, false) => "",
         };
+        let replicas = disk.replication.as_ref().map_or_else(String::new, |found| {
+            format!(", replicas {}", summary(found))
+        });
         format!(
-            "{}: volume {}{mode}{}",
+            "{}: volume {}{mode}{}{replicas}",
             disk.id,
             disk.volume.name,
             slot(disk.slot)
@@ -331,6 +335,7 @@ fn facts(guest: &Guest) -> String {
         .add("networks", cards.collect::<Vec<_>>().join("\n"))
         .add("warning", port_conflicts(guest).unwrap_or_default())
         .add("failover", failover(guest))
+        .add("protected", protection(guest))
         .add("labels", labels(&guest.labels))
         .add("selector", labels(&guest.node_selector))
         .add("created", guest.created.to_string());
@@ -410,6 +415,7 @@ pub(super) fn tell_started(
         return Err(failed_to_start(&guest, failure.clone().into()));
     }
     session.warn(port_conflicts(&guest).as_slice());
+    report_pending_protection(session, &guest);
     let (name, node) = (&guest.name, place(&guest));
     let line = match (guest.state, node.as_str()) {
         (GuestState::Starting, node) => format!("VM {name} is starting on node {node}"),

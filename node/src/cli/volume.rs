@@ -18,6 +18,8 @@ use super::confirm::Confirm;
 use super::find::Purpose;
 use super::image::Image;
 use super::pool::pool_for;
+use super::replica_text::summary;
+use super::replicas::{ReplicaCommand, check_count};
 use super::resource::{Listed, list};
 use super::session::{LOOK_EVERY, Reach, Session};
 use super::text::age;
@@ -67,10 +69,15 @@ enum VolumeCommand {
         /// With `raw`, copy the file as is, even if its header looks like an archive or another image format
         #[arg(long, value_name = "FORMAT", value_parser = ["raw"], requires = "from")]
         format: Option<String>,
+        /// Number of replicas in a local pool, 1 to 3, each on a different node [default: 1]
+        #[arg(long, value_name = "N")]
+        replicas: Option<u8>,
     },
     /// List volumes
     #[command(visible_alias = "ls")]
     List,
+    #[command(flatten)]
+    Replicas(ReplicaCommand),
     /// Delete a volume that no VM uses, including its image file
     #[command(visible_alias = "rm")]
     Delete {
@@ -97,6 +104,7 @@ impl VolumeArgs {
                 image,
                 from,
                 format,
+                replicas,
             } => {
                 if let (Some(from), None) = (from, format) {
                     disk_format::check(from)?;
@@ -110,6 +118,7 @@ impl VolumeArgs {
                     image: session.find_given::<api::Image>(image.as_deref())?,
                     seed: None,
                     content_follows: from.is_some(),
+                    replicas: *replicas,
                 };
                 if image.is_some() {
                     session.client = session.client.with_timeout(LONGEST_COPY);
@@ -119,6 +128,7 @@ impl VolumeArgs {
                     None => create(session, request, &pool),
                 }
             }
+            VolumeCommand::Replicas(command) => command.run(session),
             VolumeCommand::List => list(session, session.client.list::<Volume>()),
             VolumeCommand::Delete {
                 volume,
@@ -138,7 +148,7 @@ impl VolumeArgs {
 }
 
 impl Listed for Volume {
-    const COLUMNS: &[&str] = &["NAME", "POOL", "NODE", "SIZE", "VM", "AGE"];
+    const COLUMNS: &[&str] = &["NAME", "POOL", "NODE", "SIZE", "VM", "AGE", "REPLICAS"];
 
     fn row(&self) -> Vec<String> {
         let name = |named: &Option<Named>| {
@@ -155,6 +165,7 @@ impl Listed for Volume {
                 false => name(&self.attached),
             },
             age(self.created),
+            self.replication.as_ref().map_or_else(String::new, summary),
         ]
     }
 
@@ -223,6 +234,9 @@ fn import(
     let (name, shows) = (request.name.clone(), session.output.shows_progress());
     // Checked before the copy, which can take long.
     check_volume_name(&name)?;
+    // Replicas are added once the file is in place.
+    let replicas = request.replicas.take();
+    replicas.map_or(Ok(()), |wanted| check_count(session, pool, wanted))?;
     if let Ok(taken) = session.get::<Volume>(&name) {
         let text = format!("the name {name:?} is already used by volume {}", taken.id);
         return Err(CodedError::new(ErrorCode::AlreadyExists, text).with_fix("choose another name"));
@@ -254,7 +268,7 @@ fn import(
         }
         made => made,
     };
-    let made: Written<Value> = parse(made?)?;
+    let mut made: Written<Value> = parse(made?)?;
     if let Err(error) = image.become_volume(&made.id) {
         // The volume is deleted, because no guest may use it without its image.
         let _ = session
@@ -263,6 +277,16 @@ fn import(
             .keep_image(true)
             .wait();
         return Err(error);
+    }
+    if let Some(wanted @ 2..) = replicas {
+        let changed = session.change(session.client.set_volume_replicas(&made.id, wanted));
+        made = parse(changed.map_err(|mut error| {
+            error.message = format!(
+                "volume {name} was created with one replica: {}",
+                error.message
+            );
+            error
+        })?)?;
     }
     let line = format!("created volume {name} from {}", from.display());
     session.done(&made, &line)

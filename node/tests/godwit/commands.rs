@@ -30,6 +30,7 @@ mod finding;
 mod guests_ports;
 mod interrupted;
 mod listing;
+mod replicas;
 mod top;
 
 /// How long a made-up migration takes.

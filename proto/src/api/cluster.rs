@@ -72,6 +72,15 @@ pub struct ClusterStatus {
     pub witnesses: Vec<Named>,
     /// The number of VMs by state.
     pub guests: Counts,
+    /// The number of local volumes by the state of their replicas.
+    #[serde(default, skip_serializing_if = "Counts::is_empty")]
+    pub volumes: Counts,
+    /// The progress of the resync that is furthest behind, if any is running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resync_percent: Option<u8>,
+    /// The VMs with failover enabled that would not survive the loss of their node now.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<Named>,
     /// The number of migrations in progress.
     pub migrations: u64,
     /// Failover capacity (N+1): whether the remaining nodes could host every VM if one node failed.
@@ -167,6 +176,15 @@ pub struct Settings {
     pub migrations_per_cluster: u32,
     /// The duration and renewal interval of newly granted node leases.
     pub lease: Lease,
+    /// The bandwidth limit for each resync or scrub: 64 KiB/s to 1 TiB/s, or 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resync_bytes_per_second: Option<u64>,
+    /// How long a replica may be absent before it is replaced: up to 365 days, or 0 for never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replace_replicas_after_seconds: Option<u32>,
+    /// The time between two scrubs of a volume: 1 minute to 365 days, or 0 for never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_interval_seconds: Option<u32>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default)]
@@ -209,6 +227,15 @@ pub struct Configure {
     /// The duration and renewal interval of newly granted node leases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<Lease>,
+    /// The bandwidth limit for each resync or scrub: 64 KiB/s to 1 TiB/s, or 0 for no limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resync_bytes_per_second: Option<u64>,
+    /// How long a replica may be absent before it is replaced: up to 365 days, or 0 for never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replace_replicas_after_seconds: Option<u32>,
+    /// The time between two scrubs of a volume: 1 minute to 365 days, or 0 for never.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub_interval_seconds: Option<u32>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -295,6 +322,9 @@ impl Settings {
                 renew_ms: settings.lease.renew_ms,
             },
             keep_room_for_node_loss: settings.reserve_failover_capacity,
+            resync_bytes_per_second: Some(settings.replication.resync_rate),
+            replace_replicas_after_seconds: Some(settings.replication.replace_after_s),
+            scrub_interval_seconds: Some(settings.replication.scrub_interval_s),
             cpu_baseline: baseline.map(|baseline| CpuBaseline {
                 vendor: baseline.features.vendor.clone(),
                 features: baseline.features.features.clone(),
@@ -307,6 +337,16 @@ impl Configure {
     /// The settings with the requested changes.
     #[must_use]
     pub fn over(&self, settings: &cluster::Settings) -> cluster::Desired {
+        let current = settings.replication;
+        let replication = cluster::ReplicationSettings {
+            resync_rate: self.resync_bytes_per_second.unwrap_or(current.resync_rate),
+            replace_after_s: self
+                .replace_replicas_after_seconds
+                .unwrap_or(current.replace_after_s),
+            scrub_interval_s: self
+                .scrub_interval_seconds
+                .unwrap_or(current.scrub_interval_s),
+        };
         cluster::Desired {
             replication: Default::default(),
             name: self.name.as_ref().unwrap_or(&settings.meta.name).clone(),
@@ -330,6 +370,8 @@ impl Configure {
                     renew_ms: lease.renew_ms,
                 }),
             reserve_failover_capacity: self.keep_room_for_node_loss,
+            // The field needs feature level 3, which changes to other settings must not.
+            replication: (replication != current).then_some(replication),
         }
     }
 }

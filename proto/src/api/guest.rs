@@ -55,6 +55,10 @@ pub struct CreateGuest {
     /// The high availability (HA) policy: what happens when the VM's node is lost.
     #[serde(default)]
     pub failover: Failover,
+    /// The number of replicas for each of the VM's local volumes, 1 to 3. By default they keep their number, which failover
+    /// raises to at least 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
     /// Whether to start the VM after creating it.
     #[serde(default = "yes")]
     pub start: bool,
@@ -81,6 +85,7 @@ impl CreateGuest {
             rng: true,
             node_selector: LabelMap::new(),
             failover: Failover::default(),
+            replicas: None,
             start: true,
             node: None,
         }
@@ -310,6 +315,9 @@ pub struct Guest {
     /// Current resource usage. Present only when a single VM is requested and its node reports usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<GuestUsage>,
+    /// Whether the VM would survive the loss of its node now. Absent unless the VM has a node and should be running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<super::Protection>,
     /// The high availability (HA) policy: what happens when the VM's node is lost.
     pub failover: Failover,
     /// Number of vCPUs.
@@ -384,6 +392,9 @@ pub struct Disk {
     pub id: String,
     /// The volume.
     pub volume: Named,
+    /// The replicas of the volume, if it is in a local pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<super::Replication>,
     /// Whether the disk is read-only.
     pub read_only: bool,
     /// Whether the disk is a CD-ROM.

@@ -37,6 +37,9 @@ pub struct Migration {
     pub terms: Terms,
     /// The phase of the migration.
     pub phase: MigrationPhase,
+    /// Present while local disks are being copied to the target. Memory is copied afterwards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_copy: Option<super::DiskCopy>,
     /// When the migration finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<Time>,
@@ -48,7 +51,7 @@ pub struct Migration {
     /// The downtime in milliseconds, from the migration report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blackout_ms: Option<f64>,
-    /// Bytes of memory and disk data sent, from the migration report.
+    /// Bytes sent, from the migration report. Disks that were copied as replicas are not included.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent_bytes: Option<u64>,
     /// Whether the VM is running on the target and may still need memory from the source (post-copy).
@@ -80,7 +83,7 @@ pub enum Reason {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum MigrationPhase {
-    /// The target is preparing, and memory is being copied.
+    /// The target is preparing, and disks or memory are being copied.
     Prepared,
     /// The handover can happen at any time.
     WindowOpen,

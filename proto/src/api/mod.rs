@@ -13,6 +13,7 @@
 //! | `node`, `cluster` | nodes, and the cluster as a whole |
 //! | `migration`, `operation` | migrations and long-running operations |
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |
+//! | `replication` | the replicas of local volumes |
 //! | `image` | disk images, and what cloud-init reads |
 //! | `event` | events, and the lines of a watch |
 //! | `page` | lists |
@@ -34,6 +35,7 @@ mod operation;
 mod page;
 mod placement;
 mod provisioning;
+mod replication;
 mod resource;
 mod rule;
 #[cfg(feature = "schema")]
@@ -73,6 +75,7 @@ pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};
+pub use replication::*;
 pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use stall::{Stall, StallReason};

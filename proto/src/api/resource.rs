@@ -98,6 +98,9 @@ pub struct CreateVolume {
     /// exists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub content_follows: bool,
+    /// The number of replicas in a local pool, 1 to 3. The default is 1. More require feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
 }
 
 impl CreateVolume {
@@ -112,6 +115,7 @@ impl CreateVolume {
             image: None,
             seed: None,
             content_follows: false,
+            replicas: None,
         }
     }
 }
@@ -131,7 +135,7 @@ pub struct Volume {
     pub created: Time,
     /// The pool that contains the volume.
     pub pool: Named,
-    /// The node that stores the volume, if its pool is local.
+    /// The node that stores the volume or its primary replica, if its pool is local.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Named>,
     /// The size, in bytes.
@@ -144,6 +148,10 @@ pub struct Volume {
     /// Present while another node may have a newer copy after an interrupted migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_doubt: Option<VolumeDoubt>,
+    /// The replicas. Absent if the pool is not local, or if the volume is being deleted or has not been converted since an
+    /// upgrade.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<super::Replication>,
 }
 
 /// The reason the cluster cannot determine which copy of a volume is current. Both copies are kept until this is

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError, Weak};
 
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestState, NodeState};
+use godwit_proto::api::{GuestState, NodeState, ReplicationState};
 use godwit_proto::cluster::{EventKind, MigrationPhase, ObjectRef, RunIntent};
 use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::Revision;
@@ -51,6 +51,7 @@ impl Collector for ClusterState {
         cluster.read(&mut |state| {
             counts = Counts::of(state);
             counts.unplaced = self.survival.of(state).homeless.len() as u64;
+            counts.unprotected = self.survival.unprotected(state).len() as u64;
             ended.count(state);
         });
         let unreachable = status
@@ -109,6 +110,16 @@ impl Collector for ClusterState {
                 "HA VMs that would lack failover capacity after the worst single node failure",
                 counts.unplaced,
             ),
+            (
+                "guests_unprotected",
+                "HA VMs that would not survive the loss of their node now",
+                counts.unprotected,
+            ),
+            (
+                "volumes_repaired",
+                "Volumes whose last scrub found and repaired differences",
+                counts.repaired,
+            ),
         ];
         for (name, help, value) in plain {
             gauge(&mut encoder, name, help, value)?;
@@ -119,6 +130,18 @@ impl Collector for ClusterState {
         let guests = GuestState::ALL.map(GuestState::name).into_iter();
         let guests = guests.zip(counts.guests);
         gauge_by_state(&mut encoder, "guests", "VMs by state", guests)?;
+        let volumes = ReplicationState::ALL
+            .map(ReplicationState::name)
+            .into_iter();
+        let help = "Local volumes by the state of their replicas";
+        gauge_by_state(&mut encoder, "volumes", help, volumes.zip(counts.volumes))?;
+        let help = "Progress of a volume's slowest resync, from 0 to 1; labeled by volume";
+        let mut metric =
+            encoder.encode_descriptor("volume_resync_ratio", help, None, MetricType::Gauge)?;
+        for (name, percent) in &counts.resyncs {
+            let ratio = ConstGauge::new(f64::from(*percent) / 100.0);
+            ratio.encode(metric.encode_family(&[("volume", name.as_str())])?)?;
+        }
         ended.encode(&mut encoder)
     }
 }
@@ -152,6 +175,11 @@ struct Counts {
     guests: [u64; GuestState::ALL.len()],
     not_running: u64,
     unplaced: u64,
+    unprotected: u64,
+    volumes: [u64; ReplicationState::ALL.len()],
+    repaired: u64,
+    /// The volumes that are being copied, with their progress in percent.
+    resyncs: Vec<(String, u8)>,
     migrations: u64,
 }
 
@@ -167,6 +195,16 @@ impl Counts {
             let is_missing =
                 guest.intent == RunIntent::Running && guest_state != GuestState::Running;
             counts.not_running += u64::from(is_missing);
+        }
+        for volume in state.volumes() {
+            let Some(found) = crate::view::replication(state, volume) else {
+                continue;
+            };
+            counts.volumes[found.state as usize] += 1;
+            counts.repaired += u64::from(found.scrub_repaired_bytes > 0);
+            if let Some(percent) = found.resync_percent() {
+                counts.resyncs.push((volume.meta.name.clone(), percent));
+            }
         }
         let under_way = state.migrations().filter(|m| !m.phase.is_finished());
         counts.migrations = under_way.count() as u64;

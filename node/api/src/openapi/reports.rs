@@ -29,6 +29,9 @@ pub(in super::super) struct Progress {
     eta_ms: Option<f64>,
     /// Whether the remaining time is known to be longer than `eta_ms`.
     eta_late: bool,
+    /// The progress of the phase `copying-disks`, in percent.
+    #[schemars(default, skip_serializing_if = "Option::is_none")]
+    disk_percent: Option<u8>,
 }
 
 /// The phase of a migration, as seen by the source.
@@ -36,6 +39,8 @@ pub(in super::super) struct Progress {
 #[schemars(rename = "ProgressPhase", rename_all = "kebab-case")]
 #[expect(dead_code, reason = "only its schema is used")]
 enum Phase {
+    /// Local disks are being copied to the target. `sent_bytes` starts again from 0 afterwards.
+    CopyingDisks,
     /// The target is setting up the VM.
     Preparing,
     /// Memory is being copied while the VM runs.
@@ -116,7 +121,7 @@ pub(in super::super) struct Receipt {
     rounds_total: u32,
     /// Guest memory, in bytes.
     memory_bytes: u64,
-    /// Size of the disks that are copied with the VM, in bytes.
+    /// Size of the disks that are copied together with memory, in bytes. Disks that are copied as replicas are not included.
     disk_bytes: u64,
     /// Bytes sent.
     bytes: BytesByKind,

@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, SlowLink,
-    Voter,
+    ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, Replication,
+    SlowLink, Voter,
 };
 use godwit_proto::cluster::{Applied, ClusterCommand, Command};
 use godwit_proto::id::{NodeId, Revision};
@@ -54,6 +54,11 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
             node: named_node(state, *id),
             round_trip_ms: round_trip.as_millis() as u64,
         });
+        let volumes: Vec<_> = state
+            .volumes()
+            .filter_map(|volume| view::replication(state, volume))
+            .collect();
+        let unprotected = api.survival.unprotected(state).into_iter();
         ClusterStatus {
             name: state.settings().meta.name.clone(),
             node: Named {
@@ -89,6 +94,9 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
                     .guests()
                     .map(|guest| GuestState::from(&guest.observed.state).name()),
             ),
+            volumes: count(volumes.iter().map(|found| found.state.name())),
+            resync_percent: volumes.iter().filter_map(Replication::resync_percent).min(),
+            unprotected: unprotected.map(|id| view::named_guest(state, id)).collect(),
             migrations: state
                 .migrations()
                 .filter(|migration| !migration.phase.is_finished())

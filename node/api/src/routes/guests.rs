@@ -26,11 +26,14 @@ use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, nics, placing, space, view};
+use super::replicas;
 use godwit_system::random;
 
 /// The numbers of the commands of a request that creates a guest.
 const CREATE: u8 = 0;
 const START: u8 = 1;
+/// The first of one command for each local volume.
+const SET_REPLICAS: u8 = 2;
 
 impl Collection for Guest {
     fn view(&self, state: &State) -> api::Guest {
@@ -95,10 +98,12 @@ pub(in super::super) async fn create(
     let asked = requester.request(&request);
     if api.look(|state| asked.done(CREATE, state))?.is_none() {
         placing::boot(&api, &request).await?;
+        replicas::check_new_guest(&api, &request, false).await?;
     }
     let id = GuestId::from_bytes(random::id()?);
     let made = api.commit(&asked, CREATE, |state| {
         let new = placing::new_guest(state, &request, id)?;
+        replicas::check_applicable(state, &request)?;
         // A guest that fits on no node is not created.
         if request.start {
             let preview = state.preview(&new);
@@ -114,6 +119,8 @@ pub(in super::super) async fn create(
         Ok(Decision::again(Command::Guest(create)))
     });
     let made = made.await?;
+    let replicated = replicas::set_for_new_guest(&api, &asked, SET_REPLICAS, &request).await;
+    replicated.map_err(|error| not_started(error, &request.name))?;
     let applied = match made.object {
         ObjectRef::Guest(id) if request.start => {
             let name = id.to_string();
@@ -256,6 +263,9 @@ pub(in super::super) async fn set_policy(
     Json(request): Json<SetPolicy>,
 ) -> Result<Response, ApiError> {
     request.labels.as_ref().map_or(Ok(()), check_grace)?;
+    if let Some(failover) = request.failover {
+        replicas::check_failover(&api, &name, failover).await?;
+    }
     let decide = |state: &State| {
         let guest = find::guest(state, &name)?;
         let read = request.revision.map(Revision::new);
@@ -406,6 +416,7 @@ pub(in super::super) async fn explain_new(
 ) -> Result<Response, ApiError> {
     check_grace(&request.labels)?;
     placing::boot(&api, &request).await?;
+    replicas::check_new_guest(&api, &request, query.stale).await?;
     let id = GuestId::from_bytes(random::id()?);
     api.show(query, |state| {
         let new = placing::new_guest(state, &request, id)?;

@@ -21,7 +21,7 @@ use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::lines::respond;
-use super::super::progress::ProgressWatch;
+use super::super::progress::{ProgressWatch, disk_sample, elapsed_ms};
 use super::super::response::{json, raw_json};
 use super::super::service::{Api, Decision, ReadQuery};
 use super::super::{find, openapi, placing, space, view};
@@ -160,9 +160,10 @@ pub(in super::super) async fn progress(
     let (id, migration) = api.look(|state| {
         find::migration(state, &name).map(|one| (one.id, view::migration(state, one)))
     })?;
-    let progress = match migration.phase.is_finished() {
-        true => None,
-        false => api.cluster.progress(id).await?,
+    let progress = match migration.disk_copy {
+        Some(copy) => Some(disk_sample(copy, elapsed_ms(migration.created.0))),
+        None if migration.phase.is_finished() || migration.offline => None,
+        None => api.cluster.progress(id).await?,
     };
     let progress = progress.map(RawValue::from_string).transpose();
     let progress = progress.map_err(|_| not_json("progress"))?;

@@ -9,6 +9,7 @@ pub(super) mod health;
 pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod nodes;
+mod replicas;
 mod resources;
 mod rules;
 pub(super) mod usage;
@@ -17,6 +18,11 @@ use super::openapi::Routes;
 
 /// Adds the kinds of resources whose files describe their own routes.
 pub(super) fn of_resources(routes: Routes) -> Routes {
-    let kinds = [images::routes, resources::routes, rules::routes];
+    let kinds = [
+        images::routes,
+        resources::routes,
+        replicas::routes,
+        rules::routes,
+    ];
     kinds.into_iter().fold(routes, |routes, add| add(routes))
 }

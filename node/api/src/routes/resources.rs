@@ -6,7 +6,7 @@ use godwit_control_plane::state::State;
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{self, CreateNetwork, CreatePool, CreateVolume, PoolKind};
 use godwit_proto::cluster::{
-    Command, Network, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
+    Command, FeatureLevel, Network, ObjectRef, Pool, ResourceCommand, Volume, VolumeContent,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -22,6 +22,7 @@ use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::openapi::{Routes, changes, creates};
+use super::super::replica_space::{self, Need};
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
 use super::super::{find, placing, pool_space, view};
@@ -103,6 +104,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
             Disk,
             ConfigInvalid,
             PeerProtocol,
+            ErrorCode::Unschedulable,
             ErrorCode::FeatureLevel,
         ])
         .list_objects::<Network>("Lists networks.")
@@ -241,6 +243,13 @@ async fn create_volume(
         false => Content::of(&api, id, &mut request).await?,
         true => None,
     };
+    let need = match request.replicas.filter(|_| !is_done) {
+        Some(wanted) => {
+            api.refresh(false).await?;
+            api.look(|state| replicas_needed(state, id, &request, wanted))?
+        }
+        None => None,
+    };
     let warnings = pool_space::check(&api, &request).await;
     let warnings = match is_done {
         false => warnings?,
@@ -252,14 +261,20 @@ async fn create_volume(
         time.lift();
         request.size_bytes = content.make(&api).await?;
     }
+    // Only the finished file shows how much data an image has.
+    let fits = replica_space::check(&api, need.as_slice()).await;
     let applied = api.commit(&asked, 0, |state| {
+        fits.clone()?;
         let node = request.node.as_deref();
         let node = node.map(|name| find::node(state, name).map(|node| node.id));
         let has_data = request.image.is_some() || request.seed.is_some() || request.content_follows;
         let create = ResourceCommand::CreateVolume {
-            replicas: (request.node.is_some()
-                && state.feature_level() >= godwit_proto::cluster::FeatureLevel::COMMITTED)
-                .into(),
+            replicas: match request.node.is_some()
+                && state.feature_level() >= FeatureLevel::COMMITTED
+            {
+                true => request.replicas.unwrap_or(1),
+                false => 0,
+            },
             id,
             name: request.name.clone(),
             pool: state.resolve::<Pool>(&request.pool)?.id,
@@ -278,6 +293,35 @@ async fn create_volume(
     let applied = applied?;
     let response = api.written_object_with(StatusCode::CREATED, applied, |_, _: &Volume| warnings);
     Ok(response.await)
+}
+
+/// Checks the number of replicas of a new volume, and returns what the additional ones need.
+fn replicas_needed(
+    state: &State,
+    id: VolumeId,
+    request: &CreateVolume,
+    wanted: u8,
+) -> Result<Option<Need>, CodedError> {
+    let pool = state.resolve::<Pool>(&request.pool)?.id;
+    let candidates = replica_space::candidates(state, pool, wanted)?;
+    let Some(node) = request.node.as_deref().filter(|_| wanted > 1) else {
+        return Ok(None);
+    };
+    if request.content_follows {
+        let text = "a volume with content_follows starts with one replica";
+        return Err(CodedError::new(ErrorCode::RequestInvalid, text)
+            .with_fix("set the number of replicas once its file is in the pool"));
+    }
+    let primary = find::node(state, node)?.id;
+    Ok(Some(Need {
+        volume: id,
+        name: request.name.clone(),
+        primary,
+        pool,
+        wanted: wanted.into(),
+        present: vec![primary],
+        candidates,
+    }))
 }
 
 /// Query parameters for deleting a volume.

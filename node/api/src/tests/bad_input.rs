@@ -35,6 +35,8 @@ async fn a_mistake_in_a_body_is_told_with_the_name_of_its_field() {
         (r#"{"name": "web", "failover": "always"}"#, "failover"),
         (r#"{"name": "web", "name": "db"}"#, "duplicate field `name`"),
         (r#"{"name": "web", "cpu": "486"}"#, "cpu"),
+        (r#"{"name": "web", "replicas": 256}"#, "replicas"),
+        (r#"{"name": "web", "replicas": 2}"#, "no disk"),
         (r#"{"vcpus": 2}"#, "missing field `name`"),
         (r#"{"name": "Web"}"#, "VM name"),
         (r#"{"name": "web", "vcpus": 0}"#, "vCPUs"),
@@ -277,6 +279,7 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
                 "name": "test", "overcommit": {"cpu_permille": 1000, "memory_permille": 1000},
                 "strategy": "pack", "migrations_per_node": 1, "migrations_per_cluster": 1,
                 "lease": {"duration_ms": 3000, "renew_ms": 1000}, "revision": 1,
+                "resync_bytes_per_second": 0, "replace_replicas_after_seconds": 1, "scrub_interval_seconds": 60,
             }),
         ),
         (
@@ -287,7 +290,19 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         (
             "POST",
             "/v1/volumes",
-            json!({"name": "v", "pool": "local", "node": "a", "size_bytes": 512}),
+            json!({"name": "v", "pool": "local", "node": "a", "size_bytes": 512, "replicas": 1}),
+        ),
+        ("PUT", "/v1/volumes/v/replicas", json!({"replicas": 2})),
+        ("POST", "/v1/volumes/v/move", json!({"pool": "local"})),
+        (
+            "POST",
+            "/v1/volumes/v/discard-replica",
+            json!({"node": "b"}),
+        ),
+        (
+            "POST",
+            "/v1/volumes/v/recover",
+            json!({"node": "b", "force": true}),
         ),
         (
             "POST",

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, PoolRoom, Standing};
+use godwit_proto::api::{GuestUsage, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing};
 use godwit_proto::cluster::{
-    AbortCause, Applied, Capacity, Command, CpuFeatures, CpuLevel, Entry, EntryHeader, Guest,
-    GuestCommand, GuestReport, Labels, MigrationCommand, NodeCommand, NodeCpu, NodeProcessor,
-    NodeReport, ObservedState, Owner, ResourceCommand,
+    AbortCause, Applied, Capacity, Command, CpuFeatures, CpuLevel, Entry, EntryHeader,
+    FeatureLevel, Guest, GuestCommand, GuestReport, Labels, MigrationCommand, NodeCommand, NodeCpu,
+    NodeProcessor, NodeReport, ObservedState, Owner, RaiseLevel, ReplicaChange, ReplicaCommand,
+    Replication, ResourceCommand, Volume, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
@@ -61,6 +62,8 @@ pub(super) struct Fake {
     pub(super) applies: AtomicBool,
     /// The ids of images and volumes that have a file, and its size.
     pub(super) files: Mutex<BTreeMap<String, u64>>,
+    /// The space that every node reports.
+    pub(super) space: Mutex<Option<HostSpace>>,
 }
 
 /// Time limits that a test can wait for.
@@ -133,6 +136,7 @@ impl Fake {
             asked_for_usage: AtomicU32::new(0),
             applies: AtomicBool::new(true),
             files: Mutex::default(),
+            space: Mutex::default(),
         }
     }
 
@@ -190,6 +194,39 @@ impl Fake {
             reign,
         };
         self.apply(Command::Node(lapse)).unwrap();
+    }
+
+    pub(super) fn raise_level(&self) {
+        let (level, supporters) = (FeatureLevel::SUPPORTED, (0..8).map(node_id).collect());
+        self.apply(Command::RaiseLevel(RaiseLevel { level, supporters }))
+            .unwrap();
+    }
+
+    /// Changes the replicas of a volume, as the controller or a node would.
+    pub(super) fn change_replicas(
+        &self,
+        name: &str,
+        change: impl FnOnce(&Replication) -> ReplicaChange,
+    ) {
+        let found = self.state().resolve::<Volume>(name).unwrap().clone();
+        let (volume, change) = (found.id, change(&found.replication.unwrap()));
+        self.apply(Command::Replica(ReplicaCommand { volume, change }))
+            .unwrap();
+    }
+
+    /// `report` gets the current version of the replicas.
+    pub(super) fn report_as_writer(&self, name: &str, report: impl FnOnce(u64) -> WriterReport) {
+        self.change_replicas(name, |found| {
+            ReplicaChange::Report(found.writer.term, report(found.version))
+        });
+    }
+
+    pub(super) fn admit_replica(&self, name: &str, replica: u64) {
+        self.report_as_writer(name, |version| WriterReport::Admit {
+            replica,
+            version,
+            bytes: 0,
+        });
     }
 
     /// Completes a migration.
@@ -266,12 +303,7 @@ fn apply(
         command,
     };
     // Encoded and decoded as in a log.
-    let entry = Entry::decode(
-        &entry
-            .encode(godwit_proto::cluster::FeatureLevel::SUPPORTED)
-            .unwrap(),
-    )
-    .unwrap();
+    let entry = Entry::decode(&entry.encode(FeatureLevel::SUPPORTED).unwrap()).unwrap();
     state.apply(&entry).into_result()
 }
 
@@ -488,7 +520,7 @@ impl Cluster for Fake {
                 feature_level: Some(3),
             },
             guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
-            space: None,
+            space: self.space.lock().unwrap().clone(),
         };
         let usage = state.holds_lease(node).then_some(usage);
         Box::pin(async move { usage })

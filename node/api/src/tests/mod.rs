@@ -13,6 +13,7 @@ mod node_loss;
 mod paths;
 mod progress;
 mod reads;
+mod replicas;
 mod resources;
 mod schema;
 mod secured;

@@ -9,7 +9,7 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 9] = [
+const WITHOUT: [&str; 10] = [
     "/guests/{}/eject",
     "/guests/{}/stop",
     "/migrations/{}/cancel",
@@ -17,6 +17,7 @@ const WITHOUT: [&str; 9] = [
     "/operations/{}/resume",
     "/operations/{}/abort",
     "/nodes/{}/uncordon",
+    "/volumes/{}/scrub",
     "/cluster/leave",
     "/cluster/raise-baseline",
 ];

@@ -1,7 +1,8 @@
 //! Guests.
 
-use std::cell::LazyCell;
+use std::cell::{LazyCell, RefCell};
 
+use godwit_control_plane::plan::Protection;
 use godwit_control_plane::stall;
 use godwit_control_plane::state::State;
 use godwit_network::Range;
@@ -20,13 +21,15 @@ pub(in super::super) fn guest(state: &State, guest: &Guest) -> api::Guest {
 pub(in super::super) fn guests(state: &State) -> impl Fn(&Guest) -> api::Guest {
     let placements = Placements::of(state);
     let stalls = LazyCell::new(|| stall::recorded(state));
+    let losses = RefCell::new(Protection::new(state));
     move |guest| {
         let placed = placements.placed(guest);
         let stall = match guest.observed.state {
             ObservedState::Paused => (*stalls).get(&guest.id).cloned(),
             _ => None,
         };
-        view(state, guest, placed, stall)
+        let protection = crate::node_loss::protection(&mut losses.borrow_mut(), guest);
+        view(state, guest, placed, stall, protection)
     }
 }
 
@@ -35,6 +38,7 @@ fn view(
     guest: &Guest,
     placed: Option<api::Placed>,
     stall: Option<api::Stall>,
+    protection: Option<api::Protection>,
 ) -> api::Guest {
     let template = &guest.template;
     let (node, epoch, moving) = match guest.ownership.owner {
@@ -56,6 +60,9 @@ fn view(
     let disks = template.volumes.iter().map(|disk| api::Disk {
         id: disk.id.clone(),
         volume: named_volume(state, disk.volume),
+        replication: state
+            .volume(disk.volume)
+            .and_then(|volume| super::replication(state, volume)),
         read_only: disk.read_only,
         cdrom: is_cdrom(disk),
         slot: slot(&disk.id),
@@ -107,6 +114,7 @@ fn view(
             .and_then(|node| state.node(node))
             .map(|node| node.cpu.processor.into()),
         usage: None,
+        protection,
         failover: guest.failover.into(),
         vcpus: template.vcpus,
         memory_bytes: template.memory_bytes,

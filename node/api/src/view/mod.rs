@@ -6,6 +6,7 @@ mod guest;
 mod node;
 mod placed;
 mod placement;
+mod replication;
 mod resource;
 mod under_way;
 
@@ -18,6 +19,7 @@ pub(super) use drain::{drain_plan, returns, survival};
 pub(super) use guest::{guest, guests, is_cdrom};
 pub(super) use node::{admitted, node};
 pub(super) use placement::explanation;
+pub(super) use replication::{disk_copy, replication};
 pub(super) use resource::{image, network, pool, volume};
 pub(super) use under_way::{migration, operation};
 

@@ -45,6 +45,7 @@ pub(in super::super) fn migration(state: &State, migration: &Migration) -> api::
         },
         asked_by: migration.asked_by.clone(),
         phase,
+        disk_copy: super::disk_copy(state, migration),
         ended: ended.map(Into::into),
         failure: failure.map(Into::into),
         has_receipt: migration.receipt.is_some(),

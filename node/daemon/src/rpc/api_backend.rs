@@ -116,10 +116,14 @@ impl Cluster for ApiBackend {
 
     fn cancel_migration(&self, migration: MigrationId) -> BoxFuture<'_, Result<(), CodedError>> {
         let log = &self.0.log;
-        if log.with_state(|state| state.offline_migration(migration).is_none()) {
+        let has_sender = log.with_state(|state| {
+            let found = state.migration(migration);
+            found.is_none_or(|found| !found.offline && !state.is_copying_disks(found))
+        });
+        if has_sender {
             return Box::pin(self.0.vm_requests.cancel(migration));
         }
-        // Only the log decides an offline migration, so this works while its source or target is down.
+        // Only the log decides a migration that is copying disks, so this works while its source or target is down.
         let error = CodedError::new(
             godwit_proto::codes::ErrorCode::Cancelled,
             "the migration was canceled",

@@ -188,6 +188,9 @@ mod tests {
 
     pub(crate) fn status() -> ClusterStatus {
         ClusterStatus {
+            volumes: Default::default(),
+            resync_percent: None,
+            unprotected: Vec::new(),
             name: "lab".into(),
             node: Named {
                 id: "1".into(),

@@ -15,6 +15,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::Kernel;
 
 use super::super::guest_args::{Assignment, HugePagesArg, one_line, parse_slot, split_commas};
+use super::super::replica_text::report_pending_protection;
 use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::from_image::{self, FromImage};
@@ -30,6 +31,7 @@ const MEMORY: u64 = 512 << 20;
 const EXAMPLES: &str = "\
 Examples:
   godwit vm create web --image debian-13 --ssh-key ~/.ssh/id_ed25519.pub
+  godwit vm create db --image debian-13 --ssh-key key.pub --failover restart
   godwit vm create setup --cdrom debian-13-netinst --disk-size 20G
   godwit vm create test --memory 256M
   godwit vm create web --vcpus 2 --memory 2G --failover restart \\
@@ -98,6 +100,9 @@ pub(super) struct Create {
     /// on another node. PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY", default_value = "never")]
     failover: FailoverArg,
+    /// Number of replicas for each of the VM's local disks, 1 to 3 [default: 1 for new disks; at least 2 with --failover restart]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u8>,
     /// Time allowed for a graceful shutdown before the VM is forced off, on `vm stop` or host shutdown; stored as the
     /// stop-grace label [default: 30]
     #[arg(long, value_name = "SECONDS", value_parser = parse_grace)]
@@ -126,6 +131,7 @@ impl Create {
         request.node = session.find_given::<Node>(request.node.as_deref())?;
         let images = self.from_image.find(session, &mut request)?;
         self.explain_boot_source(session);
+        self.from_image.check_replicas(session, &request)?;
         if self.dry_run {
             self.from_image.check_volumes(session, &images)?;
             let document = session.client.explain_new_guest(&request).raw().wait()?;
@@ -142,6 +148,7 @@ impl Create {
             return Ok(());
         }
         let guest = session.object::<Guest>(&made)?;
+        report_pending_protection(session, &guest);
         session.done(&guest, &format!("created VM {}", guest.name))
     }
 
@@ -200,6 +207,7 @@ impl Create {
             rng: !self.no_rng,
             node_selector: map(&self.node_selector),
             failover: self.failover.0,
+            replicas: self.replicas,
             start: !self.no_start,
             node: self.node.clone(),
         })

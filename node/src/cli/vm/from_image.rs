@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use clap::Args;
 use godwit_proto::api::{
-    Boot, CreateGuest, CreateVolume, Disk, Image, MAX_BODY_BYTES, Network, NewDisk, NewNetworkCard,
-    Seed, Startup, Volume,
+    Boot, CreateGuest, CreateVolume, Disk, Failover, Image, MAX_BODY_BYTES, Network, NewDisk,
+    NewNetworkCard, PoolKind, Seed, Startup, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -14,6 +14,7 @@ use godwit_system::size::Size;
 
 use super::super::find::Purpose;
 use super::super::pool::pool_for;
+use super::super::replicas::check_count;
 use super::super::resource::{DEFAULT, DISCOVERY_TIMEOUT};
 use super::super::run_image::SMALLEST;
 use super::super::seed_args::SeedArgs;
@@ -136,6 +137,41 @@ impl FromImage {
             start_from(session, guest, first)?;
         }
         Ok(found)
+    }
+
+    /// Checks the number of replicas for the disks that do not exist yet. The daemon checks the others.
+    pub(super) fn check_replicas(
+        &self,
+        session: &mut Session,
+        guest: &CreateGuest,
+    ) -> Result<(), CodedError> {
+        let has_failover = guest.failover != Failover::Never;
+        let usage =
+            |text: &str, fix: &str| Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
+        if has_failover && guest.replicas == Some(1) {
+            return usage(
+                "failover needs at least two replicas",
+                "omit --replicas or --failover",
+            );
+        }
+        if guest.replicas.is_some() && !self.is_given() && guest.disks.is_empty() {
+            return usage(
+                "--replicas applies only to a VM with disks",
+                "add --image, --cdrom or --disk",
+            );
+        }
+        let uses_pool = self.image.is_some()
+            || self.pool.is_some()
+            || self.disk_size.is_some()
+            || self.is_given() && guest.disks.is_empty();
+        if !uses_pool || !has_failover && guest.replicas.is_none() {
+            return Ok(());
+        }
+        let pool = pool_for(session, self.pool.as_deref())?;
+        match guest.replicas {
+            None if pool.kind != PoolKind::Local => Ok(()),
+            wanted => check_count(session, &pool, wanted.unwrap_or(2)),
+        }
     }
 
     /// Checks `--pool` and `--disk-size` for a dry run, which creates no volume that the daemon could reject.

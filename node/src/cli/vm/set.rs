@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::super::find::Purpose;
 use super::super::guest_args::{Assignment, merged, split_commas};
+use super::super::replica_text::report_pending_protection;
 use super::super::session::Session;
 use super::Name;
 use super::create::FailoverArg;
@@ -76,6 +77,11 @@ impl Set {
         }
         if changes_policy {
             changed = self.set_policy(session, &guest, changes_labels)?;
+        }
+        if self.failover.is_some()
+            && let Ok(updated) = godwit_client::parse::<Guest>(changed["object"].clone())
+        {
+            report_pending_protection(session, &updated);
         }
         session.done(&changed, &format!("updated VM {guest}"))
     }

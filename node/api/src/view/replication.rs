@@ -1,0 +1,109 @@
+//! The replicas of volumes, and what follows from them for VMs and migrations.
+
+use godwit_control_plane::state::State;
+use godwit_proto::api::{self, ReplicaState, ReplicationState};
+use godwit_proto::cluster::{Migration, SyncState, Volume, VolumeReplica};
+
+use super::{named_node, named_pool};
+
+pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<api::Replication> {
+    let found = volume.replication.as_deref().filter(|_| !volume.erasing)?;
+    let is_available = found
+        .in_sync()
+        .any(|replica| replica.is_usable() && state.holds_lease(replica.node));
+    let replicas = found.replicas.iter().map(|replica| {
+        let (status, message) = status(state, replica, is_available);
+        api::Replica {
+            node: named_node(state, replica.node),
+            pool: named_pool(state, replica.pool),
+            primary: replica.id == found.writer.replica,
+            state: status,
+            since: replica.since.into(),
+            resync_percent: replica
+                .resync_percent
+                .filter(|_| status == ReplicaState::Resyncing),
+            resync_bytes: replica.resync_bytes,
+            message: message.map(Into::into),
+        }
+    });
+    let mut document = api::Replication {
+        wanted: found.wanted,
+        state: ReplicationState::InSync,
+        moving_to: found.is_moving().then(|| named_pool(state, found.pool)),
+        scrubbing: found.scrub.is_requested,
+        scrubs: found.scrub.count,
+        scrubbed: found.scrub.finished.map(Into::into),
+        scrub_repaired_bytes: found.scrub.repaired_bytes,
+        replicas: replicas.collect(),
+    };
+    if document.in_sync_nodes() < found.wanted.into() {
+        document.state = match document.resync_percent() {
+            _ if !is_available => ReplicationState::Unavailable,
+            Some(_) => ReplicationState::Resyncing,
+            None => ReplicationState::Degraded,
+        };
+    }
+    Some(document)
+}
+
+/// The log keeps the progress of a resync whose source has failed, so it counts only if the volume `has_source`.
+fn status<'a>(
+    state: &State,
+    replica: &'a VolumeReplica,
+    has_source: bool,
+) -> (ReplicaState, Option<&'a str>) {
+    let problem = replica.problem.as_ref().map(|problem| &*problem.reason);
+    let message = problem.or(replica.error.as_deref());
+    match replica.sync {
+        _ if state.node(replica.node).is_none() => {
+            (ReplicaState::Offline, Some("its node was removed"))
+        }
+        SyncState::InSync if !state.holds_lease(replica.node) => (
+            ReplicaState::Offline,
+            message.or(Some("it has every flushed write, but its node is down")),
+        ),
+        _ if !state.holds_lease(replica.node) => {
+            (ReplicaState::Offline, message.or(Some("its node is down")))
+        }
+        _ if problem.is_some() => (ReplicaState::Failed, problem),
+        SyncState::InSync => (ReplicaState::InSync, None),
+        SyncState::New if message.is_none() && has_source => (ReplicaState::Resyncing, None),
+        SyncState::New => (
+            ReplicaState::Failed,
+            message.or(Some("its first copy is incomplete")),
+        ),
+        SyncState::Stale if replica.resync_percent.is_some() && has_source => {
+            (ReplicaState::Resyncing, None)
+        }
+        SyncState::Stale => (ReplicaState::Stale, message),
+    }
+}
+
+/// The progress of a migration while it copies disks.
+pub(in super::super) fn disk_copy(state: &State, migration: &Migration) -> Option<api::DiskCopy> {
+    let guest = state
+        .guest(migration.guest)
+        .filter(|_| state.is_copying_disks(migration))?;
+    let (mut done, mut total, mut sent_bytes) = (0_u128, 0_u128, 0_u64);
+    for (volume, replication) in state.replicated_volumes(guest) {
+        let (percent, bytes) = match replication.on(migration.target) {
+            Some(replica) if replica.is_usable() && replica.since < migration.meta.created => {
+                continue;
+            }
+            Some(replica) if replica.is_usable() => (100, replica.resync_bytes),
+            // Without a percentage, the bytes are those of an earlier resync.
+            Some(replica) => replica
+                .resync_percent
+                .map_or((0, 0), |percent| (percent, replica.resync_bytes)),
+            None => (0, 0),
+        };
+        total += u128::from(volume.size_bytes);
+        done += u128::from(volume.size_bytes) * u128::from(percent);
+        sent_bytes = sent_bytes.saturating_add(bytes);
+    }
+    let percent = (done / total.max(1)) as u8;
+    Some(api::DiskCopy {
+        percent,
+        sent_bytes,
+    })
+}

@@ -1,0 +1,115 @@
+//! Formats the state of replicas for people.
+
+use godwit_proto::api::{
+    DiskCopy, Failover, Guest, Replica, ReplicaState, Replication, ReplicationState, Volume,
+};
+use godwit_system::size::bytes;
+
+use super::session::Session;
+use super::table::Facts;
+use super::text::{age, sign};
+
+/// The state of a volume in one line, such as `1/2 resyncing (40%)`.
+pub(super) fn summary(found: &Replication) -> String {
+    let mut text = format!(
+        "{}/{} {}",
+        found.in_sync_nodes(),
+        found.wanted,
+        found.state.name()
+    );
+    if let Some(pool) = &found.moving_to {
+        text += &format!(", moving to pool {}", pool.name);
+    } else if found.state == ReplicationState::InSync && found.resync_percent().is_some() {
+        text += ", copying";
+    }
+    if let Some(percent) = found.resync_percent() {
+        text += &format!(" ({percent}%)");
+    }
+    if found.scrubbing {
+        text += ", scrubbing";
+    }
+    text
+}
+
+/// One replica in one line.
+pub(super) fn describe(replica: &Replica) -> String {
+    let role = if replica.primary { " (primary)" } else { "" };
+    let detail = match replica.resync_percent {
+        Some(percent) => format!(", {percent}%, {} transferred", bytes(replica.resync_bytes)),
+        None if replica.state == ReplicaState::Stale => format!(" for {}", age(replica.since)),
+        None => String::new(),
+    };
+    let message = replica
+        .message
+        .as_ref()
+        .map_or_else(String::new, |text| format!(": {text}"));
+    format!(
+        "node {}, pool {}{role}: {}{detail}{message}",
+        replica.node.name,
+        replica.pool.name,
+        sign(&replica.state)
+    )
+}
+
+/// The output of `volume show`.
+pub(super) fn facts(volume: &Volume) -> String {
+    let mut facts = Facts::default()
+        .add("name", &volume.name)
+        .add("id", &volume.id)
+        .add("size", bytes(volume.size_bytes))
+        .add("pool", &volume.pool.name)
+        .add("node", volume.node.as_ref().map_or("", |node| &node.name))
+        .add("vm", volume.attached.as_ref().map_or("", |vm| &vm.name))
+        .add("state", if volume.deleting { "being deleted" } else { "" })
+        .add(
+            "warning",
+            volume.in_doubt.as_ref().map_or("", |doubt| &doubt.message),
+        );
+    if let Some(found) = &volume.replication {
+        let replicas: Vec<_> = found.replicas.iter().map(describe).collect();
+        let scrub = found.scrubbed.map(|at| {
+            format!(
+                "{} ago, repaired {}",
+                age(at),
+                bytes(found.scrub_repaired_bytes)
+            )
+        });
+        facts = facts
+            .add("state", summary(found))
+            .add("replicas", replicas.join("\n"))
+            .add("last scrub", scrub.unwrap_or_default());
+    }
+    facts.add("created", volume.created.to_string()).to_string()
+}
+
+/// Whether a VM would survive the loss of its node.
+pub(super) fn protection(guest: &Guest) -> String {
+    match guest.protection.as_ref().map(|found| &found.reason) {
+        None => String::new(),
+        Some(None) => "yes: it would restart elsewhere if its node failed now".into(),
+        Some(Some(reason)) => format!("no: {reason}"),
+    }
+}
+
+/// Reports that failover does not work until the first copy of a VM's disks is complete.
+pub(super) fn report_pending_protection(session: &Session, guest: &Guest) {
+    let mut volumes = guest
+        .disks
+        .iter()
+        .filter_map(|disk| disk.replication.as_ref());
+    if guest.failover != Failover::Never && volumes.any(|found| found.in_sync_nodes() < 2) {
+        let name = &guest.name;
+        session.output.say(&format!(
+            "VM {name} is protected against the loss of its node once its disks are in sync on a second node; `godwit vm show {name}` shows the progress"
+        ));
+    }
+}
+
+/// The first phase of a migration with local disks.
+pub(super) fn disk_copy(copy: DiskCopy) -> String {
+    format!(
+        "copying disks, {}%, {} sent",
+        copy.percent,
+        bytes(copy.sent_bytes)
+    )
+}

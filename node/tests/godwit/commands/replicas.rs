@@ -1,0 +1,68 @@
+//! The commands about replicas.
+
+use godwit_proto::cluster::{ReplicaChange, WriterReport};
+
+use super::Daemon;
+use super::fake::node_id;
+
+#[test]
+fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
+    let daemon = Daemon::start();
+    daemon.fake.raise_level();
+    let expect = |line: &str, code: i32, part: &str| {
+        let ran = daemon.run(&line.split(' ').collect::<Vec<_>>());
+        let text = ran.stdout + &ran.stderr;
+        assert!(
+            ran.code == code && text.contains(part),
+            "{line}: {} {text}",
+            ran.code
+        );
+    };
+    expect(
+        "volume create v --pool local --size 1G --replicas 3",
+        65,
+        "add a node",
+    );
+    expect("volume create v --pool local --size 1G", 0, "on node a");
+    expect(
+        "vm create db --disk v --failover restart --replicas 1",
+        2,
+        "two replicas",
+    );
+    expect(
+        "vm create db --disk v --replicas 3 --dry-run",
+        65,
+        "add a node",
+    );
+    expect(
+        "vm create db --disk v --failover restart",
+        0,
+        "once its disks are in sync",
+    );
+    expect("cluster status", 0, "db: cannot fail over now");
+    expect("volume scrub v", 24, "a scrub needs two");
+
+    daemon
+        .fake
+        .change_replicas("v", |_| ReplicaChange::Add(node_id(1)));
+    daemon
+        .fake
+        .report_as_writer("v", |_| WriterReport::Progress {
+            replica: 2,
+            percent: 40,
+            bytes: 1024,
+        });
+    for line in ["volume list", "volume show v", "vm show db"] {
+        expect(line, 0, "1/2 resyncing (40%)");
+    }
+    daemon.fake.admit_replica("v", 2);
+    expect("volume show v", 0, "node b, pool local: in-sync");
+    expect("volume scrub v --detach", 0, "scrubbing volume v");
+    expect("volume move v --pool shared", 24, "local pool");
+    expect("volume discard-replica v --node a", 24, "primary");
+    expect(
+        "cluster settings --resync-rate 10M --replace-replicas-after 0 --scrub-interval 48h",
+        0,
+        "resync rate: 10 MiB/s; replace if absent: never; scrub: every 2d",
+    );
+}
