@@ -168,6 +168,7 @@ impl State {
             retire_after_migration(&mut replication, target);
             self.remove_unneeded(&mut replication, target, volume.erasing);
         }
+        replication.scrub.is_requested &= replication.replicas.len() > 1;
         let before = volume.replication.take();
         if before.as_deref() == Some(&replication) && !volume.erasing {
             return;

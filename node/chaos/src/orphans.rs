@@ -63,6 +63,7 @@ fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Volume]) -> Vec<String
 
 fn is_stray(file: &str, node: Option<&str>, volumes: &[Volume]) -> bool {
     let stem = file.split('.').next().unwrap_or_default();
+    let file = file.strip_suffix(".replica").unwrap_or(file);
     let is_it = |volume: &Volume| {
         volume.id == file && volume.node.as_ref().map(|node| node.name.as_str()) == node
     };

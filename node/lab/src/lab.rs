@@ -252,7 +252,7 @@ impl Lab {
         Some(status)
     }
 
-    /// Kills a node's daemon. Its VMs keep running.
+    /// Kills a node's daemon. Its VMs and replica servers keep running.
     pub fn kill_daemon(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         if let Some(mut daemon) = node.daemon.take() {
@@ -383,12 +383,14 @@ impl Lab {
         }
         // The mounts disappear with this process.
         for node in self.nodes.iter().filter(|node| node.disk.is_some()) {
-            let vms = fs::read_dir(node.dir.join("guests"));
-            for vm in vms.into_iter().flatten().flatten() {
-                let copy = node.dir.with_extension("guests").join(vm.file_name());
-                let _ = fs::create_dir_all(&copy);
-                for log in ["guest.log", "serial.log"] {
-                    let _ = fs::copy(vm.path().join(log), copy.join(log));
+            for kind in ["guests", "replica-servers"] {
+                let processes = fs::read_dir(node.dir.join(kind));
+                for process in processes.into_iter().flatten().flatten() {
+                    let copy = node.dir.with_extension(kind).join(process.file_name());
+                    let _ = fs::create_dir_all(&copy);
+                    for log in ["guest.log", "serial.log", "replica.log"] {
+                        let _ = fs::copy(process.path().join(log), copy.join(log));
+                    }
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Finds the processes of a lab. VM processes outlive their daemon, so they are not children of the lab's creator.
+//! Finds the processes of a lab. VM processes and replica servers outlive their daemon, so they are not children of the
+//! lab's creator.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -24,6 +25,8 @@ pub enum Role {
     Vm,
     /// Retains the memory of a VM that has migrated away.
     MemoryKeeper,
+    /// Serves a replica of a volume.
+    ReplicaServer,
 }
 
 /// A process of a lab. Signals use a pidfd, so they never reach a later process with the same id.
@@ -33,7 +36,7 @@ pub struct Process {
     pub pid: i32,
     /// What it does.
     pub role: Role,
-    /// The path that ties it to the lab; for a VM process, its socket.
+    /// The path that ties it to the lab; for a VM process, its socket; for a replica server, its directory.
     pub path: PathBuf,
     fd: OwnedFd,
 }
@@ -90,6 +93,7 @@ fn identify(process: &Path, dir: &Path) -> Option<(Role, PathBuf)> {
     let (role, path) = match *words.get(1)? {
         b"node" => (Role::Daemon, option(b"--data-dir")?),
         b"vmm" => (Role::Vm, option(b"--socket")?),
+        b"replica" => (Role::ReplicaServer, option(b"--dir")?),
         b"keep-memory" => {
             let variables = fs::read(process.join("environ")).ok()?;
             let prefix = format!("{NODE_VARIABLE}=");

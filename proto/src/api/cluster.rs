@@ -348,7 +348,6 @@ impl Configure {
                 .unwrap_or(current.scrub_interval_s),
         };
         cluster::Desired {
-            replication: Default::default(),
             name: self.name.as_ref().unwrap_or(&settings.meta.name).clone(),
             overcommit: self.overcommit.map_or(settings.overcommit, |overcommit| {
                 cluster::Overcommit {

@@ -311,6 +311,9 @@ impl Drop for Cluster {
             if thread::panicking() {
                 let vms = self.sockets(index).into_iter();
                 let logs = vms.map(|socket| socket.with_file_name("guest.log"));
+                let servers = std::fs::read_dir(node.dir.join("replica-servers"));
+                let servers = servers.into_iter().flatten().flatten();
+                let logs = logs.chain(servers.map(|server| server.path().join("replica.log")));
                 for log in std::iter::once(self.lab.log(index)).chain(logs) {
                     let text = std::fs::read_to_string(&log).unwrap_or_default();
                     eprintln!("--- {}\n{text}", log.display());

@@ -164,7 +164,7 @@ fn a_replica_outlives_its_daemon_is_dropped_when_it_hangs_and_carries_migrations
     );
     cluster.run(0, "volume set v --replicas 1");
     cluster.await_only_copy(1, &volume);
-    let mode = if godwit_vmm::post_copy::check().is_ok() {
+    let mode = if godwit_vmm::memory::post_copy::check().is_ok() {
         "post-copy"
     } else {
         "pre-copy"
