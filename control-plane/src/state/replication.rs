@@ -218,9 +218,15 @@ impl State {
                 || replication
                     .writers()
                     .any(|writer| writer.replica == replica.id);
+            // A move to another pool must finish even if the volume is degraded.
+            let has_moved = self.is_primary_working(replication)
+                && replication
+                    .on(replica.node)
+                    .is_some_and(|twin| twin.is_usable() && !twin.is_retiring);
             !is_used
                 && (is_erasing
-                    || replica.is_retiring && (has_enough || replica.sync == SyncState::New))
+                    || replica.is_retiring
+                        && (has_enough || has_moved || replica.sync == SyncState::New))
         });
         for id in unneeded.map(|replica| replica.id).collect::<Vec<_>>() {
             remove(replication, id);

@@ -23,7 +23,7 @@ fn chosen(cluster: &Cluster, purpose: Purpose) -> Option<NodeId> {
 
 fn remove_memory(cluster: &mut Cluster, number: u8) {
     cluster.join(number, |report| {
-        report.capacity.reserved_bytes = report.capacity.memory_bytes - (1 << 20)
+        report.capacity.reserved_bytes = report.capacity.memory_bytes - (1 << 20);
     });
 }
 

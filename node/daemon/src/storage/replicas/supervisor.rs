@@ -77,7 +77,8 @@ impl Supervisor {
                 let command = Command::Replica(ReplicaCommand { volume, change });
                 match timeout(COMMIT_TIMEOUT, self.node.log.propose_as_node(command)).await {
                     Ok(Ok(applied)) => {
-                        (awaited, quiet_until) = (applied.revision, Instant::now() + COMMIT_TIMEOUT)
+                        (awaited, quiet_until) =
+                            (applied.revision, Instant::now() + COMMIT_TIMEOUT);
                     }
                     Ok(Err(error)) => {
                         tracing::debug!(%error, %volume, "a change of replicas was not committed");
@@ -212,7 +213,7 @@ impl Pass<'_> {
             let started = ServerProcess::start(&self.supervisor.node, self.desired.volume.id, id);
             let server = started
                 .map_err(|error| {
-                    self.fail(id, format!("cannot start the replica's server: {error}"))
+                    self.fail(id, format!("cannot start the replica's server: {error}"));
                 })
                 .ok()?;
             self.supervisor.servers.insert(id, server);
@@ -350,7 +351,7 @@ impl Pass<'_> {
         {
             Ok(()) => self.changes.push(ReplicaChange::Erased(replica.id)),
             Err(error) => {
-                tracing::debug!(%error, %volume, "cannot delete a removed replica; retrying")
+                tracing::debug!(%error, %volume, "cannot delete a removed replica; retrying");
             }
         }
     }

@@ -442,7 +442,7 @@ impl Guests {
     pub(crate) fn directories(&self, guest: GuestId) -> Vec<(Epoch, PathBuf)> {
         let mut found = Vec::new();
         self.each(guest, |epoch, process| {
-            found.push((epoch, process.dir.clone()))
+            found.push((epoch, process.dir.clone()));
         });
         found
     }
