@@ -25,7 +25,8 @@ pub(super) fn summary(found: &Replication) -> String {
     if let Some(percent) = found.resync_percent() {
         text += &format!(" ({percent}%)");
     }
-    if found.scrubbing {
+    // A scrub stays requested while there is nothing to compare.
+    if found.scrubbing && found.in_sync_nodes() > 1 {
         text += ", scrubbing";
     }
     text

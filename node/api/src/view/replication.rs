@@ -101,7 +101,8 @@ pub(in super::super) fn disk_copy(state: &State, migration: &Migration) -> Optio
         done += u128::from(volume.size_bytes) * u128::from(percent);
         sent_bytes = sent_bytes.saturating_add(bytes);
     }
-    let percent = (done / total.max(1)) as u8;
+    // With nothing to copy, the migration is only waiting for the scrub of `--verify`.
+    let percent = done.checked_div(total).unwrap_or(100) as u8;
     Some(api::DiskCopy {
         percent,
         sent_bytes,
