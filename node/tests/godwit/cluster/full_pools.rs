@@ -1,6 +1,7 @@
 //! Pools that are too small for a migration, or that fill up under a running VM.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use godwit_client::EventFilter;
@@ -205,6 +206,10 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
     cluster.await_event("VM db is no longer stalled");
     writes_on(0, 10);
     assert_eq!(cluster.metric(0, metric), Some(0.0));
+
+    cluster.until("the node has reserved space for metadata", |_| {
+        (fs::metadata(pool.0.join("godwit-pool.json")).ok()?.blocks() > 64).then_some(())
+    });
 
     // The write that waits migrates with the VM.
     fill(&pool.0.join("more"));

@@ -110,7 +110,11 @@ impl Cluster {
         for index in 0..count {
             cluster.lab.set_command(
                 index,
-                vec!["env".into(), "GODWIT_HOLD_FEATURE_LEVEL=1".into()],
+                vec![
+                    "env".into(),
+                    "GODWIT_HOLD_FEATURE_LEVEL=1".into(),
+                    GODWIT.into(),
+                ],
             );
         }
         cluster.lab.form().unwrap();

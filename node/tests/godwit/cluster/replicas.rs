@@ -289,7 +289,7 @@ fn a_volume_from_before_the_upgrade_gets_replicas_afterwards() {
     cluster.run_with_volume(WRITES);
     cluster.refused(0, &["volume", "set", "v", "--replicas", "2"], 80);
     cluster.kill(0);
-    cluster.lab.set_command(0, Vec::new());
+    cluster.lab.set_command(0, vec![super::GODWIT.into()]);
     cluster.start(0);
     cluster.until("the volume is converted", |cluster| {
         (cluster
