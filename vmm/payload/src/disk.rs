@@ -28,6 +28,7 @@ pub struct Disk {
     control: u64,
     data: u64,
     block: u64,
+    stride: u64,
     /// Blocks in use.
     pub blocks: u64,
     pub read_only: bool,
@@ -67,10 +68,17 @@ impl Disk {
             control,
             data,
             block,
+            stride: block,
             blocks: used / block,
             read_only: features & READ_ONLY != 0,
             can_flush: features & FLUSH != 0,
         })
+    }
+
+    /// Uses only one block in every `stride` bytes.
+    pub fn spread(&mut self, stride: u64) {
+        self.stride = stride.max(self.block);
+        self.blocks = self.blocks * self.block / self.stride;
     }
 
     /// A slot for a request.
@@ -92,7 +100,7 @@ impl Disk {
         let sector = if operation == Operation::Flush {
             0
         } else {
-            index * (self.block / SECTOR)
+            index * (self.stride / SECTOR)
         };
         // SAFETY: the slot's own control bytes; the device does not have them.
         unsafe {

@@ -54,6 +54,8 @@ pub(crate) struct Blk {
     pub(crate) block: u32,
     /// Bytes of the disk in use; 0 for all of it, bounded by `MAX_BLOCKS`.
     pub(crate) size: u64,
+    /// Bytes from the start of one block to the next, a multiple of 512; 0 for no gaps.
+    pub(crate) stride: u64,
     /// Writes per second; 0 as fast as possible.
     pub(crate) rate: u64,
     /// Flush after so many writes; 0 never.
@@ -72,6 +74,10 @@ pub(crate) struct BlkBench {
     pub(crate) depth: u16,
     /// Milliseconds.
     pub(crate) duration: u64,
+    /// Milliseconds of requests before the measurement.
+    pub(crate) warm_up: u64,
+    /// Follow each request with a flush, and time both together.
+    pub(crate) flush: bool,
     /// Bytes of the disk in use; 0 for all of it.
     pub(crate) size: u64,
     pub(crate) poll: bool,
@@ -165,6 +171,7 @@ pub(crate) fn workload(name: &str, value: &str, refuse: &mut dyn FnMut(&str)) ->
             block: 4096,
             size: 0,
             rate: 0,
+            stride: 0,
             flush: 0,
             poll: false,
         }),
@@ -175,6 +182,8 @@ pub(crate) fn workload(name: &str, value: &str, refuse: &mut dyn FnMut(&str)) ->
             random: false,
             block: 4096,
             depth: 1,
+            warm_up: 0,
+            flush: false,
             duration: 1_000,
             size: 0,
             poll: false,
@@ -314,6 +323,7 @@ fn set_blk(blk: &mut Blk, key: &str, value: &str) -> Option<()> {
         }
         "block" => blk.block = block_size(value)?,
         "size" => blk.size = number(value)?,
+        "stride" => blk.stride = number(value).filter(|bytes| bytes % 512 == 0)?,
         "rate" => blk.rate = number(value)?,
         "flush" => blk.flush = number(value)?,
         "poll" => blk.poll = switch(value)?,
@@ -341,6 +351,8 @@ fn set_blk_bench(bench: &mut BlkBench, key: &str, value: &str) -> Option<()> {
                 .filter(|d| (1..=64).contains(d))?;
         }
         "for" => bench.duration = number(value)?,
+        "warm-up" => bench.warm_up = number(value)?,
+        "flush" => bench.flush = switch(value)?,
         "size" => bench.size = number(value)?,
         "poll" => bench.poll = switch(value)?,
         _ => return None,

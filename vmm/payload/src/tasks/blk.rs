@@ -60,7 +60,7 @@ pub struct BlkTask {
 impl BlkTask {
     pub fn new(site: &mut Site<'_>, options: Blk, every: u64) -> Result<Self, Refused> {
         let depth = DEPTH as u16;
-        let disk = Disk::open(
+        let mut disk = Disk::open(
             site,
             options.device,
             options.block,
@@ -68,6 +68,7 @@ impl BlkTask {
             options.size,
             options.poll,
         )?;
+        disk.spread(options.stride);
         let blocks = disk.blocks.min(MAX_BLOCKS);
         if blocks < MIN_BLOCKS {
             return Err("disk-too-small");

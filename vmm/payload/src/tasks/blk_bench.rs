@@ -17,6 +17,7 @@ pub struct BlkBenchTask {
     disk: Disk,
     options: BlkBench,
     sent_at: [u64; MAX_DEPTH],
+    is_flush: [bool; MAX_DEPTH],
     in_flight: u32,
     latency: &'static mut Histogram,
     random: Random,
@@ -41,6 +42,9 @@ impl BlkBenchTask {
         if disk.read_only && options.write {
             return Err("disk-read-only");
         }
+        if options.flush && !disk.can_flush {
+            return Err("disk-cannot-flush");
+        }
         let mut random = Random::new(1);
         for slot in 0..options.depth {
             disk.data(slot).fill_with(|| random.next());
@@ -55,6 +59,7 @@ impl BlkBenchTask {
             disk,
             options,
             sent_at: [0; MAX_DEPTH],
+            is_flush: [false; MAX_DEPTH],
             in_flight: 0,
             latency,
             random,
@@ -68,13 +73,17 @@ impl BlkBenchTask {
 
     pub fn poll(&mut self, cpu: &CpuBlock, now: u64) -> Next {
         if self.begin == 0 {
-            self.begin = now;
-            self.end = now + self.options.duration * MS;
+            self.begin = now + self.options.warm_up * MS;
+            self.end = self.begin + self.options.duration * MS;
         }
         let mut back = now;
         while let Some(result) = self.disk.pop() {
             back = clock::now(cpu);
             match result {
+                Ok((slot, true)) if self.options.flush && !self.is_flush[usize::from(slot)] => {
+                    self.flush_after(slot);
+                }
+                Ok((_, true)) if back < self.begin => self.in_flight -= 1,
                 Ok((slot, ok)) => {
                     self.in_flight -= 1;
                     self.latency
@@ -97,6 +106,16 @@ impl BlkBenchTask {
         }
     }
 
+    fn flush_after(&mut self, completed: u16) {
+        // The completed request has freed a slot.
+        if let Some(slot) = self.disk.take() {
+            self.sent_at[usize::from(slot)] = self.sent_at[usize::from(completed)];
+            self.is_flush[usize::from(slot)] = true;
+            self.disk.submit(slot, Operation::Flush, 0);
+            self.disk.kick();
+        }
+    }
+
     fn send(&mut self, cpu: &CpuBlock) {
         let mut some = false;
         while let Some(slot) = self.disk.take() {
@@ -113,6 +132,7 @@ impl BlkBenchTask {
                 Operation::Read
             };
             self.sent_at[usize::from(slot)] = clock::now(cpu);
+            self.is_flush[usize::from(slot)] = false;
             self.disk.submit(slot, operation, index);
             self.in_flight += 1;
             some = true;
