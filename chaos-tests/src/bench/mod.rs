@@ -9,6 +9,7 @@
 
 mod cloud;
 pub mod control;
+mod disks;
 pub mod document;
 mod emulate;
 pub mod godwit;
@@ -113,11 +114,13 @@ pub enum Subject {
     Images,
     /// Drains and their plans, the dashboard, watchers.
     Operate,
+    /// Replicated volumes: latency, throughput, resync, migration.
+    Disks,
 }
 
 impl Subject {
     /// All, by name.
-    pub const ALL: [(&'static str, Self); 7] = [
+    pub const ALL: [(&'static str, Self); 8] = [
         ("run", Self::Run),
         ("migrate", Self::Migrate),
         ("control", Self::Control),
@@ -125,6 +128,7 @@ impl Subject {
         ("jail", Self::Jail),
         ("images", Self::Images),
         ("operate", Self::Operate),
+        ("disks", Self::Disks),
     ];
 
     /// The one called `name`.
@@ -145,6 +149,7 @@ impl Subject {
             Self::Jail => jail::parts(),
             Self::Images => images::parts(),
             Self::Operate => operate::parts(),
+            Self::Disks => disks::parts(),
         }
     }
 }
@@ -208,6 +213,7 @@ impl Bench {
             Subject::Jail => jail::measure(self, &mut document),
             Subject::Images => images::measure(self, &mut document),
             Subject::Operate => operate::measure(self, &mut document),
+            Subject::Disks => disks::measure(self, &mut document),
         }
         document
     }

@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub(super) struct Cluster {
     pub(super) program: PathBuf,
     pub(super) directory: PathBuf,
-    lab: Lab,
+    pub(super) lab: Lab,
     /// `a` and `b`.
     pub(super) nodes: [Host; 2],
     /// Where the nodes' way out leads.

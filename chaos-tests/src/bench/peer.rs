@@ -44,15 +44,22 @@ impl Peer {
         fetched
             .into_iter()
             .chain([Source::Installed])
-            .find_map(|source| {
-                let version = external::run(source.command().arg("--version"), QUERY).ok()?;
-                let version = version.lines().next()?.to_owned();
-                Some(Self { source, version })
-            })
+            .find_map(Self::probe)
             .or_else(|| {
                 eprintln!("bench: NO BASELINE: skipping all comparisons");
                 None
             })
+    }
+
+    /// The installed QEMU, which can load the host's block drivers.
+    pub(super) fn installed() -> Option<Self> {
+        Self::probe(Source::Installed)
+    }
+
+    fn probe(source: Source) -> Option<Self> {
+        let version = external::run(source.command().arg("--version"), QUERY).ok()?;
+        let version = version.lines().next()?.to_owned();
+        Some(Self { source, version })
     }
 
     /// What it says about itself.

@@ -51,7 +51,7 @@ impl Speed {
 
 /// One end of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(in crate::bench) enum End {
     /// Where guests start.
     Source,
     /// Where they move to.

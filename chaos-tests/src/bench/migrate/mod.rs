@@ -22,7 +22,9 @@ mod tls;
 mod trip;
 
 use super::{Bench, BenchError, Document, Row, Samples};
+pub(super) use link::End;
 use qemu::Tuning;
+pub(super) use qemu::credentials;
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 

@@ -227,7 +227,7 @@ fn uri() -> Value {
 }
 
 /// The object with the key that both ends share.
-fn credentials(bench: &Bench, end: End) -> Result<String, BenchError> {
+pub(in crate::bench) fn credentials(bench: &Bench, end: End) -> Result<String, BenchError> {
     let folder = bench.folder.path();
     fs::write(folder.join(PSK_FILE), PSK).map_err(|source| BenchError::System {
         doing: format!("write {PSK_FILE}"),
