@@ -7,7 +7,8 @@ use godwit_client::{Client, StopMode};
 use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Explanation, Failover, Guest, GuestState, MigrateGuest, Migration,
-    MigrationPhase, Named, NewDisk, Node, NodeState, StartDrain, StartGuest, VerdictKind,
+    MigrationPhase, Named, NewDisk, Node, NodeState, ReplicationState, StartDrain, StartGuest,
+    VerdictKind, Volume,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
@@ -61,7 +62,7 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     let step = report.begin(
         "place four guests",
         "Create four VMs",
-        "Creating four VMs: three with shared disks, and batch with a local disk.",
+        "Creating four VMs: two with shared disks, db with a replicated disk, and batch with a local disk.",
     );
     let guests = [
         ("web-1", Failover::Restart { priority: 10 }),
@@ -71,13 +72,15 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
     ];
     let client = cluster.client(1);
     for (name, failover) in guests {
-        // Only a VM with a shared disk can restart on another node.
-        let (pool, node) = match failover {
-            Failover::Never => ("default", Some(NODES[0].into())),
-            Failover::Restart { .. } => (SHARED_POOL, None),
+        // Only a VM with a shared or replicated disk can restart on another node.
+        let (pool, node, replicas) = match name {
+            "batch" => ("default", Some(NODES[0].into()), None),
+            "db" => ("default", Some(NODES[1].into()), Some(2)),
+            _ => (SHARED_POOL, None, None),
         };
         let volume = CreateVolume {
             node,
+            replicas,
             ..CreateVolume::new(name, pool, 16 << 20)
         };
         client.create(&volume).wait()?;
@@ -93,6 +96,7 @@ fn place(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
         cluster.guests.push(name.to_owned());
     }
     let places = running(cluster, 1)?;
+    until_db_is_in_sync(cluster, 1)?;
     report.done(&step, &places);
     Ok(())
 }
@@ -110,6 +114,28 @@ fn running(cluster: &Cluster, ask: usize) -> Result<String, CodedError> {
         .iter()
         .map(|guest| format!("{} on {}", guest.name, name_of(guest.node.as_ref())));
     Ok(places.collect::<Vec<_>>().join(", "))
+}
+
+fn until_db_is_in_sync(cluster: &Cluster, ask: usize) -> Result<(), CodedError> {
+    cluster.until("the replicas of db are in sync", |cluster| {
+        let volume = cluster.client(ask).show::<Volume>("db").wait()?;
+        Ok(volume
+            .replication
+            .filter(|found| found.state == ReplicationState::InSync)
+            .map(drop))
+    })
+}
+
+/// Migrates a VM to the node that the scheduler chooses.
+fn migrate_away(cluster: &Cluster, vm: &str) -> Result<Migration, CodedError> {
+    let client = cluster.client(0);
+    let begun = client.migrate_guest(vm, &MigrateGuest::default()).wait()?;
+    let migration = cluster.until("the migration completes", |_| {
+        let migration = client.show::<Migration>(&begun.id).wait()?;
+        Ok(migration.ended.is_some().then_some(migration))
+    })?;
+    require_completed(&migration)?;
+    Ok(migration)
 }
 
 /// The node that a guest is placed on, and the reason.
@@ -185,12 +211,7 @@ fn migrate_disk(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedE
         })
     };
     writes_beyond(0)?;
-    let begun = client.migrate_guest(&id, &MigrateGuest::default()).wait()?;
-    let migration = cluster.until("the migration completes", |_| {
-        let migration = client.show::<Migration>(&begun.id).wait()?;
-        Ok(migration.ended.is_some().then_some(migration))
-    })?;
-    require_completed(&migration)?;
+    let migration = migrate_away(cluster, &id)?;
     let flushed = writes_beyond(cluster.canaries.progress(&id).flushed_writes)?;
     let boots = cluster.canaries.progress(&id).boots;
     client.stop_guest(&id, StopMode::Force).wait()?;
@@ -245,22 +266,29 @@ fn node_of(client: &Client, guest: &str) -> Result<usize, CodedError> {
 }
 
 fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
-    // Not the node of `batch`, which is not restarted elsewhere and would be lost.
-    let batch = node_of(&cluster.client(0), "batch")?;
-    let victim = match node_of(&cluster.client(0), "db")? {
-        node if node == batch => (node + 1) % NODES.len(),
-        node => node,
-    };
+    let victim = node_of(&cluster.client(0), "db")?;
+    // It has no failover, and would be down until the node returns.
+    if node_of(&cluster.client(0), "batch")? == victim {
+        let target = migrate_away(cluster, "batch")?.target.name;
+        report.say(&format!("batch migrated to {target}, away from db"));
+    }
+    until_db_is_in_sync(cluster, 0)?;
     let name = NODES[victim];
     let step = report.begin(
         "lose a node",
         "Fail over from a dead node",
-        &format!("Simulating a failure of node {name}: killing its daemon and VMs with SIGKILL."),
+        &format!("Simulating a failure of node {name}, which runs db: killing all its processes with SIGKILL."),
     );
     let ask = cluster.other(victim);
     let lost = guests_on(&cluster.client(ask), name)?;
+    let id = cluster.client(ask).show::<Guest>("db").wait()?.id;
     cluster.lab.kill_node(victim);
-    let died = Instant::now();
+    let (died, before) = (Instant::now(), cluster.canaries.progress(&id));
+    let lost_writes = cluster.until("db has read its replica", |cluster| {
+        let progress = cluster.canaries.progress(&id);
+        Ok((progress.boots > before.boots).then_some(progress.lost_writes))
+    })?;
+    let (db_seconds, flushed) = (died.elapsed().as_secs_f64(), before.flushed_writes);
     let elsewhere = cluster.until("the VMs are running on other nodes", |cluster| {
         let guests = cluster.client(ask).list::<Guest>().wait()?.items;
         let run = guests
@@ -274,7 +302,8 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
     report.done(
         &step,
         &format!(
-            "{} failed over in {seconds:.2} s (the node lease expires first, then the disk leases)",
+            "{} failed over in {seconds:.2} s; db booted from its replica after {db_seconds:.2} s, \
+             {lost_writes} of {flushed} flushed writes lost",
             vms(lost)
         ),
     );
@@ -288,7 +317,11 @@ fn lose_node(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedErro
         let node = cluster.client(ask).show::<Node>(name).wait()?;
         Ok((node.state == NodeState::Ready).then_some(()))
     })?;
-    report.done(&step, "the node is ready and runs none of its former VMs");
+    until_db_is_in_sync(cluster, ask)?;
+    report.done(
+        &step,
+        "the node is ready, runs none of its former VMs, and has resynced its replica",
+    );
     Ok(())
 }
 
