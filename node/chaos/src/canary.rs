@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use crate::journal::{Check, Journal};
 use crate::lock;
@@ -31,6 +31,10 @@ pub struct Progress {
     pub lost_writes: u64,
     /// Reports of newly flushed writes, by node.
     pub(crate) flush_reports: BTreeMap<String, u64>,
+    /// When the latest process on each node was first seen running the VM.
+    pub(crate) started: BTreeMap<String, Instant>,
+    /// When the latest process on each node first reported flushed writes.
+    pub(crate) first_flush: BTreeMap<String, Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -94,6 +98,13 @@ impl Canaries {
         lock(&self.all).entry(key(id)).or_default().name = Some(name.into());
     }
 
+    /// Records that a new process on `node` runs a VM.
+    pub(crate) fn started(&self, id: &str, node: &str) {
+        let mut all = lock(&self.all);
+        let progress = &mut all.entry(key(id)).or_default().progress;
+        progress.started.insert(node.into(), Instant::now());
+    }
+
     /// Reports a violation, unless the VM already has one of this kind.
     pub(crate) fn violation(&self, id: &str, check: Check, what: &str) {
         let mut all = lock(&self.all);
@@ -136,6 +147,9 @@ impl Canary {
                 let durable = field("durable")?;
                 let known = self.durable.entry(instance).or_default();
                 if durable > *known && durable >= self.trusted_from {
+                    if *known == 0 {
+                        progress.first_flush.insert(node.into(), Instant::now());
+                    }
                     *known = durable;
                     progress.flushed_writes = progress.flushed_writes.max(durable);
                     *progress.flush_reports.entry(node.into()).or_default() += 1;

@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::path::PathBuf;
 use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use rustix::process::Signal;
 
 use crate::canary::key;
 use crate::journal::{Journal, Kind};
+use crate::replicas;
 use crate::scenario::{Fault, FaultKind};
 use crate::workload::{Failure, Target, Workload, require};
 
@@ -33,7 +35,11 @@ struct Active {
     node: usize,
     peer: Option<usize>,
     since: Instant,
+    /// Earlier than `since` by the time that the injection took.
+    began: Instant,
     frozen: Vec<Process>,
+    /// The id of the VM whose replica fails, and the replica's file in the node's directory.
+    failing: Option<(String, PathBuf)>,
     /// `godwit node prepare-shutdown`, until it has exited.
     shutdown: Option<Child>,
     event: usize,
@@ -80,8 +86,23 @@ impl FaultyLab {
         require(peer != Some(node), || {
             "the peer must be a different node".into()
         })?;
-        let mut hit = Vec::new();
-        if let Some(vm) = &fault.vm {
+        let (mut hit, mut failing) = (Vec::new(), None);
+        if let (Some(vm), FaultKind::FailReplica | FaultKind::KillReplica) = (&fault.vm, fault.kind)
+        {
+            let volume = replicas::volume_of(self, vm)?;
+            require(replicas::is_on(&volume, &name), || {
+                format!("the VM has no replica on node {name}")
+            })?;
+            if fault.kind == FaultKind::FailReplica {
+                failing = Some((key(&workload.id(self, vm)?), replicas::file(&volume)));
+            } else {
+                hit = self.lab.processes(node);
+                hit.retain(|process| replicas::is_server_of(process, &volume));
+                require(!hit.is_empty(), || {
+                    format!("the replica on node {name} has no server")
+                })?;
+            }
+        } else if let Some(vm) = &fault.vm {
             let id = key(&workload.id(self, vm)?);
             hit = self.lab.processes(node);
             hit.retain(|process| process.path.to_string_lossy().contains(&id));
@@ -89,7 +110,7 @@ impl FaultyLab {
                 format!("the VM has no process on node {name}")
             })?;
         }
-        let mut shutdown = None;
+        let (mut shutdown, began) = (None, Instant::now());
         match fault.kind {
             FaultKind::Reboot if self.lab.has_daemon(node) => {
                 shutdown = Some(self.lab.prepare_shutdown(node)?);
@@ -98,7 +119,9 @@ impl FaultyLab {
             FaultKind::KillDaemon => self.lab.kill_daemon(node),
             FaultKind::KillNode => self.lab.kill_node(node),
             FaultKind::PowerCut => self.lab.cut_power(node).map_err(disk_error)?,
-            FaultKind::KillVm => hit.drain(..).for_each(|vm| vm.signal(Signal::KILL)),
+            FaultKind::KillVm | FaultKind::KillReplica => {
+                hit.drain(..).for_each(|one| one.signal(Signal::KILL));
+            }
             FaultKind::FreezeNode => hit = self.lab.processes(node),
             FaultKind::FreezeDaemon => {
                 hit = self.lab.processes(node);
@@ -113,12 +136,20 @@ impl FaultyLab {
             node,
             peer,
             since: Instant::now(),
+            began,
             frozen: hit,
+            failing,
             shutdown,
             event: self.journal.record(Kind::Fault, now, text, Ok(&detail)),
         });
         self.apply()?;
         Ok(detail)
+    }
+
+    /// The node and the start of the oldest active fault.
+    pub(crate) fn oldest_fault(&self) -> Option<(String, Instant)> {
+        let oldest = self.active.first()?;
+        Some((self.lab.names()[oldest.node].clone(), oldest.began))
     }
 
     /// Ends all faults.
@@ -133,6 +164,12 @@ impl FaultyLab {
             if let Some(mut unfinished) = one.shutdown {
                 self.lab.kill_node(one.node);
                 let _ = unfinished.kill().and_then(|()| unfinished.wait());
+            }
+            // A VM that had nowhere to go has seen I/O errors. It needs a reboot, as a guest with a file system would.
+            if let Some((vm, _)) = &one.failing {
+                let mut hit = self.lab.processes(one.node);
+                hit.retain(|process| process.path.to_string_lossy().contains(vm));
+                hit.iter().for_each(|process| process.signal(Signal::KILL));
             }
             self.journal.extend(one.event);
             self.healed = Some(Instant::now());
@@ -161,8 +198,16 @@ impl FaultyLab {
                 let phase = one.since.elapsed().as_millis() % STALL_PERIOD_MS;
                 one.fault.kind == FaultKind::SlowDisk && phase < STALL_MS
             });
-            if let Some(disk) = self.lab.disk(node).filter(|_| !has(FaultKind::PowerCut)) {
+            match self.lab.disk(node) {
+                Some(disk) if has(FaultKind::FailDisk) => disk.fail().map_err(disk_error)?,
+                Some(disk) if disk.has_failed() => self.lab.cut_power(node).map_err(disk_error)?,
+                _ => {}
+            }
+            let works = !has(FaultKind::PowerCut) && !has(FaultKind::FailDisk);
+            if let Some(disk) = self.lab.disk(node).filter(|_| works) {
                 disk.restore_power().map_err(disk_error)?;
+                let failing = here().filter_map(|one| Some(one.failing.clone()?.1));
+                disk.set_unwritable(failing.collect()).map_err(disk_error)?;
                 disk.set_full(has(FaultKind::FullDisk))
                     .map_err(disk_error)?;
                 disk.set_stalled(stalled).map_err(disk_error)?;
@@ -178,6 +223,7 @@ impl FaultyLab {
                 FaultKind::KillNode,
                 FaultKind::PowerCut,
                 FaultKind::Reboot,
+                FaultKind::FailDisk,
             ];
             if !down.into_iter().any(has) && Instant::now() >= self.restart_at[node] {
                 self.lab.start(node)?;

@@ -10,18 +10,35 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
+/// The version before replicated volumes. Its seeds still produce their original steps.
+const UNREPLICATED: u32 = 2;
 const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
 /// Makes the steps of a migration long enough to be hit.
 const SLOW: &str = "bandwidth=4M";
+const SLOW_RESYNC: &str = "1M";
 
-/// A seed, written `7` or with the generator's version as `7@2`.
+/// A seed, written `7` or with the generator's version as `7@3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seed(pub u64);
+pub struct Seed {
+    number: u64,
+    version: u32,
+}
+
+impl Seed {
+    /// A seed for the current generator.
+    #[must_use]
+    pub const fn new(number: u64) -> Self {
+        Self {
+            number,
+            version: VERSION,
+        }
+    }
+}
 
 impl fmt::Display for Seed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{VERSION}", self.0)
+        write!(f, "{}@{}", self.number, self.version)
     }
 }
 
@@ -31,10 +48,10 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@2")?;
-        match version.is_none_or(|version| version.parse() == Ok(VERSION)) {
-            true => Ok(Self(number)),
-            false => Err(format!(
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@3")?;
+        match version.map_or(Ok(VERSION), str::parse) {
+            Ok(version @ UNREPLICATED..=VERSION) => Ok(Self { number, version }),
+            _ => Err(format!(
                 "the seed is from a different generator version (current: {VERSION}) and would \
                  produce different steps; replay the original run's scenario file with `godwit \
                  chaos replay`"
@@ -47,29 +64,48 @@ impl FromStr for Seed {
 pub(crate) struct Generator {
     random: Random,
     nodes: usize,
-    /// For each VM, whether its disk is local.
-    is_local: Vec<bool>,
+    has_replicas: bool,
+    /// The kind of each VM's disk.
+    disks: Vec<&'static str>,
     faults: Vec<FaultKind>,
     lines: VecDeque<String>,
 }
 
 impl Generator {
     pub(crate) fn new(seed: Seed, nodes: usize, vms: usize, mut faults: Vec<FaultKind>) -> Self {
+        let has_replicas = seed.version > UNREPLICATED;
+        let added = [
+            FaultKind::FailDisk,
+            FaultKind::FailReplica,
+            FaultKind::KillReplica,
+        ];
+        faults.retain(|kind| has_replicas || !added.contains(kind));
         // It is the only fault that tests whether data is durable.
         if faults.contains(&FaultKind::PowerCut) {
             faults.extend([FaultKind::PowerCut; 5]);
         }
         // A VM that outruns a slow migration has a long switch, and takes hybrid mode into post-copy.
-        let disks = ["local", "shared dirty-rate=3M", "local dirty-rate=3M"]
-            .into_iter()
-            .cycle();
-        let create = |(number, disk)| format!("create vm{number} disk={disk}");
+        let rates = ["", " dirty-rate=3M", " dirty-rate=3M"];
+        let disks = [
+            if has_replicas { "replicated" } else { "local" },
+            "shared",
+            "local",
+        ];
+        let create = |index: usize| {
+            format!(
+                "create vm{} disk={}{}",
+                index + 1,
+                disks[index % 3],
+                rates[index % 3]
+            )
+        };
         Self {
-            random: Random::new(seed.0),
+            random: Random::new(seed.number),
             nodes,
-            is_local: (0..vms).map(|index| index % 3 != 1).collect(),
+            has_replicas,
+            disks: disks.into_iter().cycle().take(vms).collect(),
             faults,
-            lines: (1..=vms).zip(disks).map(create).collect(),
+            lines: (0..vms).map(create).collect(),
         }
     }
 
@@ -81,10 +117,14 @@ impl Generator {
         self.random.one_of(&NODE_NAMES[..self.nodes]).into()
     }
 
-    /// Any VM, and a mode that it can use: post-copy needs shared disks.
+    /// Any VM, and a mode that it can use: without replicas, post-copy needs shared disks.
     fn vm(&mut self) -> (usize, String, &'static str) {
-        let index = self.random.below(self.is_local.len() as u64) as usize;
-        let modes = &MODES[..if self.is_local[index] { 2 } else { 3 }];
+        let index = self.random.below(self.disks.len() as u64) as usize;
+        let modes = &MODES[..if self.has_replicas || self.disks[index] == "shared" {
+            3
+        } else {
+            2
+        }];
         (index, format!("vm{}", index + 1), self.random.one_of(modes))
     }
 
@@ -94,12 +134,17 @@ impl Generator {
             self.operation();
         }
         let (index, vm, mode) = self.vm();
-        let is_offline = self.is_local[index] && self.random.one_in(4);
+        let is_offline = self.disks[index] != "shared" && self.random.one_in(4);
         if is_offline {
             let until = self.random.one_of(&["started", "copying", "finished"]);
             self.push(&format!("stop {vm}"));
             self.push(&format!("migrate {vm} bandwidth=256K until={until}"));
             self.faults(&vm, &[format!("source:{vm}"), format!("target:{vm}")]);
+        } else if self.disks[index] == "replicated" && self.random.one_in(2) {
+            if self.random.one_in(2) {
+                self.start_resync(&vm);
+            }
+            self.faults(&vm, &[format!("host:{vm}"), format!("replica:{vm}")]);
         } else if self.random.one_in(3) {
             self.faults(&vm, &[format!("host:{vm}")]);
             self.push(&format!("migrate {vm} mode={mode} until=started"));
@@ -128,9 +173,23 @@ impl Generator {
         }
     }
 
+    /// Starts a slow resync of a new replica, or of one that has missed writes.
+    fn start_resync(&mut self, vm: &str) {
+        self.push(&format!("resync-rate {SLOW_RESYNC}"));
+        if self.faults.contains(&FaultKind::Partition) && self.random.one_in(2) {
+            self.push(&format!("partition replica:{vm}"));
+            self.push(&format!("wait-replicas {vm} state=degraded"));
+            self.lines.push_back("heal".into());
+        } else {
+            self.push(&format!("set-replicas {vm} count={}", self.nodes.min(3)));
+        }
+        let pause = self.random.below(2000);
+        self.lines.push_back(format!("wait {pause}ms"));
+    }
+
     fn operation(&mut self) {
         let (index, vm, mode) = self.vm();
-        match self.random.below(10) {
+        match self.random.below(if self.has_replicas { 12 } else { 10 }) {
             0..3 => self.push(&format!("migrate {vm} mode={mode}")),
             3..5 => {
                 self.push(&format!("migrate {vm} mode=pre-copy {SLOW} until=copying"));
@@ -142,15 +201,27 @@ impl Generator {
                 self.push(&format!("start {vm}"));
             }
             8 => {
-                self.is_local[index] = self.random.one_in(2);
-                let disk = if self.is_local[index] {
+                let disk = if self.has_replicas && self.random.one_in(2) {
+                    "replicated"
+                } else if self.random.one_in(2) {
                     "local"
                 } else {
                     "shared"
                 };
+                self.disks[index] = disk;
                 let rate = self.random.one_of(&["200K", "3M"]);
                 self.push(&format!("delete {vm}"));
                 self.push(&format!("create {vm} disk={disk} dirty-rate={rate}"));
+            }
+            10.. if self.disks[index] == "shared" => {}
+            10.. => {
+                // A VM with failover needs two.
+                let least = if self.disks[index] == "local" { 1 } else { 2 };
+                let count = least + usize::from(self.random.one_in(3));
+                self.push(&format!(
+                    "set-replicas {vm} count={}",
+                    count.min(self.nodes)
+                ));
             }
             _ => {
                 let node = self.node();
@@ -183,7 +254,10 @@ impl Generator {
             };
             let direction = self.random.one_of(&["both", "both", "in", "out"]);
             let arguments = match kind {
-                FaultKind::KillVm | FaultKind::FreezeVm => format!("{vm} node={aimed}"),
+                FaultKind::KillVm
+                | FaultKind::FreezeVm
+                | FaultKind::FailReplica
+                | FaultKind::KillReplica => format!("{vm} node={aimed}"),
                 FaultKind::Partition if self.random.one_in(3) => {
                     let first = self.random.below(self.nodes as u64) as usize;
                     let (node, peer) = match involved {
@@ -198,7 +272,7 @@ impl Generator {
                 _ => node,
             };
             let duration = match kind {
-                FaultKind::KillVm => String::new(),
+                FaultKind::KillVm | FaultKind::KillReplica => String::new(),
                 _ => format!(" for={}ms", 200 + self.random.below(6000)),
             };
             self.push(&format!("{} {arguments}{duration}", kind.name()));
@@ -227,13 +301,12 @@ pub(crate) fn cluster_plan(
     freeze: Option<(&str, Duration)>,
     rounds: u64,
 ) -> Vec<Step> {
-    let mut random = Random::new(seed.0);
+    let mut random = Random::new(seed.number);
     let create = |vm| format!("create {vm} disk=local");
     let mut lines: Vec<_> = canaries.iter().map(create).collect();
     let vms = named.iter().chain(canaries).cycle();
     for (_, vm) in (0..rounds).zip(vms) {
-        // In post-copy a VM depends on two nodes, which is not a risk to impose on a service. Canaries have local
-        // disks, which rule it out.
+        // In post-copy a VM depends on two nodes, which is not a risk to impose on a service.
         let failing = format!("try migrate {vm} mode=pre-copy bandwidth=512K");
         match random.below(3) {
             0 => lines.push(format!("{failing} timeout=2s")),
@@ -271,7 +344,7 @@ mod tests {
     use crate::scenario::Scenario;
 
     fn drawn(seed: u64, faults: &[FaultKind]) -> String {
-        let steps = Generator::new(Seed(seed), 3, 3, faults.to_vec());
+        let steps = Generator::new(Seed::new(seed), 3, 3, faults.to_vec());
         let steps = steps.take(2000).collect();
         Scenario { nodes: 3, steps }.to_string()
     }
@@ -292,9 +365,20 @@ mod tests {
     }
 
     #[test]
+    fn a_seed_of_version_2_keeps_its_steps() {
+        let faults = FaultKind::NAMES.map(|(_, kind)| kind).into();
+        let steps = Generator::new("7@2".parse().unwrap(), 3, 4, faults).take(2000);
+        let bytes = steps.flat_map(|step| step.to_string().into_bytes());
+        let hash = bytes.fold(0_u32, |hash, byte| {
+            hash.wrapping_mul(31).wrapping_add(byte.into())
+        });
+        assert_eq!(hash, 0xa73f_b749);
+    }
+
+    #[test]
     fn a_seed_of_another_version_is_rejected() {
-        assert_eq!(Seed(7).to_string().parse(), Ok(Seed(7)));
-        assert_eq!("7".parse(), Ok(Seed(7)));
+        assert_eq!(Seed::new(7).to_string().parse(), Ok(Seed::new(7)));
+        assert_eq!("7".parse(), Ok(Seed::new(7)));
         let error = "7@0".parse::<Seed>().unwrap_err();
         assert!(error.contains("different generator version"), "{error}");
     }

@@ -16,6 +16,8 @@ pub enum Check {
     SingleInstance,
     /// No flushed write is lost or goes back in time.
     DurableWrites,
+    /// The files of a volume's in-sync replicas are identical.
+    Replicas,
     /// No page differs from what the guest wrote.
     Memory,
     /// After healing, every VM that should run does.
@@ -39,6 +41,7 @@ impl Check {
         match self {
             Self::SingleInstance => "no VM runs twice",
             Self::DurableWrites => "no flushed write is lost",
+            Self::Replicas => "in-sync replicas are identical",
             Self::Memory => "no memory page is corrupted",
             Self::Recovery => "VMs run after healing",
             Self::Network => "VMs echo after healing",

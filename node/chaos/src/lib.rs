@@ -19,6 +19,8 @@ pub mod observer;
 mod orphans;
 mod preflight;
 mod probe;
+mod replica_files;
+mod replicas;
 pub mod report;
 pub mod scenario;
 pub mod shrink;

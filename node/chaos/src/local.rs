@@ -104,6 +104,8 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         executed: Vec::new(),
         api_calls: 0,
         echoes: 0,
+        comparisons: 0,
+        has_skipped_fault: false,
         left_out: Vec::new(),
     };
     let observer = Observer::start(run.target.lab.data_dirs(), run.workload.canaries.clone());
@@ -125,6 +127,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         (Check::Orphans, operations, "steps"),
         (Check::Linearizable, run.api_calls, "calls"),
         (Check::Panics, nodes as u64, "logs"),
+        (Check::Replicas, run.comparisons, "file comparisons"),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -139,7 +142,8 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
 
 fn left_out(lab: &Lab, with_nics: bool) -> Vec<String> {
     let disks = lab.no_disks.iter();
-    let disks = disks.map(|why| format!("power-cut, full-disk and slow-disk ({why})"));
+    let disks = disks
+        .map(|why| format!("power-cut, full-disk, slow-disk, fail-disk and fail-replica ({why})"));
     let router = lab.no_router.iter();
     let router = router.map(|why| format!("network faults on migration traffic ({why})"));
     let why = lab.no_router.as_deref().unwrap_or("requires nft and ip");
@@ -154,6 +158,9 @@ struct Run {
     executed: Vec<Step>,
     api_calls: u64,
     echoes: u64,
+    comparisons: u64,
+    /// Whether a fault was skipped since the last check. Waiting for its effects would time out.
+    has_skipped_fault: bool,
     left_out: Vec<String>,
 }
 
@@ -200,6 +207,9 @@ impl Run {
         if !journal.has_violations() {
             self.workload.check_disks(&mut self.target, self.timeout)?;
         }
+        self.comparisons += self
+            .workload
+            .check_replicas(&mut self.target, self.timeout)?;
         self.check_orphans()?;
         if !journal.has_violations() {
             let deleted = self.workload.delete_all(&mut self.target, self.timeout);
@@ -220,7 +230,23 @@ impl Run {
             Action::WaitWrites { vm, node } => workload.step(target, step, Kind::Check, |w, t| {
                 w.wait_writes(t, vm, node.as_ref())
             }),
+            Action::WaitReplicas { .. } | Action::WaitFailover(_) if self.has_skipped_fault => {
+                workload.journal.note(&format!("skipped: {}", step.text));
+                Ok(())
+            }
+            Action::WaitReplicas { vm, state } => {
+                workload.step(target, step, Kind::Check, |w, t| {
+                    w.wait_replicas(t, vm, *state)
+                })
+            }
+            Action::WaitFailover(vm) => {
+                let fault = target.oldest_fault();
+                workload.step(target, step, Kind::Check, |w, t| {
+                    w.wait_failover(t, vm, fault.as_ref())
+                })
+            }
             Action::Fault(fault) if fault.kind.needs_disk() && target.lab.no_disks.is_some() => {
+                self.has_skipped_fault = true;
                 workload.journal.note(&format!("skipped: {}", step.text));
                 Ok(())
             }
@@ -232,12 +258,18 @@ impl Run {
 
     fn check(&mut self) -> Result<(), CodedError> {
         self.target.heal()?;
+        self.has_skipped_fault = false;
+        self.workload
+            .restore_resync_rate(&mut self.target, self.timeout)?;
         let recovered = self
             .workload
             .check_recovery(&mut self.target, self.timeout)?;
         if let (Some(time), Some(_)) = (recovered, self.target.healed.take()) {
             self.workload.recoveries_ms.push(time.as_secs_f64() * 1e3);
         }
+        self.comparisons += self
+            .workload
+            .check_replicas(&mut self.target, self.timeout)?;
         if recovered.is_none() || !self.workload.with_nics {
             return Ok(());
         }

@@ -171,6 +171,9 @@ impl Shared {
         };
         let mut spans = lock(&self.spans);
         let spans = spans.entry(process.vm.clone()).or_default();
+        if !spans.contains_key(process) {
+            self.canaries.started(&process.vm, &process.node);
+        }
         let own = spans.entry(process.clone()).or_insert(first);
         own.until = asked;
         let own = *own;

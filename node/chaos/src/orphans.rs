@@ -10,7 +10,7 @@ use godwit_proto::api::{Guest, Volume};
 use godwit_proto::id::VolumeId;
 
 use crate::canary::key;
-use crate::host;
+use crate::{host, replicas};
 
 /// Describes each file, process and tap that none of `vms` and `volumes` explains. No migration may be in progress.
 pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> {
@@ -30,7 +30,23 @@ pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> 
                 ));
             }
         }
-        let processes = lab.processes(index).into_iter();
+        let processes = lab.processes(index);
+        for server in processes
+            .iter()
+            .filter(|found| found.role == Role::ReplicaServer)
+        {
+            let mut here = volumes
+                .iter()
+                .filter(|volume| replicas::is_on(volume, name));
+            if !here.any(|volume| replicas::is_server_of(server, volume)) {
+                found.push(format!(
+                    "process {} at {}",
+                    server.pid,
+                    server.path.display()
+                ));
+            }
+        }
+        let processes = processes.into_iter();
         let mut sockets: Vec<_> = processes.filter(|found| found.role == Role::Vm).collect();
         sockets.dedup_by(|one, other| one.path == other.path);
         for process in sockets {
@@ -52,7 +68,7 @@ fn taps() -> io::Result<Vec<String>> {
     Ok(names.filter(|name| name.starts_with("gw")).collect())
 }
 
-/// The files in a pool's directory that are named after a volume and are not its one copy.
+/// The files in a pool's directory that are named after a volume and belong to none of its replicas.
 fn stray_files(dir: &Path, node: Option<&str>, volumes: &[Volume]) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let stray =
@@ -65,7 +81,8 @@ fn is_stray(file: &str, node: Option<&str>, volumes: &[Volume]) -> bool {
     let stem = file.split('.').next().unwrap_or_default();
     let file = file.strip_suffix(".replica").unwrap_or(file);
     let is_it = |volume: &Volume| {
-        volume.id == file && volume.node.as_ref().map(|node| node.name.as_str()) == node
+        let is_home = volume.node.as_ref().map(|node| node.name.as_str()) == node;
+        volume.id == file && (is_home || node.is_some_and(|node| replicas::is_on(volume, node)))
     };
     stem.parse::<VolumeId>().is_ok() && !volumes.iter().any(is_it)
 }
@@ -87,6 +104,8 @@ mod tests {
         assert!(!is_stray("godwit-pool.json", Some("a"), &volumes));
         assert!(is_stray(&id, Some("b"), &volumes));
         assert!(is_stray(&id, Some("a"), &[]));
+        assert!(!is_stray(&format!("{id}.replica"), Some("a"), &volumes));
+        assert!(is_stray(&format!("{id}.replica"), Some("b"), &volumes));
         assert!(is_stray(&format!("{id}.arriving"), Some("a"), &volumes));
     }
 }

@@ -8,8 +8,8 @@ use godwit_client::{Call, Client, Error, MigrationProgress, Outcome, StopMode};
 use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, LabelMap, MigrateGuest,
-    Migration, MigrationPhase, NewDisk, Node, Scheduling, StartDrain, StartGuest, StartRestore,
-    Volume, Written,
+    Migration, MigrationPhase, NewDisk, Node, ReplicationState, Scheduling, StartDrain, StartGuest,
+    StartRestore, Volume, Written,
 };
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -18,12 +18,15 @@ use godwit_proto::migrate::{Terms, TimeoutAction};
 use crate::canary::Canaries;
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{echo, host};
+use crate::{echo, host, replicas};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
 pub(crate) const CANARY_MEMORY_BYTES: u64 = 32 << 20;
 const CANARY_DISK_BYTES: u64 = 4 << 20;
+/// Four regions of the write-intent bitmap. The canary rewrites a block only after 13 s, so it does not hide a missed write.
+const REPLICATED_DISK_BYTES: u64 = 64 << 20;
+const REPLICATED_LOAD: &str = "every=100 blk=rate:40,stride:128K,flush:2";
 /// Leaves a gap, so that migrations and failovers must preserve explicit slots.
 const CANARY_DISK_SLOT: u8 = 7;
 /// Light enough for the emulator on a small machine.
@@ -126,11 +129,16 @@ pub(crate) struct Workload {
     /// By migration id.
     pub(crate) downtimes_ms: BTreeMap<String, f64>,
     pub(crate) recoveries_ms: Vec<f64>,
+    /// From a fault until the VM ran on another node, and until it reported a flush there.
+    pub(crate) failovers_ms: Vec<[f64; 2]>,
+    /// The cluster's resync rate from before a `resync-rate` step.
+    pub(crate) usual_resync_rate: Option<u64>,
     /// The names of all volumes that were requested.
     pub(crate) volumes: Vec<String>,
     migrations: BTreeMap<String, Migration>,
     creations: usize,
-    timeout: Duration,
+    /// How long the current step may wait.
+    pub(crate) timeout: Duration,
 }
 
 impl Workload {
@@ -146,6 +154,8 @@ impl Workload {
             migrated: BTreeSet::new(),
             downtimes_ms: BTreeMap::new(),
             recoveries_ms: Vec::new(),
+            failovers_ms: Vec::new(),
+            usual_resync_rate: None,
             volumes: Vec::new(),
             migrations: BTreeMap::new(),
             creations: 0,
@@ -225,8 +235,14 @@ impl Workload {
                 dirty_rate,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
-                self.create(target, vm, *disk, node.as_deref(), *dirty_rate)
+                let place = self.create(target, vm, *disk, node.as_deref(), *dirty_rate)?;
+                if matches!(disk, DiskKind::Replicated(_)) {
+                    self.wait_replicas(target, vm, ReplicationState::InSync)?;
+                }
+                Ok(place)
             }
+            Operation::SetReplicas { vm, count } => replicas::set_count(target, vm, *count),
+            Operation::ResyncRate(rate) => self.set_resync_rate(target, *rate),
             Operation::Start(vm) => self.start(target, vm),
             Operation::Stop(vm) => self.stop(target, vm),
             Operation::Delete(vm) => self.delete(target, vm),
@@ -280,6 +296,7 @@ impl Workload {
             NodeRef::Named(name) => return Ok(name.clone()),
             NodeRef::Leader => target.api().cluster_status().wait()?.leader,
             NodeRef::Host(vm) => show(target, vm).stale(true).wait()?.node,
+            NodeRef::Replica(vm) => replicas::secondary(target, vm)?,
             NodeRef::Source(vm) => Some(self.migration(vm)?.source.clone()),
             NodeRef::Target(vm) => Some(self.migration(vm)?.target.clone()),
         };
@@ -409,7 +426,12 @@ impl Workload {
         if disk != DiskKind::None {
             let name = format!("{vm}-disk{}", self.volumes.len() + 1);
             let mut request = CreateVolume::new(&name, SHARED_POOL, CANARY_DISK_BYTES);
-            if disk == DiskKind::Local {
+            let mut load = DISK_LOAD;
+            if let DiskKind::Replicated(count) = disk {
+                request = CreateVolume::new(&name, "default", REPLICATED_DISK_BYTES);
+                (request.replicas, load) = (Some(count), REPLICATED_LOAD);
+            }
+            if disk != DiskKind::Shared {
                 let node = match node {
                     Some(node) => node.into(),
                     None => schedule(target, &guest)?,
@@ -424,7 +446,7 @@ impl Workload {
                 slot: (has_slots && self.creations % 2 == 1).then_some(CANARY_DISK_SLOT),
                 ..NewDisk::new(&name)
             });
-            cmdline += &format!(" {DISK_LOAD}");
+            cmdline += &format!(" {load}");
             volume = Some(name);
         }
         guest.boot.cmdline = Some(cmdline);

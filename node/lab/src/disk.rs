@@ -1,5 +1,6 @@
-//! A node's disk: ext4 on a loop device, which can lose power, fill up and stall.
+//! A node's disk: ext4 on a loop device, which can lose power, fill up, stall and fail.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags};
 use rustix::mount::{UnmountFlags, unmount};
 
 use crate::kernel::LoopMount;
@@ -26,6 +27,8 @@ pub struct Disk {
     powered: bool,
     stalled: bool,
     full: bool,
+    failed: bool,
+    unwritable: BTreeSet<PathBuf>,
 }
 
 impl Disk {
@@ -42,6 +45,8 @@ impl Disk {
             powered: true,
             stalled: false,
             full: false,
+            failed: false,
+            unwritable: BTreeSet::new(),
         };
         disk.mount()?;
         LoopMount::open(dir)?;
@@ -54,13 +59,58 @@ impl Disk {
         self.powered
     }
 
+    /// Whether [`Self::fail`] is in effect.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.failed
+    }
+
+    /// Discards everything that was not synced, and fails all I/O with `EIO` until the next power cut.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn fail(&mut self) -> io::Result<()> {
+        if self.powered && !self.failed {
+            self.set_stalled(false)?;
+            LoopMount::open(&self.dir)?.shut_down()?;
+            self.failed = true;
+        }
+        Ok(())
+    }
+
+    /// Fails writes to these files, even through open descriptors, and allows writes to all others. The paths are relative to
+    /// the file system's root. Does nothing without power.
+    ///
+    /// # Errors
+    /// The kernel's error.
+    pub fn set_unwritable(&mut self, files: BTreeSet<PathBuf>) -> io::Result<()> {
+        if !self.powered || files == self.unwritable {
+            return Ok(());
+        }
+        self.set_stalled(false)?;
+        // An immutable file on the host's file system would prevent the lab's removal.
+        LoopMount::open(&self.dir)?;
+        for path in files.symmetric_difference(&self.unwritable) {
+            let file = match File::open(self.dir.join(path)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                file => file?,
+            };
+            let mut flags = ioctl_getflags(&file)?;
+            flags.set(IFlags::IMMUTABLE, files.contains(path));
+            ioctl_setflags(&file, flags)?;
+            // A power cut must not restore the old flag.
+            file.sync_all()?;
+        }
+        self.unwritable = files;
+        Ok(())
+    }
+
     /// Discards everything that was not synced, and unmounts the file system.
     pub(crate) fn cut_power(&mut self) -> io::Result<()> {
         if self.powered {
-            self.set_stalled(false)?;
-            LoopMount::open(&self.dir)?.shut_down()?;
+            self.fail()?;
             unmount(&self.dir, UnmountFlags::DETACH)?;
-            self.powered = false;
+            (self.powered, self.failed) = (false, false);
         }
         Ok(())
     }

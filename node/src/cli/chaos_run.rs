@@ -41,7 +41,7 @@ pub(super) struct Run {
     #[arg(long, value_name = "SEED")]
     seed: Option<Seed>,
     /// Comma-separated faults to inject: kill-daemon, freeze-daemon, kill-vm, freeze-vm, kill-node, freeze-node, reboot,
-    /// partition, delay, loss; as root, also power-cut, full-disk, slow-disk [default: all]
+    /// kill-replica, partition, delay, loss; as root, also power-cut, full-disk, slow-disk, fail-disk, fail-replica [default: all]
     #[arg(
         long,
         value_name = "LIST",
@@ -150,7 +150,7 @@ impl Run {
     fn execute(&self) -> Result<ExitCode, CodedError> {
         let seed = match self.seed {
             Some(seed) => seed,
-            None => Seed(u32::from_ne_bytes(godwit_system::random::bytes()?).into()),
+            None => Seed::new(u32::from_ne_bytes(godwit_system::random::bytes()?).into()),
         };
         if self.cluster {
             return self.on_cluster(seed);

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use godwit_chaos::scenario::Scenario;
 use godwit_lab::{Lab, Options};
 use godwit_proto::api::{Guest, GuestState, Intent, Migration, Resource, StartGuest, Volume};
 use godwit_testkit::{Load, claim};
@@ -84,7 +85,13 @@ fn every_scenario_passes_and_leaves_nothing_behind() {
                     "the disk faults of {file} need root and loop devices"
                 ));
             }
-            for check in &report(&ended)["checks"].as_array().unwrap()[..3] {
+            let report = report(&ended);
+            let checks = report["checks"].as_array().unwrap();
+            let replicas = checks.iter().find(|check| check["check"] == "replicas");
+            for check in checks[..3]
+                .iter()
+                .chain(file.starts_with("replica-").then(|| replicas.unwrap()))
+            {
                 assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
             }
         }
@@ -168,12 +175,54 @@ fn a_disk_that_goes_back_in_time_fails_the_run_with_reports_and_a_scenario() {
 }
 
 #[test]
+fn a_replica_that_differs_by_one_byte_fails_the_run() {
+    claim(Load::BUSY);
+    let dir = tempfile::tempdir().unwrap();
+    let _left = Left(dir.path());
+    let scenario = "nodes 2\ncreate db disk=replicated node=a\nrepeat 100\ncheck\nend";
+    let run = replay(dir.path(), scenario, &[]);
+    until_said(&run, "compare replicas");
+    let lab = only_lab(dir.path());
+    let pool = PathBuf::from(format!(
+        "/proc/{}/root{}/b/guest-volumes",
+        run.pid(),
+        lab.display()
+    ));
+    let files = names(&pool);
+    let volume = files.iter().find_map(|name| name.strip_suffix(".replica"));
+    let replica = fs::File::options()
+        .write(true)
+        .open(pool.join(volume.unwrap()))
+        .unwrap();
+    // Repeated, because a resync on a busy machine would repair it.
+    until("the difference is found", || {
+        replica.write_all_at(&[1], 5000).unwrap();
+        run.said().contains("offset 4096 differ")
+    });
+    let ended = run.end_within(WHOLE_RUN);
+    assert_eq!(report(&ended)["violations"][0]["check"], "replicas");
+    assert_eq!(processes_in(&lab), []);
+}
+
+#[test]
+fn the_long_scenarios_are_valid() {
+    let dir = Path::new(SCENARIOS).join("long");
+    for file in names(&dir) {
+        let parsed = fs::read_to_string(dir.join(&file))
+            .unwrap()
+            .parse::<Scenario>();
+        assert_eq!(parsed.err(), None, "{file}");
+    }
+}
+
+#[test]
 fn a_run_that_is_interrupted_or_killed_leaves_nothing_behind() {
     claim(Load::BUSY);
     for signal in [Signal::INT, Signal::KILL] {
         let dir = tempfile::tempdir().unwrap();
         let _left = Left(dir.path());
-        let scenario = "nodes 2\ncreate web node=a\nslow-disk a\nfreeze-node a\nwait 1h";
+        let scenario =
+            "nodes 2\ncreate web disk=replicated node=a\nslow-disk a\nfreeze-node a\nwait 1h";
         let run = replay(dir.path(), scenario, &[]);
         until_said(&run, "freeze-node a");
         kill_process(Pid::from_raw(run.pid()).unwrap(), signal).unwrap();

@@ -7,6 +7,7 @@ mod bench;
 mod chaos;
 mod cluster;
 mod commands;
+mod database;
 mod demo;
 mod examples;
 mod foreground;

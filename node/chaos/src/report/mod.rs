@@ -33,6 +33,10 @@ pub struct Report {
     pub downtime_ms: Option<Percentiles>,
     /// The time from healing until all VMs made progress.
     pub recovery_ms: Option<Percentiles>,
+    /// The time from a fault until the VM ran on another node, for each `wait-failover` step.
+    pub failover_ms: Option<Percentiles>,
+    /// The same, until the VM had verified its disk and reported a flush.
+    pub failover_flush_ms: Option<Percentiles>,
     /// The properties that were checked.
     pub checks: Vec<Checked>,
     /// The violations, in order.
@@ -110,6 +114,15 @@ impl Report {
             samples,
             unit,
         };
+        let failovers = |index: usize| {
+            Percentiles::of(
+                workload
+                    .failovers_ms
+                    .iter()
+                    .map(|times| times[index])
+                    .collect(),
+            )
+        };
         Self {
             ok: violations.is_empty() && error.is_none(),
             seed: None,
@@ -120,6 +133,8 @@ impl Report {
             left_out: Vec::new(),
             downtime_ms: Percentiles::of(workload.downtimes_ms.values().copied().collect()),
             recovery_ms: Percentiles::of(workload.recoveries_ms.clone()),
+            failover_ms: failovers(0),
+            failover_flush_ms: failovers(1),
             checks: checks.iter().map(checked).collect(),
             violations,
             error,
@@ -155,7 +170,12 @@ impl fmt::Display for Report {
             ("downtime (ms)", self.downtime_ms),
             ("recovery (ms)", self.recovery_ms),
         ];
-        for (name, row) in rows {
+        let failovers = [
+            ("failover (ms)", self.failover_ms),
+            ("first flush (ms)", self.failover_flush_ms),
+        ];
+        let failovers = failovers.into_iter().filter(|(_, row)| row.is_some());
+        for (name, row) in rows.into_iter().chain(failovers) {
             match row {
                 Some(Percentiles {
                     count,

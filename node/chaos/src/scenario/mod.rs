@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use godwit_proto::api::ReplicationState;
 use godwit_proto::migrate::Mode;
 
 pub use parse::{ParseError, parse_duration};
@@ -56,6 +57,8 @@ pub(crate) enum Action {
     Fault(Fault),
     Wait(Duration),
     WaitWrites { vm: String, node: Option<NodeRef> },
+    WaitReplicas { vm: String, state: ReplicationState },
+    WaitFailover(String),
     Heal,
     Check,
 }
@@ -76,11 +79,19 @@ pub(crate) enum Operation {
     Cancel(String),
     Drain(NodeRef),
     Restore(NodeRef),
+    SetReplicas {
+        vm: String,
+        count: u8,
+    },
+    /// Bytes per second.
+    ResyncRate(u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DiskKind {
     Local,
+    /// With this number of replicas.
+    Replicated(u8),
     Shared,
     None,
 }
@@ -126,6 +137,8 @@ pub(crate) enum NodeRef {
     Leader,
     /// The node that runs a VM.
     Host(String),
+    /// A node with a replica of a VM's volume, other than the primary.
+    Replica(String),
     /// The ends of a VM's latest migration.
     Source(String),
     Target(String),
@@ -135,7 +148,7 @@ pub(crate) enum NodeRef {
 pub(crate) struct Fault {
     pub(crate) kind: FaultKind,
     pub(crate) node: NodeRef,
-    /// The VM whose process on `node` is hit.
+    /// The VM whose process or replica on `node` is hit.
     pub(crate) vm: Option<String>,
     /// The other end of the impaired links; all other nodes by default.
     pub(crate) peer: Option<NodeRef>,
@@ -175,11 +188,17 @@ pub enum FaultKind {
     FullDisk,
     /// A node's disk stalls again and again.
     SlowDisk,
+    /// All I/O on a node's disk fails, and unsynced writes are discarded. The node reboots when the fault ends.
+    FailDisk,
+    /// Writes to the file of one replica fail, while its node keeps working.
+    FailReplica,
+    /// SIGKILL for a replica's server.
+    KillReplica,
 }
 
 impl FaultKind {
     /// All kinds, with their names.
-    pub const NAMES: [(&str, Self); 13] = [
+    pub const NAMES: [(&str, Self); 16] = [
         ("kill-daemon", Self::KillDaemon),
         ("freeze-daemon", Self::FreezeDaemon),
         ("kill-vm", Self::KillVm),
@@ -193,6 +212,9 @@ impl FaultKind {
         ("loss", Self::Loss),
         ("full-disk", Self::FullDisk),
         ("slow-disk", Self::SlowDisk),
+        ("fail-disk", Self::FailDisk),
+        ("fail-replica", Self::FailReplica),
+        ("kill-replica", Self::KillReplica),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -202,7 +224,10 @@ impl FaultKind {
 
     /// Whether the fault needs a node with a loop device, and so root.
     pub(crate) fn needs_disk(self) -> bool {
-        matches!(self, Self::PowerCut | Self::FullDisk | Self::SlowDisk)
+        matches!(
+            self,
+            Self::PowerCut | Self::FullDisk | Self::SlowDisk | Self::FailDisk | Self::FailReplica
+        )
     }
 }
 

@@ -6,6 +6,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use godwit_lab::links::Link;
+use godwit_proto::api::ReplicationState;
+use godwit_proto::cluster::Replication;
 use godwit_proto::migrate::Mode;
 use godwit_system::size::Size;
 
@@ -14,8 +16,10 @@ use super::{
     Step, VERSION,
 };
 
-const OPERATIONS: &str =
-    "create, start, stop, delete, migrate, cancel, drain, restore, wait, wait-writes, heal, check";
+const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
+    resync-rate, wait, wait-writes, wait-replicas, wait-failover, heal, check";
+/// Bounds the memory that `repeat` can take.
+const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
 const DEFAULT_DIRTY_RATE: u64 = 200 << 10;
 const MAX_NAME_BYTES: usize = 40;
@@ -40,6 +44,8 @@ impl FromStr for Scenario {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let (mut nodes, mut steps, mut vms) = (3, Vec::new(), BTreeSet::new());
+        // The open `repeat`: its line, its first step and its count.
+        let mut repeat: Option<(usize, usize, usize)> = None;
         for (line, text) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
             let error = |message: String| ParseError { line, message };
             let text = text.split('#').next().unwrap_or_default();
@@ -60,6 +66,27 @@ impl FromStr for Scenario {
                         format!("`nodes` must be between 2 and {most} and must precede the steps");
                     nodes = count.ok_or(error(rule))?;
                 }
+                ["repeat", ..] => {
+                    let count = words[1..].join(" ").parse().ok();
+                    let count =
+                        count.filter(|n| (1..=MAX_REPEATED_STEPS).contains(n) && repeat.is_none());
+                    let rule = format!(
+                        "`repeat` requires a count from 1 to {MAX_REPEATED_STEPS}, and cannot be nested"
+                    );
+                    repeat = Some((line, steps.len(), count.ok_or(error(rule))?));
+                }
+                ["end"] => {
+                    let (_, first, count) = repeat
+                        .take()
+                        .ok_or(error("`end` without `repeat`".into()))?;
+                    let body = steps.split_off(first);
+                    if first + body.len() * count > MAX_REPEATED_STEPS {
+                        return Err(error(format!(
+                            "`repeat` yields more than {MAX_REPEATED_STEPS} steps"
+                        )));
+                    }
+                    steps.extend(body.iter().cycle().take(body.len() * count).cloned());
+                }
                 _ => {
                     let known = Known {
                         nodes: &NODE_NAMES[..nodes],
@@ -72,6 +99,10 @@ impl FromStr for Scenario {
                     steps.push(Step { line, ..step });
                 }
             }
+        }
+        if let Some((line, ..)) = repeat {
+            let message = "`repeat` without `end`".into();
+            return Err(ParseError { line, message });
         }
         if steps.is_empty() {
             let (line, message) = (1, "the scenario has no steps".into());
@@ -185,6 +216,19 @@ impl Known<'_> {
                 vm: self.vm(args.subject("a VM")?)?,
                 node: args.option("node", |name| self.node(name))?,
             },
+            "wait-replicas" => {
+                let states = [
+                    ("in-sync", ReplicationState::InSync),
+                    ("resyncing", ReplicationState::Resyncing),
+                    ("degraded", ReplicationState::Degraded),
+                ];
+                Action::WaitReplicas {
+                    vm: self.vm(args.subject("a VM")?)?,
+                    state: (args.option("state", |name| choice("state", name, &states))?)
+                        .unwrap_or(ReplicationState::InSync),
+                }
+            }
+            "wait-failover" => Action::WaitFailover(self.vm(args.subject("a VM")?)?),
             "heal" => Action::Heal,
             "check" => Action::Check,
             _ => match verb.parse() {
@@ -204,6 +248,7 @@ impl Known<'_> {
     fn operation(&self, args: &mut Arguments<'_>) -> Result<Operation, String> {
         let disks = [
             ("local", DiskKind::Local),
+            ("replicated", DiskKind::Replicated(2)),
             ("shared", DiskKind::Shared),
             ("none", DiskKind::None),
         ];
@@ -215,8 +260,13 @@ impl Known<'_> {
         Ok(match args.verb {
             "create" => Operation::Create {
                 vm: new_name(args.subject("a name")?)?,
-                disk: (args.option("disk", |name| choice("disk", name, &disks))?)
-                    .unwrap_or(DiskKind::Local),
+                disk: match args.option("disk", |name| choice("disk", name, &disks))? {
+                    Some(DiskKind::Replicated(default)) => {
+                        let count = args.option("replicas", |text| self.replicas(text, 2))?;
+                        DiskKind::Replicated(count.unwrap_or(default))
+                    }
+                    disk => disk.unwrap_or(DiskKind::Local),
+                },
                 dirty_rate: args
                     .option("dirty-rate", size)?
                     .unwrap_or(DEFAULT_DIRTY_RATE),
@@ -228,6 +278,12 @@ impl Known<'_> {
             "cancel" => Operation::Cancel(self.vm(args.subject("a VM")?)?),
             "drain" => Operation::Drain(self.node(args.subject("a node")?)?),
             "restore" => Operation::Restore(self.node(args.subject("a node")?)?),
+            "set-replicas" => Operation::SetReplicas {
+                vm: self.vm(args.subject("a VM")?)?,
+                count: (args.option("count", |text| self.replicas(text, 1))?)
+                    .ok_or("`set-replicas` requires count=N")?,
+            },
+            "resync-rate" => Operation::ResyncRate(size(args.subject("a size")?)?),
             "migrate" => Operation::Migrate(Migrate {
                 vm: self.vm(args.subject("a VM")?)?,
                 to: args.option("to", |name| self.node(name))?,
@@ -253,6 +309,11 @@ impl Known<'_> {
                 let vm = self.vm(args.subject("a VM")?)?;
                 let node = args.option("node", |name| self.node(name))?;
                 (Some(vm.clone()), node.unwrap_or(NodeRef::Host(vm)))
+            }
+            FaultKind::FailReplica | FaultKind::KillReplica => {
+                let vm = self.vm(args.subject("a VM")?)?;
+                let node = args.option("node", |name| self.node(name))?;
+                (Some(vm.clone()), node.unwrap_or(NodeRef::Replica(vm)))
             }
             _ => (None, self.node(args.subject("a node")?)?),
         };
@@ -284,7 +345,7 @@ impl Known<'_> {
             directions = args.option("direction", |name| choice("direction", name, &all))?;
         }
         let duration = match kind {
-            FaultKind::KillVm => Some(Duration::ZERO),
+            FaultKind::KillVm | FaultKind::KillReplica => Some(Duration::ZERO),
             _ => args.option("for", parse_duration)?,
         };
         Ok(Fault {
@@ -298,6 +359,12 @@ impl Known<'_> {
         })
     }
 
+    fn replicas(&self, text: &str, least: u8) -> Result<u8, String> {
+        let most = Replication::MAX_WANTED.min(self.nodes.len() as u8);
+        let count = text.parse().ok().filter(|n| (least..=most).contains(n));
+        count.ok_or_else(|| format!("invalid number of replicas {text:?}; use {least} to {most}"))
+    }
+
     fn vm(&self, name: &str) -> Result<String, String> {
         match self.vms.is_none_or(|vms| vms.contains(name)) {
             true => Ok(name.into()),
@@ -308,12 +375,13 @@ impl Known<'_> {
     fn node(&self, name: &str) -> Result<NodeRef, String> {
         match name.split_once(':') {
             Some(("host", vm)) => self.vm(vm).map(NodeRef::Host),
+            Some(("replica", vm)) => self.vm(vm).map(NodeRef::Replica),
             Some(("source", vm)) => self.vm(vm).map(NodeRef::Source),
             Some(("target", vm)) => self.vm(vm).map(NodeRef::Target),
             None if name == "leader" => Ok(NodeRef::Leader),
             None if self.nodes.contains(&name) => Ok(NodeRef::Named(name.into())),
             _ => Err(format!(
-                "unknown node {name:?}; use one of {}, leader, host:VM, source:VM, target:VM",
+                "unknown node {name:?}; use one of {}, leader, host:VM, replica:VM, source:VM, target:VM",
                 self.nodes.join(", ")
             )),
         }
@@ -343,6 +411,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn repeat_expands_to_a_bounded_number_of_steps() {
+        let parse =
+            |count| format!("wait 1s\nrepeat {count}\nheal\ncheck\nend").parse::<Scenario>();
+        let lines: Vec<_> = parse(2)
+            .unwrap()
+            .steps
+            .iter()
+            .map(|step| step.line)
+            .collect();
+        assert_eq!(lines, [1, 3, 4, 3, 4]);
+        assert_eq!(parse(50_000).unwrap_err().line, 5);
+    }
+
+    #[test]
     fn a_mistake_is_reported_with_its_line() {
         for (line, message) in [
             ("meteor a", "unknown operation or fault \"meteor\""),
@@ -361,6 +443,12 @@ mod tests {
             ("create a/b", "invalid name"),
             ("version 2", "version 1"),
             ("nodes 5", "must precede the steps"),
+            ("create db disk=replicated replicas=4", "use 2 to 3"),
+            ("create db disk=shared replicas=2", "does not accept"),
+            ("set-replicas web", "requires count=N"),
+            ("repeat 0", "requires a count"),
+            ("repeat 2", "without `end`"),
+            ("end", "without `repeat`"),
             ("try", "requires a step"),
         ] {
             let text = format!("# comment\n\ncreate web\r\n{line} # why\n");

@@ -1,0 +1,170 @@
+//! A database in a Debian guest, on three nodes that share nothing. `cluster/cloud_image.rs` describes the environment variables.
+
+use std::fs::{self, File};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_lab::{Lab, Options};
+use godwit_testkit::{Load, claim};
+use serde_json::Value;
+
+use crate::support::{GODWIT, say_skipped};
+
+/// Enough for a boot in the emulator on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(900);
+const TRANSACTIONS: u64 = 300;
+
+/// Prints the number of each transaction after its commit.
+const WRITE: &str = r#"python3 -uc '
+import hashlib, itertools, sqlite3
+db = sqlite3.connect("test.db")
+db.executescript("pragma journal_mode=wal; pragma synchronous=full; create table t(id integer primary key, data blob)")
+for n in itertools.count(1):
+    with db:
+        db.execute("insert into t values(?, ?)", (n, hashlib.shake_128(b"%d" % n).digest(6000)))
+    print(n)
+'"#;
+/// Prints the number of rows, if they are intact and have no gaps.
+const VERIFY: &str = r#"python3 -c '
+import hashlib, sqlite3
+db = sqlite3.connect("test.db")
+assert db.execute("pragma integrity_check").fetchall() == [("ok",)]
+rows = db.execute("select id, data from t order by id").fetchall()
+for n, row in enumerate(rows, 1):
+    assert row == (n, hashlib.shake_128(b"%d" % n).digest(6000)), n
+print(len(rows))
+'"#;
+
+/// An SSH session that ends when this is dropped. `godwit vm ssh` replaces itself with `ssh`.
+struct Session(Child);
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn godwit(lab: &Lab, node: usize, line: &str) -> Command {
+    let mut command = Command::new(GODWIT);
+    command
+        .args(line.split(' '))
+        .env("GODWIT_SOCKET", lab.socket(node))
+        .env_remove("GODWIT_API");
+    command.current_dir(lab.dir()).stdin(Stdio::null());
+    command
+}
+
+fn ssh(lab: &Lab, node: usize, script: &str) -> Command {
+    let line = "vm ssh db -i key -o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=30 \
+                -o UserKnownHostsFile=/dev/null";
+    let mut command = godwit(lab, node, line);
+    command.arg(script);
+    command
+}
+
+fn run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().unwrap();
+    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
+    output
+        .status
+        .success()
+        .then(|| text(&output.stdout))
+        .ok_or_else(|| text(&output.stderr))
+}
+
+fn until<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let started = Instant::now();
+    loop {
+        match poll() {
+            Ok(found) => {
+                eprintln!("{what}: after {:.1?}", started.elapsed());
+                return found;
+            }
+            Err(why) => assert!(started.elapsed() < TIMEOUT, "not in time: {what}: {why}"),
+        }
+        sleep(Duration::from_millis(500));
+    }
+}
+
+#[test]
+#[ignore = "needs an image, and minutes"]
+fn sqlite_keeps_every_commit_through_a_power_cut_of_its_host_long_form() {
+    let Some(image) = std::env::var_os("GODWIT_CLOUD_IMAGE") else {
+        return say_skipped("GODWIT_CLOUD_IMAGE names no image");
+    };
+    claim(Load::TWO_CORES);
+    let processor = std::env::var("GODWIT_CLOUD_PROCESSOR").unwrap_or_else(|_| "auto".into());
+    let options = Options {
+        daemon_options: vec!["--processor".into(), processor],
+        faults: true,
+        fast_leases: false,
+        ..Options::new(GODWIT, "database", &["a", "b", "c"])
+    };
+    let mut lab = Lab::new(options).unwrap();
+    if let Some(why) = lab.no_disks.as_ref().or(lab.no_router.as_ref()) {
+        return say_skipped(&format!("power cuts are unavailable: {why}"));
+    }
+    lab.form().unwrap();
+    let key = ["-q", "-t", "ed25519", "-N", "", "-f", "key"];
+    run(Command::new("ssh-keygen").args(key).current_dir(lab.dir())).unwrap();
+    run(godwit(&lab, 0, "image import --name debian").arg(fs::canonicalize(image).unwrap()))
+        .unwrap();
+    let create = "vm create db --image debian --ssh-key key.pub --failover restart";
+    run(&mut godwit(&lab, 0, create)).unwrap();
+    let show = |lab: &Lab, node, line| {
+        let text = run(godwit(lab, node, line).args(["-o", "json"]))?;
+        Ok::<Value, String>(serde_json::from_str(&text).unwrap())
+    };
+    let in_sync = |lab: &Lab, node| {
+        let volumes = show(lab, node, "volume list")?;
+        let mut all = volumes["items"].as_array().unwrap().iter();
+        let is_in_sync = all.all(|volume| volume["replication"]["state"] == "in-sync");
+        is_in_sync.then_some(()).ok_or_else(|| volumes.to_string())
+    };
+    until("the replicas are in sync", || in_sync(&lab, 0));
+    // The first boot's SSH keys must be on the disk too.
+    let booted = "test -e /var/lib/cloud/instance/boot-finished && sync";
+    until("the guest has booted", || run(&mut ssh(&lab, 0, booted)));
+    let name = show(&lab, 0, "vm show db").unwrap()["node"]["name"].take();
+    let host = lab.names().iter().position(|one| name == *one).unwrap();
+    let other = (host + 1) % 3;
+
+    let log = lab.dir().join("commits");
+    let mut writer = Session(
+        ssh(&lab, other, WRITE)
+            .stdout(File::create(&log).unwrap())
+            .spawn()
+            .unwrap(),
+    );
+    let committed = || fs::read_to_string(&log).unwrap().lines().count() as u64;
+    until("the database has committed transactions", || {
+        assert_eq!(writer.0.try_wait().unwrap(), None, "the writer has exited");
+        (committed() >= TRANSACTIONS)
+            .then_some(())
+            .ok_or("too few")?;
+        in_sync(&lab, other)
+    });
+    lab.cut_power(host).unwrap();
+    until("the VM runs on another node", || {
+        let vm = show(&lab, other, "vm show db")?;
+        (vm["state"] == "running" && vm["node"]["name"] != name)
+            .then_some(())
+            .ok_or_else(|| vm.to_string())
+    });
+    drop(writer);
+    until("the guest has booted again", || {
+        run(&mut ssh(&lab, other, "true"))
+    });
+    let found: u64 = run(&mut ssh(&lab, other, VERIFY)).unwrap().parse().unwrap();
+    eprintln!(
+        "{} commits were acknowledged, and {found} were found",
+        committed()
+    );
+    assert!(found >= committed());
+
+    lab.disk(host).unwrap().restore_power().unwrap();
+    lab.start(host).unwrap();
+    until("the old primary has resynced", || in_sync(&lab, other));
+}
