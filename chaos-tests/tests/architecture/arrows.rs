@@ -18,10 +18,11 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("control-plane", Some(&["proto"])),
     ("node/system", Some(&["proto"])),
     ("node/client", Some(&["proto", "system"])),
+    ("node/rbd", Some(&["proto"])),
     ("node/image", Some(&["proto", "boot-files", "system"])),
     (
         "node/storage",
-        Some(&["proto", "control-plane", "system", "image"]),
+        Some(&["proto", "control-plane", "system", "image", "rbd"]),
     ),
     ("node/network", Some(&["proto", "system"])),
     ("node/peers", Some(&["proto", "migration", "system"])),

@@ -59,7 +59,10 @@ fn desired_guest(state: &State, node: NodeId, guest: &Guest) -> Option<DesiredGu
     let (epoch, role) = role(state, node, guest)?;
     let leased = guest.failover != FailoverPolicy::Never;
     let machine = machine(state, guest);
-    let mut shared = machine.disks.iter().filter(|disk| disk.shared);
+    let mut shared = machine
+        .disks
+        .iter()
+        .filter(|disk| disk.shared && !disk.is_rbd());
     Some(DesiredGuest {
         id: guest.id,
         name: guest.meta.name.clone(),
@@ -128,7 +131,7 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
             id: attachment.id.clone(),
             volume: volume.id,
             pool: pool.path.clone(),
-            shared: pool.kind == PoolKind::Shared,
+            shared: pool.kind != PoolKind::Local,
             size_bytes: volume.size_bytes,
             read_only: attachment.read_only,
         })

@@ -32,6 +32,7 @@ mod node;
 mod objects;
 mod offline_migration;
 mod ownership;
+mod rbd;
 mod refusal;
 mod replica_commands;
 mod replica_queries;

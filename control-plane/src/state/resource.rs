@@ -37,6 +37,13 @@ impl State {
                 path,
             } => self.create_pool(context, *id, name, *kind, path),
             ResourceCommand::DeletePool { id } => self.delete_pool(context, *id),
+            ResourceCommand::CreateRbdPool { id, name, rbd } => {
+                self.create_rbd_pool(context, *id, name, rbd)
+            }
+            ResourceCommand::UpdateRbdPool { id, rbd } => self.update_rbd_pool(context, *id, rbd),
+            ResourceCommand::GrowVolume { id, size_bytes } => {
+                self.grow_volume(context, *id, *size_bytes)
+            }
             ResourceCommand::CreateVolume {
                 id,
                 name,
@@ -106,11 +113,15 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         check::name("pool name", name)?;
         check::filled("path", path)?;
+        if kind == PoolKind::Rbd {
+            return Err(Refusal::invalid("kind", "requires a Ceph configuration"));
+        }
         let pool = Pool {
             id,
             meta: new_meta(context, name),
             kind,
             path: path.into(),
+            rbd: None,
         };
         self.create_object(context, pool)
     }
@@ -155,7 +166,8 @@ impl State {
         let pool = self.pools.want(volume.pool)?;
         match (pool.kind, volume.node) {
             (PoolKind::Shared, None) => {}
-            (PoolKind::Shared, Some(_)) => {
+            (PoolKind::Rbd, None) => super::rbd::check_size(volume.size_bytes)?,
+            (PoolKind::Shared | PoolKind::Rbd, Some(_)) => {
                 let problem = format!("must not be specified: pool {} is shared", pool.meta.name);
                 return Err(Refusal::invalid("node", problem));
             }

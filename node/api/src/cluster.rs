@@ -3,8 +3,8 @@
 use std::pin::Pin;
 
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, Standing};
-use godwit_proto::cluster::{Applied, Command};
+use godwit_proto::api::{CephAccess, GuestUsage, HostUsage, NodeUsage, Standing};
+use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
 use godwit_proto::process::ConsoleKind;
@@ -99,6 +99,13 @@ pub trait Cluster: Images {
         directory: String,
         pool: Option<PoolId>,
     ) -> BoxFuture<'_, Result<(), CodedError>>;
+
+    /// Verifies access to a Ceph pool, and stores its key on this node. Returns what the log may contain, and warnings.
+    fn register_ceph(
+        &self,
+        pool: String,
+        access: CephAccess,
+    ) -> BoxFuture<'_, Result<(RbdPool, Vec<String>), CodedError>>;
 
     /// Connects to a TCP port of a guest, on whichever node it runs.
     fn connect(

@@ -129,8 +129,10 @@ fn plan(
     let maker = node.or_else(|| pool_space::reached_from(state, pool, here));
     let maker = maker.ok_or_else(|| {
         let text = format!("no node can access pool {}", pool.meta.name);
-        CodedError::new(ErrorCode::NodeNotReady, text)
-            .with_fix("mount its file system on a node that is ready")
+        CodedError::new(ErrorCode::NodeNotReady, text).with_fix(match pool.kind {
+            PoolKind::Rbd => "check `ceph status`; the nodes' logs have the cause",
+            _ => "mount its file system on a node that is ready",
+        })
     })?;
     Ok(Content {
         node: maker,

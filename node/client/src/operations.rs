@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use godwit_proto::api::{
-    ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica, DrainPlan, Event,
+    CephAccess, Pool, ResizeVolume, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica, DrainPlan, Event,
     Explanation, Guest, MigrateGuest, Migration, MoveVolume, Node, Operation, Page, RecoverVolume,
     ReplaceLabels, Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings,
     StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine, Written,
@@ -245,6 +245,18 @@ impl Client {
     /// Resumes placing VMs on a node, and stops its drain.
     pub fn uncordon_node(&self, node: &str) -> Call<Written<Node>> {
         self.action::<Node, _>(Method::POST, node, "uncordon")
+    }
+
+    /// Replaces the Ceph configuration and key of an RBD pool.
+    pub fn set_ceph_access(&self, pool: &str, request: &CephAccess) -> Call<Written<Pool>> {
+        self.action::<Pool, _>(Method::PUT, pool, "ceph")
+            .json(request)
+    }
+
+    /// Grows a volume in an RBD pool.
+    pub fn resize_volume(&self, volume: &str, request: &ResizeVolume) -> Call<Written<Volume>> {
+        self.action::<Volume, _>(Method::PUT, volume, "size")
+            .json(request)
     }
 
     /// Replaces all labels of a node.

@@ -253,6 +253,7 @@ impl DataDir {
             self.shutdown(),
             self.replica(),
             self.tokens(),
+            self.0.join(godwit_storage::Storage::CEPH_KEYS),
             self.identity(),
         ] {
             is_gone(fs::remove_dir_all(&dir)).map_err(|error| failed(&dir, &error))?;

@@ -243,6 +243,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.following.clone().run());
     tasks.spawn(node.leaving.clone().run());
     tasks.spawn(node.key.clone().run());
+    tasks.spawn(node.peer_rpc.rbd.clone().run());
     let wake = {
         let (replica, peers, agent) = (replica.clone(), peers.clone(), agent.clone());
         move |to| match to == me {

@@ -31,6 +31,7 @@ use crate::rpc::vm_handlers::VmHandlers;
 use crate::rpc::vm_requests::VmRequests;
 use crate::storage::images::Images;
 use crate::storage::pools::Pools;
+use crate::storage::rbd::RbdPools;
 use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
 use crate::vms::processes::Guests;
@@ -178,8 +179,16 @@ impl Node {
             peers.clone(),
             vm_handlers.clone(),
         ));
+        let rbd = Arc::new(RbdPools {
+            me: id,
+            log: log.clone(),
+            peers: peers.clone(),
+            storage: storage.clone(),
+            pools: pools.clone(),
+        });
         let peer_rpc = Arc::new(PeerRpc {
             me: id,
+            rbd,
             peers,
             replica: replica.clone(),
             log: log.clone(),

@@ -27,6 +27,8 @@ pub enum Role {
     MemoryKeeper,
     /// Serves a replica of a volume.
     ReplicaServer,
+    /// Runs Ceph's client.
+    CephClient,
 }
 
 /// A process of a lab. Signals use a pidfd, so they never reach a later process with the same id.
@@ -94,6 +96,7 @@ fn identify(process: &Path, dir: &Path) -> Option<(Role, PathBuf)> {
         b"node" => (Role::Daemon, option(b"--data-dir")?),
         b"vmm" => (Role::Vm, option(b"--socket")?),
         b"replica" => (Role::ReplicaServer, option(b"--dir")?),
+        b"rbd-helper" => (Role::CephClient, option(b"--data-dir")?),
         b"keep-memory" => {
             let variables = fs::read(process.join("environ")).ok()?;
             let prefix = format!("{NODE_VARIABLE}=");

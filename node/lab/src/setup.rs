@@ -66,6 +66,8 @@ impl Lab {
             name: SHARED_POOL.into(),
             kind: PoolKind::Shared,
             path: path.to_string_lossy().into(),
+            rbd_pool: None,
+            ceph: None,
         };
         self.until("the pools are available on all nodes", |lab| {
             let pools = lab.api(0).list::<Pool>().wait()?.items;

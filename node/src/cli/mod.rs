@@ -46,6 +46,7 @@ mod pool_space;
 mod prepare_shutdown;
 mod private;
 mod processor;
+mod rbd;
 mod receipt;
 mod receive;
 mod replica_server;
@@ -146,6 +147,8 @@ enum Command {
     #[command(hide = true)]
     LookAtDisk(look_at_disk::LookAtDisk),
     #[command(hide = true)]
+    RbdHelper(rbd::RbdHelper),
+    #[command(hide = true)]
     Vmm(vmm::Vmm),
     #[command(hide = true)]
     VmmCtl(vmm_ctl::VmmCtl),
@@ -199,6 +202,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::CheckJail(command) => command.execute(),
         Command::Replica(command) => command.execute(),
         Command::LookAtDisk(command) => command.execute(),
+        Command::RbdHelper(_) => godwit_rbd::helper::main(),
         Command::Vmm(command) => command.execute(beside),
         Command::VmmCtl(command) => command.execute(),
     }

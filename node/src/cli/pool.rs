@@ -5,7 +5,9 @@ use godwit_proto::api::{CreatePool, Pool, PoolKind};
 use godwit_proto::cluster;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::find::Purpose;
 use super::pool_space::PoolSpace;
+use super::rbd::{CephArgs, warn_of_missing_nodes};
 use super::resource::{DEFAULT, Help, Listed, Managed, await_nodes, create};
 use super::session::Session;
 use super::text::{age, names, sign};
@@ -21,9 +23,22 @@ pub(super) enum Command {
         /// [default: a directory in each node's data directory]
         #[arg(long, value_name = "DIR", requires = "kind")]
         path: Option<String>,
-        /// Whether the directory is local to each node or shared by all nodes [default without --path: local]
+        /// Type of storage [default without --path: local]
         #[arg(long, value_enum)]
         kind: Option<KindArg>,
+        /// Name of the pool in Ceph (RBD pools only)
+        #[arg(long, value_name = "NAME", required_if_eq("kind", "rbd"))]
+        #[arg(requires_all = ["kind", "conf"], conflicts_with = "path")]
+        rbd_pool: Option<String>,
+        #[command(flatten)]
+        ceph: CephArgs,
+    },
+    /// Replace the Ceph configuration and key of an RBD pool
+    Set {
+        /// Pool name or ID
+        pool: String,
+        #[command(flatten)]
+        ceph: CephArgs,
     },
 }
 
@@ -33,11 +48,13 @@ pub(super) enum KindArg {
     Local,
     /// Shared storage: all nodes see the same files
     Shared,
+    /// Ceph: volumes are RBD images
+    Rbd,
 }
 
 impl Managed for Pool {
     const HELP: Help = Help {
-        about: "Manage storage pools, the directories that hold volumes as files",
+        about: "Manage storage pools, the directories and Ceph pools that hold volumes",
         list: "List pools",
         delete: "Delete an empty pool; its directory is kept",
         placeholder: "POOL",
@@ -48,20 +65,36 @@ impl Managed for Pool {
     type Commands = Command;
 
     fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
-        let Command::Create { name, path, kind } = command;
+        let (name, path, kind, rbd_pool, ceph) = match command {
+            Command::Create {
+                name,
+                path,
+                kind,
+                rbd_pool,
+                ceph,
+            } => (name, path, kind, rbd_pool, ceph),
+            Command::Set { pool, ceph } => return set(session, pool, ceph),
+        };
         let request = CreatePool {
             name: name.clone(),
             kind: match kind {
                 Some(KindArg::Shared) => PoolKind::Shared,
+                Some(KindArg::Rbd) => PoolKind::Rbd,
                 Some(KindArg::Local) | None => PoolKind::Local,
             },
             path: match path {
                 Some(path) => absolute(path)?,
+                None if rbd_pool.is_some() => String::new(),
                 None => cluster::Pool::IN_DATA_DIR.into(),
             },
+            rbd_pool: rbd_pool.clone(),
+            ceph: ceph.read()?,
         };
         create(session, name, &request, || {
             await_nodes::<Pool>(session, name, |pool| pool.nodes.len());
+            if rbd_pool.is_some() {
+                warn_of_missing_nodes(session, name);
+            }
         })
     }
 }
@@ -86,9 +119,19 @@ impl Listed for Pool {
     }
 }
 
+fn set(session: &mut Session, pool: &str, ceph: &CephArgs) -> Result<(), CodedError> {
+    let access = ceph.read()?.ok_or_else(|| {
+        CodedError::new(ErrorCode::Usage, "nothing to change")
+            .with_fix("specify --conf and --keyring")
+    })?;
+    let pool = session.find::<Pool>(pool, Purpose::End)?;
+    let updated = session.change(session.client.set_ceph_access(&pool, &access))?;
+    session.done(&updated, &format!("updated pool {pool}"))
+}
+
 /// The path of a pool for people, who may not know where a relative one begins.
 fn shown_path(pool: &Pool) -> String {
-    match pool.path.starts_with('/') {
+    match pool.path.starts_with('/') || pool.kind == PoolKind::Rbd {
         true => pool.path.clone(),
         false => format!("DATA-DIR/{}", pool.path),
     }

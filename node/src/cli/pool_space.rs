@@ -40,7 +40,7 @@ impl PoolSpace {
             return Default::default();
         };
         let (reports, is_partial) = match pool.kind {
-            PoolKind::Shared => (&reports[..1], false),
+            PoolKind::Shared | PoolKind::Rbd => (&reports[..1], false),
             PoolKind::Local => (&reports[..], reports.len() < pool.nodes.len()),
         };
         let sum =

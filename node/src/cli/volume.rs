@@ -78,6 +78,14 @@ enum VolumeCommand {
     List,
     #[command(flatten)]
     Replicas(ReplicaCommand),
+    /// Grow a volume in an RBD pool; its VM must be stopped
+    Resize {
+        /// Volume name or ID
+        volume: String,
+        /// New size, in bytes or with a K, M, G or T suffix
+        #[arg(long, value_name = "SIZE")]
+        size: Size,
+    },
     /// Delete a volume that no VM uses, including its image file
     #[command(visible_alias = "rm")]
     Delete {
@@ -130,6 +138,15 @@ impl VolumeArgs {
             }
             VolumeCommand::Replicas(command) => command.run(session),
             VolumeCommand::List => list(session, session.client.list::<Volume>()),
+            VolumeCommand::Resize { volume, size } => {
+                let volume = session.find::<Volume>(volume, Purpose::End)?;
+                let request = api::ResizeVolume { size_bytes: size.0 };
+                let resized = session.change(session.client.resize_volume(&volume, &request))?;
+                session.done(
+                    &resized,
+                    &format!("resized volume {volume} to {}", bytes(size.0)),
+                )
+            }
             VolumeCommand::Delete {
                 volume,
                 keep_image,
@@ -213,6 +230,13 @@ fn import(
     pool: &Pool,
     from: &Path,
 ) -> Result<(), CodedError> {
+    if pool.kind == PoolKind::Rbd {
+        return Err(CodedError::new(
+            ErrorCode::Usage,
+            "--from cannot copy a file into an RBD pool",
+        )
+        .with_fix("import the file with `godwit image import`, and use --image"));
+    }
     let status = status_here(session)?;
     let here = status.node;
     if pool.kind == PoolKind::Local {

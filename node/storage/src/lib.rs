@@ -7,6 +7,7 @@
 //! | `pools`, `pool_space` | find, mark and measure pools; locate a disk lease |
 //! | `volumes` | create a volume, prepare it for a boot or a migration, locate it, reconcile its copies, erase it |
 //! | `images` | write, open, list and delete disk images |
+//! | `rbd` | store Ceph keys; probe RBD pools; attach their volumes |
 //!
 //! [`godwit_control_plane::volumes`] decides *what* happens to the copies of a volume. The daemon decides *when*, and
 //! talks to other nodes. The methods block on the file system, which may hang if it is remote.
@@ -19,6 +20,7 @@ mod images;
 mod metadata_reserve;
 mod pool_space;
 mod pools;
+mod rbd;
 #[cfg(test)]
 mod test_node;
 mod volumes;

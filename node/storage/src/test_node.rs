@@ -37,5 +37,6 @@ pub(crate) fn pool(directory: &Path, kind: PoolKind) -> Pool {
         meta: Meta::default(),
         kind,
         path: directory.to_str().unwrap().into(),
+        rbd: None,
     }
 }

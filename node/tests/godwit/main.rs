@@ -32,6 +32,7 @@ mod pid_namespace;
 mod priority;
 mod private;
 mod protocol;
+mod rbd;
 mod reach;
 mod relay;
 mod run_boot_source;

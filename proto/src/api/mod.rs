@@ -36,6 +36,7 @@ mod page;
 mod placement;
 mod provisioning;
 mod replication;
+mod rbd;
 mod resource;
 mod rule;
 #[cfg(feature = "schema")]
@@ -76,6 +77,7 @@ pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};
 pub use replication::*;
+pub use rbd::{CephAccess, ResizeVolume};
 pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use stall::{Stall, StallReason};

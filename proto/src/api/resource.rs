@@ -14,6 +14,8 @@ pub enum PoolKind {
     Local,
     /// All nodes access the same files.
     Shared,
+    /// The volumes are Ceph RBD images. Requires feature level 3.
+    Rbd,
 }
 
 impl From<cluster::PoolKind> for PoolKind {
@@ -21,6 +23,7 @@ impl From<cluster::PoolKind> for PoolKind {
         match kind {
             cluster::PoolKind::Local => Self::Local,
             cluster::PoolKind::Shared => Self::Shared,
+            cluster::PoolKind::Rbd => Self::Rbd,
         }
     }
 }
@@ -30,6 +33,7 @@ impl From<PoolKind> for cluster::PoolKind {
         match kind {
             PoolKind::Local => Self::Local,
             PoolKind::Shared => Self::Shared,
+            PoolKind::Rbd => Self::Rbd,
         }
     }
 }
@@ -45,11 +49,18 @@ pub struct CreatePool {
     /// Whether the pool is local to each node or shared between nodes.
     pub kind: PoolKind,
     /// The absolute path of the pool on every node that can access it. A local pool can use `guest-volumes` instead,
-    /// which is a directory that each node creates in its data directory.
+    /// which is a directory that each node creates in its data directory. An RBD pool has no path.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub path: String,
+    /// For an RBD pool, the name of the pool in Ceph.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rbd_pool: Option<String>,
+    /// For an RBD pool, how nodes connect to Ceph.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph: Option<super::CephAccess>,
 }
 
-/// A storage pool: a directory that holds volumes as files.
+/// A storage pool: a directory that holds volumes as files, or a Ceph pool.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Pool {
@@ -66,6 +77,7 @@ pub struct Pool {
     pub kind: PoolKind,
     /// The path of the pool on every node that can access it. The relative path `guest-volumes` is resolved against each
     /// node's data directory. `GET /v1/cluster` returns the responding node's data directory in `data_dir`.
+    /// For an RBD pool, this is `rbd:` and the name of the pool in Ceph.
     pub path: String,
     /// The nodes that can access the pool.
     pub nodes: Vec<Named>,

@@ -590,6 +590,29 @@ pub enum ResourceCommand {
         /// The rule.
         id: RuleId,
     },
+    /// Register an RBD pool.
+    CreateRbdPool {
+        /// Its id.
+        id: PoolId,
+        /// Its name.
+        name: String,
+        /// The Ceph pool.
+        rbd: Box<super::RbdPool>,
+    },
+    /// Replace the options and the key of an RBD pool.
+    UpdateRbdPool {
+        /// The pool.
+        id: PoolId,
+        /// The same Ceph pool as before.
+        rbd: Box<super::RbdPool>,
+    },
+    /// Grow an RBD volume that no running VM uses. Its image grows at the next boot.
+    GrowVolume {
+        /// The volume.
+        id: VolumeId,
+        /// Its new size.
+        size_bytes: u64,
+    },
 }
 record!(ResourceCommand, Kind::ResourceCommand, version = 1);
 

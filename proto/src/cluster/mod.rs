@@ -58,6 +58,7 @@ mod node;
 mod object;
 mod operation;
 mod ownership;
+mod rbd;
 mod released;
 mod replication;
 mod resource;
@@ -99,6 +100,7 @@ pub use node::{Capacity, Node, NodeState, Scheduling};
 pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlocker};
 pub use ownership::{Handoff, Owner, Ownership, Window};
+pub use rbd::RbdPool;
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{
     CertificateDigest, DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,

@@ -142,6 +142,9 @@ impl ResourceCommand {
     pub const fn requires(&self) -> Option<(FeatureLevel, &'static str)> {
         match self {
             Self::CreatePool { .. } | Self::DeletePool { .. } => Pool::REQUIRES,
+            Self::CreateRbdPool { .. } | Self::UpdateRbdPool { .. } | Self::GrowVolume { .. } => {
+                Some((FeatureLevel::COMMITTED, "Ceph RBD storage"))
+            }
             Self::CreateVolume { .. } | Self::EraseVolume { .. } | Self::DeleteVolume { .. } => {
                 Volume::REQUIRES
             }

@@ -8,7 +8,7 @@ use crate::id::{GuestId, NetworkId, NodeId, PoolId, VolumeId};
 use crate::record;
 use crate::record::Kind;
 
-/// A directory that holds volumes as files.
+/// A directory that holds volumes as files, or a Ceph pool.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
     /// Its id.
@@ -19,6 +19,9 @@ pub struct Pool {
     pub kind: PoolKind,
     /// Its absolute path on every node that can access it, or [`Pool::IN_DATA_DIR`].
     pub path: String,
+    /// The Ceph pool, if the kind is [`PoolKind::Rbd`].
+    #[rkyv(with = field::Required<{ field::name("pool.rbd") }, 3>)]
+    pub rbd: Option<super::RbdPool>,
 }
 record!(Pool, Kind::Pool, version = 1);
 
@@ -36,6 +39,8 @@ pub enum PoolKind {
     Local,
     /// All nodes have the same files. The pool also holds the disk leases of guests.
     Shared,
+    /// The volumes are images in a Ceph pool.
+    Rbd,
 }
 
 /// A raw disk image in a pool.

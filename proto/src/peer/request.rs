@@ -126,6 +126,11 @@ pub enum PeerRequest {
         /// The VM.
         guest: GuestId,
     },
+    /// Read the key of an RBD pool: [`PeerResponse::Text`], if the receiver has it.
+    ReadCephKey {
+        /// The pool.
+        pool: PoolId,
+    },
 }
 
 /// A request of a node that cannot reach the leader.

@@ -10,6 +10,7 @@ pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod nodes;
 mod replicas;
+mod rbd;
 mod resources;
 mod rules;
 pub(super) mod usage;

@@ -62,7 +62,7 @@ impl Deletable for Network {
 }
 
 pub(super) fn routes(routes: Routes) -> Routes {
-    routes
+    super::rbd::routes(routes)
         .list_objects::<Pool>("Lists pools.")
         .show_object::<Pool>("Shows a pool.")
         .delete_object::<Pool>("Deletes a pool that has no volumes.")
@@ -70,9 +70,13 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post(
             "/v1/pools",
             create_pool,
-            creates::<api::Pool>("createPool", "Creates a pool from an existing directory."),
+            creates::<api::Pool>(
+                "createPool",
+                "Creates a pool from an existing directory or Ceph pool.",
+            ),
         )
         .note("Nodes that can access the directory are added to the pool's `nodes`.")
+        .fails(&[Disk, ErrorCode::FeatureLevel])
         .list_objects::<Volume>("Lists volumes.")
         .show_object::<Volume>("Shows a volume.")
         .delete(
@@ -135,6 +139,9 @@ async fn create_pool(
 ) -> Result<Response, ApiError> {
     let id = PoolId::from_bytes(random::id()?);
     let asked = requester.request(&request);
+    if request.kind == PoolKind::Rbd || request.rbd_pool.is_some() || request.ceph.is_some() {
+        return super::rbd::create_pool(&api, &asked, id, request).await;
+    }
     let is_shared = request.kind == PoolKind::Shared;
     if api.look(|state| asked.done(0, state))?.is_none() {
         match &*request.path {

@@ -289,6 +289,17 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ),
         (
             "POST",
+            "/v1/pools",
+            json!({"name": "q", "kind": "rbd", "rbd_pool": "vms", "ceph": {"conf": "c", "keyring": "k"}}),
+        ),
+        (
+            "PUT",
+            "/v1/pools/q/ceph",
+            json!({"conf": "c", "keyring": "k", "user": "u"}),
+        ),
+        ("PUT", "/v1/volumes/v/size", json!({"size_bytes": 1024})),
+        (
+            "POST",
             "/v1/volumes",
             json!({"name": "v", "pool": "local", "node": "a", "size_bytes": 512, "replicas": 1}),
         ),

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing};
+use godwit_proto::api::{CephAccess, GuestUsage, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing};
 use godwit_proto::cluster::{
     AbortCause, Applied, Capacity, Command, CpuFeatures, CpuLevel, Entry, EntryHeader,
     FeatureLevel, Guest, GuestCommand, GuestReport, Labels, MigrationCommand, NodeCommand, NodeCpu,
-    NodeProcessor, NodeReport, ObservedState, Owner, RaiseLevel, ReplicaChange, ReplicaCommand,
+    NodeProcessor, NodeReport, ObservedState, Owner, RaiseLevel, RbdPool, ReplicaChange, ReplicaCommand,
     Replication, ResourceCommand, Volume, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -531,6 +531,20 @@ impl Cluster for Fake {
         let refused = CodedError::new(ErrorCode::RequestInvalid, format!("{path} is not allowed"));
         let is_open = !path.split('/').any(|part| part == "closed");
         Box::pin(async move { is_open.then_some(()).ok_or(refused) })
+    }
+
+    fn register_ceph(
+        &self,
+        pool: String,
+        access: CephAccess,
+    ) -> BoxFuture<'_, Result<(RbdPool, Vec<String>), CodedError>> {
+        let rbd = RbdPool {
+            pool,
+            user: access.user.unwrap_or_else(|| "godwit".into()),
+            options: [("fsid".into(), access.conf)].into(),
+            key_digest: [0; 32],
+        };
+        Box::pin(async { Ok((rbd, Vec::new())) })
     }
 
     fn mark_pool(

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use godwit_control_plane::raft::Role;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, HostUsage};
-use godwit_proto::cluster::{Applied, Command};
+use godwit_proto::api::{CephAccess, GuestUsage, HostUsage};
+use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
 use godwit_proto::process::ConsoleKind;
@@ -160,6 +160,17 @@ impl Cluster for ApiBackend {
             let found = tokio::task::spawn_blocking(move || resolve().map(drop)).await;
             found.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
         })
+    }
+
+    fn register_ceph(
+        &self,
+        pool: String,
+        access: CephAccess,
+    ) -> BoxFuture<'_, Result<(RbdPool, Vec<String>), CodedError>> {
+        Box::pin(crate::storage::rbd::blocking(
+            &self.0.storage,
+            move |storage| storage.register_ceph(pool, &access),
+        ))
     }
 
     fn mark_pool(

@@ -29,6 +29,7 @@ use crate::rpc::peer_clocks::PeerClocks;
 use crate::rpc::peer_trust::{PeerTrust, no_member};
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::images::Images;
+use crate::storage::rbd::RbdPools;
 use crate::vms::agent::AgentLoop;
 use godwit_peers::peers::{BoxFuture, Handler, Peers, Reply};
 
@@ -43,6 +44,7 @@ pub(crate) struct PeerRpc {
     pub(crate) agent: Arc<AgentLoop>,
     pub(crate) guests: Arc<VmHandlers>,
     pub(crate) key: Arc<CaKey>,
+    pub(crate) rbd: Arc<RbdPools>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) images: Arc<Images>,
     pub(crate) disk_leases: Arc<DiskLeases>,
@@ -127,6 +129,10 @@ impl PeerRpc {
             },
             PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 Ok(()) => return Reply::Stream(self.links.receive(self.mesh.clone(), from)),
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {
+                Ok(()) => self.rbd.send_key(pool),
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::KeepAuthorityKey(key) => match self.trust.may_give_the_key(from).await {

@@ -3,6 +3,7 @@
 
 pub(crate) mod images;
 pub(crate) mod pools;
+pub(crate) mod rbd;
 pub(crate) mod replicas;
 pub(crate) mod space_guard;
 mod transfer;

@@ -1,6 +1,6 @@
 //! What this node reports about the cluster's pools: availability, capacity, free space and unexplained files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ pub(crate) struct Pools {
     storage: Arc<Storage>,
     /// The capacities at the last probe.
     capacities: Mutex<Vec<PoolRoom>>,
+    /// The last probe of each RBD pool: its capacity, or `None` if it is unavailable.
+    rbd: Mutex<BTreeMap<PoolId, Option<PoolRoom>>>,
     /// The files in local pools that the log does not explain, each as its path and a reason.
     unexplained: Mutex<Vec<String>>,
     /// Locked during a measurement, so that a file system that hangs blocks only one thread.
@@ -38,6 +40,7 @@ impl Pools {
             replica,
             storage,
             capacities: Mutex::default(),
+            rbd: Mutex::default(),
             unexplained: Mutex::default(),
             measuring: Arc::default(),
         })
@@ -61,13 +64,37 @@ impl Pools {
             let pools = pools.map(|pool| (pool.clone(), used.contains(&pool.id)));
             pools.collect::<Vec<_>>()
         });
+        locked(&self.rbd)
+            .retain(|id, _| self.replica.with_state(|state| state.pool(*id).is_some()));
         let available = pools.iter().filter_map(|(pool, has_volumes)| {
+            if pool.rbd.is_some() {
+                return self.rbd_status(pool.id);
+            }
             let found = self.storage.probe_pool(pool, *has_volumes)?;
             Some((pool.id, found.capacity))
         });
         let (available, capacities): (Vec<PoolId>, Vec<_>) = available.unzip();
         *locked(&self.capacities) = capacities.into_iter().flatten().collect();
         available
+    }
+
+    /// Records the probe of an RBD pool, which is too slow to be part of [`Self::probe`].
+    pub(crate) fn set_rbd_status(&self, pool: PoolId, capacity: Option<PoolRoom>) {
+        locked(&self.rbd).insert(pool, capacity);
+    }
+
+    fn rbd_status(&self, pool: PoolId) -> Option<(PoolId, Option<PoolRoom>)> {
+        if let Some(probed) = locked(&self.rbd).get(&pool) {
+            return probed.is_some().then(|| (pool, probed.clone()));
+        }
+        // A restarted daemon keeps its previous report until its first probe.
+        self.replica.with_state(|state| {
+            state
+                .node(self.me)?
+                .pools
+                .contains(&pool)
+                .then_some((pool, None))
+        })
     }
 
     /// The capacities at the last [probe](Self::probe).

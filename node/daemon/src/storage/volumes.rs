@@ -1,7 +1,7 @@
 //! Decides when the files of volumes change: before starts and migrations, and whenever the log has changed.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use godwit_guest::guest_process::assignment::LocalDisk;
 use godwit_proto::cluster::Command;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision, VolumeId};
+use godwit_rbd::Attachment;
 use godwit_storage::{StateReader, Storage};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
@@ -29,8 +30,11 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 const REPORT_AFTER: Duration = Duration::from_secs(4);
 
 /// Prepares the volumes of a VM before its process is created. It blocks, so the process's supervisor thread calls it.
+/// The path is the process's directory.
 pub(crate) type Preparation =
-    Box<dyn FnOnce(&Launch) -> Result<BTreeMap<String, LocalDisk>, CodedError> + Send>;
+    Box<dyn FnOnce(&Launch, &Path) -> Result<PreparedDisks, CodedError> + Send>;
+/// The local disks by ID, and the RBD attachments, which must be kept until the process has opened its disks.
+type PreparedDisks = (BTreeMap<String, LocalDisk>, Vec<Attachment>);
 
 /// Keeps this node's volumes in step with the log.
 pub(crate) struct Volumes {
@@ -57,17 +61,23 @@ impl Volumes {
         migration: Option<MigrationId>,
     ) -> Preparation {
         let (volumes, runtime) = (self.clone(), Handle::current());
-        Box::new(move |launch| {
+        Box::new(move |launch, dir| {
             let disks = launch.machine.disks.iter();
             let disks: Vec<_> = disks
-                .filter(|disk| migration.is_none() || !disk.shared)
+                .filter(|disk| migration.is_none() || !disk.shared || disk.is_rbd())
                 .collect();
             if !disks.is_empty() {
                 runtime.block_on(volumes.catch_up(revision))?;
             }
             let (storage, log) = (&volumes.storage, &*volumes.log);
             let mut local = BTreeMap::new();
+            let mut attachments = Vec::new();
             for disk in disks {
+                if disk.is_rbd() {
+                    let incoming = migration.is_some();
+                    attachments.push(storage.attach_rbd(log, disk, dir, revision, incoming)?);
+                    continue;
+                }
                 let volume = disk.volume;
                 let has_replicas = log.with_state(|state| {
                     state
@@ -89,7 +99,7 @@ impl Volumes {
                     );
                 }
             }
-            Ok(local)
+            Ok((local, attachments))
         })
     }
 

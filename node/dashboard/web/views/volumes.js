@@ -38,7 +38,7 @@ export default function volumes() {
                 : h('p', { class: 'empty' }, 'No images yet. Run ', h('code', {}, 'godwit image import FILE'), ' to add one.')),
             h('section', { 'aria-labelledby': 'pools' }, h('h2', { id: 'pools' }, 'Pools'),
               h('ul', { class: 'rows' }, byName(db.pools).map((pool) => h('li', { key: pool.id }, h('div', {}, pool.name,
-                h('small', {}, `${pool.kind === 'shared' ? 'shared' : 'local'} storage on ${pool.nodes.map((node) => node.name).join(', ') || 'no nodes'}`)))))))));
+                h('small', {}, `${pool.kind === 'rbd' ? 'Ceph RBD' : pool.kind} storage on ${pool.nodes.map((node) => node.name).join(', ') || 'no nodes'}`)))))))));
     },
   };
 }

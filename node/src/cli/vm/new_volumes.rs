@@ -28,7 +28,7 @@ impl Place {
     ) -> Result<Self, CodedError> {
         let pool = pool_for(session, named)?;
         let node = match pool.kind {
-            PoolKind::Shared => None,
+            PoolKind::Shared | PoolKind::Rbd => None,
             PoolKind::Local => Some(node_for(session, guest, &pool)?),
         };
         Ok(Self {

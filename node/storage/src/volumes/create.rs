@@ -9,7 +9,7 @@ use godwit_image::{clone_file, grow};
 use godwit_proto::api::Seed;
 use godwit_proto::cluster::Pool;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::VolumeId;
+use godwit_proto::id::{ImageId, VolumeId};
 use tempfile::Builder;
 
 use super::pool_files;
@@ -19,6 +19,8 @@ use crate::{ImageReader, Storage};
 pub enum InitialContent {
     /// A clone of a disk image.
     Image {
+        /// The image's id.
+        id: ImageId,
         /// The image.
         image: ImageReader,
         /// The size to which the clone is extended.
@@ -43,6 +45,11 @@ impl Storage {
         content: InitialContent,
         on_created: impl FnOnce(),
     ) -> Result<u64, CodedError> {
+        if pool.rbd.is_some() {
+            return self
+                .create_rbd_volume(pool, id, content)
+                .inspect(|_| on_created());
+        }
         let failed = |error: io::Error| {
             let text = format!("cannot create a volume in pool {}: {error}", pool.meta.name);
             CodedError::new(ErrorCode::Disk, text)
@@ -56,7 +63,9 @@ impl Storage {
         let new = new.map_err(failed)?;
         let file = new.as_file();
         match content {
-            InitialContent::Image { image, size_bytes } => {
+            InitialContent::Image {
+                image, size_bytes, ..
+            } => {
                 clone_file(&image.0, file).map_err(failed)?;
                 grow(file, size_bytes).map_err(failed)?;
             }
@@ -79,6 +88,9 @@ impl Storage {
     /// # Errors
     /// The pool is unavailable, or the file cannot be deleted.
     pub fn discard_volume(&self, pool: &Pool, id: VolumeId) -> io::Result<()> {
+        if pool.rbd.is_some() {
+            return self.remove_rbd_volume(pool, id).map_err(io::Error::other);
+        }
         let not_mounted = || io::Error::other(format!("pool {} is not mounted", pool.path));
         let directory = self.open_pool(pool).ok_or_else(not_mounted)?;
         let name = id.to_string();
@@ -87,7 +99,7 @@ impl Storage {
 }
 
 /// The volume's id is the instance id, which tells cloud-init that the VM is new.
-fn cloud_init_seed(seed: Seed, volume: VolumeId) -> godwit_image::Seed {
+pub(crate) fn cloud_init_seed(seed: Seed, volume: VolumeId) -> godwit_image::Seed {
     godwit_image::Seed {
         instance_id: volume.to_string(),
         hostname: seed.hostname.unwrap_or_default(),
@@ -125,6 +137,7 @@ mod tests {
         let pool = test_node::pool(&directory, PoolKind::Local);
         let create = || {
             let content = InitialContent::Image {
+                id: image,
                 image: storage.open_image(image).unwrap().unwrap(),
                 size_bytes: 1 << 20,
             };

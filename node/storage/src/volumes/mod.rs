@@ -16,6 +16,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, VolumeId};
 
 pub use self::create::InitialContent;
+pub(crate) use self::create::cloud_init_seed;
 pub use self::disk_path::LocalCopy;
 
 use crate::directory::Directory;
@@ -122,6 +123,9 @@ impl Storage {
     /// # Errors
     /// The pool is unavailable, or a file cannot be deleted.
     pub fn erase_volume(&self, cluster: &impl StateReader, id: VolumeId) -> Result<(), CodedError> {
+        if let Some((_, pool)) = crate::rbd::find_volume(cluster, id) {
+            return self.remove_rbd_volume(&pool, id);
+        }
         let (volume, pool) = self.find_volume(cluster, id)?;
         let _changing = volume.node.map(|_| self.lock_local_volumes());
         let files = match volume.node {

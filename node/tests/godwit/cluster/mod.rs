@@ -31,6 +31,7 @@ mod pools;
 mod post_copy;
 mod private;
 mod processors;
+mod rbd;
 mod recovery;
 mod reference;
 mod released;

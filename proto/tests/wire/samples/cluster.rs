@@ -560,6 +560,7 @@ fn objects() -> Vec<Sample> {
             meta: meta("fast"),
             kind,
             path: "pools/fast".into(),
+            rbd: None,
         };
         record(name, pool)
     }));

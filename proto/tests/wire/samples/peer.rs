@@ -81,6 +81,9 @@ fn requests() -> Vec<PeerRequest> {
             migration,
             volume: VolumeId::from_bytes([7; 16]),
         },
+        PeerRequest::ReadCephKey {
+            pool: PoolId::from_bytes([8; 16]),
+        },
         PeerRequest::ReadDiskLease {
             guest: GuestId::from_bytes([1; 16]),
         },
@@ -146,6 +149,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::WatchProgress { .. } => "watch-progress",
         PeerRequest::Relay(_) => "relay",
         PeerRequest::ReadVolume { .. } => "read-volume",
+        PeerRequest::ReadCephKey { .. } => "read-ceph-key",
         PeerRequest::ReadDiskLease { .. } => "read-disk-lease",
     }
 }

@@ -225,7 +225,7 @@ const NO_NODE: char = 'n';
 const NO_CONNECTION: char = '-';
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 31] = [
+const TABLE: [(&str, &str); 32] = [
     ("join", "xxxxx-+"),
     ("raft append", "+vvmm-n"),
     ("raft vote", "+vvmm-n"),
@@ -255,6 +255,7 @@ const TABLE: [(&str, &str); 31] = [
     ("read-volume", "+++mm-n"),
     ("read-disk-lease", "+++mm-n"),
     ("make-volume", "+++mm-n"),
+    ("read-ceph-key", "+++mm-n"),
     ("settle-volume", "+++mm-n"),
     ("take-frames", "+++mm-n"),
     // A node that leaves passes the key on after it was removed.
@@ -386,6 +387,9 @@ fn request(
         "read-volume" => PeerRequest::ReadVolume { migration, volume },
         "read-disk-lease" => PeerRequest::ReadDiskLease { guest },
         "read-image" => PeerRequest::ReadImage { image },
+        "read-ceph-key" => PeerRequest::ReadCephKey {
+            pool: PoolId::from_bytes([8; 16]),
+        },
         "make-volume" => PeerRequest::MakeVolume(Box::new(NewVolume {
             id: volume,
             pool: PoolId::from_bytes([1; 16]),
@@ -433,6 +437,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::ReadVolume { .. } => &["read-volume"],
         PeerRequest::ReadDiskLease { .. } => &["read-disk-lease"],
         PeerRequest::MakeVolume(_) => &["make-volume"],
+        PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],
         PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],

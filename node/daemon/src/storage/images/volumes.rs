@@ -73,6 +73,7 @@ impl Images {
         })?;
         let content = match volume.source {
             VolumeSource::Image(id) => InitialContent::Image {
+                id,
                 image: self.open_image(&self.image(id)?).await?,
                 size_bytes: volume.size_bytes,
             },

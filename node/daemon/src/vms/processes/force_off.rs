@@ -1,5 +1,6 @@
 //! Makes a forced stop work on a VM process that does not respond. Its supervisor waits for a response, and reads no orders.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use super::supervisor::Shared;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Kills the process unless it exits within [`EXIT_TIMEOUT`].
-pub(super) fn kill_if_hung(shared: Arc<Shared>) {
+pub(super) fn kill_if_hung(shared: Arc<Shared>, dir: PathBuf) {
     let Some(process) = shared.known().process.clone() else {
         return;
     };
@@ -25,6 +26,7 @@ pub(super) fn kill_if_hung(shared: Arc<Shared>) {
             shared.known().forced = Some(Forced::OnRequest);
             // It may have exited just now.
             let _ = pidfd_send_signal(&process, Signal::KILL);
+            godwit_rbd::force_detach(&dir);
         }
     };
     if let Err(error) = thread::Builder::new().name("force-off".into()).spawn(watch) {

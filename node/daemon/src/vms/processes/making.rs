@@ -39,7 +39,7 @@ impl GuestSupervisor {
     ) -> Result<Client, CodedError> {
         let failed = |error: io::Error| CodedError::from_error(ErrorCode::Other, &error);
         fs::create_dir_all(&self.dir).map_err(failed)?;
-        let local_disks = prepare_volumes(launch)?;
+        let (local_disks, _attachments) = prepare_volumes(launch, &self.dir)?;
         let has_replicas = local_disks.values().any(|disk| disk.has_replicas);
         let lease = launch
             .lease_pool

@@ -334,7 +334,7 @@ impl Guests {
         self.each(guest, |_, process| {
             // If the supervisor thread has ended, its process has ended as well.
             if process.orders.send(Order::End).is_ok() {
-                force_off::kill_if_hung(process.shared.clone());
+                force_off::kill_if_hung(process.shared.clone(), process.dir.clone());
             }
         });
     }
@@ -348,6 +348,7 @@ impl Guests {
                 // The supervisor may be waiting for a process that does not answer.
                 if let Some(pidfd) = &known.process {
                     let _ = pidfd_send_signal(pidfd, Signal::KILL);
+                    godwit_rbd::force_detach(&process.dir);
                 }
                 let _ = process.orders.send(Order::Destroy);
             }

@@ -26,7 +26,10 @@ pub(super) fn spec(
 ) -> Result<GuestSpec, CodedError> {
     let machine = &launch.machine;
     let disks = machine.disks.iter().map(|disk| {
-        let path = storage.disk_path(disk, copy)?;
+        let path = match disk.is_rbd() {
+            true => Storage::rbd_disk_path(disk, dir, copy)?,
+            false => storage.disk_path(disk, copy)?,
+        };
         Ok(DiskSpec {
             id: disk.id.clone(),
             path: text(&path)?,

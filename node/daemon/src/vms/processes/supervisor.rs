@@ -302,6 +302,7 @@ impl GuestSupervisor {
     /// Passes orders to the process and reads its state, until it ends or must end.
     fn supervise(&self, mut client: Client) -> Termination {
         let mut stopping: Option<(Instant, Duration)> = None;
+        let rbd = godwit_rbd::HelperWatch::new(&self.dir);
         loop {
             match self.look(&mut client) {
                 Ok(()) => {}
@@ -312,6 +313,13 @@ impl GuestSupervisor {
                     Ok(again) => client = again,
                     Err(over) => return over,
                 },
+            }
+            // A paused process may be a migration's source that still serves memory.
+            if self.shared.known().found.doing == Doing::Running
+                && let Some(error) = rbd.failure()
+            {
+                self.kill();
+                return Termination::Ended(End::Failed(error));
             }
             let pause = match self.is_awaited() {
                 true => LOOK_SOON,

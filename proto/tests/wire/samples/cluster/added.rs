@@ -4,7 +4,7 @@ use godwit_proto::api::{Provisioner, Provisioning, Startup};
 use godwit_proto::cluster::{
     ArchCapabilities, BootCpu, ClusterCommand, CpuDetails, Desired, GuestCommand, GuestNote,
     GuestOptions, GuestReport, HeartbeatAnswer, HostTsc, NewGuest, Protocol, PublishedPort,
-    Released, ResourceCommand,
+    RbdPool, Released, ResourceCommand,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::record::{HAS_REQUIRED_FIELDS, Kind, Record, RecordReader};
@@ -88,6 +88,16 @@ pub(super) fn records() -> Vec<Sample> {
                 ..image()
             },
         ),
+        record(
+            "pool-rbd",
+            Pool {
+                id: POOL,
+                meta: meta("ceph"),
+                kind: PoolKind::Rbd,
+                path: "rbd:vms".into(),
+                rbd: Some(rbd_pool()),
+            },
+        ),
         record("settings-with-fields", settings),
         record(
             "network-with-fields",
@@ -115,6 +125,15 @@ pub(super) fn entries() -> Vec<Sample> {
         })
     });
     samples.collect()
+}
+
+pub(super) fn rbd_pool() -> RbdPool {
+    RbdPool {
+        pool: "vms".into(),
+        user: "godwit".into(),
+        options: [("mon_host".into(), "192.0.2.1".into())].into(),
+        key_digest: [9; 32],
+    }
 }
 
 pub(super) fn admitted() -> AdmittedMachine {

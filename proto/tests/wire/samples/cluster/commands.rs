@@ -229,6 +229,19 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
             path: "pools/fast".into(),
         },
         ResourceCommand::DeletePool { id: POOL },
+        ResourceCommand::CreateRbdPool {
+            id: POOL,
+            name: "ceph".into(),
+            rbd: Box::new(super::added::rbd_pool()),
+        },
+        ResourceCommand::UpdateRbdPool {
+            id: POOL,
+            rbd: Box::new(super::added::rbd_pool()),
+        },
+        ResourceCommand::GrowVolume {
+            id: VOLUME,
+            size_bytes: 20 << 30,
+        },
         ResourceCommand::CreateVolume {
             replicas: 0,
             id: VOLUME,
@@ -259,6 +272,9 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
     let name = |command: &ResourceCommand| match command {
         ResourceCommand::CreatePool { .. } => "resource-command-create-pool",
         ResourceCommand::DeletePool { .. } => "resource-command-delete-pool",
+        ResourceCommand::CreateRbdPool { .. } => "resource-command-create-rbd-pool",
+        ResourceCommand::UpdateRbdPool { .. } => "resource-command-update-rbd-pool",
+        ResourceCommand::GrowVolume { .. } => "resource-command-grow-volume",
         ResourceCommand::CreateVolume { .. } => "resource-command-create-volume",
         ResourceCommand::EraseVolume { .. } => "resource-command-erase-volume",
         ResourceCommand::DeleteVolume { .. } => "resource-command-delete-volume",

@@ -1,0 +1,117 @@
+//! Commands that concern Ceph RBD pools and their volumes.
+
+use godwit_proto::cluster::{EventKind, ObjectRef, Owner, Pool, PoolKind, RbdPool};
+use godwit_proto::id::{PoolId, VolumeId};
+
+use super::resource::new_meta;
+use super::{Context, Refusal, State, check};
+
+const MAX_OPTIONS: usize = 16;
+
+impl State {
+    pub(super) fn create_rbd_pool(
+        &mut self,
+        context: &Context<'_>,
+        id: PoolId,
+        name: &str,
+        rbd: &RbdPool,
+    ) -> Result<ObjectRef, Refusal> {
+        check::name("pool name", name)?;
+        check_access(rbd)?;
+        let pool = Pool {
+            id,
+            meta: new_meta(context, name),
+            kind: PoolKind::Rbd,
+            path: format!("{}{}", RbdPool::PATH_PREFIX, rbd.pool),
+            rbd: Some(rbd.clone()),
+        };
+        self.create_object(context, pool)
+    }
+
+    pub(super) fn update_rbd_pool(
+        &mut self,
+        context: &Context<'_>,
+        id: PoolId,
+        rbd: &RbdPool,
+    ) -> Result<ObjectRef, Refusal> {
+        check_access(rbd)?;
+        let mut pool = self.pools.want(id)?.clone();
+        let old = pool.rbd.replace(rbd.clone());
+        if !old.is_some_and(|old| {
+            old.pool == rbd.pool && old.options.get("fsid") == rbd.options.get("fsid")
+        }) {
+            return Err(Refusal::invalid(
+                "conf",
+                "must refer to the Ceph cluster that stores the pool's volumes",
+            ));
+        }
+        pool.meta.revision = context.revision;
+        pool.meta.generation = pool.meta.generation.next();
+        let message = format!("updated the Ceph configuration of pool {}", pool.meta.name);
+        let object = ObjectRef::Pool(id);
+        self.pools.put(pool);
+        self.changed(context, object);
+        self.happened(context, object, EventKind::Updated, message);
+        Ok(object)
+    }
+
+    pub(super) fn grow_volume(
+        &mut self,
+        context: &Context<'_>,
+        id: VolumeId,
+        size_bytes: u64,
+    ) -> Result<ObjectRef, Refusal> {
+        let mut volume = self.volumes.want(id)?.clone();
+        let object = ObjectRef::Volume(id);
+        if self.pools.want(volume.pool)?.kind != PoolKind::Rbd {
+            return Err(Refusal::invalid(
+                "volume",
+                "must be in an RBD pool to be resized",
+            ));
+        }
+        check_size(size_bytes)?;
+        if size_bytes < volume.size_bytes {
+            return Err(Refusal::invalid(
+                "size",
+                format!("must be at least the current {} bytes", volume.size_bytes),
+            ));
+        }
+        // Both ends of a migration must see the same size.
+        let guest = volume.attached.and_then(|guest| self.guest(guest));
+        if let Some(guest) = guest.filter(|guest| guest.ownership.owner != Owner::Nobody) {
+            return Err(Refusal::invalid(
+                "volume",
+                format!("cannot be resized until VM {} is stopped", guest.meta.name),
+            ));
+        }
+        volume.size_bytes = size_bytes;
+        volume.meta.revision = context.revision;
+        volume.meta.generation = volume.meta.generation.next();
+        let message = format!("resized volume {} to {size_bytes} bytes", volume.meta.name);
+        self.volumes.put(volume);
+        self.changed(context, object);
+        self.happened(context, object, EventKind::Updated, message);
+        Ok(object)
+    }
+}
+
+pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
+    if size_bytes > RbdPool::MAX_VOLUME_BYTES || !size_bytes.is_multiple_of(512) {
+        let limit = RbdPool::MAX_VOLUME_BYTES >> 40;
+        return Err(Refusal::invalid(
+            "size",
+            format!("must be a multiple of 512 bytes, up to {limit} TiB"),
+        ));
+    }
+    Ok(())
+}
+
+fn check_access(rbd: &RbdPool) -> Result<(), Refusal> {
+    check::filled("rbd_pool", &rbd.pool)?;
+    check::filled("user", &rbd.user)?;
+    if rbd.options.len() > MAX_OPTIONS {
+        return Err(Refusal::invalid("conf", "has too many options"));
+    }
+    let mut texts = rbd.options.iter().flat_map(|(name, value)| [name, value]);
+    texts.try_for_each(|text| check::filled("conf", text))
+}

@@ -1,0 +1,113 @@
+//! Ceph RBD pools: create one, update its access, resize a volume.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_proto::api::{self, CephAccess, CreatePool, PoolKind, ResizeVolume};
+use godwit_proto::cluster::{Command, Pool, RbdPool, ResourceCommand, Volume};
+use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel};
+use godwit_proto::id::PoolId;
+
+use crate::error::ApiError;
+use crate::extract::{Json, Name, NoQuery};
+use crate::idempotency::{ChangeRequest, Requester};
+use crate::openapi::{Routes, changes};
+use crate::service::{Api, Decision};
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .put(
+            "/v1/pools/{pool}/ceph",
+            update_pool,
+            changes::<api::Pool>(
+                "setCephAccess",
+                "Replaces the Ceph configuration and key of an RBD pool.",
+            ),
+        )
+        .note("A running VM uses the previous key until it is migrated or restarted.")
+        .fails(&[Disk, FeatureLevel])
+        .put(
+            "/v1/volumes/{volume}/size",
+            resize_volume,
+            changes::<api::Volume>("resizeVolume", "Grows a volume in an RBD pool."),
+        )
+        .note("The volume's VM must be stopped. The RBD image grows when the VM starts.")
+        .fails(&[FeatureLevel])
+}
+
+pub(super) async fn create_pool(
+    api: &Api,
+    change: &ChangeRequest,
+    id: PoolId,
+    request: CreatePool,
+) -> Result<Response, ApiError> {
+    let (PoolKind::Rbd, "", Some(pool), Some(access)) =
+        (request.kind, &*request.path, request.rbd_pool, request.ceph)
+    else {
+        return Err(ApiError::invalid(
+            "kind rbd requires rbd_pool and ceph; the other kinds require path instead",
+        ));
+    };
+    let create = |rbd| ResourceCommand::CreateRbdPool {
+        id,
+        name: request.name.clone(),
+        rbd,
+    };
+    commit_access(api, change, pool, access, StatusCode::CREATED, create).await
+}
+
+async fn update_pool(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(access): Json<CephAccess>,
+) -> Result<Response, ApiError> {
+    let change = requester.request(&access);
+    api.refresh(false).await?;
+    let Pool { id, rbd, .. } = api.look(|state| state.resolve::<Pool>(&name).cloned())?;
+    let rbd = rbd.ok_or_else(|| ApiError::invalid(format!("pool {name} is not an RBD pool")))?;
+    let update = |rbd| ResourceCommand::UpdateRbdPool { id, rbd };
+    commit_access(&api, &change, rbd.pool, access, StatusCode::OK, update).await
+}
+
+/// Commits `command` once Ceph has accepted `access` and this node has stored the key.
+async fn commit_access(
+    api: &Api,
+    change: &ChangeRequest,
+    pool: String,
+    access: CephAccess,
+    status: StatusCode,
+    command: impl FnOnce(Box<RbdPool>) -> ResourceCommand,
+) -> Result<Response, ApiError> {
+    if let Some(applied) = api.look(|state| change.done(0, state))? {
+        return Ok(api.written_object::<Pool>(status, applied).await);
+    }
+    let (rbd, warnings) = api.cluster.register_ceph(pool, access).await?;
+    let command = Command::Resource(command(Box::new(rbd)));
+    let applied = api
+        .commit(change, 0, |_| Ok(Decision::again(command.clone())))
+        .await?;
+    Ok(api
+        .written_object_with(status, applied, |_, _: &Pool| warnings)
+        .await)
+}
+
+async fn resize_volume(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<ResizeVolume>,
+) -> Result<Response, ApiError> {
+    let change = requester.request(&request);
+    let applied = api.commit(&change, 0, |state| {
+        let grow = ResourceCommand::GrowVolume {
+            id: state.resolve::<Volume>(&name)?.id,
+            size_bytes: request.size_bytes,
+        };
+        Ok(Decision::again(Command::Resource(grow)))
+    });
+    Ok(api
+        .written_object::<Volume>(StatusCode::OK, applied.await?)
+        .await)
+}

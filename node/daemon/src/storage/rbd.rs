@@ -1,0 +1,220 @@
+//! The tasks for Ceph RBD pools: fetch their keys, probe them, and remove unused base images and keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::state::State;
+use godwit_peers::peers::Peers;
+use godwit_proto::cluster::Pool;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, PoolId};
+use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_rbd::Key;
+use godwit_storage::Storage;
+use tokio::sync::oneshot;
+use tokio::task::{JoinSet, block_in_place};
+use tokio::time::sleep;
+
+use crate::consensus::cluster_log::ClusterLog;
+use crate::rpc::peer::{ask, peer_of};
+use crate::storage::pools::Pools;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
+const KEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// This node's access to RBD pools.
+pub(crate) struct RbdPools {
+    pub(crate) me: NodeId,
+    pub(crate) log: Arc<ClusterLog>,
+    pub(crate) peers: Peers,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) pools: Arc<Pools>,
+}
+
+impl RbdPools {
+    /// Runs separate tasks for each pool, so that an outage of one Ceph cluster delays no other.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let (mut known, mut tasks) = (BTreeSet::new(), JoinSet::new());
+        tasks.spawn(self.clone().prune_keys());
+        loop {
+            let current: BTreeSet<PoolId> = self.log.with_state(|state| {
+                state
+                    .pools()
+                    .filter(|pool| pool.rbd.is_some())
+                    .map(|pool| pool.id)
+                    .collect()
+            });
+            for id in current.difference(&known) {
+                tasks.spawn(self.clone().probe(*id));
+                tasks.spawn(self.clone().collect_bases(*id));
+            }
+            known = current;
+            while tasks.try_join_next().is_some() {}
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Responds to a member's request for the key of a pool.
+    pub(crate) fn send_key(&self, pool: PoolId) -> PeerResponse {
+        let rbd = self.pool(pool).and_then(|pool| pool.rbd);
+        let key = rbd.and_then(|rbd| block_in_place(|| self.storage.ceph_key(&rbd)));
+        PeerResponse::Text(key.map(|key| key.0))
+    }
+
+    async fn probe(self: Arc<Self>, id: PoolId) {
+        let mut last_error = None;
+        while let Some(pool) = self.pool(id) {
+            let probed = pool.clone();
+            let result = match self.fetch_key(&pool).await {
+                Ok(()) => {
+                    blocking(&self.storage, move |storage| {
+                        storage.probe_rbd_pool(&probed)
+                    })
+                    .await
+                }
+                Err(error) => Err(error),
+            };
+            self.pools.set_rbd_status(id, result.clone().ok());
+            let error = result.err();
+            match &error {
+                _ if error == last_error => {}
+                Some(error) => {
+                    tracing::warn!(%error, pool = pool.meta.name, "an RBD pool is unavailable on this node");
+                }
+                None => tracing::info!(pool = pool.meta.name, "an RBD pool is available again"),
+            }
+            let next = Instant::now() + error.as_ref().map_or(PROBE_INTERVAL, |_| RETRY_INTERVAL);
+            last_error = error;
+            while Instant::now() < next && self.pool(id).as_ref() == Some(&pool) {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Requests a missing key from the other nodes. If none has it, the probe reports that.
+    async fn fetch_key(&self, pool: &Pool) -> Result<(), CodedError> {
+        let Some(rbd) = pool
+            .rbd
+            .as_ref()
+            .filter(|rbd| block_in_place(|| self.storage.ceph_key(rbd)).is_none())
+        else {
+            return Ok(());
+        };
+        let others: Vec<_> = self.log.with_state(|state| {
+            let mut nodes: Vec<_> = state.nodes().filter(|node| node.id != self.me).collect();
+            nodes.sort_by_key(|node| (!state.holds_lease(node.id), !node.pools.contains(&pool.id)));
+            nodes
+                .iter()
+                .flat_map(|node| peer_of(state, node.id))
+                .collect()
+        });
+        let request = PeerRequest::ReadCephKey { pool: pool.id };
+        let mut stored = Ok(());
+        for peer in others {
+            if let Ok(PeerResponse::Text(Some(key))) =
+                ask(&self.peers, &peer, &request, KEY_TIMEOUT).await
+            {
+                stored = block_in_place(|| self.storage.store_ceph_key(rbd, &Key(key)));
+                if stored.is_ok() {
+                    break;
+                }
+            }
+        }
+        stored
+    }
+
+    /// On the first ready node with access: removes unused bases after an image, a volume or the pool was deleted.
+    async fn collect_bases(self: Arc<Self>, id: PoolId) {
+        let (mut responsible, mut counts, mut next) =
+            (None, (0, 0), Instant::now() + CLEANUP_INTERVAL);
+        while let Some(pool) = self.pool(id) {
+            let (first, current) = self.log.with_state(|state| {
+                let first = state
+                    .nodes()
+                    .find(|node| node.pools.contains(&id) && state.holds_lease(node.id));
+                (
+                    first.map(|node| node.id),
+                    (state.images().len(), state.volumes().len()),
+                )
+            });
+            responsible = (first == Some(self.me)).then_some(pool);
+            if let Some(pool) = &responsible
+                && (current.0 < counts.0 || current.1 < counts.1 || Instant::now() >= next)
+            {
+                self.remove_unused_bases(pool).await;
+                next = Instant::now() + CLEANUP_INTERVAL;
+            }
+            counts = current;
+            sleep(POLL_INTERVAL).await;
+        }
+        if let Some(pool) = &responsible {
+            self.remove_unused_bases(pool).await;
+        }
+    }
+
+    async fn remove_unused_bases(&self, pool: &Pool) {
+        let remove = async {
+            let listed = pool.clone();
+            let mut bases = blocking(&self.storage, move |storage| {
+                storage.list_rbd_bases(&listed)
+            })
+            .await?;
+            // The state must be newer than the list, or the base of a new image would look unused.
+            self.log.linearize().await?;
+            self.log.with_state(|state| {
+                bases.retain(|(_, image)| {
+                    state.pool(pool.id).is_none() || state.image(*image).is_none()
+                });
+            });
+            let mut result = Ok(());
+            for (name, _) in bases {
+                let pool = pool.clone();
+                result = result.and(
+                    blocking(&self.storage, move |storage| {
+                        storage.remove_rbd_base(&pool, name)
+                    })
+                    .await,
+                );
+            }
+            result
+        };
+        if let Err(error) = remove.await {
+            tracing::warn!(%error, pool = pool.meta.name, "cannot remove unused RBD base images");
+        }
+    }
+
+    async fn prune_keys(self: Arc<Self>) {
+        loop {
+            sleep(CLEANUP_INTERVAL).await;
+            if block_in_place(|| self.storage.has_ceph_keys()) && self.log.linearize().await.is_ok()
+            {
+                let used =
+                    |state: &State| state.pools().filter_map(|pool| pool.rbd.clone()).collect();
+                let used: Vec<_> = self.log.with_state(used);
+                block_in_place(|| self.storage.prune_ceph_keys(&used));
+            }
+        }
+    }
+
+    fn pool(&self, id: PoolId) -> Option<Pool> {
+        self.log.with_state(|state| state.pool(id).cloned())
+    }
+}
+
+/// Runs work that waits for Ceph. It has a dedicated thread, which does not delay the daemon's shutdown.
+pub(crate) async fn blocking<T: Send + 'static>(
+    storage: &Arc<Storage>,
+    work: impl FnOnce(&Storage) -> Result<T, CodedError> + Send + 'static,
+) -> Result<T, CodedError> {
+    let (storage, (sender, result)) = (storage.clone(), oneshot::channel());
+    let thread = std::thread::Builder::new().name("ceph".into());
+    let spawned = thread.spawn(move || drop(sender.send(work(&storage))));
+    spawned.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+    result
+        .await
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+}

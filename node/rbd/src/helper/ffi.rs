@@ -1,0 +1,476 @@
+//! Safe wrappers for librados and librbd, with the signatures of `rados/librados.h` and `rbd/librbd.h`.
+//!
+//! The library, the cluster handle and the pool handle are never freed, so they are valid in every call. An image handle
+//! is valid until its [`Image`] is dropped. All calls are synchronous and keep no pointer to their arguments.
+
+use std::ffi::{CString, c_char, c_int, c_void};
+use std::io;
+use std::ptr::{null, null_mut};
+
+use libloading::Library;
+
+use super::fence::Lock;
+
+/// Layering, exclusive lock, object map, fast diff and deep flatten: Ceph's default set.
+const FEATURES: u64 = 61;
+/// `RBD_LOCK_MODE_EXCLUSIVE`.
+const EXCLUSIVE: c_int = 0;
+/// `LIBRADOS_CMPXATTR_OP_EQ`.
+const EQUAL: u8 = 1;
+/// The attribute of an image's header object that holds the fencing token. Image metadata cannot be used, because
+/// changing it requires the lock.
+const TOKEN: Text = c"godwit.token".as_ptr();
+/// With Ceph's default of an hour, a suspended host could wake up and complete its writes.
+const BLOCKLIST_SECONDS: u32 = 365 * 24 * 3600;
+const MAX_METADATA_BYTES: usize = 256 << 10;
+const MAX_LIST_BYTES: usize = 16 << 20;
+
+type Text = *const c_char;
+
+#[derive(Clone, Copy)]
+#[repr(transparent)]
+struct Handle(*mut c_void);
+
+// SAFETY: cluster, pool and image handles are thread-safe. The handle of a write operation never leaves its function.
+unsafe impl Send for Handle {}
+// SAFETY: as above.
+unsafe impl Sync for Handle {}
+
+macro_rules! api {
+    ($($name:ident($($argument:ty),*) $(-> $result:ty)?;)*) => {
+        /// The functions of the loaded library.
+        ///
+        /// # Safety
+        /// Callers pass valid handles, terminated strings, and buffers of the stated lengths.
+        pub(super) struct Api {
+            $($name: unsafe extern "C" fn($($argument),*) $(-> $result)?,)*
+        }
+
+        impl Api {
+            pub(super) fn load(name: &str) -> Result<&'static Self, libloading::Error> {
+                // SAFETY: librbd's initializers have no preconditions, each type matches the function's declaration,
+                // and the library is never unloaded.
+                unsafe {
+                    let library = Box::leak(Box::new(Library::new(name)?));
+                    Ok(Box::leak(Box::new(Self { $($name: *library.get(stringify!($name).as_bytes())?,)* })))
+                }
+            }
+        }
+    };
+}
+
+api! {
+    rados_create(&mut Handle, Text) -> c_int;
+    rados_conf_set(Handle, Text, Text) -> c_int;
+    rados_connect(Handle) -> c_int;
+    rados_cluster_fsid(Handle, *mut u8, usize) -> c_int;
+    rados_mon_command(Handle, &Text, usize, Text, usize, &mut *mut u8, &mut usize, *mut *mut u8, *mut usize) -> c_int;
+    rados_buffer_free(*mut u8);
+    rados_ioctx_create(Handle, Text, &mut Handle) -> c_int;
+    rados_getxattr(Handle, Text, Text, *mut u8, usize) -> c_int;
+    rados_create_write_op() -> Handle;
+    rados_release_write_op(Handle);
+    rados_write_op_assert_exists(Handle);
+    rados_write_op_cmpxattr(Handle, Text, u8, *const u8, usize);
+    rados_write_op_setxattr(Handle, Text, *const u8, usize);
+    rados_write_op_operate(Handle, Handle, Text, *mut c_void, c_int) -> c_int;
+    rbd_list(Handle, *mut u8, &mut usize) -> c_int;
+    rbd_create2(Handle, Text, u64, u64, &mut c_int) -> c_int;
+    rbd_clone(Handle, Text, Text, Handle, Text, u64, &mut c_int) -> c_int;
+    rbd_rename(Handle, Text, Text) -> c_int;
+    rbd_remove(Handle, Text) -> c_int;
+    rbd_pool_metadata_list(Handle, Text, u64, *mut u8, &mut usize, *mut u8, &mut usize) -> c_int;
+    rbd_metadata_list(Handle, Text, u64, *mut u8, &mut usize, *mut u8, &mut usize) -> c_int;
+    rbd_open(Handle, Text, &mut Handle, Text) -> c_int;
+    rbd_close(Handle) -> c_int;
+    rbd_get_id(Handle, *mut u8, usize) -> c_int;
+    rbd_get_size(Handle, &mut u64) -> c_int;
+    rbd_resize(Handle, u64) -> c_int;
+    rbd_snap_create(Handle, Text) -> c_int;
+    rbd_snap_remove(Handle, Text) -> c_int;
+    rbd_read(Handle, u64, usize, *mut u8) -> isize;
+    rbd_write(Handle, u64, usize, *const u8) -> isize;
+    rbd_write_zeroes(Handle, u64, usize, c_int, c_int) -> isize;
+    rbd_flush(Handle) -> c_int;
+    rbd_lock_acquire(Handle, c_int) -> c_int;
+    rbd_lock_release(Handle) -> c_int;
+    rbd_lock_get_owners(Handle, &mut c_int, &mut Text, &mut usize) -> c_int;
+    rbd_lock_get_owners_cleanup(&mut Text, usize);
+    rbd_lock_break(Handle, c_int, Text) -> c_int;
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Cluster {
+    api: &'static Api,
+    handle: Handle,
+}
+
+impl Cluster {
+    pub(super) fn new(api: &'static Api, user: &str) -> io::Result<Self> {
+        let (user, mut handle) = (CString::new(user)?, Handle(null_mut()));
+        // SAFETY: the string is terminated.
+        check(unsafe { (api.rados_create)(&mut handle, user.as_ptr()) })?;
+        Ok(Self { api, handle })
+    }
+
+    pub(super) fn set(self, name: &str, value: &str) -> io::Result<()> {
+        let (name, value) = (CString::new(name)?, CString::new(value)?);
+        // SAFETY: the handle is valid, and the strings are terminated.
+        check(unsafe { (self.api.rados_conf_set)(self.handle, name.as_ptr(), value.as_ptr()) })
+    }
+
+    pub(super) fn connect(self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rados_connect)(self.handle) })
+    }
+
+    pub(super) fn fsid(self) -> io::Result<String> {
+        let mut id = [0; 64];
+        // SAFETY: the handle is valid, and the length is the buffer's.
+        check(unsafe { (self.api.rados_cluster_fsid)(self.handle, id.as_mut_ptr(), id.len()) })?;
+        Ok(strings(&id).next().unwrap_or_default())
+    }
+
+    /// Sends a JSON command to the monitors, and returns its output.
+    pub(super) fn command(self, command: &str) -> io::Result<Vec<u8>> {
+        let (command, mut output, mut length) = (CString::new(command)?, null_mut(), 0);
+        // SAFETY: there is one terminated command and no input, and the status text is optional. The output is null or
+        // has `length` bytes, which are copied before they are freed.
+        unsafe {
+            let code = (self.api.rados_mon_command)(
+                self.handle,
+                &command.as_ptr(),
+                1,
+                c"".as_ptr(),
+                0,
+                &mut output,
+                &mut length,
+                null_mut(),
+                null_mut(),
+            );
+            let mut bytes = Vec::new();
+            if !output.is_null() {
+                bytes.extend_from_slice(std::slice::from_raw_parts(output, length));
+                (self.api.rados_buffer_free)(output);
+            }
+            check(code).map(|()| bytes)
+        }
+    }
+
+    pub(super) fn blocklist(self, address: &str, seconds: u32) -> io::Result<()> {
+        let command = serde_json::json!({
+            "prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": f64::from(seconds),
+        });
+        self.command(&command.to_string()).map(drop)
+    }
+
+    pub(super) fn open_pool(self, name: &str) -> io::Result<Pool> {
+        let (name, mut handle) = (CString::new(name)?, Handle(null_mut()));
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.api.rados_ioctx_create)(self.handle, name.as_ptr(), &mut handle) })?;
+        Ok(Pool {
+            cluster: self,
+            api: self.api,
+            handle,
+        })
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Pool {
+    pub(super) cluster: Cluster,
+    api: &'static Api,
+    handle: Handle,
+}
+
+impl Pool {
+    pub(super) fn list(self) -> io::Result<Vec<String>> {
+        let mut names = vec![0; MAX_LIST_BYTES];
+        // SAFETY: the handle is valid, and the length is the buffer's.
+        check(unsafe { (self.api.rbd_list)(self.handle, names.as_mut_ptr(), &mut names.len()) })?;
+        Ok(strings(&names)
+            .take_while(|name| !name.is_empty())
+            .collect())
+    }
+
+    pub(super) fn create(self, name: &str, size: u64) -> io::Result<()> {
+        let name = CString::new(name)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.api.rbd_create2)(self.handle, name.as_ptr(), size, FEATURES, &mut 0) })
+    }
+
+    pub(super) fn clone_snapshot(self, base: &str, snapshot: &str, name: &str) -> io::Result<()> {
+        let (base, snapshot, name) = (
+            CString::new(base)?,
+            CString::new(snapshot)?,
+            CString::new(name)?,
+        );
+        // SAFETY: the handle is valid, and the strings are terminated.
+        check(unsafe {
+            (self.api.rbd_clone)(
+                self.handle,
+                base.as_ptr(),
+                snapshot.as_ptr(),
+                self.handle,
+                name.as_ptr(),
+                FEATURES,
+                &mut 0,
+            )
+        })
+    }
+
+    pub(super) fn rename(self, from: &str, to: &str) -> io::Result<()> {
+        let (from, to) = (CString::new(from)?, CString::new(to)?);
+        // SAFETY: the handle is valid, and the strings are terminated.
+        check(unsafe { (self.api.rbd_rename)(self.handle, from.as_ptr(), to.as_ptr()) })
+    }
+
+    pub(super) fn remove(self, name: &str) -> io::Result<()> {
+        let name = CString::new(name)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.api.rbd_remove)(self.handle, name.as_ptr()) })
+    }
+
+    pub(super) fn metadata(self) -> io::Result<Vec<(String, String)>> {
+        // SAFETY: the handle is valid, and the lengths are the buffers'.
+        metadata(|keys, values| unsafe {
+            (self.api.rbd_pool_metadata_list)(
+                self.handle,
+                c"conf".as_ptr(),
+                0,
+                keys.as_mut_ptr(),
+                &mut keys.len(),
+                values.as_mut_ptr(),
+                &mut values.len(),
+            )
+        })
+    }
+
+    pub(super) fn open(self, name: &str) -> io::Result<Image> {
+        let (name, mut handle) = (CString::new(name)?, Handle(null_mut()));
+        // SAFETY: the handle is valid, the string is terminated, and the snapshot is optional.
+        check(unsafe { (self.api.rbd_open)(self.handle, name.as_ptr(), &mut handle, null()) })?;
+        Ok(Image {
+            pool: self,
+            api: self.api,
+            handle,
+        })
+    }
+}
+
+pub(super) struct Image {
+    pub(super) pool: Pool,
+    api: &'static Api,
+    handle: Handle,
+}
+
+impl Image {
+    pub(super) fn metadata(&self) -> io::Result<Vec<(String, String)>> {
+        // SAFETY: the handle is valid, and the lengths are the buffers'.
+        metadata(|keys, values| unsafe {
+            (self.api.rbd_metadata_list)(
+                self.handle,
+                c"conf".as_ptr(),
+                0,
+                keys.as_mut_ptr(),
+                &mut keys.len(),
+                values.as_mut_ptr(),
+                &mut values.len(),
+            )
+        })
+    }
+
+    /// Never shrinks the image.
+    pub(super) fn grow(&self, size: u64) -> io::Result<()> {
+        let mut current = 0;
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_get_size)(self.handle, &mut current) })?;
+        if current >= size {
+            return Ok(());
+        }
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_resize)(self.handle, size) })
+    }
+
+    pub(super) fn create_snapshot(&self, name: &str) -> io::Result<()> {
+        let name = CString::new(name)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.api.rbd_snap_create)(self.handle, name.as_ptr()) })
+    }
+
+    pub(super) fn remove_snapshot(&self, name: &str) -> io::Result<()> {
+        let name = CString::new(name)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        check(unsafe { (self.api.rbd_snap_remove)(self.handle, name.as_ptr()) })
+    }
+
+    pub(super) fn read(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut data = vec![0; length];
+        // SAFETY: the handle is valid, and the length is the buffer's.
+        let done = unsafe { (self.api.rbd_read)(self.handle, offset, length, data.as_mut_ptr()) };
+        check_length(done, length).map(|()| data)
+    }
+
+    pub(super) fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        // SAFETY: the handle is valid, and the length is the buffer's.
+        let done = unsafe { (self.api.rbd_write)(self.handle, offset, data.len(), data.as_ptr()) };
+        check_length(done, data.len())
+    }
+
+    /// Zeroes a range and frees its space. `rbd_discard` would skip partial blocks.
+    pub(super) fn zero(&self, offset: u64, length: usize) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        let done = unsafe { (self.api.rbd_write_zeroes)(self.handle, offset, length, 0, 0) };
+        check_length(done, length)
+    }
+
+    pub(super) fn flush(&self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_flush)(self.handle) })
+    }
+
+    /// The name of the object that holds the image's lock.
+    fn header(&self) -> io::Result<CString> {
+        let mut id = [0; 128];
+        // SAFETY: the handle is valid, and the length is the buffer's.
+        check(unsafe { (self.api.rbd_get_id)(self.handle, id.as_mut_ptr(), id.len()) })?;
+        let id = strings(&id).next().unwrap_or_default();
+        Ok(CString::new(format!("rbd_header.{id}"))?)
+    }
+}
+
+impl Lock for Image {
+    fn token(&self) -> io::Result<Option<u64>> {
+        let (header, mut text) = (self.header()?, [0; 32]);
+        // SAFETY: the handle is valid, the strings are terminated, and the length is the buffer's.
+        let code = unsafe {
+            (self.api.rados_getxattr)(
+                self.pool.handle,
+                header.as_ptr(),
+                TOKEN,
+                text.as_mut_ptr(),
+                text.len(),
+            )
+        };
+        if !succeeded(code, &[libc::ENODATA])? {
+            return Ok(None);
+        }
+        let token = strings(&text).next().unwrap_or_default().parse();
+        token
+            .map(Some)
+            .map_err(|_| io::Error::other("its fencing token is malformed"))
+    }
+
+    fn replace_token(&self, old: Option<u64>, new: u64) -> io::Result<bool> {
+        // A missing attribute compares as empty.
+        let old = old.map(|old| old.to_string()).unwrap_or_default();
+        let (api, header, new) = (self.api, self.header()?, new.to_string());
+        // SAFETY: the operation is released once, after its last use. The names are terminated, and the lengths are
+        // those of the values.
+        let code = unsafe {
+            let op = (api.rados_create_write_op)();
+            (api.rados_write_op_assert_exists)(op);
+            (api.rados_write_op_cmpxattr)(op, TOKEN, EQUAL, old.as_ptr(), old.len());
+            (api.rados_write_op_setxattr)(op, TOKEN, new.as_ptr(), new.len());
+            let code =
+                (api.rados_write_op_operate)(op, self.pool.handle, header.as_ptr(), null_mut(), 0);
+            (api.rados_release_write_op)(op);
+            code
+        };
+        succeeded(code, &[libc::ECANCELED])
+    }
+
+    fn owner(&self) -> io::Result<Option<String>> {
+        let (mut owner, mut count) = (null(), 1);
+        // SAFETY: there is space for `count` owners. Each is a terminated string, which is copied before it is freed.
+        unsafe {
+            let code = (self.api.rbd_lock_get_owners)(self.handle, &mut 0, &mut owner, &mut count);
+            if !succeeded(code, &[libc::ENOENT])? || owner.is_null() {
+                return Ok(None);
+            }
+            let address = std::ffi::CStr::from_ptr(owner)
+                .to_string_lossy()
+                .into_owned();
+            (self.api.rbd_lock_get_owners_cleanup)(&mut owner, 1);
+            Ok(Some(address))
+        }
+    }
+
+    fn evict(&self, owner: &str) -> io::Result<()> {
+        let address = CString::new(owner)?;
+        // SAFETY: the handle is valid, and the string is terminated.
+        let code = unsafe { (self.api.rbd_lock_break)(self.handle, EXCLUSIVE, address.as_ptr()) };
+        if succeeded(code, &[libc::ENOENT, libc::EBUSY, libc::EAGAIN])? {
+            self.pool.cluster.blocklist(owner, BLOCKLIST_SECONDS)?;
+        }
+        Ok(())
+    }
+
+    /// After this call, librbd neither hands the lock to a client that requests it, nor takes it to serve a write.
+    fn try_lock(&self) -> io::Result<bool> {
+        // SAFETY: the handle is valid.
+        let code = unsafe { (self.api.rbd_lock_acquire)(self.handle, EXCLUSIVE) };
+        succeeded(code, &[libc::EROFS, libc::EBUSY, libc::EAGAIN])
+    }
+
+    fn unlock(&self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_lock_release)(self.handle) })
+    }
+}
+
+impl Drop for Image {
+    fn drop(&mut self) {
+        // SAFETY: the handle is valid, and is not used again.
+        unsafe { (self.api.rbd_close)(self.handle) };
+    }
+}
+
+/// Exits without running Ceph's static destructors, which would race with its threads.
+pub(super) fn exit(code: c_int) -> ! {
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { libc::_exit(code) }
+}
+
+pub(super) fn ignore_termination() {
+    for signal in [libc::SIGTERM, libc::SIGHUP, libc::SIGINT] {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(signal, libc::SIG_IGN) };
+    }
+}
+
+fn metadata(list: impl FnOnce(&mut [u8], &mut [u8]) -> c_int) -> io::Result<Vec<(String, String)>> {
+    let (mut keys, mut values) = (vec![0; MAX_METADATA_BYTES], vec![0; MAX_METADATA_BYTES]);
+    succeeded(list(&mut keys, &mut values), &[libc::ENOENT])?;
+    Ok(strings(&keys)
+        .take_while(|key| !key.is_empty())
+        .zip(strings(&values))
+        .collect())
+}
+
+fn strings(bytes: &[u8]) -> impl Iterator<Item = String> {
+    bytes
+        .split(|byte| *byte == 0)
+        .map(|text| String::from_utf8_lossy(text).into_owned())
+}
+
+fn check(code: c_int) -> io::Result<()> {
+    succeeded(code, &[]).map(drop)
+}
+
+/// `false` for an `expected` error.
+fn succeeded(code: c_int, expected: &[c_int]) -> io::Result<bool> {
+    match code {
+        0.. => Ok(true),
+        _ if expected.contains(&-code) => Ok(false),
+        _ => Err(io::Error::from_raw_os_error(-code)),
+    }
+}
+
+fn check_length(done: isize, length: usize) -> io::Result<()> {
+    match usize::try_from(done) {
+        Ok(done) if done == length => Ok(()),
+        Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
+        Err(_) => check(done as c_int),
+    }
+}

@@ -1,0 +1,226 @@
+//! Volumes in Ceph RBD pools. The methods fail if this node lacks the key or librbd, or if Ceph fails.
+
+mod keys;
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use godwit_proto::api::{CephAccess, PoolRoom};
+use godwit_proto::cluster::{MachineDisk, Pool, RbdPool, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{ImageId, Revision, VolumeId};
+use godwit_rbd::{AttachOptions, Attachment, Client, Conf, Connection, Key, Keyring};
+use godwit_system::random;
+
+use crate::volumes::cloud_init_seed;
+use crate::{InitialContent, LocalCopy, StateReader, Storage};
+
+/// The VM process requires whole blocks of this size for direct I/O on a FUSE file.
+const BLOCK_BYTES: u64 = 4096;
+
+impl Storage {
+    /// Verifies `access` to the Ceph pool `pool`, and stores its key. Returns what the log may contain, and warnings.
+    pub fn register_ceph(
+        &self,
+        pool: String,
+        access: &CephAccess,
+    ) -> Result<(RbdPool, Vec<String>), CodedError> {
+        let Keyring { user, key } = Keyring::parse(&access.keyring, access.user.as_deref())?;
+        let Conf { options, ignored } = Conf::parse(&access.conf, &user)?;
+        let mut rbd = RbdPool {
+            pool,
+            user,
+            options,
+            key_digest: keys::digest_of(&key),
+        };
+        let client = self.client_with(&rbd, key.clone());
+        rbd.options.insert("fsid".into(), client.status()?.fsid);
+        client.check(format!(
+            "godwit-check-{:016x}",
+            u64::from_le_bytes(random::bytes()?)
+        ))?;
+        self.store_ceph_key(&rbd, &key)?;
+        let ignored = Vec::from_iter(ignored).join(", ");
+        let warning =
+            (!ignored.is_empty()).then(|| format!("these Ceph options are ignored: {ignored}"));
+        Ok((rbd, Vec::from_iter(warning)))
+    }
+
+    /// Checks that this node can use an RBD pool, and returns its capacity.
+    pub fn probe_rbd_pool(&self, pool: &Pool) -> Result<PoolRoom, CodedError> {
+        let status = self.rbd_client(pool)?.status()?;
+        Ok(PoolRoom {
+            pool: pool.id.to_string(),
+            total_bytes: status.used_bytes.saturating_add(status.free_bytes),
+            free_bytes: status.free_bytes,
+            largest_file_bytes: None,
+        })
+    }
+
+    /// Attaches a disk for the VM process in `dir`, which the desired state of `revision` asks for. That revision is
+    /// the fencing token: it rises with the VM's epoch, and also when the volume passes to another VM.
+    pub fn attach_rbd(
+        &self,
+        cluster: &impl StateReader,
+        disk: &MachineDisk,
+        dir: &Path,
+        revision: Revision,
+        incoming: bool,
+    ) -> Result<Attachment, CodedError> {
+        let (volume, pool) = find_volume(cluster, disk.volume).ok_or_else(|| {
+            CodedError::new(
+                ErrorCode::NotFound,
+                format!("volume {} was deleted", disk.volume),
+            )
+        })?;
+        let options = AttachOptions {
+            image: image_name(disk.volume),
+            size_bytes: disk.size_bytes.next_multiple_of(BLOCK_BYTES),
+            token: revision.get(),
+            read_only: disk.read_only,
+            incoming,
+            is_blank: volume.content.is_some_and(|content| content.is_blank),
+        };
+        self.rbd_client(&pool)?.attach(
+            options,
+            &Self::rbd_disk_path(disk, dir, LocalCopy::Current)?,
+        )
+    }
+
+    /// The path of an RBD disk for the VM process in `dir`. A forecast runs no guest, so it gets an empty file.
+    pub fn rbd_disk_path(
+        disk: &MachineDisk,
+        dir: &Path,
+        copy: LocalCopy<'_>,
+    ) -> Result<PathBuf, CodedError> {
+        let path = dir.join(disk.volume.to_string());
+        if let LocalCopy::Scratch(_) = copy {
+            let size = disk.size_bytes.next_multiple_of(BLOCK_BYTES);
+            let created = File::create_new(&path).and_then(|file| file.set_len(size));
+            created.map_err(|error| CodedError::from_error(ErrorCode::Disk, &error))?;
+        }
+        Ok(path)
+    }
+
+    /// The base images of a pool, including incomplete ones, and the disk image that each contains.
+    pub fn list_rbd_bases(&self, pool: &Pool) -> Result<Vec<(String, ImageId)>, CodedError> {
+        let prefix = base_prefix(pool);
+        let names = self.rbd_client(pool)?.list(prefix.clone())?;
+        let bases = names.into_iter().filter_map(|name| {
+            let image = name
+                .strip_prefix(&prefix)?
+                .split('.')
+                .next()?
+                .parse()
+                .ok()?;
+            Some((name, image))
+        });
+        Ok(bases.collect())
+    }
+
+    /// Removes the base of a deleted disk image, unless volumes still depend on it.
+    pub fn remove_rbd_base(&self, pool: &Pool, name: String) -> Result<(), CodedError> {
+        self.rbd_client(pool)?.remove_base(name)
+    }
+
+    pub(crate) fn create_rbd_volume(
+        &self,
+        pool: &Pool,
+        volume: VolumeId,
+        content: InitialContent,
+    ) -> Result<u64, CodedError> {
+        let client = self.rbd_client(pool)?;
+        match content {
+            InitialContent::Image {
+                id,
+                image,
+                size_bytes,
+            } => {
+                let base = format!("{}{id}", base_prefix(pool));
+                client.clone_base(base, image.0, image_name(volume), size_bytes)?;
+                Ok(size_bytes)
+            }
+            InitialContent::Seed(seed) => {
+                let content = cloud_init_seed(seed, volume).volume()?;
+                let file = memory_file(&content)
+                    .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
+                client.import(image_name(volume), file)?;
+                Ok(content.len() as u64)
+            }
+        }
+    }
+
+    pub(crate) fn remove_rbd_volume(
+        &self,
+        pool: &Pool,
+        volume: VolumeId,
+    ) -> Result<(), CodedError> {
+        self.rbd_client(pool)?.remove(image_name(volume))
+    }
+
+    fn rbd_client(&self, pool: &Pool) -> Result<Client, CodedError> {
+        let client = pool
+            .rbd
+            .as_ref()
+            .and_then(|rbd| Some(self.client_with(rbd, self.ceph_key(rbd)?)));
+        client.ok_or_else(|| {
+            CodedError::new(
+                ErrorCode::Disk,
+                format!(
+                    "this node has not received the Ceph key of pool {}",
+                    pool.meta.name
+                ),
+            )
+            .with_fix("start a node that has the key, or supply it again with `godwit pool set`")
+        })
+    }
+
+    fn client_with(&self, rbd: &RbdPool, key: Key) -> Client {
+        let RbdPool {
+            pool,
+            user,
+            options,
+            ..
+        } = rbd.clone();
+        Client {
+            // The daemon's own version, even after an upgrade has replaced the file.
+            program: "/proc/self/exe".into(),
+            data_dir: self.data_dir().into(),
+            connection: Connection {
+                pool,
+                user,
+                key,
+                options,
+            },
+        }
+    }
+}
+
+/// A volume and its pool, if that is an RBD pool.
+pub(crate) fn find_volume(cluster: &impl StateReader, id: VolumeId) -> Option<(Volume, Pool)> {
+    cluster.read_state(|state| {
+        let volume = state.volume(id)?;
+        let pool = state.pool(volume.pool).filter(|pool| pool.rbd.is_some())?;
+        Some((volume.clone(), pool.clone()))
+    })
+}
+
+fn image_name(volume: VolumeId) -> String {
+    format!("godwit-{volume}")
+}
+
+/// Contains the pool's ID, because several clusters may use one Ceph pool.
+fn base_prefix(pool: &Pool) -> String {
+    format!("godwit-base-{}-", pool.id)
+}
+
+/// Keeps the secrets of a seed off this node's disk.
+fn memory_file(content: &[u8]) -> io::Result<File> {
+    let mut file = File::from(rustix::fs::memfd_create(
+        "seed",
+        rustix::fs::MemfdFlags::CLOEXEC,
+    )?);
+    file.write_all(content)?;
+    Ok(file)
+}

@@ -1,0 +1,298 @@
+//! VMs with volumes in a real Ceph cluster.
+
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, thread};
+
+use godwit_lab::ReservedPort;
+use godwit_lab::processes::Role;
+use godwit_proto::codes::ErrorCode;
+use godwit_testkit::Ceph;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::Cluster;
+
+const WRITER: &str = "every=200 blk=rate:50,size:256K,flush:4";
+
+struct World {
+    ceph: Ceph,
+    cluster: Cluster,
+    _port: ReservedPort,
+}
+
+impl World {
+    fn new(nodes: usize) -> Option<Self> {
+        Ceph::is_available().then(|| {
+            let (cluster, port) = (Cluster::of(nodes), ReservedPort::new().unwrap());
+            let ceph = Ceph::start(&cluster.lab.dir().join("ceph"), port.address());
+            Self {
+                ceph,
+                cluster,
+                _port: port,
+            }
+        })
+    }
+
+    fn access(&self, keyring: &str) -> String {
+        let conf = self.ceph.conf();
+        format!(
+            "--conf {} --keyring {}.keyring",
+            conf.display(),
+            conf.with_file_name(keyring).display()
+        )
+    }
+
+    fn create_pool(&self, pool: &str, keyring: &str) -> String {
+        format!(
+            "pool create ceph --kind rbd --rbd-pool {pool} {}",
+            self.access(keyring)
+        )
+    }
+
+    fn run(&self, line: &str) -> Value {
+        self.cluster.done(0, &Vec::from_iter(line.split(' ')))
+    }
+
+    fn rejected(&self, line: &str, code: ErrorCode, reason: &str) {
+        let error =
+            self.cluster
+                .refused(0, &Vec::from_iter(line.split(' ')), code.exit_code().into());
+        assert!(error.contains(reason), "{error}");
+    }
+
+    /// A number in the last report of this kind that the guest on `node` has printed.
+    fn reported(&self, node: usize, kind: &str, name: &str) -> Option<u64> {
+        let log = self
+            .cluster
+            .sockets(node)
+            .pop()?
+            .with_file_name("serial.log");
+        let log = fs::read_to_string(log).ok()?;
+        let line = log
+            .rsplit_once('\n')?
+            .0
+            .lines()
+            .rfind(|line| line.starts_with(kind))?;
+        let values = line
+            .split_whitespace()
+            .filter_map(|word| word.split_once('='));
+        for (counter, value) in values.clone() {
+            assert!(
+                value == "0"
+                    || !["lost", "repeated", "foreign", "errors", "bad"].contains(&counter),
+                "{line}"
+            );
+        }
+        values
+            .into_iter()
+            .find(|(found, _)| *found == name)?
+            .1
+            .parse()
+            .ok()
+    }
+
+    /// Waits until the guest flushes further writes on one of `nodes`. Returns that node and the last flushed write.
+    fn writes_on(&self, nodes: &[usize]) -> (usize, u64) {
+        let durable = || {
+            nodes
+                .iter()
+                .find_map(|node| Some((*node, self.reported(*node, "blk writes=", "durable")?)))
+        };
+        let (_, before) = self.cluster.until("the guest reports", |_| durable());
+        self.cluster.until("the guest writes", |_| {
+            durable().filter(|(_, now)| *now > before + 8)
+        })
+    }
+
+    fn signal(&self, node: usize, role: Option<Role>, signal: Signal) {
+        let processes = self.cluster.lab.processes(node).into_iter();
+        processes
+            .filter(|found| role.is_none_or(|role| role == found.role))
+            .for_each(|found| found.signal(signal));
+    }
+
+    fn until_no_helpers(&self, node: usize) {
+        self.cluster
+            .until("the VM and its Ceph client exit", |cluster| {
+                cluster
+                    .lab
+                    .processes(node)
+                    .iter()
+                    .all(|found| !matches!(found.role, Role::CephClient | Role::Vm))
+                    .then_some(())
+            });
+    }
+}
+
+#[test]
+fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
+    let Some(mut world) = World::new(3) else {
+        return;
+    };
+    world
+        .ceph
+        .run("ceph-authtool -C wrong.keyring -g -n client.godwit");
+    world.rejected(
+        &world.create_pool("rbd", "wrong"),
+        ErrorCode::Disk,
+        "rejected the key",
+    );
+    world.rejected(
+        &world.create_pool("absent", "client.godwit"),
+        ErrorCode::Disk,
+        "Ceph pool absent",
+    );
+    world.run(&world.create_pool("rbd", "client.godwit"));
+    world.cluster.reached_by("ceph", 3);
+
+    let mut content = vec![0; (5 << 20) + 700];
+    content[5 << 20..].fill(7);
+    let file = world.cluster.lab.dir().join("base.raw");
+    fs::write(&file, &content).unwrap();
+    world.run(&format!("image import {}", file.display()));
+    let volume = world.run("volume create root --pool ceph --image base");
+    let image = format!("godwit-{}", volume["id"].as_str().unwrap());
+    world.run("image delete base");
+    world.rejected(
+        "volume resize root --size 1M",
+        ErrorCode::RequestInvalid,
+        "at least",
+    );
+    world.run("volume resize root --size 8M");
+    world.cluster.create_with(
+        0,
+        "db",
+        "restart",
+        WRITER,
+        &["--disk", "root", "--node", "a"],
+    );
+    world.writes_on(&[0]);
+    world.rejected(
+        "volume resize root --size 9M",
+        ErrorCode::RequestInvalid,
+        "stopped",
+    );
+    let info = world.ceph.run(&format!("rbd info {image}"));
+    assert!(
+        info.contains("size 8 MiB") && info.contains("parent: rbd/godwit-base-"),
+        "{info}"
+    );
+
+    let key = world
+        .ceph
+        .run("ceph-authtool all.keyring -p -n client.godwit");
+    let found = Command::new("grep")
+        .args(["-rlF", key.trim()])
+        .args(world.cluster.lab.data_dirs())
+        .output();
+    let found = String::from_utf8(found.unwrap().stdout).unwrap();
+    assert_eq!(
+        (found.lines().count(), found.matches("/ceph-keys/").count()),
+        (3, 3),
+        "{found}"
+    );
+    let is_unprivileged = |pid| {
+        fs::read_to_string(format!("/proc/{pid}/status"))
+            .is_ok_and(|status| status.contains("Uid:\t65533"))
+    };
+    assert!(
+        world
+            .cluster
+            .lab
+            .processes(0)
+            .iter()
+            .any(|found| found.role == Role::CephClient && is_unprivileged(found.pid))
+    );
+
+    world.run("vm migrate db --target b --dry-run");
+    world.run("vm migrate db --target b");
+    let (_, flushed) = world.writes_on(&[1]);
+    world.until_no_helpers(0);
+    assert_eq!(world.reported(1, "blk writes=", "run"), Some(1));
+
+    // A frozen host keeps its connections and its lock.
+    let locks: Value = serde_json::from_str(
+        &world
+            .ceph
+            .run(&format!("rbd lock ls {image} --format json")),
+    )
+    .unwrap();
+    world.signal(1, None, Signal::STOP);
+    let (home, _) = world.writes_on(&[0, 2]);
+    assert!(world.reported(home, "blk-verify", "complete") >= Some(flushed));
+    assert!(
+        world
+            .ceph
+            .run("ceph osd blocklist ls")
+            .contains(locks[0]["address"].as_str().unwrap())
+    );
+    world.signal(1, None, Signal::CONT);
+    world.until_no_helpers(1);
+    world.cluster.kill(home);
+    world.cluster.start(home);
+    world.writes_on(&[0, 1, 2]);
+
+    world.run("vm stop db --force");
+    world.run("vm delete db --yes");
+    world.ceph.run(&format!("rbd export {image} exported"));
+    let exported = fs::read(world.ceph.conf().with_file_name("exported")).unwrap();
+    assert!(exported[1 << 20..content.len()] == content[1 << 20..]);
+    world.run("volume delete root --yes");
+    world
+        .cluster
+        .until("the volume and its base are removed", |_| {
+            world.ceph.run("rbd ls").is_empty().then_some(())
+        });
+    world.run("pool delete ceph");
+}
+
+#[test]
+#[ignore = "takes two minutes"]
+fn a_vm_on_rbd_waits_through_a_ceph_outage() {
+    let Some(mut world) = World::new(1) else {
+        return;
+    };
+    let create_pool = world.create_pool("rbd", "client.godwit");
+    world.run(&create_pool);
+    world.cluster.reached_by("ceph", 1);
+    world.run("volume create root --pool ceph --size 8M");
+    world
+        .cluster
+        .create_with(0, "db", "never", WRITER, &["--disk", "root"]);
+    world.writes_on(&[0]);
+
+    world.ceph.set_frozen(true);
+    world.cluster.kill(0);
+    world.cluster.start(0);
+    world.rejected(
+        &create_pool.replace("create ceph", "create other"),
+        ErrorCode::Disk,
+        "did not respond",
+    );
+    world.cluster.reached_by("ceph", 0);
+    thread::sleep(Duration::from_secs(50));
+    world.ceph.set_frozen(false);
+    world.writes_on(&[0]);
+    assert_eq!(world.reported(0, "blk writes=", "run"), Some(1));
+    world.cluster.reached_by("ceph", 1);
+
+    // A VM that loses its Ceph client restarts, here with a new key.
+    world.run(&format!(
+        "pool set ceph {} --user admin",
+        world.access("all")
+    ));
+    world.ceph.run("ceph auth rm client.godwit");
+    let before = world.cluster.sockets(0);
+    world.signal(0, Some(Role::CephClient), Signal::KILL);
+    world.cluster.until("the VM fails", |cluster| {
+        (!cluster.sockets(0).contains(&before[0])).then_some(())
+    });
+    world.writes_on(&[0]);
+    assert_eq!(world.reported(0, "blk writes=", "run"), Some(2));
+
+    world.ceph.set_frozen(true);
+    thread::sleep(Duration::from_secs(1));
+    world.run("vm stop db --force");
+    world.until_no_helpers(0);
+}

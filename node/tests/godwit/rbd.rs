@@ -1,0 +1,136 @@
+//! Attachments of RBD images, against a real Ceph cluster. The test takes the place of the VM process.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_lab::ReservedPort;
+use godwit_proto::codes::CodedError;
+use godwit_rbd::{AttachOptions, Client, Conf, Connection, HelperWatch, Keyring};
+use godwit_testkit::{Ceph, Load, claim};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::support::{GODWIT, PATIENCE};
+
+const SIZE: u64 = 2 << 30;
+
+struct Disk {
+    file: File,
+    dir: tempfile::TempDir,
+}
+
+impl Disk {
+    fn attach(
+        client: &Client,
+        token: u64,
+        adjust: fn(&mut AttachOptions),
+    ) -> Result<Self, CodedError> {
+        let mut options = AttachOptions {
+            image: "disk".into(),
+            size_bytes: SIZE,
+            token,
+            read_only: false,
+            incoming: false,
+            is_blank: false,
+        };
+        adjust(&mut options);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
+        let _attachment = client.attach(options, &path)?;
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        Ok(Self { file, dir })
+    }
+
+    fn head(&self) -> [u8; 4] {
+        let mut head = [0; 4];
+        self.file.read_exact_at(&mut head, 0).unwrap();
+        head
+    }
+
+    fn assert_fenced(&self, reason: &str) {
+        assert!(self.file.write_all_at(b"late", 0).is_err());
+        let (watch, start) = (HelperWatch::new(self.dir.path()), Instant::now());
+        while watch.failure().is_none() && start.elapsed() < PATIENCE {
+            thread::sleep(Duration::from_millis(10));
+        }
+        let error = watch.failure().unwrap();
+        assert!(error.message.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
+    if !Ceph::is_available() {
+        return;
+    }
+    claim(Load::BUSY);
+    let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new().unwrap());
+    let ceph = Ceph::start(dir.path(), port.address());
+    let text = |path: PathBuf| fs::read_to_string(path).unwrap();
+    let Keyring { user, key } = Keyring::parse(&text(ceph.keyring()), None).unwrap();
+    let options = Conf::parse(&text(ceph.conf()), &user).unwrap().options;
+    let client = Client {
+        program: GODWIT.into(),
+        data_dir: dir.path().into(),
+        connection: Connection {
+            pool: Ceph::POOL.into(),
+            user,
+            key,
+            options,
+        },
+    };
+    let rejected = |token, reason: &str| {
+        let error = Disk::attach(&client, token, |_| ()).err().expect(reason);
+        assert!(error.to_string().contains(reason), "{error}");
+    };
+    // No image would open if this took effect.
+    ceph.run("ceph config set client rbd_plugins absent");
+    rejected(1, "does not exist");
+
+    let first = Disk::attach(&client, 1, |options| options.is_blank = true).unwrap();
+    first.file.write_all_at(b"data", 0).unwrap();
+    let punch = |offset, length| {
+        fallocate(
+            &first.file,
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+            offset,
+            length,
+        )
+    };
+    punch(1, 2).unwrap();
+    assert!(punch(0, SIZE).is_err() && punch(SIZE, 512).is_err());
+    assert!(first.file.write_all_at(b"x", SIZE).is_err());
+
+    // A migration's target does not disturb its source.
+    let target = Disk::attach(&client, 2, |options| options.incoming = true).unwrap();
+    assert_eq!(&target.head(), b"d\0\0a");
+    first.file.write_all_at(b"kept", 0).unwrap();
+    first.file.sync_data().unwrap();
+
+    let reader = Disk::attach(&client, 3, |options| options.read_only = true).unwrap();
+    first.assert_fenced("fenced");
+    target.assert_fenced("newer instance");
+    rejected(2, "newer instance");
+    assert!(reader.file.write_all_at(b"none", 0).is_err());
+    assert_eq!(&reader.head(), b"kept");
+    drop(reader);
+    rejected(2, "newer instance");
+
+    ceph.run("ceph config rm client rbd_plugins");
+    ceph.run("rbd config pool set rbd rbd_cache true");
+    rejected(4, "pool overrides rbd_cache");
+    ceph.run("rbd config pool remove rbd rbd_cache");
+    ceph.run("rbd config image set disk rbd_persistent_cache_mode ssd");
+    rejected(4, "image overrides rbd_persistent_cache_mode");
+    ceph.run("rbd config image set disk rbd_plugins pwl_cache");
+    rejected(4, "rbd config image remove");
+
+    ceph.run_with(
+        "ceph auth caps client.godwit",
+        &["mon", "allow r", "osd", "profile rbd"],
+    );
+    let error = client.check("check".into()).unwrap_err();
+    assert!(error.message.contains("cannot blocklist"), "{error}");
+}
