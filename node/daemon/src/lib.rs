@@ -208,6 +208,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
     if !is_witness {
         tasks.spawn(node.volumes.clone().run(node.pools.clone()));
+        tasks.spawn(node.peer_rpc.rbd.clone().run());
     }
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
@@ -243,7 +244,6 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.following.clone().run());
     tasks.spawn(node.leaving.clone().run());
     tasks.spawn(node.key.clone().run());
-    tasks.spawn(node.peer_rpc.rbd.clone().run());
     let wake = {
         let (replica, peers, agent) = (replica.clone(), peers.clone(), agent.clone());
         move |to| match to == me {

@@ -60,7 +60,7 @@ pub(super) fn warn_of_missing_nodes(session: &Session, name: &str) {
     let ready = nodes
         .items
         .into_iter()
-        .filter(|node| node.state == NodeState::Ready);
+        .filter(|node| node.state == NodeState::Ready && !node.witness);
     let missing = ready.filter(|node| pool.nodes.iter().all(|found| found.id != node.id));
     let names = missing.map(|node| node.name).collect::<Vec<_>>().join(", ");
     if !names.is_empty() {

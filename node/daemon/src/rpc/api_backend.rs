@@ -167,10 +167,7 @@ impl Cluster for ApiBackend {
         pool: String,
         access: CephAccess,
     ) -> BoxFuture<'_, Result<(RbdPool, Vec<String>), CodedError>> {
-        Box::pin(crate::storage::rbd::blocking(
-            &self.0.storage,
-            move |storage| storage.register_ceph(pool, &access),
-        ))
+        Box::pin(self.0.peer_rpc.rbd.register(pool, access))
     }
 
     fn mark_pool(

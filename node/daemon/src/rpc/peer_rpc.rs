@@ -132,7 +132,7 @@ impl PeerRpc {
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {
-                Ok(()) => self.rbd.send_key(pool),
+                Ok(()) => self.rbd.send_key(from, pool),
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::KeepAuthorityKey(key) => match self.trust.may_give_the_key(from).await {

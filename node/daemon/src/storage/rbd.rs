@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use godwit_control_plane::state::State;
 use godwit_peers::peers::Peers;
-use godwit_proto::cluster::Pool;
+use godwit_proto::api::CephAccess;
+use godwit_proto::cluster::{Pool, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, PoolId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
@@ -58,11 +59,38 @@ impl RbdPools {
         }
     }
 
-    /// Responds to a member's request for the key of a pool.
-    pub(crate) fn send_key(&self, pool: PoolId) -> PeerResponse {
+    /// Responds to a member's request for the key of a pool. A witness does not get it.
+    pub(crate) fn send_key(&self, to: NodeId, pool: PoolId) -> PeerResponse {
+        if !self.is_host(to) {
+            return PeerResponse::Text(None);
+        }
         let rbd = self.pool(pool).and_then(|pool| pool.rbd);
         let key = rbd.and_then(|rbd| block_in_place(|| self.storage.ceph_key(&rbd)));
         PeerResponse::Text(key.map(|key| key.0))
+    }
+
+    /// See [`Storage::register_ceph`].
+    pub(crate) async fn register(
+        &self,
+        pool: String,
+        access: CephAccess,
+    ) -> Result<(RbdPool, Vec<String>), CodedError> {
+        if !self.is_host(self.me) {
+            return Err(CodedError::new(
+                ErrorCode::RequestInvalid,
+                "this node runs no VMs, so it stores no Ceph keys",
+            )
+            .with_fix("send the request to a member that is not a witness"));
+        }
+        blocking(&self.storage, move |storage| {
+            storage.register_ceph(pool, &access)
+        })
+        .await
+    }
+
+    fn is_host(&self, id: NodeId) -> bool {
+        self.log
+            .with_state(|state| state.node(id).is_some_and(|node| !node.is_witness()))
     }
 
     async fn probe(self: Arc<Self>, id: PoolId) {
@@ -105,7 +133,7 @@ impl RbdPools {
             return Ok(());
         };
         let others: Vec<_> = self.log.with_state(|state| {
-            let mut nodes: Vec<_> = state.nodes().filter(|node| node.id != self.me).collect();
+            let mut nodes: Vec<_> = state.hosts().filter(|node| node.id != self.me).collect();
             nodes.sort_by_key(|node| (!state.holds_lease(node.id), !node.pools.contains(&pool.id)));
             nodes
                 .iter()
@@ -206,7 +234,7 @@ impl RbdPools {
 }
 
 /// Runs work that waits for Ceph. It has a dedicated thread, which does not delay the daemon's shutdown.
-pub(crate) async fn blocking<T: Send + 'static>(
+async fn blocking<T: Send + 'static>(
     storage: &Arc<Storage>,
     work: impl FnOnce(&Storage) -> Result<T, CodedError> + Send + 'static,
 ) -> Result<T, CodedError> {
