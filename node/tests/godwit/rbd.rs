@@ -111,6 +111,9 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
 
     let reader = Disk::attach(&client, 3, |options| options.read_only = true).unwrap();
     first.assert_fenced("fenced");
+    let entry = ceph.run("ceph osd blocklist ls");
+    let next_month = ceph.run("date -I -d +30days");
+    assert!(entry.split(' ').nth(1) > Some(&next_month), "{entry}");
     target.assert_fenced("newer instance");
     rejected(2, "newer instance");
     assert!(reader.file.write_all_at(b"none", 0).is_err());

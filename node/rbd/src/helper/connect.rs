@@ -41,7 +41,7 @@ const PINNED: &[(&str, &str)] = &[
     ("rados_osd_op_timeout", "0"),
     ("rados_mon_op_timeout", "0"),
     ("rbd_blocklist_on_break_lock", "true"),
-    // With any other value, librbd 16 cannot break a lock (EINVAL). The entry is extended afterwards instead.
+    // With any other value, librbd 16 cannot break a lock (EINVAL). `Lock::evict` sets the expiry instead.
     ("rbd_blocklist_expire_seconds", "0"),
     ("rbd_default_clone_format", "2"),
 ];

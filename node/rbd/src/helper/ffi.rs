@@ -397,13 +397,12 @@ impl Lock for Image {
     }
 
     fn evict(&self, owner: &str) -> io::Result<()> {
+        // This must come first: Ceph keeps the expiry of an existing entry, and librbd adds one for an hour.
+        self.pool.cluster.blocklist(owner, BLOCKLIST_SECONDS)?;
         let address = CString::new(owner)?;
         // SAFETY: the handle is valid, and the string is terminated.
         let code = unsafe { (self.api.rbd_lock_break)(self.handle, EXCLUSIVE, address.as_ptr()) };
-        if succeeded(code, &[libc::ENOENT, libc::EBUSY, libc::EAGAIN])? {
-            self.pool.cluster.blocklist(owner, BLOCKLIST_SECONDS)?;
-        }
-        Ok(())
+        succeeded(code, &[libc::ENOENT, libc::EBUSY, libc::EAGAIN]).map(drop)
     }
 
     /// After this call, librbd neither hands the lock to a client that requests it, nor takes it to serve a write.
