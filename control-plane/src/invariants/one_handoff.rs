@@ -47,10 +47,11 @@ pub(super) fn check(state: &State) -> Vec<String> {
             true => {
                 owner == Some(Owner::Nobody)
                     && state.offline_migration_of(migration.guest) == Some(migration)
-                    && state
-                        .guest(migration.guest)
-                        .and_then(|guest| state.volume_node(guest))
-                        == Some(migration.source)
+                    && state.guest(migration.guest).is_some_and(|guest| {
+                        // Another replica may take over as the primary during the copy.
+                        state.volume_node(guest) == Some(migration.source)
+                            || state.replicated_volumes(guest).next().is_some()
+                    })
             }
             false => {
                 matches!(owner, Some(Owner::Moving(handoff)) if handoff.migration == migration.id)

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use godwit_proto::api::{
-    CephAccess, Pool, ResizeVolume, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica, DrainPlan, Event,
-    Explanation, Guest, MigrateGuest, Migration, MoveVolume, Node, Operation, Page, RecoverVolume,
-    ReplaceLabels, Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings,
-    StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine, Written,
+    CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
+    DrainPlan, Event, Explanation, Guest, MigrateGuest, Migration, MoveVolume, Node, Operation,
+    Page, Pool, RecoverVolume, ReplaceLabels, ResizeVolume, Resource, Restore, SetNic, SetPolicy,
+    SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine,
+    Written,
 };
 use hyper::Method;
 use serde::Deserialize;

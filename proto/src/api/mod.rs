@@ -35,8 +35,8 @@ mod operation;
 mod page;
 mod placement;
 mod provisioning;
-mod replication;
 mod rbd;
+mod replication;
 mod resource;
 mod rule;
 #[cfg(feature = "schema")]
@@ -76,8 +76,8 @@ pub use operation::{Blocker, Departure, Operation, OperationState, VolumeBlocker
 pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};
-pub use replication::*;
 pub use rbd::{CephAccess, ResizeVolume};
+pub use replication::*;
 pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use stall::{Stall, StallReason};

@@ -90,7 +90,8 @@ impl Cluster {
     /// Applies a command, and checks the invariants.
     pub(crate) fn apply(&mut self, command: Command) -> Outcome {
         let before = self.state().clone();
-        let result = self.workload.apply(command.clone()).map(drop);
+        let shown = format!("{command:?}");
+        let result = self.workload.apply(command).map(drop);
         let violations = [
             invariants::check(self.state()),
             invariants::check_step(&before, self.state()),
@@ -98,12 +99,12 @@ impl Cluster {
         assert_eq!(
             violations.concat(),
             [],
-            "{command:?} on {:#?}",
+            "{shown} on {:#?}",
             before.volumes().collect::<Vec<_>>()
         );
         assert!(
             result.is_ok() || before.volumes().eq(self.state().volumes()),
-            "{command:?}"
+            "{shown}"
         );
         result
     }

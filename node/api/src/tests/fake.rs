@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{CephAccess, GuestUsage, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing};
+use godwit_proto::api::{
+    CephAccess, GuestUsage, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing,
+};
 use godwit_proto::cluster::{
     AbortCause, Applied, Capacity, Command, CpuFeatures, CpuLevel, Entry, EntryHeader,
     FeatureLevel, Guest, GuestCommand, GuestReport, Labels, MigrationCommand, NodeCommand, NodeCpu,
-    NodeProcessor, NodeReport, ObservedState, Owner, RaiseLevel, RbdPool, ReplicaChange, ReplicaCommand,
-    Replication, ResourceCommand, Volume, WriterReport,
+    NodeProcessor, NodeReport, ObservedState, Owner, RaiseLevel, RbdPool, ReplicaChange,
+    ReplicaCommand, Replication, ResourceCommand, Volume, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
