@@ -407,6 +407,12 @@ impl Edit<'_> {
                 // The successor would not know that it has to wait for this replica.
                 let is_allowed =
                     self.replica(*id)?.problem.is_none() && !self.replication.is_handover_open;
+                // The copy of a primary that was enlarged by hand would lack its end.
+                let problem = self
+                    .replication
+                    .primary()
+                    .and_then(|primary| primary.problem.as_ref());
+                self.require_current(problem.is_none_or(|problem| problem.is_lost))?;
                 self.require_current(is_allowed && *version == self.replication.version)?;
                 let replica = self.replica(*id)?;
                 (replica.sync, replica.since, replica.term) = (SyncState::InSync, now, term);

@@ -88,7 +88,9 @@ pub fn check_replica(
         .replicas
         .iter()
         .all(|other| other.id == replica.id || other.sync == SyncState::New);
-    if replica.is_created && !is_only_copy {
+    // A running VM still writes to the old file. Adopting the new one would later overwrite the other replicas with it.
+    let is_open = replication.writer.epoch.is_some() && replica.term == replication.writer.term;
+    if replica.is_created && (!is_only_copy || is_open) {
         return problem(true, fault);
     }
     let is_blank = volume.content.is_some_and(|content| content.is_blank);

@@ -24,6 +24,8 @@ pub(crate) struct Files {
     pub(crate) open: ReplicaFiles,
     /// A file lock does not exclude the other users of the same descriptor.
     is_locked: AtomicBool,
+    /// Whether writes may have been lost. The kernel reports that only once, so a later sync proves nothing.
+    has_failed: AtomicBool,
 }
 
 /// The locked files. The lock is released with the last clone.
@@ -54,6 +56,7 @@ impl Files {
         Arc::new(Self {
             open,
             is_locked: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
         })
     }
 
@@ -78,9 +81,14 @@ impl Files {
 
     /// After a failed sync, the page cache has data that the disk lacks, and would pass a comparison.
     pub(crate) fn drop_cache(&self) {
+        self.has_failed.store(true, Ordering::Release);
         if let Err(error) = fadvise(&self.open.data, 0, None, Advice::DontNeed) {
             tracing::warn!(%error, "cannot drop the cache of a replica that has failed");
         }
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
     }
 
     fn header(&self) -> io::Result<ReplicaHeader> {
@@ -213,7 +221,11 @@ impl Medium for LockedFiles {
         // Always written: after a failed sync, the cached header may not be the one on the disk.
         let header = ReplicaHeader {
             term: metadata.term,
-            seal: metadata.seal,
+            seal: if self.guard.files.has_failed() {
+                0
+            } else {
+                metadata.seal
+            },
             ..found
         };
         self.metadata()

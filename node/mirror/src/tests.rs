@@ -1,4 +1,4 @@
-//! A writer and a server with real files and QUIC. The simulation in `tests` covers the rules.
+//! A writer and a server with real files and QUIC.
 
 use std::fs::File;
 use std::net::UdpSocket;
@@ -150,6 +150,21 @@ fn only_the_certificates_and_the_term_in_the_log_are_accepted() {
         open(&network.identity, certificate, 1),
         Ok(Response::Opened { .. })
     ));
+}
+
+#[test]
+fn a_replica_is_not_sealed_after_a_failed_sync() {
+    use crate::rules::{Medium, Replica};
+    for (has_failed, seal) in [(false, 1), (true, 0)] {
+        let files = crate::files::Files::new(files(1).0);
+        let locked = files.try_lock().unwrap().unwrap();
+        let mut replica = Replica::open(locked.clone(), 1).unwrap();
+        if has_failed {
+            files.drop_cache();
+        }
+        replica.handle(&Request::Seal).unwrap();
+        assert_eq!(locked.load().unwrap().seal, seal);
+    }
 }
 
 #[tokio::test]

@@ -188,6 +188,7 @@ impl Mirror {
             };
             inner.files.values().for_each(|files| files.drop_cache());
             writer.primary_failed(error, now);
+            self.wake();
             writer.failure().is_some()
         })
     }

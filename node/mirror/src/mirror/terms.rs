@@ -249,6 +249,9 @@ impl Mirror {
                 "its file was replaced while the VM was using it",
             ));
         }
+        if files.has_failed() {
+            return Err(io::Error::other("its disk has lost writes"));
+        }
         let Some(files) = files.try_lock()? else {
             return Ok(None);
         };

@@ -1,4 +1,4 @@
-//! The rules of replication. Time comes as an argument and disks are a [`Medium`], so the simulation runs this code unchanged.
+//! The rules of replication. Time comes as an argument and disks are a [`Medium`], so they are deterministic.
 
 mod compare;
 mod peer;
