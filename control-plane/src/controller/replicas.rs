@@ -1,4 +1,4 @@
-//! Proposes the changes of the [replica planner](plan::replicas), and keeps its timers.
+//! Proposes the changes of the [replica planner](plan::replicas()), and keeps its timers.
 //!
 //! The timers are not in the log, so a new leader waits the full time again before it replaces a replica.
 

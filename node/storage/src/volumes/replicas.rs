@@ -198,6 +198,9 @@ fn set_aside(pool: &Directory, volume: VolumeId, replica: ReplicaId) -> io::Resu
     if pool.stat(&name)?.is_none() {
         return Ok(());
     }
+    if pool_files::is_locked(pool, volume) {
+        return Err(io::Error::other("it exists and is in use"));
+    }
     match rustix::fs::seek(pool.open_existing(&name)?, rustix::fs::SeekFrom::Data(0)) {
         Err(rustix::io::Errno::NXIO) => pool.remove(&name),
         _ => pool.rename_no_replace(&name, &format!("{name}.stale.{replica}")),
