@@ -235,7 +235,7 @@ fn a_guest_takes_the_disks_along_that_only_its_node_has() {
         let entries = std::fs::read_dir(dir).unwrap().flatten();
         let names = entries.map(|entry| entry.file_name().into_string().unwrap());
         names
-            .filter(|name| !name.contains("json"))
+            .filter(|name| !name.contains("json") && !name.ends_with(".replica"))
             .collect::<Vec<_>>()
     };
     for (from, to) in [(0, 1), (1, 0), (0, 2)] {
