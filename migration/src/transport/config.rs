@@ -245,11 +245,7 @@ impl Tuning {
         // The source opens all streams.
         let mut transport = self.transport(0, 0)?;
         match (carries, self.congestion) {
-            (Carries::Messages, _) => {
-                let mut cubic = CubicConfig::default();
-                cubic.initial_window(MESSAGES_WINDOW);
-                transport.congestion_controller_factory(Arc::new(cubic))
-            }
+            (Carries::Messages, _) => transport.congestion_controller_factory(cubic_for_messages()),
             (Carries::Bulk, Congestion::Shallow) => {
                 transport.congestion_controller_factory(Arc::new(ShallowConfig {
                     bound: bound.clone(),
@@ -277,11 +273,14 @@ impl Tuning {
         tls.send_tls13_tickets = 0;
         let crypto = QuicServerConfig::try_from(tls).expect("AES-128 is among the cipher suites");
         let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
+        let mut transport = self.transport(FRAMED_STREAMS, self.bulk_streams)?;
+        // One jumbo MTU probe fills the default window. quinn then never sends a close, and the source sees a dead peer.
+        transport.congestion_controller_factory(cubic_for_messages());
         config
             .max_incoming(MAX_INCOMING)
             .incoming_buffer_size(INCOMING_BUFFER_BYTES)
             .incoming_buffer_size_total(INCOMING_BUFFER_BYTES * MAX_INCOMING as u64)
-            .transport_config(Arc::new(self.transport(FRAMED_STREAMS, self.bulk_streams)?));
+            .transport_config(Arc::new(transport));
         Ok(config)
     }
 
@@ -306,6 +305,12 @@ impl Tuning {
             .max_idle_timeout(Some(idle));
         Ok(config)
     }
+}
+
+fn cubic_for_messages() -> Arc<CubicConfig> {
+    let mut cubic = CubicConfig::default();
+    cubic.initial_window(MESSAGES_WINDOW);
+    Arc::new(cubic)
 }
 
 /// ring's algorithms, with the fastest cipher first.
