@@ -7,6 +7,7 @@
 //! | `link`, `server`, `wire` | the two ends of a connection, and its format |
 //! | `files` | a replica's data and metadata files |
 //! | [`control`] | the daemon's protocol with the process that has those files |
+//! | `simulation` | tests the rules together with the cluster's state, under faults |
 
 #![forbid(unsafe_code)]
 
@@ -16,6 +17,8 @@ mod link;
 mod mirror;
 pub mod rules;
 mod server;
+#[cfg(test)]
+mod simulation;
 #[cfg(test)]
 mod tests;
 mod wire;

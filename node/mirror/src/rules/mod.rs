@@ -25,6 +25,8 @@ pub trait Medium: Clone {
     const CHUNK_BYTES: u64 = 1 << 20;
     /// The unit of marks; a multiple of a chunk.
     const REGION_BYTES: u64 = godwit_proto::replica_file::REGION_BYTES;
+    /// The size of each replica's queue for the guest's writes.
+    const QUEUE_BYTES: u64 = 16 << 20;
 
     /// The size of the volume.
     fn size(&self) -> u64;

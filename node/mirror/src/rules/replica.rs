@@ -143,7 +143,7 @@ impl<M: Medium> Replica<M> {
         ))
     }
 
-    fn check(&self, range: &Range<u64>) -> io::Result<()> {
+    pub(super) fn check(&self, range: &Range<u64>) -> io::Result<()> {
         match !range.is_empty() && range.end <= self.medium.size() {
             true => Ok(()),
             false => Err(io::Error::new(

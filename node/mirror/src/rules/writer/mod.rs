@@ -19,8 +19,6 @@ use super::compare::Pass;
 use super::peer::{Peer, Stage};
 use super::{Change, LinkEvent, LinkId, Medium, Regions, Replica, Request, Response};
 
-/// The size of each replica's queue for the guest's writes.
-const QUEUE_CHUNKS: u64 = 16;
 /// How long the first write waits for sealed replicas to connect, which then need no resync.
 const SEAL_WAIT: Duration = Duration::from_millis(500);
 
@@ -120,6 +118,7 @@ impl<M: Medium> Writer<M> {
     /// The primary's disk is full or has failed.
     pub fn write(&mut self, change: &Change, now: Duration) -> io::Result<()> {
         let range = change.range();
+        self.primary.check(&range)?;
         let regions = self
             .primary
             .mark(&range)
@@ -238,7 +237,10 @@ impl<M: Medium> Writer<M> {
             return;
         };
         let peer = &mut self.peers[index];
-        peer.active_at = now;
+        // Responses must not hide that the replica reads no more requests.
+        if matches!(event, LinkEvent::Sent(_)) || !Self::is_full(peer) {
+            peer.active_at = now;
+        }
         match event {
             LinkEvent::Sent(weight) => {
                 peer.queued.repairs -= weight.repairs;
@@ -335,6 +337,6 @@ impl<M: Medium> Writer<M> {
     }
 
     const fn is_full(peer: &Peer) -> bool {
-        peer.queued.others >= QUEUE_CHUNKS * M::CHUNK_BYTES
+        peer.queued.others >= M::QUEUE_BYTES
     }
 }

@@ -1,0 +1,368 @@
+//! The log, its leader and the daemons. The state and the replica planner are the real ones.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use godwit_control_plane::plan::{self, ReplicaFacts};
+use godwit_control_plane::scheduler::Space;
+use godwit_control_plane::workload::{Size, Workload};
+use godwit_proto::cluster::{
+    AbortCause, Command, CpuChoice, FailoverPolicy, FeatureLevel, GuestCommand, Labels,
+    MigrationCommand, MigrationReason, NodeCommand, NodeReport, ObservedState, Owner, PoolKind,
+    RaiseLevel, ReplicaChange, ReplicaCommand, ReplicaServer, Replication, ResourceCommand,
+    VolumeAttachment, Window,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, VolumeId};
+use godwit_proto::migrate::Terms;
+
+use super::disk::{Disk, Open};
+use super::process::Process;
+use super::{NODES, World};
+
+pub(super) const VM: GuestId = GuestId::from_bytes([1; 16]);
+pub(super) const VOLUME: VolumeId = VolumeId::from_bytes([2; 16]);
+pub(super) const POOLS: [PoolId; 2] = [
+    PoolId::from_bytes([0x71; 16]),
+    PoolId::from_bytes([0x72; 16]),
+];
+
+const fn id(node: u8) -> NodeId {
+    NodeId::from_bytes([node + 1; 16])
+}
+
+const fn number(node: NodeId) -> u8 {
+    node.as_bytes()[0] - 1
+}
+
+/// A cluster with a stopped VM, whose volume is getting its second replica.
+pub(super) fn initial(failover: FailoverPolicy) -> Workload {
+    let mut log = Workload::new(
+        Size {
+            nodes: 0,
+            guests: 0,
+            services: 0,
+        },
+        3,
+    );
+    let (report, mut vm) = (log.node(0), log.guest());
+    let mut apply = |command| {
+        log.apply(command).unwrap();
+    };
+    apply(Command::RaiseLevel(RaiseLevel {
+        level: FeatureLevel::COMMITTED,
+        supporters: Vec::new(),
+    }));
+    for (id, name) in POOLS.into_iter().zip(["p", "q"]) {
+        apply(Command::Resource(ResourceCommand::CreatePool {
+            id,
+            name: name.into(),
+            kind: PoolKind::Local,
+            path: format!("/{name}"),
+        }));
+    }
+    for node in 0..NODES {
+        let report = Box::new(NodeReport {
+            id: id(node),
+            name: format!("n{node}"),
+            pools: POOLS.into(),
+            ..report.clone()
+        });
+        apply(Command::Node(NodeCommand::Join {
+            report,
+            lower_baseline: false,
+        }));
+        apply(Command::Node(NodeCommand::GrantLease { node: id(node) }));
+    }
+    apply(Command::Resource(ResourceCommand::CreateVolume {
+        id: VOLUME,
+        name: "data".into(),
+        pool: POOLS[0],
+        node: Some(id(0)),
+        size_bytes: 1 << 30,
+        content: None,
+        replicas: 2,
+    }));
+    apply(Command::Replica(ReplicaCommand {
+        volume: VOLUME,
+        change: ReplicaChange::Add(id(1)),
+    }));
+    (vm.id, vm.labels, vm.failover) = (VM, Labels::none(), failover);
+    (vm.template.cpu, vm.template.node_selector) = (CpuChoice::Host, Labels::none());
+    vm.template.networks.clear();
+    vm.template.volumes = vec![VolumeAttachment {
+        id: "disk".into(),
+        volume: VOLUME,
+        read_only: false,
+    }];
+    apply(Command::Guest(GuestCommand::Create(Box::new(vm))));
+    log
+}
+
+pub(super) fn committed(log: &Workload) -> &Replication {
+    log.state.volume(VOLUME).unwrap().mirrored().unwrap()
+}
+
+impl World {
+    fn commit(&mut self, event: &'static str, command: Command) {
+        if self.is_traced {
+            println!("{:?} {command:?}", self.now);
+        }
+        if self.log.apply(command).is_ok() {
+            self.note(event);
+        }
+    }
+
+    pub(super) fn change(&mut self, change: ReplicaChange) {
+        use godwit_proto::cluster::WriterReport::{Admit, Drop, Scrubbed};
+        let event = match &change {
+            ReplicaChange::Report(_, Admit { .. }) => "admission",
+            ReplicaChange::Report(_, Drop { .. }) => "drop",
+            ReplicaChange::Report(_, Scrubbed { .. }) => "scrub",
+            ReplicaChange::Erased(_) => "deletion",
+            ReplicaChange::Promote(_) => "promotion",
+            _ => "other entry",
+        };
+        self.commit(
+            event,
+            Command::Replica(ReplicaCommand {
+                volume: VOLUME,
+                change,
+            }),
+        );
+    }
+
+    /// Expires a lease at any time, even while the VM keeps running there.
+    pub(super) fn expire_lease(&mut self, node: u8) {
+        let (node, state) = (id(node), &self.log.state);
+        let incarnation = state
+            .lease(node)
+            .map(|lease| lease.incarnation)
+            .unwrap_or_default();
+        self.commit(
+            "other entry",
+            Command::Node(NodeCommand::LapseLease {
+                node,
+                incarnation,
+                reign: state.reign(),
+            }),
+        );
+    }
+
+    pub(super) fn migrate(&mut self, target: u8) {
+        let migration = MigrationId::from_bytes(u128::from(self.random.number()).to_le_bytes());
+        let prepare = MigrationCommand::Prepare {
+            migration,
+            guest: VM,
+            target: id(target),
+            reason: MigrationReason::Asked,
+            terms: Terms::default(),
+            expected: None,
+        };
+        let event = if self.owner() == Owner::Nobody {
+            "offline migration"
+        } else {
+            "other entry"
+        };
+        self.commit(
+            event,
+            Command::Migration(self.log.state.with_own_volumes(VM, prepare)),
+        );
+    }
+
+    pub(super) fn abort(&mut self, cause: AbortCause) {
+        let state = &self.log.state;
+        if let Some(migration) = state
+            .migration_of(state.guest(VM).unwrap())
+            .map(|found| found.id)
+        {
+            self.commit(
+                "abort",
+                Command::Migration(MigrationCommand::Abort {
+                    migration,
+                    cause,
+                    error: CodedError::new(ErrorCode::Cancelled, "test"),
+                }),
+            );
+        }
+    }
+
+    pub(super) fn owner(&self) -> Owner {
+        self.log.state.guest(VM).unwrap().ownership.owner
+    }
+
+    /// One round of the leader, which tries to run the VM on `node` if it needs one.
+    pub(super) fn lead(&mut self, node: u8) {
+        let absent = committed(&self.log)
+            .replicas
+            .iter()
+            .filter(|replica| !self.log.state.holds_lease(replica.node) && self.random.one_in(10));
+        let facts = ReplicaFacts {
+            overdue: absent.map(|replica| (VOLUME, replica.id)).collect(),
+            ..ReplicaFacts::default()
+        };
+        let planned = plan::replicas(&self.log.state, &Space::default(), &facts).commands;
+        self.proposals
+            .extend(planned.into_iter().map(|command| command.change));
+        if !self.is_connected(node) && self.random.one_in(2) {
+            self.expire_lease(node);
+        }
+        let (guest, node, state) = (VM, id(node), &self.log.state);
+        if self.owner() == Owner::Nobody {
+            self.commit(
+                "other entry",
+                Command::Guest(GuestCommand::Start {
+                    guest,
+                    node,
+                    expected: None,
+                    use_reserve: false,
+                }),
+            );
+        } else if state.check_fail_over(state.guest(VM).unwrap()).is_ok() {
+            self.commit(
+                "failover",
+                Command::Guest(GuestCommand::FailOver { guest, node }),
+            );
+        }
+    }
+
+    pub(super) fn is_connected(&self, node: u8) -> bool {
+        let node = &self.nodes[usize::from(node)];
+        !node.is_off && !node.has_no_daemon
+    }
+
+    /// One round of a daemon: takes the committed state, and makes files and processes match it.
+    pub(super) fn supervise(&mut self, node: u8) {
+        if !self.log.state.holds_lease(id(node)) {
+            self.commit(
+                "other entry",
+                Command::Node(NodeCommand::GrantLease { node: id(node) }),
+            );
+        }
+        let view = committed(&self.log).clone();
+        for replica in view
+            .replicas
+            .iter()
+            .filter(|replica| replica.node == id(node))
+        {
+            let (_, disk) = self
+                .disks
+                .entry(replica.id)
+                .or_insert_with(|| (node, Rc::new(RefCell::new(Disk::new(self.random.number())))));
+            let files = [(replica.id, Open::new(disk))].into();
+            let running = self
+                .processes
+                .iter()
+                .find(|one| one.serves == Some(replica.id))
+                .map(|one| one.certificate);
+            let certificate = running.unwrap_or_else(|| {
+                self.spawn(Process {
+                    node,
+                    serves: Some(replica.id),
+                    files,
+                    ..Process::default()
+                })
+            });
+            if replica
+                .server
+                .as_ref()
+                .is_none_or(|server| server.certificate != certificate)
+            {
+                self.proposals.push(ReplicaChange::Available(
+                    replica.id,
+                    Some(ReplicaServer {
+                        address: "127.0.0.1:1".into(),
+                        certificate,
+                    }),
+                ));
+            }
+        }
+        for replica in view
+            .removed
+            .iter()
+            .filter(|replica| replica.node == id(node) && self.log.state.is_primary_working(&view))
+        {
+            self.disks.remove(&replica.id);
+            self.proposals.push(ReplicaChange::Erased(replica.id));
+        }
+        self.nodes[usize::from(node)].view = view;
+        self.supervise_vm(node);
+    }
+
+    fn supervise_vm(&mut self, node: u8) {
+        match self.owner() {
+            Owner::Node { node: owner, epoch } if number(owner) == node => {
+                let state = match self.vm_process(node, epoch, false) {
+                    Some(process) if process.guest.is_some() => ObservedState::Running,
+                    Some(process) if !process.is_incoming && process.closed_term == 0 => return,
+                    _ => ObservedState::Stopped,
+                };
+                if self.log.state.guest(VM).unwrap().observed.state != state {
+                    self.log.report(VM, state).unwrap();
+                }
+            }
+            Owner::Moving(handoff) if number(handoff.target) == node => {
+                let (migration, epoch, is_open) = (
+                    handoff.migration,
+                    handoff.successor,
+                    handoff.window == Window::Open,
+                );
+                match self
+                    .vm_process(node, epoch, true)
+                    .map(|process| process.guest.is_some())
+                {
+                    Some(true) => self.commit(
+                        "other entry",
+                        Command::Migration(MigrationCommand::Complete {
+                            migration,
+                            epoch,
+                            receipt: Some("{}".into()),
+                        }),
+                    ),
+                    Some(false) => self.commit(
+                        "other entry",
+                        Command::Migration(MigrationCommand::OpenWindow { migration }),
+                    ),
+                    None => self.abort(if is_open {
+                        AbortCause::TargetGone
+                    } else {
+                        AbortCause::NotOpened
+                    }),
+                }
+            }
+            Owner::Moving(handoff) if number(handoff.source) == node => {
+                match self
+                    .vm_process(node, handoff.epoch, false)
+                    .map(|process| process.guest.is_some())
+                {
+                    None if handoff.window == Window::Open => self.abort(AbortCause::SourceGone),
+                    None => self.abort(AbortCause::NotOpened),
+                    Some(true) if self.random.one_in(60) => {
+                        self.canceled_term = committed(&self.log).last_term;
+                        self.abort(AbortCause::SourceKept);
+                    }
+                    Some(_) => {}
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The process of an epoch, which is started only once.
+    fn vm_process(&mut self, node: u8, epoch: Epoch, is_incoming: bool) -> Option<&Process> {
+        if self.started.insert(epoch) {
+            self.spawn(Process {
+                node,
+                epoch: Some(epoch),
+                is_incoming,
+                ..Process::default()
+            });
+        }
+        self.processes.iter().find(|one| one.epoch == Some(epoch))
+    }
+
+    fn spawn(&mut self, mut process: Process) -> [u8; 32] {
+        process.certificate[..8].copy_from_slice(&self.random.number().to_le_bytes());
+        self.processes.push_mut(process).certificate
+    }
+}

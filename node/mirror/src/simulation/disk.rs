@@ -1,0 +1,226 @@
+//! A tiny replica with a page cache, which loses unsynced bytes in a power cut or a failed sync.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+
+use bytes::Bytes;
+use godwit_control_plane::workload::Random;
+
+use crate::rules::{Change, Medium, Metadata, Regions};
+
+/// Twelve regions, the last of which ends within a block.
+pub(super) const SIZE: usize = 93;
+pub(super) type Content = [u8; SIZE];
+
+pub(super) struct Disk {
+    pub(super) cached: Content,
+    pub(super) durable: Content,
+    pub(super) metadata: Metadata,
+    durable_metadata: Metadata,
+    /// The error of about every third operation.
+    pub(super) fault: Option<io::ErrorKind>,
+    /// The number of syncs that have lost writes.
+    losses: u64,
+    lock: Weak<()>,
+    random: Random,
+}
+
+impl Disk {
+    pub(super) fn new(seed: u64) -> Self {
+        let metadata = Metadata {
+            term: 0,
+            seal: 0,
+            marks: Regions::full(12),
+        };
+        Self {
+            cached: [0; SIZE],
+            durable: [0; SIZE],
+            durable_metadata: metadata.clone(),
+            metadata,
+            fault: None,
+            losses: 0,
+            lock: Weak::new(),
+            random: Random::new(seed),
+        }
+    }
+
+    /// Writes a part of the cache to the disk, in any order.
+    pub(super) fn write_back(&mut self) {
+        let (cached, durable) = (&self.metadata, &mut self.durable_metadata);
+        for (from, to) in self
+            .cached
+            .iter()
+            .zip(&mut self.durable)
+            .chain(cached.marks.0.iter().zip(&mut durable.marks.0))
+        {
+            if self.random.one_in(2) {
+                *to = *from;
+            }
+        }
+        if self.random.one_in(2) {
+            (durable.term, durable.seal) = (cached.term, cached.seal);
+        }
+    }
+
+    pub(super) fn cut_power(&mut self) {
+        self.write_back();
+        (self.cached, self.metadata) = (self.durable, self.durable_metadata.clone());
+    }
+
+    /// Checks that two replicas differ only where one has a mark, whatever a power cut leaves of them (REP-06).
+    pub(super) fn check_marks(&self, other: &Self) {
+        let size = Open::REGION_BYTES as usize;
+        for region in 0..SIZE.div_ceil(size) {
+            let range = region * size..SIZE.min((region + 1) * size);
+            let is_marked = [self, other].iter().any(|disk| {
+                disk.metadata.marks.contains(region as u64)
+                    && disk.durable_metadata.marks.contains(region as u64)
+            });
+            assert!(
+                is_marked
+                    || [&self.durable, &other.cached, &other.durable]
+                        .iter()
+                        .all(|content| content[range.clone()] == self.cached[range.clone()]),
+                "region {region} differs without a mark"
+            );
+        }
+    }
+
+    fn attempt(&mut self, needs_space: bool) -> io::Result<()> {
+        let fault = self.fault.filter(|kind| {
+            (needs_space || *kind != io::ErrorKind::StorageFull) && self.random.one_in(3)
+        });
+        fault.map_or(Ok(()), |kind| Err(kind.into()))
+    }
+}
+
+/// A process's open files. As in Linux, each learns of every loss once.
+#[derive(Clone)]
+pub(super) struct Open {
+    pub(super) disk: Rc<RefCell<Disk>>,
+    losses_at_open: u64,
+    reported: Rc<Cell<u64>>,
+    _lock: Option<Rc<()>>,
+}
+
+impl Open {
+    pub(super) fn new(disk: &Rc<RefCell<Disk>>) -> Self {
+        let losses = disk.borrow().losses;
+        Self {
+            disk: disk.clone(),
+            losses_at_open: losses,
+            reported: Rc::new(losses.into()),
+            _lock: None,
+        }
+    }
+
+    /// The second descriptor that a process gets with its files.
+    pub(super) fn reopened(&self) -> Self {
+        Self {
+            reported: Rc::new(self.losses_at_open.into()),
+            ..self.clone()
+        }
+    }
+
+    pub(super) fn try_lock(&self) -> Option<Self> {
+        let mut disk = self.disk.borrow_mut();
+        (disk.lock.strong_count() == 0).then(|| {
+            let lock = Rc::new(());
+            disk.lock = Rc::downgrade(&lock);
+            Self {
+                _lock: Some(lock),
+                ..self.clone()
+            }
+        })
+    }
+
+    pub(super) fn has_lost_writes(&self) -> bool {
+        self.disk.borrow().losses > self.losses_at_open
+    }
+}
+
+impl Medium for Open {
+    const BLOCK_BYTES: u64 = 2;
+    const CHUNK_BYTES: u64 = 4;
+    const REGION_BYTES: u64 = 8;
+    const QUEUE_BYTES: u64 = 1024;
+
+    fn size(&self) -> u64 {
+        SIZE as u64
+    }
+
+    fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let mut disk = self.disk.borrow_mut();
+        disk.attempt(false)?;
+        Ok(disk.cached[range.start as usize..range.end as usize]
+            .to_vec()
+            .into())
+    }
+
+    fn apply(&self, change: &Change) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        let result = disk.attempt(true);
+        for (index, offset) in change.range().enumerate() {
+            if result.is_ok() || disk.random.one_in(2) {
+                disk.cached[offset as usize] = match change {
+                    Change::Write(_, data) => data[index],
+                    Change::Zero(_) => 0,
+                };
+            }
+        }
+        result
+    }
+
+    fn next_data(&self, offset: u64) -> u64 {
+        let disk = self.disk.borrow();
+        (offset..self.size())
+            .find(|at| disk.cached[*at as usize] != 0)
+            .unwrap_or(self.size())
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        if disk.attempt(false).is_err() {
+            disk.write_back();
+            disk.cached = disk.durable;
+            disk.losses += 1;
+        }
+        disk.durable = disk.cached;
+        match self.reported.replace(disk.losses) == disk.losses {
+            true => Ok(()),
+            false => Err(io::Error::other("writes were lost")),
+        }
+    }
+
+    fn load(&self) -> io::Result<Metadata> {
+        Ok(self.disk.borrow().metadata.clone())
+    }
+
+    fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
+        let seal = if self.has_lost_writes() {
+            0
+        } else {
+            metadata.seal
+        };
+        let mut disk = self.disk.borrow_mut();
+        assert!(
+            metadata.term >= disk.metadata.term,
+            "a replaced writer was accepted"
+        );
+        assert!(
+            seal == 0 || disk.cached == disk.durable,
+            "a replica was sealed with unsynced writes"
+        );
+        disk.metadata = Metadata {
+            seal,
+            ..metadata.clone()
+        };
+        disk.attempt(false)?;
+        if is_durable {
+            disk.durable_metadata = disk.metadata.clone();
+        }
+        Ok(())
+    }
+}

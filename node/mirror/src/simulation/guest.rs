@@ -1,0 +1,144 @@
+//! A guest that writes, flushes and checks its reads, and its handover to another replica.
+
+use godwit_proto::id::Epoch;
+
+use super::World;
+use super::disk::{Content, Open, SIZE};
+use super::history::Point;
+use super::process::Process;
+use crate::rules::{Change, Medium, Writer};
+
+pub(super) struct Guest {
+    file: Open,
+    /// What it expects to read.
+    content: Content,
+    point: Point,
+    /// Each flush in progress: its ticket, what it covers, and whether the primary has finished it.
+    flushes: Vec<(u64, Point, bool)>,
+    /// The ticket of the handover for which it is paused.
+    pub(super) handover: Option<u64>,
+}
+
+impl Guest {
+    pub(super) fn check_reads(&self) {
+        assert!(
+            self.file.has_lost_writes() || self.file.disk.borrow().cached == self.content,
+            "the guest reads what it has not written"
+        );
+    }
+}
+
+impl World {
+    pub(super) fn boot(&mut self, epoch: Epoch, files: &Open) -> Guest {
+        let content = files.disk.borrow().cached;
+        self.history.record((epoch, 0), content);
+        Guest {
+            file: Open::new(&files.disk),
+            content,
+            point: (epoch, 0),
+            flushes: Vec::new(),
+            handover: None,
+        }
+    }
+
+    pub(super) fn run_guest(&mut self, process: &mut Process) -> Option<()> {
+        let (guest, writer) = (process.guest.as_mut()?, process.writer.as_mut()?);
+        if let Some((ticket, _, is_synced)) = guest.flushes.iter_mut().find(|flush| !flush.2)
+            && self.random.one_in(2)
+        {
+            if let Err(error) = guest.file.sync() {
+                writer.primary_failed(&error, self.now);
+                // A guest that sees the error cannot trust its unflushed writes, and restarts.
+                process.has_exited = writer.failure().is_none();
+                guest.flushes.clear();
+                return None;
+            }
+            *is_synced = true;
+            writer.primary_synced(*ticket);
+        }
+        for (_, point, _) in guest.flushes.extract_if(.., |(ticket, _, is_synced)| {
+            *is_synced && *ticket <= writer.flushed()
+        }) {
+            self.note("flush");
+            self.history.acknowledge(point);
+        }
+        if guest.handover.is_none()
+            && writer.is_writable(self.now)
+            && self.random.one_in(self.write_interval)
+        {
+            match self.random.one_in(4) && guest.flushes.len() < 4 {
+                true => guest.flushes.push((writer.flush(), guest.point, false)),
+                false => self.write(guest, writer),
+            }
+        }
+        Some(())
+    }
+
+    fn write(&mut self, guest: &mut Guest, writer: &mut Writer<Open>) {
+        let (start, is_zero) = (self.random.below(SIZE as u64), self.random.one_in(8));
+        let range = start
+            ..(start
+                + 1
+                + self
+                    .random
+                    .below(if is_zero { 24 } else { Open::CHUNK_BYTES }))
+            .min(SIZE as u64);
+        let change = match is_zero {
+            true => Change::Zero(range),
+            false => Change::Write(start, range.map(|_| self.random.number() as u8).collect()),
+        };
+        let result = match writer.allow_bypass() {
+            true => guest.file.apply(&change),
+            false => writer.write(&change, self.now),
+        };
+        self.note(if result.is_ok() {
+            "write"
+        } else {
+            "failed write"
+        });
+        let range = start as usize..change.range().end as usize;
+        guest.content[range.clone()].copy_from_slice(&guest.file.disk.borrow().cached[range]);
+        guest.point.1 += 1;
+        self.history.record(guest.point, guest.content);
+    }
+
+    /// Pauses the guest, and passes it to the successor once that has every write (REP-08).
+    pub(super) fn hand_over(&mut self, source: &mut Process) -> Option<()> {
+        let next = source
+            .view
+            .as_ref()
+            .filter(|view| view.is_handover_open)
+            .and_then(|view| view.successor);
+        let (guest, writer) = (source.guest.as_mut()?, source.writer.as_mut()?);
+        let Some(next) = next.filter(|next| {
+            next.term > writer.identity().term.max(self.canceled_term)
+                && next.certificate.is_some()
+                && !self.random.one_in(20)
+        }) else {
+            guest.handover = None;
+            return None;
+        };
+        let ticket = *guest
+            .handover
+            .get_or_insert_with(|| writer.begin_handover());
+        let target = self
+            .processes
+            .iter_mut()
+            .find(|target| target.is_incoming && target.next_term() == Some(next));
+        let files = target
+            .as_ref()
+            .map_or(&source.files, |target| &target.files)
+            .get(&next.replica)
+            .filter(|_| writer.can_hand_over(ticket))?;
+        (guest.file, guest.handover) = (files.reopened(), None);
+        if let Some(target) = target {
+            guest.flushes.clear();
+            (target.guest, target.is_incoming) = (source.guest.take(), false);
+            self.note("live migration");
+        } else {
+            self.note("pool switch");
+        }
+        self.close(source);
+        Some(())
+    }
+}

@@ -1,0 +1,333 @@
+//! A deterministic simulation of one replicated volume: the real writer, replica, cluster state and planner, on simulated disks,
+//! connections and processes.
+//!
+//! After every step, each in-sync replica must have every flushed write on its disk, and the guest must read what it wrote. After
+//! the faults have ended, the VM must run, with all replicas in sync and identical.
+
+mod cluster;
+mod disk;
+mod guest;
+mod history;
+mod network;
+mod process;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::time::Duration;
+
+use godwit_control_plane::workload::{Random, Workload};
+use godwit_proto::cluster::{
+    AbortCause, FailoverPolicy, Owner, ReplicaChange, ReplicaId, Replication,
+};
+use godwit_proto::id::Epoch;
+
+use self::cluster::{POOLS, committed};
+use self::disk::Disk;
+use self::history::History;
+use self::network::Connection;
+use self::process::Process;
+
+const RUNS: u64 = 200;
+const NODES: u8 = 4;
+const STEPS: u32 = 20_000;
+const RECOVERY_STEPS: u32 = 300_000;
+
+#[derive(Clone)]
+struct Node {
+    view: Replication,
+    is_off: bool,
+    /// Its processes keep running with an outdated view.
+    has_no_daemon: bool,
+    /// Its replication traffic is held up.
+    is_isolated: bool,
+}
+
+struct World {
+    random: Random,
+    now: Duration,
+    log: Workload,
+    /// They are committed late, in any order, or never.
+    proposals: Vec<ReplicaChange>,
+    nodes: Vec<Node>,
+    /// Each replica's node and files.
+    disks: BTreeMap<ReplicaId, (u8, Rc<RefCell<Disk>>)>,
+    processes: Vec<Process>,
+    connections: Vec<Connection>,
+    started: BTreeSet<Epoch>,
+    /// The source has promised not to hand the VM over to this term.
+    canceled_term: u64,
+    history: History,
+    resync_rate: Option<u64>,
+    write_interval: u64,
+    commit_interval: u64,
+    events: BTreeMap<&'static str, u64>,
+    is_traced: bool,
+}
+
+impl World {
+    fn new(seed: u64, is_traced: bool) -> Self {
+        let mut random = Random::new(seed);
+        let log = cluster::initial(if random.one_in(5) {
+            FailoverPolicy::Never
+        } else {
+            FailoverPolicy::Restart { priority: 1 }
+        });
+        let node = Node {
+            view: committed(&log).clone(),
+            is_off: false,
+            has_no_daemon: false,
+            is_isolated: false,
+        };
+        Self {
+            now: Duration::ZERO,
+            log,
+            proposals: Vec::new(),
+            nodes: vec![node; NODES.into()],
+            disks: BTreeMap::new(),
+            processes: Vec::new(),
+            connections: Vec::new(),
+            started: BTreeSet::new(),
+            canceled_term: 0,
+            history: History::new(),
+            resync_rate: random.one_of(&[None, None, Some(200)]),
+            write_interval: random.one_of(&[1, 2, 8, 40]),
+            commit_interval: 1,
+            events: BTreeMap::new(),
+            is_traced,
+            random,
+        }
+    }
+
+    fn run(&mut self) {
+        let fault_interval = self.random.one_of(&[80, 200, 400]);
+        for _ in 0..STEPS {
+            if self.random.one_in(fault_interval) {
+                self.disturb();
+            }
+            self.step();
+        }
+        (0..NODES).for_each(|node| self.restore(node));
+        (self.write_interval, self.commit_interval) = (u64::MAX, 1);
+        let has_recovered = (0..RECOVERY_STEPS).any(|_| {
+            self.now += Duration::from_millis(3);
+            self.step();
+            self.is_settled()
+        });
+        assert!(
+            has_recovered,
+            "no recovery: {:?} {:#?}",
+            self.owner(),
+            committed(&self.log)
+        );
+        let contents: BTreeSet<_> = committed(&self.log)
+            .in_sync()
+            .map(|replica| self.disks[&replica.id].1.borrow().durable)
+            .collect();
+        assert_eq!(contents.len(), 1, "the replicas differ");
+    }
+
+    fn step(&mut self) {
+        self.now += Duration::from_millis(self.random.below(3));
+        let (node, pick) = (
+            self.random.below(NODES.into()) as u8,
+            self.random.number() as usize,
+        );
+        match self.random.below(100) {
+            0 => self.lead(node),
+            1..5 if self.is_connected(node) => self.supervise(node),
+            5..12 if !self.proposals.is_empty() && self.random.one_in(self.commit_interval) => {
+                let change = self.proposals.swap_remove(pick % self.proposals.len());
+                self.proposals.truncate(12);
+                self.change(change);
+            }
+            12..55 if !self.connections.is_empty() => {
+                let mut connection = self.connections.swap_remove(pick % self.connections.len());
+                if self.transmit(&mut connection) {
+                    self.connections.push(connection);
+                }
+            }
+            action @ 55.. if !self.processes.is_empty() => {
+                // Most servers are idle, so writers get more turns.
+                let busy = self
+                    .processes
+                    .iter()
+                    .position(|one| one.writer.is_some() && action >= 60 && !self.random.one_in(4));
+                let mut process = self
+                    .processes
+                    .swap_remove(busy.unwrap_or(pick % self.processes.len()));
+                match action {
+                    55..60 if self.is_connected(process.node) => self.poll(&mut process),
+                    60..63 => drop(self.hand_over(&mut process)),
+                    63..75 => drop(self.run_guest(&mut process)),
+                    _ => self.work(&mut process),
+                }
+                self.dispatch(&mut process);
+                if !process.has_exited {
+                    self.processes.push(process);
+                }
+            }
+            _ => return,
+        }
+        self.check();
+    }
+
+    /// A fault, the end of one, or an operator's command.
+    fn disturb(&mut self) {
+        let (node, kind) = (self.random.below(NODES.into()) as u8, self.random.below(40));
+        if self.is_traced {
+            println!("{:?} disturbance {kind} on n{node}", self.now);
+        }
+        let disks = self
+            .disks
+            .values()
+            .filter(|(on, _)| *on == node)
+            .map(|(_, disk)| disk.borrow_mut());
+        match kind {
+            0 | 1 => self.cut_power(node),
+            2 if self.random.one_in(3) => {
+                for node in 0..NODES {
+                    self.cut_power(node);
+                    self.restore(node);
+                }
+            }
+            3 => self
+                .processes
+                .retain(|one| one.node != node || self.random.one_in(2)),
+            4 | 5 => self.nodes[usize::from(node)].has_no_daemon = true,
+            6 => self.nodes[usize::from(node)].is_isolated = true,
+            7 | 8 => self
+                .connections
+                .iter_mut()
+                .filter(|_| self.random.one_in(2))
+                .for_each(Connection::close),
+            9 => disks.for_each(|mut disk| disk.fault = Some(ErrorKind::Other)),
+            10 => disks.for_each(|mut disk| disk.fault = Some(ErrorKind::StorageFull)),
+            11 => disks.for_each(|mut disk| disk.write_back()),
+            12 => self.expire_lease(node),
+            13..16 => self.now += Duration::from_secs(self.random.below(15)),
+            16..21 => self.migrate(node),
+            21 => self.abort(AbortCause::NotOpened),
+            22 => self.change(ReplicaChange::SetWanted(node)),
+            23 => self.change(ReplicaChange::MovePool(POOLS[usize::from(node % 2)])),
+            24 => self.change(ReplicaChange::Scrub),
+            25 => self.commit_interval = self.random.one_of(&[1, 1, 1, 20]),
+            26..30 => (0..NODES).for_each(|node| self.restore(node)),
+            _ => self.restore(node),
+        }
+    }
+
+    fn cut_power(&mut self, node: u8) {
+        self.note("power cut");
+        self.processes.retain(|one| one.node != node);
+        self.disks
+            .values()
+            .filter(|(on, _)| *on == node)
+            .for_each(|(_, disk)| disk.borrow_mut().cut_power());
+        self.nodes[usize::from(node)].is_off = true;
+    }
+
+    fn restore(&mut self, node: u8) {
+        self.disks
+            .values()
+            .filter(|(on, _)| *on == node)
+            .for_each(|(_, disk)| disk.borrow_mut().fault = None);
+        let node = &mut self.nodes[usize::from(node)];
+        (node.is_off, node.has_no_daemon, node.is_isolated) = (false, false, false);
+    }
+
+    fn check(&mut self) {
+        let view = committed(&self.log);
+        for replica in view.in_sync().filter(|replica| replica.is_created) {
+            self.history
+                .check(replica.id, self.disks[&replica.id].1.borrow().durable);
+        }
+        if self.random.one_in(20) {
+            let disks: Vec<_> = view
+                .replicas
+                .iter()
+                .filter_map(|replica| Some(self.disks.get(&replica.id)?.1.borrow()))
+                .collect();
+            disks
+                .windows(2)
+                .for_each(|pair| pair[0].check_marks(&pair[1]));
+        }
+        let current = self
+            .processes
+            .iter()
+            .filter(|one| view.writers().any(|writer| writer.epoch == one.epoch));
+        current
+            .filter_map(|one| one.guest.as_ref())
+            .for_each(guest::Guest::check_reads);
+    }
+
+    /// Whether the VM runs, and its replicas are in sync without marks.
+    fn is_settled(&self) -> bool {
+        let (view, Owner::Node { epoch, .. }) = (committed(&self.log), self.owner()) else {
+            return false;
+        };
+        let is_clean =
+            |id| view.wanted == 1 || self.disks[&id].1.borrow().metadata.marks.0 == [0, 0];
+        self.processes
+            .iter()
+            .any(|one| one.epoch == Some(epoch) && one.writer.is_some())
+            && view.replicas.len() == usize::from(view.wanted)
+            && view.removed.is_empty()
+            && !view.is_moving()
+            && !view.scrub.is_requested
+            && view
+                .replicas
+                .iter()
+                .all(|replica| replica.is_usable() && is_clean(replica.id))
+    }
+
+    fn note(&mut self, event: &'static str) {
+        if self.is_traced {
+            println!("{:?} {event}", self.now);
+        }
+        *self.events.entry(event).or_default() += 1;
+    }
+}
+
+#[test]
+fn no_sequence_of_faults_loses_a_flushed_write() {
+    let setting =
+        |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let (first, runs) = (
+        setting("GODWIT_SIM_FIRST", 0),
+        setting("GODWIT_SIM_SEEDS", RUNS),
+    );
+    let mut events = BTreeMap::<_, u64>::new();
+    for seed in first..first + runs {
+        let mut world = World::new(seed, runs == 1);
+        assert!(
+            catch_unwind(AssertUnwindSafe(|| world.run())).is_ok(),
+            "trace this with GODWIT_SIM_FIRST={seed} GODWIT_SIM_SEEDS=1"
+        );
+        for (event, count) in world.events {
+            *events.entry(event).or_default() += count;
+        }
+    }
+    println!("{events:#?}");
+    for event in [
+        "flush",
+        "failed write",
+        "drop",
+        "scrub",
+        "deletion",
+        "promotion",
+        "failover",
+        "primary failure",
+        "live migration",
+        "offline migration",
+        "abort",
+        "pool switch",
+    ] {
+        assert!(
+            events.contains_key(event) || runs < RUNS,
+            "no run had a {event}"
+        );
+    }
+}
