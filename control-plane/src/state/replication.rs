@@ -476,7 +476,14 @@ fn drop_lost(replication: &mut Replication, now: Timestamp) {
 
 /// Retires the source's replica after a migration that completed, and the target's after one that failed.
 fn retire_after_migration(replication: &mut Replication, target: Option<NodeId>) {
-    let primary = replication.writer.replica;
+    let VolumeWriter {
+        replica: primary,
+        term,
+        ..
+    } = replication.writer;
+    let is_abandoned = replication
+        .in_sync()
+        .any(|replica| replica.replaces == Some(primary) && Some(replica.node) != target);
     let added = replication
         .replicas
         .iter_mut()
@@ -496,5 +503,9 @@ fn retire_after_migration(replication: &mut Replication, target: Option<NodeId>)
         let is_replaced =
             replica.id != primary && (replica.is_retiring || retiring.contains(&replica.id));
         replica.is_retiring = is_replaced || replica.pool != replication.pool;
+        // The source may have died and still hold its lease. The target's copy stays until the writer reports again (REP-09).
+        if is_abandoned && replica.id == primary {
+            replica.term = replica.term.min(term - 1);
+        }
     }
 }

@@ -90,7 +90,8 @@ pub fn check_replica(
         .all(|other| other.id == replica.id || other.sync == SyncState::New);
     // A running VM still writes to the old file. Adopting the new one would later overwrite the other replicas with it.
     let is_open = replication.writer.epoch.is_some() && replica.term == replication.writer.term;
-    if replica.is_created && (!is_only_copy || is_open) {
+    let is_enlarged = data.is_some_and(|data| data.size_bytes > size) && !has_size;
+    if replica.is_created && (!is_only_copy || is_open && !is_enlarged) {
         return problem(true, fault);
     }
     let is_blank = volume.content.is_some_and(|content| content.is_blank);
@@ -99,7 +100,7 @@ pub fn check_replica(
         found if found > size => problem(
             false,
             &format!(
-                "has {found} bytes instead of {size}; create a new volume from it with `godwit volume create --from`"
+                "has {found} bytes instead of {size}, so it cannot be replicated; set its replicas to 1, or create a new volume from it with `godwit volume create --from`"
             ),
         ),
         _ => problem(

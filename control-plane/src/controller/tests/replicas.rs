@@ -303,3 +303,40 @@ fn a_blocked_drain_gives_the_reason_and_rarely_measures_space() {
     expect(&mut cluster, 5, None, "bad disk", false);
     assert_eq!(cluster.layout(1), "1* 2 3?");
 }
+
+#[test]
+fn the_death_of_a_source_neither_splits_the_volumes_of_a_vm_nor_deletes_their_copies() {
+    let mut cluster = Cluster::new(2);
+    cluster.failover = godwit_proto::cluster::FailoverPolicy::Never;
+    cluster.create_volume(1, &[1]);
+    cluster.create_volume(2, &[1]);
+    cluster.create_vm(&[1, 2]);
+    cluster.migrate(2).unwrap();
+    cluster
+        .report(1, godwit_proto::cluster::WriterReport::Opened(1))
+        .unwrap();
+    cluster.admit(1, 2).unwrap();
+    cluster
+        .abort(godwit_proto::cluster::AbortCause::NotOpened)
+        .unwrap();
+    cluster.lapse(1).unwrap();
+    let mut leader = Leader::of(&cluster);
+    leader.settle(&mut cluster);
+    assert_eq!([cluster.layout(1), cluster.layout(2)], ["1* 2", "1*"]);
+    cluster.grant(1).unwrap();
+    leader.settle(&mut cluster);
+    assert_eq!([cluster.layout(1), cluster.layout(2)], ["1*", "1*"]);
+}
+
+#[test]
+fn a_replica_that_cannot_be_copied_is_removed_when_one_is_enough() {
+    let mut cluster = Cluster::new(2);
+    cluster.create_plain(1, 1, 2).unwrap();
+    let mut leader = Leader::of(&cluster);
+    leader.run(&mut cluster, 0);
+    cluster.damage(1, 1, false).unwrap();
+    assert_eq!(cluster.layout(1), "1* 2?");
+    cluster.change(1, ReplicaChange::SetWanted(1)).unwrap();
+    leader.run(&mut cluster, 0);
+    assert_eq!(cluster.layout(1), "1*");
+}

@@ -134,7 +134,7 @@ pub(crate) fn replica_fault<'a>(state: &State, replica: &'a VolumeReplica) -> Op
 impl Planner<'_> {
     fn reconcile(&mut self, group: &Group<'_>) {
         let state = self.state;
-        let (mut shared, mut surplus, mut is_copying) = (Vec::new(), Vec::new(), false);
+        let (mut shared, mut surplus, mut is_unsettled) = (Vec::new(), Vec::new(), false);
         for &(volume, replication) in &group.volumes {
             if let Some(primary) = replication
                 .primary()
@@ -142,6 +142,15 @@ impl Planner<'_> {
             {
                 let fix = "restore that replica, or use another one with `godwit volume recover`";
                 self.block(volume, primary, fix);
+                is_unsettled = true;
+                // An enlarged file is usable again once it is the only replica.
+                let extra = replication
+                    .replicas
+                    .iter()
+                    .find(|one| one.sync == SyncState::New && replication.wanted == 1);
+                if let Some(extra) = extra.filter(|_| primary.problem.is_some()) {
+                    self.change(volume, ReplicaChange::Discard(extra.id));
+                }
                 continue;
             }
             let nodes = self.select(group, (volume, replication), &shared);
@@ -156,7 +165,7 @@ impl Planner<'_> {
                     replica,
                     "restore that replica, or replace it with `godwit volume discard-replica`",
                 );
-                is_copying |=
+                is_unsettled |=
                     replica.sync == SyncState::New && replica_fault(state, replica).is_none();
             }
             let mut removable = replication.replicas.iter().filter(|replica| {
@@ -177,7 +186,7 @@ impl Planner<'_> {
                 .iter()
                 .find(|node| lasting_on(replication, **node).is_none())
             {
-                is_copying = true;
+                is_unsettled = true;
                 self.add(group, (volume, replication), *node);
             } else if working.count() >= replication.wanted.into() {
                 // This includes replicas that are already retiring: only a command makes the state check them again.
@@ -187,7 +196,7 @@ impl Planner<'_> {
             }
         }
         // The VM can fail over to the old node until the new one has all of its volumes.
-        for (volume, replica) in surplus.into_iter().filter(|_| !is_copying) {
+        for (volume, replica) in surplus.into_iter().filter(|_| !is_unsettled) {
             self.change(volume, ReplicaChange::Retire(replica));
         }
     }

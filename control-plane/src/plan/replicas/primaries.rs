@@ -48,7 +48,18 @@ impl Planner<'_> {
                     node,
                 )
             });
-            let best = best.filter(|node| !works || !is_migrating && has_all(*node));
+            // A single replica on a node without the other volumes would keep the VM from starting when its node returns.
+            let may_split = replication.wanted > 1
+                || replication.primary().is_some_and(|primary| {
+                    primary
+                        .problem
+                        .as_ref()
+                        .is_some_and(|problem| problem.is_lost)
+                });
+            let best = best.filter(|node| match works {
+                true => !is_migrating && has_all(*node),
+                false => may_split || has_all(*node),
+            });
             if let Some(replica) = best.and_then(|node| replication.on(node))
                 && replica.id != replication.writer.replica
             {

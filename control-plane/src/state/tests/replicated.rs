@@ -39,6 +39,7 @@ pub(crate) const fn pool(number: u8) -> PoolId {
 pub(crate) struct Cluster {
     pub(crate) workload: Workload,
     pub(crate) terms: Terms,
+    pub(crate) failover: FailoverPolicy,
 }
 
 impl Cluster {
@@ -47,6 +48,7 @@ impl Cluster {
         let mut this = Self {
             workload: Workload::new(EMPTY, 3),
             terms: Terms::default(),
+            failover: FailoverPolicy::Restart { priority: 1 },
         };
         let raise = RaiseLevel {
             level: FeatureLevel::COMMITTED,
@@ -210,8 +212,7 @@ impl Cluster {
 
     pub(crate) fn create_vm(&mut self, volumes: &[u8]) {
         let mut new = self.workload.guest();
-        (new.id, new.labels, new.failover) =
-            (VM, Labels::none(), FailoverPolicy::Restart { priority: 1 });
+        (new.id, new.labels, new.failover) = (VM, Labels::none(), self.failover);
         let template = &mut new.template;
         (template.cpu, template.node_selector) = (CpuChoice::Host, Labels::none());
         template.networks.truncate(1);
