@@ -11,7 +11,7 @@ use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use godwit_proto::cluster::{ReplicaId, ReplicaProblem, ReplicaServer, Replication, WriterReport};
 use godwit_proto::id::{Epoch, VolumeId};
@@ -69,6 +69,8 @@ pub struct Status {
     pub is_busy: bool,
     /// Why the process cannot use its primary.
     pub failure: Option<String>,
+    /// The replica that has failed. A process has two during a move to another pool.
+    pub failed_replica: Option<ReplicaId>,
     /// How to reach the process, if it is a server.
     pub server: Option<ReplicaServer>,
 }
@@ -159,7 +161,13 @@ fn send(mut stream: &UnixStream, message: &impl Serialize) -> io::Result<()> {
 }
 
 fn receive<T: DeserializeOwned>(stream: &UnixStream) -> io::Result<T> {
-    let mut bytes = Vec::new();
-    stream.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes)?;
-    Ok(serde_json::from_slice(&bytes)?)
+    let (mut bytes, mut buffer, began) = (Vec::new(), [0; 4096], Instant::now());
+    let mut stream = stream.take(MAX_MESSAGE_BYTES);
+    while began.elapsed() < TIMEOUT {
+        match stream.read(&mut buffer)? {
+            0 => return Ok(serde_json::from_slice(&bytes)?),
+            length => bytes.extend(&buffer[..length]),
+        }
+    }
+    Err(io::ErrorKind::TimedOut.into())
 }

@@ -22,6 +22,8 @@ use crate::rules::{Change, Medium, Metadata, Regions};
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) open: ReplicaFiles,
+    /// Whether an operator has made the data file larger than the volume.
+    pub(crate) is_enlarged: bool,
     /// A file lock does not exclude the other users of the same descriptor.
     is_locked: AtomicBool,
     /// Whether writes may have been lost. The kernel reports that only once, so a later sync proves nothing.
@@ -53,11 +55,16 @@ impl Drop for Guard {
 
 impl Files {
     pub(crate) fn new(open: ReplicaFiles) -> Arc<Self> {
-        Arc::new(Self {
+        let mut files = Self {
             open,
+            is_enlarged: false,
             is_locked: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
-        })
+        };
+        if let (Ok(header), Ok(data)) = (files.header(), files.open.data.metadata()) {
+            files.is_enlarged = data.len() > header.size_bytes;
+        }
+        Arc::new(files)
     }
 
     /// Takes the lock (REP-03). `None` if another writer or connection has it.

@@ -1,6 +1,7 @@
 //! The writer's end of a connection to a replica.
 
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -118,31 +119,43 @@ async fn run(
     .await?;
     let (mut sending, receiving) = connection.open_bi().await?;
     sending.write_chunk(Frame::open(term).to_bytes()).await?;
+    // The first response, and a failure.
+    let expected = AtomicU64::new(2);
     tokio::select! {
         biased;
-        result = receive(receiving, report) => result,
-        result = send(sending, requests, report) => result,
+        result = receive(receiving, &expected, report) => result,
+        result = send(sending, requests, &expected, report) => result,
     }
 }
 
-async fn receive(mut stream: RecvStream, report: &Report) -> io::Result<()> {
+/// Accepts only the `expected` number of responses, because they queue up while the writer waits for its disk.
+async fn receive(mut stream: RecvStream, expected: &AtomicU64, report: &Report) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
-        report(LinkEvent::Received(
-            Frame::read(&mut stream, &mut buffer).await?.try_into()?,
-        ));
+        let response = Frame::read(&mut stream, &mut buffer).await?.try_into()?;
+        if expected.fetch_sub(1, Ordering::Relaxed) == 0 {
+            return Err(io::Error::other("it sent too many responses"));
+        }
+        report(LinkEvent::Received(response));
     }
 }
 
 async fn send(
     mut stream: SendStream,
     mut requests: UnboundedReceiver<Request>,
+    expected: &AtomicU64,
     report: &Report,
 ) -> io::Result<()> {
     let (mut batch, mut weight) = (BytesMut::new(), Weight::default());
     let (mut is_slow, mut waited, mut sampled) = (false, Duration::ZERO, 0);
     while let Some(request) = requests.recv().await {
         weight.add(&request);
+        if matches!(
+            request,
+            Request::Flush(_) | Request::Ping(_) | Request::Digest { .. }
+        ) {
+            expected.fetch_add(1, Ordering::Relaxed);
+        }
         let mut frame = Frame::from(request);
         if is_slow {
             frame.compress();

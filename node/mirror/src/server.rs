@@ -1,6 +1,7 @@
 //! The process of one replica: serves the volume's writer, and is the writer itself while the replica is the primary of a
 //! volume without a running VM.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -10,8 +11,8 @@ use bytes::BytesMut;
 use godwit_migration::transport::pinned;
 use godwit_proto::cluster::{CertificateDigest, ReplicaId, ReplicaServer};
 use quinn::{Endpoint, Incoming, RecvStream, SendStream};
-use tokio::sync::{Semaphore, watch};
-use tokio::task::spawn_blocking;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{interval, sleep, timeout};
 
 use crate::control::{Order, ReplicaFiles, Status};
@@ -21,8 +22,8 @@ use crate::rules::{Change, Replica, Request, Response};
 use crate::wire::{Frame, tuning};
 use crate::{Mirror, Start};
 
-/// The most connections at a time, including those that are not authenticated yet.
-const MAX_CONNECTIONS: usize = 32;
+/// The most connections at a time that have not named a valid term. A further one replaces the oldest.
+const MAX_HANDSHAKES: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a writer that was replaced may still send, so that its seal arrives.
 const SEAL_GRACE: Duration = Duration::from_millis(100);
@@ -97,24 +98,34 @@ impl ReplicaProcess {
 }
 
 async fn accept(endpoint: Endpoint, access: watch::Sender<Access>) {
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let mut handshakes = VecDeque::<JoinHandle<()>>::new();
     while let Some(incoming) = endpoint.accept().await {
+        handshakes.retain(|task| !task.is_finished());
         // Forged source addresses can take only half of the slots.
-        if slots.available_permits() < MAX_CONNECTIONS / 2 && !incoming.remote_address_validated() {
+        if handshakes.len() >= MAX_HANDSHAKES / 2 && !incoming.remote_address_validated() {
             let _ = incoming.retry();
-        } else if let Ok(slot) = slots.clone().try_acquire_owned() {
-            let access = access.clone();
-            tokio::spawn(async move {
-                if let Err(error) = serve(incoming, &access).await {
-                    tracing::info!(%error, "a connection has ended");
-                }
-                drop(slot);
-            });
+            continue;
         }
+        if handshakes.len() == MAX_HANDSHAKES
+            && let Some(oldest) = handshakes.pop_front()
+        {
+            oldest.abort();
+        }
+        let access = access.clone();
+        handshakes.push_back(tokio::spawn(async move {
+            match authenticate(incoming, access).await {
+                Ok(serving) => drop(tokio::spawn(serving)),
+                Err(error) => tracing::debug!(%error, "rejected a connection"),
+            }
+        }));
     }
 }
 
-async fn serve(incoming: Incoming, access: &watch::Sender<Access>) -> io::Result<()> {
+/// Checks the writer's certificate and term (REP-03). The result serves it until a newer connection replaces it.
+async fn authenticate(
+    incoming: Incoming,
+    access: watch::Sender<Access>,
+) -> io::Result<impl Future<Output = ()>> {
     let denied = || {
         io::Error::new(
             io::ErrorKind::PermissionDenied,
@@ -144,7 +155,7 @@ async fn serve(incoming: Incoming, access: &watch::Sender<Access>) -> io::Result
         }
     });
     let (files, id) = granted.ok_or_else(denied)?;
-    let replaced = async {
+    let replaced = async move {
         let mut changes = access.subscribe();
         drop(
             changes
@@ -155,22 +166,24 @@ async fn serve(incoming: Incoming, access: &watch::Sender<Access>) -> io::Result
         );
         sleep(SEAL_GRACE).await;
     };
-    let result = tokio::select! {
-        biased;
-        () = replaced => Ok(()),
-        result = session(&files, term, &mut sending, &mut receiving, buffer) => result,
-    };
-    if let Err(error) = &result {
-        let report = async {
-            sending
-                .write_chunk(Frame::from(Response::Failed(error.to_string())).to_bytes())
-                .await?;
-            io::Result::Ok(connection.closed().await)
+    Ok(async move {
+        let result = tokio::select! {
+            biased;
+            () = replaced => Ok(()),
+            result = session(&files, term, &mut sending, &mut receiving, buffer) => result,
         };
-        // If the connection was the cause, the writer notices that itself.
-        let _ = timeout(HANDSHAKE_TIMEOUT, report).await;
-    }
-    result
+        if let Err(error) = &result {
+            tracing::info!(%error, "a connection has ended");
+            let report = async {
+                sending
+                    .write_chunk(Frame::from(Response::Failed(error.to_string())).to_bytes())
+                    .await?;
+                io::Result::Ok(connection.closed().await)
+            };
+            // If the connection was the cause, the writer notices that itself.
+            let _ = timeout(HANDSHAKE_TIMEOUT, report).await;
+        }
+    })
 }
 
 /// Applies a writer's requests. If this is cancelled, I/O that is still running keeps the lock.

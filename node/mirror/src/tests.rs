@@ -153,6 +153,35 @@ fn only_the_certificates_and_the_term_in_the_log_are_accepted() {
 }
 
 #[test]
+fn an_enlarged_primary_stays_writable_and_is_not_copied() {
+    let (_server, _, order) = server();
+    let (files, primary) = files(1);
+    primary.set_len(2 * SIZE).unwrap();
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order.clone(), Some(files));
+    mirror.wait_open().unwrap();
+    mirror.handle(order, None);
+    assert!(mirror.bypass().is_some());
+}
+
+#[test]
+fn a_term_on_a_lost_replica_fails_instead_of_waiting() {
+    let (_server, _, mut order) = server();
+    order.problems.push((
+        1,
+        godwit_proto::cluster::ReplicaProblem {
+            reason: "gone".into(),
+            is_lost: true,
+        },
+    ));
+    let mirror = Mirror::new(Start::Incoming, None).unwrap();
+    mirror.handle(order.clone(), Some(files(1).0));
+    mirror.take_over();
+    eventually("the mirror fails", || mirror.is_closed());
+    assert_eq!(mirror.handle(order, None).failed_replica, Some(1));
+}
+
+#[test]
 fn a_replica_is_not_sealed_after_a_failed_sync() {
     use crate::rules::{Medium, Replica};
     for (has_failed, seal) in [(false, 1), (true, 0)] {

@@ -534,6 +534,11 @@ impl Guest {
         self.signals.send(Signal::Interrupt);
     }
 
+    /// Stops the vCPUs permanently, without waiting for them.
+    pub fn halt(&self) {
+        std::mem::forget(self.machine.shared.outside.fence.stall());
+    }
+
     /// Presses the power button. The guest decides how to react.
     ///
     /// # Errors

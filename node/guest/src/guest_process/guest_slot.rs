@@ -431,6 +431,10 @@ impl GuestSlot {
         }
         let before = std::mem::replace(&mut inner.slot, Slot::Ended(reason.clone()));
         drop(inner);
+        // Closing the mirrors can take seconds, and fails the writes that are waiting.
+        if let Slot::Present(present) = &before {
+            present.guest.halt();
+        }
         self.options.mirrors.close();
         let mut is_gone = true;
         if let Slot::Present(present) = before {

@@ -89,6 +89,8 @@ struct Inner {
     /// Whether writes wait for a switch to another pool.
     is_switching: bool,
     failure: Option<String>,
+    /// The replica of the latest term that this process has started, or tried to start.
+    primary: Option<ReplicaId>,
     waiting: Vec<Thread>,
 }
 
@@ -116,6 +118,7 @@ impl Mirror {
                 tickets: 0,
                 is_switching: false,
                 failure: None,
+                primary: None,
                 waiting: Vec::new(),
             }),
             inbox: Mutex::default(),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_proto::cluster::{VolumeWriter, WriterReport};
+use godwit_proto::cluster::{ReplicaProblem, VolumeReplica, VolumeWriter, WriterReport};
 
 use super::{Inner, Mirror, Start};
 use crate::control::{Order, ReplicaFiles, Status};
@@ -63,7 +63,11 @@ impl Mirror {
     /// Why the primary cannot be used.
     pub fn wait_open(&self) -> Result<(), String> {
         let opened = self.wait(&after(OPEN_TIMEOUT), |inner, _| {
-            match inner.failure.clone().or_else(|| inner.problem()) {
+            match inner
+                .failure
+                .clone()
+                .or_else(|| Some(inner.problem()?.reason.clone()))
+            {
                 _ if inner.start == Start::Plain || inner.writer.is_some() => Some(Ok(())),
                 None if inner.closed_term == u64::MAX => Some(Err("the VM was stopped".into())),
                 reason => reason.map(Err),
@@ -110,7 +114,8 @@ impl Mirror {
         self.wake();
     }
 
-    /// Ends the current term for good. The result waits briefly for the seals, which spare the next writer a resync.
+    /// Ends the current term for good. The result waits briefly for the seals, which spare the next writer a resync,
+    /// and until the log has a failure of the primary, so that the VM restarts on another replica.
     pub fn close(&self) -> impl FnOnce() {
         self.with(|inner, _| {
             inner.close();
@@ -119,8 +124,10 @@ impl Mirror {
         self.wake();
         let give_up = after(HANDOVER_TIMEOUT);
         move || {
-            self.wait(&give_up, |inner, _| (!inner.is_sealing).then_some(()))
-                .unwrap_or(());
+            self.wait(&give_up, |inner, _| {
+                (!inner.is_sealing && !inner.has_unlogged_failure()).then_some(())
+            })
+            .unwrap_or(());
         }
     }
 
@@ -160,12 +167,24 @@ impl Mirror {
     /// Does the next piece of background work, and returns how long to pause.
     fn step(&self, network: &Network, primary: &mut Option<LockedFiles>) -> io::Result<Duration> {
         let (closing, is_open, next) = self.with(|inner, _| {
+            if inner.writer.is_none()
+                && let Some(next) = inner.next_term()
+            {
+                inner.primary = Some(next.replica);
+                // The guest's writes would wait forever.
+                if let Some(problem) = inner
+                    .problem()
+                    .filter(|found| found.is_lost && inner.start == Start::Boot)
+                {
+                    return Err(io::Error::other(problem.reason.as_str()));
+                }
+            }
             let next = inner
                 .next_term()
                 .filter(|_| inner.start != Start::Incoming && inner.problem().is_none());
             let next = next.and_then(|next| Some((next, inner.files.get(&next.replica)?.clone())));
-            (inner.closing.take(), inner.writer.is_some(), next)
-        });
+            Ok((inner.closing.take(), inner.writer.is_some(), next))
+        })?;
         if !is_open {
             *primary = None;
         }
@@ -334,13 +353,17 @@ impl Mirror {
 }
 
 impl Inner {
-    fn take_order(&mut self, order: Order, files: Option<ReplicaFiles>, now: Duration) {
-        let view = &order.replication;
+    fn take_order(&mut self, mut order: Order, files: Option<ReplicaFiles>, now: Duration) {
         if let Some((replica, files)) = order.files.zip(files) {
             self.files
                 .entry(replica)
                 .or_insert_with(|| Files::new(files));
         }
+        // A copy would lack the end of the file, where the guest must still be able to write.
+        if self.files.values().any(|files| files.is_enlarged) {
+            order.replication.replicas.retain(VolumeReplica::is_in_sync);
+        }
+        let view = &order.replication;
         self.files
             .retain(|replica, _| view.replica(*replica).is_some());
         if let Some(writer) = &mut self.writer {
@@ -390,14 +413,22 @@ impl Inner {
             .filter(|next| *next == view.writer || view.is_handover_open)
     }
 
+    fn has_unlogged_failure(&self) -> bool {
+        let logged = self
+            .order
+            .as_ref()
+            .and_then(|order| order.replication.replica(self.primary?));
+        self.failure.is_some() && logged.is_some_and(|replica| replica.problem.is_none())
+    }
+
     /// Why the replica of the next term cannot be used.
-    fn problem(&self) -> Option<String> {
+    fn problem(&self) -> Option<&ReplicaProblem> {
         let next = self.own_terms().next()?;
         let problems = &self.order.as_ref()?.problems;
         problems
             .iter()
             .find(|(id, _)| *id == next.replica)
-            .map(|(_, problem)| problem.reason.clone())
+            .map(|(_, problem)| problem)
     }
 
     fn status(&mut self, network: &Network, now: Duration) -> Status {
@@ -424,6 +455,7 @@ impl Inner {
             needs_files,
             is_busy,
             failure: self.failure.clone(),
+            failed_replica: self.primary.filter(|_| self.failure.is_some()),
             server: None,
         }
     }

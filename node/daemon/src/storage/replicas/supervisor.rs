@@ -316,10 +316,16 @@ impl Pass<'_> {
                         }),
                     )?;
                 }
-                Err(error) => status.failure = Some(format!("cannot open its files: {error}")),
+                Err(error) => {
+                    status.failure = Some(format!("cannot open its files: {error}"));
+                    status.failed_replica = Some(replica.id);
+                }
             }
         }
-        if let (Some(reason), Some(id)) = (&status.failure, own.last()) {
+        let failed = own
+            .iter()
+            .find(|id| status.failed_replica.is_none_or(|failed| failed == **id));
+        if let (Some(reason), Some(id)) = (&status.failure, failed) {
             self.fail(*id, reason.clone());
         } else if status.is_busy {
             self.pause = BUSY_INTERVAL;
