@@ -104,6 +104,16 @@ impl Doctor {
         }
     }
 
+    /// Checks that a witness skips, because it runs no VMs.
+    fn for_vms(&self, subject: &'static str, look: impl FnOnce(&Found) + Send + 'static) -> Group {
+        let data_dir = self.data_dir.clone();
+        Group::new(subject, move |found| {
+            if !Setup::of(&data_dir).is_witness() {
+                look(found);
+            }
+        })
+    }
+
     fn look(&self) -> Vec<Finding> {
         let host = Host::here();
         let (data_dir, reach) = (self.data_dir.clone(), self.reach.clone());
@@ -111,11 +121,11 @@ impl Doctor {
         let (disk, for_network) = (self.data_dir.clone(), self.data_dir.clone());
         let to_daemon = self.reach.clone();
         let groups = [
-            Group::new("processors", move |found| found.add(processor::look(&host))),
-            Group::new("memory", move |found| found.add(memory::look(&for_memory))),
+            self.for_vms("processors", move |found| found.add(processor::look(&host))),
+            self.for_vms("memory", move |found| found.add(memory::look(&for_memory))),
             Group::new("disk", move |found| found.add(disk::look(&disk))),
             Group::new("clock", |found| found.add(clock::look())),
-            Group::new("network", move |found| {
+            self.for_vms("network", move |found| {
                 found.add(network::look(&for_network, subnet(&to_daemon)));
             }),
             Group::new("node", move |found| {

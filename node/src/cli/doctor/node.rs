@@ -42,6 +42,10 @@ impl Setup {
         }
     }
 
+    pub(super) fn is_witness(&self) -> bool {
+        matches!(self, Self::Present(Ok(config)) if config.witness)
+    }
+
     /// The port at which other nodes reach this one, or will.
     pub(super) fn port(&self) -> u16 {
         match self {

@@ -39,6 +39,12 @@ fn a_vm_fails_over_between_two_hosts_with_a_witness() {
     );
     let status = cluster.done(witness, &["cluster", "status"]);
     assert_eq!(status["witnesses"][0]["name"], "c");
+    let dir = cluster.nodes[witness].dir.to_str().unwrap();
+    let report = cluster
+        .ask(witness, &["doctor", "--data-dir", dir])
+        .document;
+    let mut findings = report["findings"].as_array().unwrap().iter();
+    assert!(findings.all(|one| one["subject"] != "kvm"), "{report:#}");
 
     cluster.create(witness, "ha", "restart");
     let old = cluster.until("the VM runs", |cluster| cluster.runs_on(witness, "ha"));
