@@ -1,6 +1,6 @@
 //! Brings a node's files of a volume in line with the log.
 
-use godwit_proto::cluster::{Migration, MigrationPhase, Volume};
+use godwit_proto::cluster::{Migration, MigrationPhase, Replication, Volume, VolumeReplica};
 use godwit_proto::id::{NodeId, PoolId};
 
 use super::files::{Direction, FileFacts, FileOp, TransitName, VolumeFiles};
@@ -65,13 +65,12 @@ pub fn reconcile(state: &State, me: NodeId, pool: PoolId, files: &VolumeFiles) -
         hosts: hosts.collect(),
         result: Reconciliation::default(),
     };
-    let replicas = state
+    match state
         .volume(files.volume)
-        .and_then(Volume::mirrored)
-        .into_iter();
-    let mut replicas = replicas.flat_map(|found| found.replicas.iter().chain(&found.removed));
-    if !replicas.any(|replica| (replica.node, replica.pool) == (me, pool)) {
-        pass.main();
+        .and_then(|volume| Some((volume, volume.mirrored()?)))
+    {
+        Some((volume, replication)) => pass.replica(volume, replication, pool),
+        None => pass.main(),
     }
     for (name, facts) in files.transit.iter().copied() {
         let migration = state.migration(name.migration);
@@ -99,16 +98,46 @@ struct Pass<'a> {
 }
 
 impl Pass<'_> {
+    /// Reports the file of a replicated volume, unless it is a replica or is about to be deleted.
+    fn replica(&mut self, volume: &Volume, replication: &Replication, pool: PoolId) {
+        let is_here = |replica: &VolumeReplica| (replica.node, replica.pool) == (self.me, pool);
+        if self.files.main.is_none()
+            || self.is_leaving()
+            || replication.replicas.iter().any(is_here)
+        {
+            return;
+        }
+        let name = &volume.meta.name;
+        let is_available = replication
+            .in_sync()
+            .any(|replica| self.state.is_replica_working(replica));
+        let reason = if !replication.removed.iter().any(is_here) {
+            format!(
+                "not a current replica of volume {name}, unless another node uses this directory too; see `godwit volume show {name}`"
+            )
+        } else if is_available || volume.erasing {
+            return;
+        } else {
+            format!(
+                "a removed replica of volume {name}, kept until the volume is available again; it may be older or partial"
+            )
+        };
+        self.report(&volume.id, reason);
+    }
+
+    fn is_leaving(&self) -> bool {
+        let mut links = self.files.of(Direction::Leaving);
+        links.any(|(_, link)| self.files.is_main(link))
+    }
+
     fn main(&mut self) {
         let Some(main) = self.files.main else {
             return;
         };
-        let mut links = self.files.of(Direction::Leaving);
-        let is_leaving = links.any(|(_, link)| self.files.is_main(link));
         let name = self.files.volume;
         match self.location {
             Location::Here(volume) => self.remove_mark(volume, main),
-            _ if is_leaving => {}
+            _ if self.is_leaving() => {}
             Location::Member(volume) | Location::RemovedNode(volume) => {
                 let reason = format!(
                     "volume {} is on another node; if that node uses this directory too, this is its disk",

@@ -319,3 +319,31 @@ fn a_file_is_created_only_for_a_volume_that_never_had_data() {
     assert!(creates(released, 1) && !creates(released, 2));
     assert!(!creates(VOLUME, 1), "a VM has run on it");
 }
+
+#[test]
+fn the_kept_file_of_a_removed_replica_is_reported() {
+    use crate::state::tests::replicated::{Cluster, node, pool, volume};
+    use godwit_proto::cluster::ReplicaChange;
+
+    let files = VolumeFiles {
+        main: Some(FileFacts {
+            size_bytes: SIZE,
+            inode: 1,
+        }),
+        ..VolumeFiles::none(volume(1))
+    };
+    let reason = |cluster: &Cluster| {
+        let mut found = reconcile(cluster.state(), node(2), pool(1), &files);
+        assert_eq!(found.ops, []);
+        found.unexplained.pop().map(|file| file.reason)
+    };
+    let mut cluster = Cluster::running(3);
+    assert_eq!(reason(&cluster), None);
+    let replica = cluster.id(1, 2);
+    cluster.change(1, ReplicaChange::Discard(replica)).unwrap();
+    assert_eq!(reason(&cluster), None);
+    cluster.lapse(1).unwrap();
+    assert!(reason(&cluster).unwrap().contains("a removed replica"));
+    cluster.change(1, ReplicaChange::Erased(replica)).unwrap();
+    assert!(reason(&cluster).unwrap().contains("not a current replica"));
+}

@@ -83,6 +83,26 @@ pub(super) fn facts(volume: &Volume) -> String {
     facts.add("created", volume.created.to_string()).to_string()
 }
 
+/// Which files have the current data after `volume delete --keep-image`. Empty unless there are several.
+pub(super) fn kept_copies(volume: &Volume) -> String {
+    let several = volume
+        .replication
+        .iter()
+        .filter(|found| found.replicas.len() > 1);
+    let copies = several.flat_map(|found| &found.replicas).map(|replica| {
+        let state = match replica.state {
+            ReplicaState::InSync => "current",
+            ReplicaState::Offline if replica.primary => "current, but offline",
+            _ => "possibly outdated or partial",
+        };
+        format!(
+            "; the copy on node {} in pool {} is {state}",
+            replica.node.name, replica.pool.name
+        )
+    });
+    copies.collect::<Vec<_>>().concat()
+}
+
 /// Whether a VM would survive the loss of its node.
 pub(super) fn protection(guest: &Guest) -> String {
     match guest.protection.as_ref().map(|found| &found.reason) {

@@ -18,7 +18,7 @@ use super::confirm::Confirm;
 use super::find::Purpose;
 use super::image::Image;
 use super::pool::pool_for;
-use super::replica_text::summary;
+use super::replica_text::{kept_copies, summary};
 use super::replicas::{ReplicaCommand, check_count};
 use super::resource::{Listed, list};
 use super::session::{LOOK_EVERY, Reach, Session};
@@ -332,10 +332,18 @@ fn delete(
     keep_image: bool,
     wait: Wait,
 ) -> Result<(), CodedError> {
+    // The cluster forgets which copies are current.
+    let kept = keep_image
+        .then(|| session.get::<Volume>(name))
+        .transpose()?;
     let delete = session.client.delete::<Volume>(name).keep_image(keep_image);
     let deleted: Written<Value> = delete.parse_as().wait()?;
-    if keep_image {
-        let line = format!("deleted volume {name}; kept its image file {}", deleted.id);
+    if let Some(volume) = kept {
+        let copies = kept_copies(&volume);
+        let line = format!(
+            "deleted volume {name}; kept its image file {}{copies}",
+            deleted.id
+        );
         return session.done(&deleted, &line);
     }
     if wait.is_detached() {

@@ -58,8 +58,10 @@ impl Storage {
         let others = others.filter(|name| !is_expected(directory, name));
         let mut unexplained: Vec<_> = others
             .map(|name| Unexplained {
+                reason: cluster
+                    .read_state(|state| describe_set_aside(state, &name))
+                    .unwrap_or_else(|| "not a volume of this node".into()),
                 name,
-                reason: "not a volume of this node".into(),
             })
             .collect();
         for (id, files) in listing.volumes {
@@ -84,6 +86,15 @@ impl Storage {
         }
         Ok(unexplained)
     }
+}
+
+/// Describes a file that was renamed because a new copy of a volume needed its name.
+fn describe_set_aside(state: &State, file: &str) -> Option<String> {
+    let (id, _) = file.split_once(".stale.")?;
+    let name = &state.volume(id.parse().ok()?)?.meta.name;
+    Some(format!(
+        "an outdated or unknown file that was set aside for a new copy of volume {name}"
+    ))
 }
 
 /// Whether a file that is not a volume belongs in a pool.

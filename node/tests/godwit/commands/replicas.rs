@@ -65,4 +65,18 @@ fn commands_show_the_state_of_replicas_and_reject_impossible_numbers() {
         0,
         "resync rate: 10 MiB/s; replace if absent: never; scrub: every 2d",
     );
+
+    expect(
+        "volume create w --pool local --size 1G --node a",
+        0,
+        "on node a",
+    );
+    daemon
+        .fake
+        .change_replicas("w", |_| ReplicaChange::Add(node_id(1)));
+    expect(
+        "volume delete w --keep-image",
+        0,
+        "node a in pool local is current; the copy on node b in pool local is possibly outdated",
+    );
 }
