@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use godwit_client::Document;
-use godwit_proto::api::{Node, Pool, PoolKind, RecoverVolume, ReplicaState, Replication, Volume};
+use godwit_proto::api::{Node, Pool, PoolKind, RecoverVolume, Replication, Volume};
 use godwit_proto::cluster::{self, FeatureLevel};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::bytes;
@@ -179,19 +179,12 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
         volume.pool.name
     );
     let moved = follow(session, name, wait, &how, |found| {
-        let involved = || {
-            found
-                .replicas
-                .iter()
-                .filter(|replica| replica.primary || replica.pool.id == pool.id)
-        };
-        let is_copied = involved()
-            .all(|replica| replica.pool.id == pool.id && replica.state == ReplicaState::InSync);
-        // A degraded volume keeps its old copies, possibly for a long time.
-        if !is_moving(found) || is_copied && involved().count() < found.wanted.into() {
+        if !is_moving(found) {
             return Step::Done;
         }
-        let failed = involved().find(|replica| replica.message.is_some());
+        let failed = found.replicas.iter().find(|replica| {
+            (replica.primary || replica.pool.id == pool.id) && replica.message.is_some()
+        });
         failed.map_or(Step::Running, |replica| Step::Blocked(describe(replica)))
     })?;
     if wait.is_detached() {
@@ -200,11 +193,6 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
     if moved.pool.id != pool.id {
         let text = format!("another request canceled the move of volume {name} to pool {target}");
         return Err(CodedError::new(ErrorCode::Cancelled, text));
-    }
-    if moved.replication.as_ref().is_some_and(is_moving) {
-        session.warn(&[format!(
-            "volume {name} is degraded; its old copies are kept until all replicas are in sync"
-        )]);
     }
     session.done(&moved, &format!("moved volume {name} to pool {target}"))
 }
