@@ -48,9 +48,10 @@ async fn set(
     _: NoQuery,
     Json(request): Json<SetReplicas>,
 ) -> Result<Response, ApiError> {
-    api.refresh(false).await?;
-    let need = api.look(|state| Need::to_grow(state, state.resolve(&name)?, request.replicas))?;
-    replica_space::check(&api, need.as_slice()).await?;
+    check_space(&api, false, |state| {
+        Need::to_grow(state, state.resolve(&name)?, request.replicas)
+    })
+    .await?;
     change(&api, &requester.request(&request), &name, |_, _| {
         Ok(ReplicaChange::SetWanted(request.replicas))
     })
@@ -64,12 +65,13 @@ async fn move_to_pool(
     _: NoQuery,
     Json(request): Json<MoveVolume>,
 ) -> Result<Response, ApiError> {
-    api.refresh(false).await?;
-    let pool = api.look(|state| state.resolve::<Pool>(&request.pool).map(|pool| pool.id))?;
-    let need = api.look(|state| Need::to_move(state.resolve(&name).ok()?, pool));
-    replica_space::check(&api, need.as_slice()).await?;
-    change(&api, &requester.request(&request), &name, |_, _| {
-        Ok(ReplicaChange::MovePool(pool))
+    let pool = |state: &State| state.resolve::<Pool>(&request.pool).map(|pool| pool.id);
+    check_space(&api, false, |state| {
+        Ok(Need::to_move(state.resolve(&name)?, pool(state)?))
+    })
+    .await?;
+    change(&api, &requester.request(&request), &name, |state, _| {
+        Ok(ReplicaChange::MovePool(pool(state)?))
     })
     .await
 }
@@ -250,15 +252,25 @@ pub(super) async fn check_new_guest(
     {
         return Ok(());
     }
-    api.refresh(stale).await?;
-    let needs = api.look(|state| {
+    check_space(api, stale, |state| {
         Need::of_guest(
             state,
             volumes_of(state, request),
             request.failover,
             request.replicas,
         )
-    })?;
+    })
+    .await
+}
+
+/// Checks that the nodes have space for the replicas that a request `needs`.
+async fn check_space<N: IntoIterator<Item = Need>>(
+    api: &Api,
+    stale: bool,
+    needs: impl FnOnce(&State) -> Result<N, CodedError>,
+) -> Result<(), CodedError> {
+    api.refresh(stale).await?;
+    let needs: Vec<_> = api.look(needs)?.into_iter().collect();
     match stale {
         // A stale read must not wait for other nodes.
         true => Ok(()),
@@ -282,12 +294,11 @@ pub(super) async fn check_failover(
     guest: &str,
     failover: Failover,
 ) -> Result<(), CodedError> {
-    api.refresh(false).await?;
-    let needs = api.look(|state| {
+    check_space(api, false, |state| {
         let volumes = state.replicated_volumes(find::guest(state, guest)?);
         Need::of_guest(state, volumes.map(|(volume, _)| volume), failover, None)
-    })?;
-    replica_space::check(api, &needs).await
+    })
+    .await
 }
 
 /// Sets the number of replicas for a VM that was just created. Its volumes are attached by then, so their replicas are placed
