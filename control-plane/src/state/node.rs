@@ -507,12 +507,13 @@ impl State {
                 return Err(self.in_use(object, format!("migration {}", handoff.migration)));
             }
         }
-        if !force
-            && let Some(volume) = self
-                .last_copies_on(id)
-                .chain(self.volumes().filter(|v| v.erasing && v.node == Some(id)))
-                .next()
-        {
+        if !force && let Some(volume) = self.last_copies_on(id).next() {
+            return Err(Refusal::LastCopy {
+                node: node.meta.name,
+                volume: volume.meta.name.clone(),
+            });
+        }
+        if !force && let Some(volume) = self.volumes().find(|v| v.erasing && v.node == Some(id)) {
             return Err(self.in_use(object, format!("volume {}", volume.meta.name)));
         }
         if let Scheduling::Draining { operation } = node.scheduling {

@@ -70,6 +70,14 @@ pub enum Refusal {
         /// The user of the object.
         user: String,
     },
+    /// Removing the node would lose a volume's current data.
+    #[error("node {node} is in use by volume {volume}: it has the last in-sync replica")]
+    LastCopy {
+        /// The node's name.
+        node: String,
+        /// The volume's name.
+        volume: String,
+    },
     /// The guest's state does not allow the command.
     #[error("VM {name} {found}")]
     GuestState {
@@ -224,7 +232,7 @@ impl Refusal {
             Self::Conflict { .. } | Self::Deposed { .. } => ErrorCode::Conflict,
             Self::Limit { .. } => ErrorCode::LimitReached,
             Self::Invalid { .. } | Self::Witness { .. } => ErrorCode::RequestInvalid,
-            Self::InUse { .. } => ErrorCode::InUse,
+            Self::InUse { .. } | Self::LastCopy { .. } => ErrorCode::InUse,
             Self::GuestState { .. }
             | Self::VolumeState { .. }
             | Self::LeaseState { .. }
@@ -276,6 +284,9 @@ impl Refusal {
             Self::TooManyMigrations { .. } => "wait for a migration to finish, or raise the limit".into(),
             Self::Former { .. } | Self::NeverJoined => JOIN_ANEW.into(),
             Self::LastNode { .. } => "to shut down the cluster, stop the daemon".into(),
+            Self::LastCopy { node, .. } => {
+                format!("move it with `godwit node drain {node} --move-replicas`, or use --force to accept the loss")
+            }
             Self::LastHost { .. } => "start or add another host first".into(),
             Self::Witness { .. } => "choose another node, or run the command on one; see `godwit node list`".into(),
             Self::KeyReused => "use a new key for each request".into(),

@@ -36,6 +36,7 @@ mod recovery;
 mod reference;
 mod released;
 mod remote;
+mod replica_drains;
 mod replicas;
 mod room;
 mod self_test;
