@@ -48,7 +48,7 @@ fn desired_volume(state: &State, node: NodeId, volume: &Volume) -> Option<Desire
         volume: volume.clone(),
         pools,
         resync_rate: match guest.and_then(|guest| state.migration_of(guest)) {
-            Some(migration) => migration.terms.bandwidth_cap,
+            Some(migration) => state.disk_copy_rate(migration),
             None => Some(state.settings().replication.resync_rate).filter(|rate| *rate > 0),
         },
         may_erase: volume.erasing || state.is_primary_working(replication),

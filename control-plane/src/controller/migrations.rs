@@ -7,6 +7,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
+use godwit_proto::migrate::TimeoutAction;
 
 use super::Controller;
 use super::in_flight::Subject;
@@ -110,9 +111,14 @@ impl Controller {
     }
 }
 
+/// The actions `post-copy` and `pause` ask for the migration to finish, so they wait for the disks.
 fn copy_timeout(migration: &Migration) -> Duration {
-    migration
-        .terms
-        .timeout_ms
-        .map_or(COPY_TIMEOUT, Duration::from_millis)
+    let terms = &migration.terms;
+    let timeout = terms.timeout_ms.map_or(COPY_TIMEOUT, Duration::from_millis);
+    match terms.timeout_action {
+        Some(TimeoutAction::PostCopy | TimeoutAction::Pause) if !migration.offline => {
+            timeout.max(COPY_TIMEOUT)
+        }
+        _ => timeout,
+    }
 }

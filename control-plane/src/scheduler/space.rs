@@ -167,6 +167,15 @@ impl Space {
         inventory
     }
 
+    /// The data that a migration of a VM to `target` would copy. A stale replica counts as absent.
+    #[must_use]
+    pub fn bytes_to_copy(&self, state: &State, guest: &Guest, target: NodeId) -> u64 {
+        local_volumes(state, guest)
+            .filter(|volume| !volume.is_in_sync_on(target))
+            .map(|volume| self.allocated(volume.node, volume.id))
+            .fold(0, u64::saturating_add)
+    }
+
     /// Checks whether `target` has space for the volumes of a VM.
     ///
     /// # Errors

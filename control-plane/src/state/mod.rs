@@ -21,6 +21,7 @@ mod admission;
 mod check;
 mod cluster;
 mod command;
+mod disk_copy;
 mod drain_plan;
 mod feature_level;
 mod guest;
@@ -64,6 +65,7 @@ use journal::Journal;
 use table::{AnyTable, Table};
 
 pub use admission::TIME_TO_JOIN;
+pub use disk_copy::CopiedDisks;
 pub use guest::check_new_guest;
 pub use image::check_image_name;
 pub use journal::Watch;

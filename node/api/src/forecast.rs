@@ -3,6 +3,7 @@
 //! The migration's own policy plays the rounds of each move. A move that was measured with the guest itself counts more than
 //! one on the same link, and that more than any other.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
@@ -28,7 +29,9 @@ struct PastMove {
     rate: f64,
     /// Bytes on the wire for each of them.
     page_bytes: f64,
-    /// The time besides the rounds.
+    /// Bytes per second of the disk copy, if it was large enough to measure.
+    disk_rate: Option<f64>,
+    /// The time besides the disk copy and the rounds.
     besides: Duration,
     /// The blackout without the last pages.
     switch: Duration,
@@ -39,6 +42,16 @@ struct PastMove {
 struct Receipt {
     rounds: Vec<Round>,
     blackout: Option<Blackout>,
+    #[serde(default)]
+    phases: Vec<Phase>,
+    #[serde(default)]
+    bytes: BTreeMap<String, u64>,
+}
+
+#[derive(Deserialize)]
+struct Phase {
+    phase: String,
+    began_ms: f64,
 }
 
 #[derive(Deserialize)]
@@ -46,7 +59,7 @@ struct Round {
     round: u32,
     duration_ms: f64,
     pages: u64,
-    bytes: std::collections::BTreeMap<String, u64>,
+    bytes: BTreeMap<String, u64>,
 }
 
 #[derive(Deserialize)]
@@ -64,10 +77,11 @@ impl PastMoves {
         Self(read.collect())
     }
 
-    /// How the move of a guest with so much memory will probably go. `None` before anything was measured.
+    /// Forecasts the migration of a VM with this much memory, and `disk_bytes` to copy first. `None` before anything was measured.
     pub(super) fn forecast(
         &self,
         guest: (GuestId, u64),
+        disk_bytes: u64,
         link: (NodeId, NodeId),
         dirty_bytes_per_second: Option<u64>,
     ) -> Option<MoveForecast> {
@@ -79,6 +93,12 @@ impl PastMoves {
             () => 3,
         };
         let past = self.0.iter().min_by_key(nearness)?;
+        let with_disks = self.0.iter().filter(|past| past.disk_rate.is_some());
+        let disk_rate = with_disks
+            .min_by_key(nearness)
+            .and_then(|past| past.disk_rate);
+        let disk_rate = disk_rate.unwrap_or(past.rate * PAGE_BYTES as f64);
+        let disks_ms = disk_bytes as f64 * 1e3 / disk_rate.max(1.0);
         let pages = memory_bytes.div_ceil(PAGE_BYTES);
         let cost = PageCost {
             rate: past.rate,
@@ -102,7 +122,7 @@ impl PastMoves {
         Some(MoveForecast {
             ending: ending.as_str()?.into(),
             converges: forecast.converges,
-            total_ms: (forecast.total + past.besides).as_secs_f64() * 1e3,
+            total_ms: disks_ms + (forecast.total + past.besides).as_secs_f64() * 1e3,
             blackout_ms: forecast.blackout.as_secs_f64() * 1e3,
             throttle_percent: forecast.throttle_percent,
             link_rate: forecast.link_rate,
@@ -128,12 +148,19 @@ fn read(migration: &Migration) -> Option<PastMove> {
         .as_millis()
         .saturating_sub(migration.meta.created.as_millis()) as f64;
     let rounds: f64 = receipt.rounds.iter().map(|round| round.duration_ms).sum();
+    let disks_ms = match &receipt.phases[..] {
+        [disks, next, ..] if disks.phase == "copying-disks" => next.began_ms,
+        _ => 0.0,
+    };
+    let disk_bytes = receipt.bytes.get("disks").copied().unwrap_or(0);
     Some(PastMove {
         guest: migration.guest,
         link: (migration.source, migration.target),
         rate: first.pages as f64 / seconds,
         page_bytes: first.bytes.values().sum::<u64>() as f64 / first.pages as f64,
-        besides: ms(whole - rounds - blackout.total_ms),
+        disk_rate: (disk_bytes >= TELLING_PAGES * PAGE_BYTES && disks_ms > 0.0)
+            .then(|| disk_bytes as f64 * 1e3 / disks_ms),
+        besides: ms(whole - disks_ms - rounds - blackout.total_ms),
         switch: ms(blackout.total_ms - blackout.last_pages_ms),
     })
 }
@@ -170,21 +197,25 @@ mod tests {
             link: (node(1), node(2)),
             rate,
             page_bytes: 2048.0,
+            disk_rate: (of == 2).then_some(1e8),
             besides: Duration::from_millis(100),
             switch: Duration::from_millis(5),
         };
         let moves = PastMoves(vec![past(1, 1e5), past(2, 1e4)]);
-        let of = |guest, dirty| moves.forecast((guest, 4 << 30), (node(1), node(3)), Some(dirty));
+        let of =
+            |guest, dirty| moves.forecast((guest, 4 << 30), 0, (node(1), node(3)), Some(dirty));
         let calm = of(guest(1), 0).unwrap();
         // 1,048,576 pages at 100,000 a second.
         assert!((10_500.0..10_800.0).contains(&calm.total_ms), "{calm:?}");
         assert!(calm.converges && calm.blackout_ms < 10.0);
+        let with_disk = moves.forecast((guest(1), 4 << 30), 500_000_000, (node(1), node(3)), None);
+        assert!((with_disk.unwrap().total_ms - calm.total_ms - 5000.0).abs() < 1.0);
         let busy = of(guest(1), 200 << 20).unwrap();
         assert!(busy.total_ms > 1.2 * calm.total_ms, "{busy:?}");
         assert!(of(guest(2), 0).unwrap().total_ms > 9.0 * calm.total_ms);
         assert!(
             PastMoves(Vec::new())
-                .forecast((guest(1), 1), (node(1), node(2)), None)
+                .forecast((guest(1), 1), 0, (node(1), node(2)), None)
                 .is_none()
         );
     }

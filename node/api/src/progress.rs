@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use axum::body::Bytes;
-use godwit_control_plane::state::State;
+use godwit_control_plane::state::{CopiedDisks, State};
 use godwit_proto::api::DiskCopy;
 use godwit_proto::id::{MigrationId, Timestamp};
 use serde::Deserialize;
@@ -40,8 +40,8 @@ pub(super) struct ProgressWatch {
     asked: bool,
     /// The time of the last reading that was sent.
     last_ms: f64,
-    /// The time of the last sample of the disk copy. The source counts its time from the end of that phase.
-    disks_ms: Option<f64>,
+    /// The disk copy so far. The source counts its time and bytes from the end of that phase.
+    disks: Option<CopiedDisks>,
 }
 
 impl ProgressWatch {
@@ -59,27 +59,41 @@ impl ProgressWatch {
             source: None,
             asked: false,
             last_ms: f64::NEG_INFINITY,
-            disks_ms: None,
+            disks: None,
         }
     }
 
     /// The next reading; `None` when the migration has ended and all is told.
     async fn reading(&mut self) -> Option<Bytes> {
         if !self.asked {
-            if self.disks_ms.is_some() {
+            if self.disks.is_some() {
                 sleep(AGAIN).await;
             }
-            let (copy, is_offline) = self.api.look(|state| {
+            let (copy, copied, is_offline) = self.api.look(|state| {
                 let found = state.migration(self.migration)?;
-                Some((view::disk_copy(state, found), found.offline))
+                Some((
+                    view::disk_copy(state, found),
+                    state.copied_disks(found),
+                    found.offline,
+                ))
             })?;
             if let Some(copy) = copy {
                 self.last_ms = elapsed_ms(self.created).max(self.last_ms + 1.0);
-                self.disks_ms = Some(self.last_ms);
+                self.disks = Some(CopiedDisks {
+                    duration_ms: self.last_ms as u64,
+                    sent_bytes: copy.sent_bytes,
+                    ..CopiedDisks::default()
+                });
                 return Some((disk_sample(copy, self.last_ms) + "\n").into());
             }
             if is_offline {
                 return None;
+            }
+            if let Some(copied) = copied {
+                // The clock of this node may be ahead of the leader's.
+                let disks = self.disks.get_or_insert(copied);
+                disks.duration_ms = disks.duration_ms.max(copied.duration_ms);
+                disks.sent_bytes = disks.sent_bytes.max(copied.sent_bytes);
             }
         }
         loop {
@@ -132,11 +146,9 @@ impl ProgressWatch {
             line.splice(..1, format!("{{\"at_ms\":{since},").into_bytes());
             since as f64
         });
-        if let (Some(offset), Some(_)) = (self.disks_ms, age.at_ms) {
-            at_ms += offset;
-            let mut sample: Value = serde_json::from_slice(&line).ok()?;
-            *sample.get_mut("at_ms")? = at_ms.into();
-            line = sample.to_string().into_bytes();
+        if let (Some(disks), Some(_)) = (self.disks, age.at_ms) {
+            at_ms += disks.duration_ms as f64;
+            line = after_disks(&line, disks)?.into_bytes();
         }
         if at_ms <= self.last_ms {
             return None;
@@ -149,6 +161,18 @@ impl ProgressWatch {
 
 pub(super) fn elapsed_ms(since: Timestamp) -> f64 {
     now().as_millis().saturating_sub(since.as_millis()) as f64
+}
+
+/// Adds the time and the bytes of the disk copy to a sample of the source. `None` if it is not JSON.
+pub(super) fn after_disks(sample: &[u8], disks: CopiedDisks) -> Option<String> {
+    let mut sample: Value = serde_json::from_slice(sample).ok()?;
+    if let Some(at_ms) = sample["at_ms"].as_f64() {
+        sample["at_ms"] = (at_ms + disks.duration_ms as f64).into();
+    }
+    if let Some(bytes) = sample["sent_bytes"].as_u64() {
+        sample["sent_bytes"] = bytes.saturating_add(disks.sent_bytes).into();
+    }
+    Some(sample.to_string())
 }
 
 /// A sample of the disk copy. It has all fields of a source's samples, because clients rely on them.

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use godwit_proto::api::{HostSpace, HostUsage, PoolSpace};
 use godwit_proto::cluster::{ReplicaChange, WriterReport};
+use godwit_proto::migrate::TimeoutAction;
 
-use crate::controller::Controller;
+use crate::controller::{Controller, desired};
 use crate::lease::ClockBound;
 use crate::plan::MAX_COPIES_PER_NODE;
 use crate::scheduler::Space;
@@ -233,9 +234,15 @@ fn scrubs_start_after_the_interval_one_at_a_time() {
 
 #[test]
 fn a_migration_that_copies_disks_is_aborted_at_its_timeout() {
-    for (timeout_ms, wait) in [(None, DAY), (Some(5000), 5)] {
+    let pause = Some(TimeoutAction::Pause);
+    for (timeout_ms, action, wait) in [
+        (None, None, DAY),
+        (Some(5000), None, 5),
+        (Some(5000), pause, DAY),
+    ] {
         let mut cluster = Cluster::running(3);
         cluster.terms.timeout_ms = timeout_ms;
+        cluster.terms.timeout_action = action;
         cluster.migrate(3).unwrap();
         let mut leader = Leader::of(&cluster);
         leader.run(&mut cluster, 0);
@@ -248,9 +255,27 @@ fn a_migration_that_copies_disks_is_aborted_at_its_timeout() {
 }
 
 #[test]
+fn the_disks_of_a_migration_share_its_bandwidth_limit() {
+    let mut cluster = Cluster::new(3);
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_volume(2, &[1, 2]);
+    cluster.create_vm(&[1, 2]);
+    cluster.start(1).unwrap();
+    cluster.sync();
+    cluster.terms.bandwidth_cap = Some(2 << 20);
+    cluster.migrate(3).unwrap();
+    let rate = |cluster: &Cluster| desired(cluster.state(), node(1)).volumes[1].resync_rate;
+    assert_eq!(rate(&cluster), Some(1 << 20));
+    cluster.admit(1, cluster.id(1, 3)).unwrap();
+    assert_eq!(rate(&cluster), Some(2 << 20));
+}
+
+#[test]
 fn a_migration_to_an_in_sync_replica_needs_no_space() {
     let cluster = Cluster::running(3);
     let full = space(&cluster, &[0, 0, 0]);
+    let to_copy = [2, 3].map(|to| full.bytes_to_copy(cluster.state(), cluster.vm(), node(to)));
+    assert_eq!(to_copy, [0, 10]);
     full.check(cluster.state(), cluster.vm(), node(2)).unwrap();
     full.check(cluster.state(), cluster.vm(), node(3))
         .unwrap_err();

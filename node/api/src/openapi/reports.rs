@@ -39,7 +39,7 @@ pub(in super::super) struct Progress {
 #[schemars(rename = "ProgressPhase", rename_all = "kebab-case")]
 #[expect(dead_code, reason = "only its schema is used")]
 enum Phase {
-    /// Local disks are being copied to the target. `sent_bytes` starts again from 0 afterwards.
+    /// Local disks are being copied to the target.
     CopyingDisks,
     /// The target is setting up the VM.
     Preparing,
@@ -121,7 +121,7 @@ pub(in super::super) struct Receipt {
     rounds_total: u32,
     /// Guest memory, in bytes.
     memory_bytes: u64,
-    /// Size of the disks that are copied together with memory, in bytes. Disks that are copied as replicas are not included.
+    /// Size of the disks that were copied, in bytes.
     disk_bytes: u64,
     /// Bytes sent.
     bytes: BytesByKind,
@@ -204,6 +204,9 @@ struct BytesByKind {
     zstd: u64,
     /// Uncompressed pages.
     raw: u64,
+    /// The phase `copying-disks`, before compression. Absent without that phase.
+    #[schemars(default, skip_serializing_if = "Option::is_none")]
+    disks: Option<u64>,
 }
 
 /// Traffic to one address of the target.

@@ -74,7 +74,7 @@ pub(in super::super) async fn plan(
             node,
             &planned,
             digest(&planned),
-            &guests,
+            (&guests, &space),
             move_replicas,
         ))
     };

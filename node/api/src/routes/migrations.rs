@@ -21,7 +21,7 @@ use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::lines::respond;
-use super::super::progress::{ProgressWatch, disk_sample, elapsed_ms};
+use super::super::progress::{ProgressWatch, after_disks, disk_sample, elapsed_ms};
 use super::super::response::{json, raw_json};
 use super::super::service::{Api, Decision, ReadQuery};
 use super::super::{find, openapi, placing, space, view};
@@ -163,7 +163,11 @@ pub(in super::super) async fn progress(
     let progress = match migration.disk_copy {
         Some(copy) => Some(disk_sample(copy, elapsed_ms(migration.created.0))),
         None if migration.phase.is_finished() || migration.offline => None,
-        None => api.cluster.progress(id).await?,
+        None => api.cluster.progress(id).await?.map(|sample| {
+            api.look(|state| state.copied_disks(state.migration(id)?))
+                .and_then(|disks| after_disks(sample.as_bytes(), disks))
+                .unwrap_or(sample)
+        }),
     };
     let progress = progress.map(RawValue::from_string).transpose();
     let progress = progress.map_err(|_| not_json("progress"))?;

@@ -28,7 +28,7 @@ pub(in super::super) fn drain_plan(
     node: NodeId,
     planned: &Evacuation,
     id: String,
-    usage: &BTreeMap<String, GuestUsage>,
+    (usage, space): (&BTreeMap<String, GuestUsage>, &Space),
     move_replicas: bool,
 ) -> DrainPlan {
     let past = PastMoves::of(state);
@@ -36,6 +36,9 @@ pub(in super::super) fn drain_plan(
         let memory_bytes = state
             .guest(one.guest)
             .map_or(0, |g| g.template.memory_bytes);
+        let disk_bytes = state
+            .guest(one.guest)
+            .map_or(0, |vm| space.bytes_to_copy(state, vm, one.target));
         let usage = usage.get(&one.guest.to_string());
         let written = usage.and_then(|usage| usage.dirty_bytes_per_second);
         DrainStep {
@@ -45,7 +48,12 @@ pub(in super::super) fn drain_plan(
             target: named_node(state, one.target),
             reasons: vec![one.reason.clone()],
             forecast: past
-                .forecast((one.guest, memory_bytes), (node, one.target), written)
+                .forecast(
+                    (one.guest, memory_bytes),
+                    disk_bytes,
+                    (node, one.target),
+                    written,
+                )
                 .filter(|_| !one.offline),
         }
     });

@@ -187,6 +187,9 @@ impl VmHandlers {
 
     /// Forecasts the migration of a guest of this node to `target`.
     async fn forecast(&self, guest: GuestId, target: NodeId) -> Result<String, CodedError> {
+        let in_sync = self
+            .replica
+            .with_state(|state| migrations::disks_in_sync(state, guest, target));
         let target = self.replica.with_state(|state| peer_of(state, target))?;
         let request = PeerRequest::AwaitForecast { guest };
         let waiting = ask(&self.peers, &target, &request, PREPARE_TIME).await?;
@@ -196,7 +199,7 @@ impl VmHandlers {
         let request = MigrateRequest {
             to: address,
             token,
-            ..MigrateRequest::default()
+            ..godwit_guest::migrate::forecast_without(&in_sync)
         };
         self.with_guests(move |guests| guests.forecast(guest, request))
             .await

@@ -6,9 +6,10 @@ use std::time::Duration;
 use godwit_control_plane::scheduler::has_local_volumes;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, MigrationCommand, MigrationReason};
-use godwit_proto::id::{GuestId, MigrationId};
+use godwit_proto::id::{GuestId, MigrationId, NodeId};
 use godwit_proto::process::MigrateRequest;
 
+use super::disk_copy;
 use crate::consensus::cluster_log::ClusterLog;
 
 /// The number of attempts to have a receipt committed, and the pause between them.
@@ -31,6 +32,9 @@ pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRe
         // A migration that copies disks never uses retained memory (MIG-23), so the return would not either.
         terms.retain_ms = None;
     }
+    if let Some(disks) = state.copied_disks(found) {
+        terms.timeout_ms = disk_copy::remaining_timeout_ms(&terms, disks);
+    }
     Some(MigrateRequest {
         asked_by: found.asked_by.clone(),
         why: match found.reason {
@@ -43,9 +47,26 @@ pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRe
     })
 }
 
+/// The IDs of a VM's disks that a migration to `target` would not copy, because they are in sync there.
+pub(crate) fn disks_in_sync(state: &State, guest: GuestId, target: NodeId) -> Vec<String> {
+    let disks = state
+        .guest(guest)
+        .into_iter()
+        .flat_map(|vm| &vm.template.volumes);
+    let in_sync = disks.filter(|disk| {
+        let volume = state.volume(disk.volume);
+        volume.is_some_and(|volume| volume.current_nodes().any(|node| node == target))
+    });
+    in_sync.map(|disk| disk.id.clone()).collect()
+}
+
 /// Commits the receipt of a migration away from this node. That works only once the end of the migration is
 /// committed.
 pub(crate) async fn commit_receipt(log: Arc<ClusterLog>, migration: MigrationId, receipt: String) {
+    let receipt = log
+        .with_state(|state| state.copied_disks(state.migration(migration)?))
+        .and_then(|disks| disk_copy::add_to_report(&receipt, disks))
+        .unwrap_or(receipt);
     let mut last = None;
     for _ in 0..RECEIPT_TRIES {
         let note = MigrationCommand::NoteReceipt {

@@ -1,6 +1,7 @@
 //! The VMs on this node: the agent that reconciles them with the desired state, and their processes.
 
 pub(crate) mod agent;
+mod disk_copy;
 pub mod host_shutdown;
 pub(crate) mod lease_renewals;
 pub(crate) mod ledger;

@@ -34,7 +34,7 @@ function telling(now, move) {
 }
 
 const PHASES = {
-  preparing: 'Prepare', copying: 'Pre-copy', 'opening-window': 'Announce handover', switching: 'Handover', 'handed-over': 'Resume on target',
+  'copying-disks': 'Copy disks', preparing: 'Prepare', copying: 'Pre-copy', 'opening-window': 'Announce handover', switching: 'Handover', 'handed-over': 'Resume on target',
   'post-copy': 'Post-copy', recovering: 'Reconnect', unwinding: 'Roll back', finished: 'Done',
 };
 const PARTS = [
@@ -186,8 +186,8 @@ export default function move([id]) {
         ] : h('p', {}, 'The VM was never paused.')),
       h('section', { 'aria-labelledby': 'course' }, h('h2', { id: 'course' }, 'Progress'), course(one, linesOf(all), all.total_ms, all.memory_bytes)),
       h('section', { 'aria-labelledby': 'sent' }, h('h2', { id: 'sent' }, 'Data transferred'),
-        h('p', {}, `Sent ${bytes(sent)} for ${bytes(all.memory_bytes)} of memory`, all.throttle_max_percent ? `. The VM was throttled by up to ${percent(all.throttle_max_percent / 100)}` : '', '.'),
-        h('dl', { class: 'facts strip small' }, [['raw', 'Uncompressed'], ['zstd', 'Compressed'], ['delta', 'Deltas'], ['unchanged', 'Already on target'], ['zero', 'Zero pages']].map(([key, name]) => fact(name, bytes(all.bytes[key])))),
+        h('p', {}, `Sent ${bytes(sent)} for ${bytes(all.memory_bytes)} of memory`, all.disk_bytes ? ` and ${bytes(all.disk_bytes)} of disks` : '', all.throttle_max_percent ? `. The VM was throttled by up to ${percent(all.throttle_max_percent / 100)}` : '', '.'),
+        h('dl', { class: 'facts strip small' }, [['raw', 'Uncompressed'], ['zstd', 'Compressed'], ['delta', 'Deltas'], ['unchanged', 'Already on target'], ['zero', 'Zero pages'], ['disks', 'Disks']].filter(([key]) => key in all.bytes).map(([key, name]) => fact(name, bytes(all.bytes[key])))),
         h('div', { class: 'scroll', tabindex: 0, role: 'region', 'aria-label': 'Rounds' }, h('table', { class: 'plain rounds' },
           h('thead', {}, h('tr', {}, ['Round', 'Duration', 'Sent', 'Dirtied', 'Throttle', 'Estimated downtime', 'Outcome'].map((text, n) => h('th', { scope: 'col', class: n < 6 ? 'n' : '' }, text)))),
           h('tbody', {}, all.rounds.map((round) => h('tr', {}, h('th', { scope: 'row', class: 'n' }, round.round), h('td', { class: 'n' }, span(round.duration_ms)),

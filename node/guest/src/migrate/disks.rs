@@ -1,4 +1,5 @@
 //! Copies the local disks of a VM that a released version has started. All others migrate as replicas (REP-08).
+//! Forecasts also sample disks this way.
 //!
 //! A guest of a cluster may have disks that only its node has. Their pages follow those of its memory, so that one engine
 //! moves both, in the same rounds (MIG-23). Disks in shared pools stay where they are.
@@ -41,6 +42,8 @@ struct Disk {
     /// Its first page, behind those of memory.
     first: u64,
     content: DiskContent,
+    /// Whether a forecast treats it as empty and idle.
+    is_omitted: bool,
 }
 
 impl Disk {
@@ -62,15 +65,25 @@ enum Place<'a> {
 impl Disks {
     /// The disks of `guest` whose content moves with it. `None` if there is none.
     pub fn of(guest: &Guest) -> Option<Arc<Self>> {
+        Self::without(guest, &[])
+    }
+
+    /// For a forecast. The `omitted` disks keep their page numbers, which the target expects, but are not sampled.
+    pub(super) fn without(guest: &Guest, omitted: &[String]) -> Option<Arc<Self>> {
         let ram_pages = guest.ram().bytes() / PAGE_BYTES as u64;
         let mut end = ram_pages;
         let moving = guest.spec().disks.iter().filter(|disk| moves(disk));
-        let contents = moving.filter_map(|disk| guest.disk_content(&disk.id));
+        let contents = moving
+            .filter_map(|disk| Some((guest.disk_content(&disk.id)?, omitted.contains(&disk.id))));
         let disks: Vec<_> = contents
-            .map(|content| {
+            .map(|(content, is_omitted)| {
                 let first = end.next_multiple_of(ALIGNMENT);
                 end = first + content.pages();
-                Disk { first, content }
+                Disk {
+                    first,
+                    content,
+                    is_omitted,
+                }
             })
             .collect();
         (!disks.is_empty()).then(|| {
@@ -164,7 +177,10 @@ impl Disks {
 
 impl Extents for Disks {
     fn next_data(&self, from: u64) -> Option<Range<u64>> {
-        let mut disks = self.disks.iter().filter(|disk| from < disk.end());
+        let mut disks = self
+            .disks
+            .iter()
+            .filter(|disk| !disk.is_omitted && from < disk.end());
         disks.find_map(|disk| {
             let (first, count) = disk.content.next_data(from.saturating_sub(disk.first))?;
             Some(disk.first + first..disk.first + first + count)
@@ -289,7 +305,7 @@ impl ports::DirtyLog for LogWithDisks {
             pages.insert_run(first, count);
         }
         let mut written = PageSet::empty(self.disks.pages());
-        for disk in &self.disks.disks {
+        for disk in self.disks.disks.iter().filter(|disk| !disk.is_omitted) {
             for (first, count) in disk.content.take_written().runs() {
                 written.insert_run(disk.first + first, count);
             }

@@ -94,6 +94,18 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
         let found = cluster.ask(0, &["migration", "receipt", completed["name"].as_str()?]);
         (found.code == Some(0)).then_some(found.document)
     });
+    assert_eq!(receipt["disk_bytes"], DISK_BYTES);
+    assert!(
+        receipt["bytes"]["disks"].as_u64() > Some(6 << 20),
+        "{receipt:#}"
+    );
+    let phases = receipt["phases"].as_array().unwrap();
+    assert_eq!(phases[0]["phase"], "copying-disks");
+    let times = phases.iter().map(|phase| phase["began_ms"].as_f64());
+    assert!(
+        times.chain([receipt["total_ms"].as_f64()]).is_sorted(),
+        "{receipt:#}"
+    );
     for round in receipt["rounds"].as_array().unwrap() {
         // 64 MiB of memory and 10 MiB of data, in the file system's units.
         assert!(round["pages"].as_u64().unwrap() < 1 << 15, "{receipt:#}");
@@ -108,4 +120,24 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
     }
     let allocated = target.metadata().unwrap().blocks() * 512;
     assert!(allocated < 64 << 20, "holes were filled: {allocated} bytes");
+}
+
+#[test]
+fn a_forecast_omits_a_disk_that_is_in_sync_on_the_target() {
+    let cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    let (_, data) = cluster.import_volume();
+    cluster.run_with_volume("heartbeat=20");
+    let forecast = || {
+        let found = cluster.done(0, &["vm", "forecast", "g", "--target", "b"]);
+        found["content_pages"].as_u64().unwrap() * 4096
+    };
+    let before = forecast();
+    cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
+    cluster.until("the replica is in sync", |cluster| {
+        let volume = cluster.done(0, &["volume", "show", "v"]);
+        (volume["replication"]["state"] == "in-sync").then_some(())
+    });
+    let after = forecast();
+    assert!(after + data.len() as u64 / 2 < before, "{before} {after}");
 }
