@@ -130,6 +130,26 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     ceph.run("rbd config image set disk rbd_plugins pwl_cache");
     rejected(4, "rbd config image remove");
 
+    // The source is deleted, so an attempt to open it would fail with a different error.
+    let source = dir.path().join("source.raw");
+    fs::write(&source, vec![7; 1 << 20]).unwrap();
+    let spec = serde_json::json!({"type": "raw", "stream": {"type": "file", "file_path": source}});
+    ceph.run_with(
+        "rbd migration prepare --import-only imported --source-spec",
+        &[&spec.to_string()],
+    );
+    ceph.run("rbd snap create imported@base");
+    ceph.run("rbd clone --rbd-default-clone-format 2 imported@base child");
+    fs::remove_file(source).unwrap();
+    for error in [
+        Disk::attach(&client, 4, |options| options.image = "imported".into()).err(),
+        Disk::attach(&client, 4, |options| options.image = "child".into()).err(),
+        client.remove("child".into()).err(),
+    ] {
+        let error = error.unwrap();
+        assert!(error.message.contains("RBD live migration"), "{error}");
+    }
+
     ceph.run_with(
         "ceph auth caps client.godwit",
         &["mon", "allow r", "osd", "profile rbd"],

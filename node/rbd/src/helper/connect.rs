@@ -8,7 +8,7 @@ use super::ffi::{Api, Cluster, Pool};
 use crate::config::ALLOWED;
 use crate::{Connection, PoolStatus, disk_error};
 
-const LIBRARY: &str = "librbd.so.1";
+pub(super) const LIBRARY: &str = "librbd.so.1";
 /// No file can exist below this path.
 const NOWHERE: &str = "/dev/null";
 
@@ -46,10 +46,9 @@ const PINNED: &[(&str, &str)] = &[
     ("rbd_default_clone_format", "2"),
 ];
 
-pub(super) fn connect(connection: &Connection) -> Result<Pool, CodedError> {
+pub(super) fn connect(api: &'static Api, connection: &Connection) -> Result<Pool, CodedError> {
     let user = &connection.user;
-    let cluster =
-        Cluster::new(load(LIBRARY)?, user).map_err(cannot("create the Ceph client", user))?;
+    let cluster = Cluster::new(api, user).map_err(cannot("create the Ceph client", user))?;
     let options = connection
         .options
         .iter()
@@ -142,7 +141,7 @@ pub(super) fn check_overrides(
     Ok(())
 }
 
-fn load(library: &str) -> Result<&'static Api, CodedError> {
+pub(super) fn load(library: &str) -> Result<&'static Api, CodedError> {
     if cfg!(target_feature = "crt-static") {
         return Err(
             disk_error("the static godwit binary cannot load Ceph's client library").with_fix(

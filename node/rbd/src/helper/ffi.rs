@@ -1,14 +1,15 @@
 //! Safe wrappers for librados and librbd, with the signatures of `rados/librados.h` and `rbd/librbd.h`.
 //!
-//! The library, the cluster handle and the pool handle are never freed, so they are valid in every call. An image handle
+//! The library, the cluster handle and the pool handles are never freed, so they are valid in every call. An image handle
 //! is valid until its [`Image`] is dropped. All calls are synchronous and keep no pointer to their arguments.
 
-use std::ffi::{CString, c_char, c_int, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::io;
 use std::ptr::{null, null_mut};
 
 use libloading::Library;
 
+use super::ancestry;
 use super::fence::Lock;
 
 /// Layering, exclusive lock, object map, fast diff and deep flatten: Ceph's default set.
@@ -23,6 +24,7 @@ const TOKEN: Text = c"godwit.token".as_ptr();
 /// With Ceph's default of an hour, a suspended host could wake up and complete its writes.
 const BLOCKLIST_SECONDS: u32 = 365 * 24 * 3600;
 const MAX_METADATA_BYTES: usize = 256 << 10;
+const MAX_REPLY_BYTES: usize = 4096;
 const MAX_LIST_BYTES: usize = 16 << 20;
 
 type Text = *const c_char;
@@ -67,6 +69,9 @@ api! {
     rados_mon_command(Handle, &Text, usize, Text, usize, &mut *mut u8, &mut usize, *mut *mut u8, *mut usize) -> c_int;
     rados_buffer_free(*mut u8);
     rados_ioctx_create(Handle, Text, &mut Handle) -> c_int;
+    rados_ioctx_create2(Handle, i64, &mut Handle) -> c_int;
+    rados_ioctx_set_namespace(Handle, Text);
+    rados_exec(Handle, Text, Text, Text, *const u8, usize, *mut u8, usize) -> c_int;
     rados_getxattr(Handle, Text, Text, *mut u8, usize) -> c_int;
     rados_create_write_op() -> Handle;
     rados_release_write_op(Handle);
@@ -84,6 +89,7 @@ api! {
     rbd_open(Handle, Text, &mut Handle, Text) -> c_int;
     rbd_close(Handle) -> c_int;
     rbd_get_id(Handle, *mut u8, usize) -> c_int;
+    rbd_get_features(Handle, &mut u64) -> c_int;
     rbd_get_size(Handle, &mut u64) -> c_int;
     rbd_resize(Handle, u64) -> c_int;
     rbd_snap_create(Handle, Text) -> c_int;
@@ -164,6 +170,19 @@ impl Cluster {
         self.command(&command.to_string()).map(drop)
     }
 
+    pub(super) fn open_namespace(self, pool_id: i64, namespace: &str) -> io::Result<Pool> {
+        let (namespace, mut handle) = (CString::new(namespace)?, Handle(null_mut()));
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rados_ioctx_create2)(self.handle, pool_id, &mut handle) })?;
+        // SAFETY: the new handle is valid, and the string is terminated.
+        unsafe { (self.api.rados_ioctx_set_namespace)(handle, namespace.as_ptr()) };
+        Ok(Pool {
+            cluster: self,
+            api: self.api,
+            handle,
+        })
+    }
+
     pub(super) fn open_pool(self, name: &str) -> io::Result<Pool> {
         let (name, mut handle) = (CString::new(name)?, Handle(null_mut()));
         // SAFETY: the handle is valid, and the string is terminated.
@@ -184,6 +203,27 @@ pub(super) struct Pool {
 }
 
 impl Pool {
+    /// Calls a method of the `rbd` object class, and returns its output.
+    pub(super) fn call(self, object: &str, method: &CStr, input: &[u8]) -> io::Result<Vec<u8>> {
+        let (object, mut output) = (CString::new(object)?, vec![0; MAX_REPLY_BYTES]);
+        // SAFETY: the handle is valid, the strings are terminated, and the lengths are the buffers'.
+        let length = unsafe {
+            (self.api.rados_exec)(
+                self.handle,
+                object.as_ptr(),
+                c"rbd".as_ptr(),
+                method.as_ptr(),
+                input.as_ptr(),
+                input.len(),
+                output.as_mut_ptr(),
+                output.len(),
+            )
+        };
+        check(length)?;
+        output.truncate(length as usize);
+        Ok(output)
+    }
+
     pub(super) fn list(self) -> io::Result<Vec<String>> {
         let mut names = vec![0; MAX_LIST_BYTES];
         // SAFETY: the handle is valid, and the length is the buffer's.
@@ -226,6 +266,7 @@ impl Pool {
     }
 
     pub(super) fn remove(self, name: &str) -> io::Result<()> {
+        ancestry::check(self, name)?;
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, and the string is terminated.
         check(unsafe { (self.api.rbd_remove)(self.handle, name.as_ptr()) })
@@ -247,14 +288,20 @@ impl Pool {
     }
 
     pub(super) fn open(self, name: &str) -> io::Result<Image> {
+        ancestry::check(self, name)?;
         let (name, mut handle) = (CString::new(name)?, Handle(null_mut()));
         // SAFETY: the handle is valid, the string is terminated, and the snapshot is optional.
         check(unsafe { (self.api.rbd_open)(self.handle, name.as_ptr(), &mut handle, null()) })?;
-        Ok(Image {
+        let image = Image {
             pool: self,
             api: self.api,
             handle,
-        })
+        };
+        // The header may have changed since it was checked.
+        let mut features = 0;
+        // SAFETY: the handle is valid.
+        check(unsafe { (self.api.rbd_get_features)(handle, &mut features) })?;
+        ancestry::check_features(features).map(|()| image)
     }
 }
 
@@ -388,9 +435,7 @@ impl Lock for Image {
             if !succeeded(code, &[libc::ENOENT])? || owner.is_null() {
                 return Ok(None);
             }
-            let address = std::ffi::CStr::from_ptr(owner)
-                .to_string_lossy()
-                .into_owned();
+            let address = CStr::from_ptr(owner).to_string_lossy().into_owned();
             (self.api.rbd_lock_get_owners_cleanup)(&mut owner, 1);
             Ok(Some(address))
         }

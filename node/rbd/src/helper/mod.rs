@@ -1,5 +1,7 @@
 //! `godwit rbd-helper`, the only process that runs Ceph's client.
 
+mod ancestry;
+mod confine;
 mod connect;
 mod fence;
 #[allow(unsafe_code)]
@@ -51,8 +53,18 @@ fn run() -> io::Result<()> {
             "the Ceph client process cannot switch to user {USER}: {error}"
         ))));
     }
+    // The library may be installed anywhere, so it is loaded before file access is limited.
+    let api = match connect::load(connect::LIBRARY) {
+        Ok(api) => api,
+        Err(error) => return respond(Err(error)),
+    };
+    if let Err(error) = confine::restrict() {
+        return respond(Err(disk_error(format!(
+            "cannot confine the Ceph client process with Landlock: {error}"
+        ))));
+    }
     exit_when_abandoned(&operation, socket.try_clone()?)?;
-    let pool = match connect::connect(&connection) {
+    let pool = match connect::connect(api, &connection) {
         Ok(pool) => pool,
         Err(error) => return respond(Err(error)),
     };
@@ -142,6 +154,9 @@ fn cannot(action: &str, name: &str) -> impl Fn(io::Error) -> CodedError + use<> 
             Some(libc::ENOTEMPTY) => "remove its snapshots with `rbd snap purge`",
             Some(libc::ENOSYS) => {
                 "remove an rbd_plugins override with `rbd config image remove`, or upgrade librbd"
+            }
+            None if error.kind() == io::ErrorKind::Unsupported => {
+                "if you started the migration, finish it with `rbd migration execute` and `rbd migration commit`"
             }
             _ => "check `ceph status`",
         };
