@@ -107,6 +107,9 @@ pub trait Cluster: Images {
         access: CephAccess,
     ) -> BoxFuture<'_, Result<(RbdPool, Vec<String>), CodedError>>;
 
+    /// Waits briefly until all hosts have the key of `rbd`. Returns the names of those that have not confirmed it.
+    fn await_ceph_key(&self, pool: PoolId, rbd: RbdPool) -> BoxFuture<'_, Vec<String>>;
+
     /// Connects to a TCP port of a guest, on whichever node it runs.
     fn connect(
         &self,

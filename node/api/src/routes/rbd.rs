@@ -82,11 +82,20 @@ async fn commit_access(
     if let Some(applied) = api.look(|state| change.done(0, state))? {
         return Ok(api.written_object::<Pool>(status, applied).await);
     }
-    let (rbd, warnings) = api.cluster.register_ceph(pool, access).await?;
+    let (rbd, mut warnings) = api.cluster.register_ceph(pool, access).await?;
     let command = Command::Resource(command(Box::new(rbd)));
     let applied = api
         .commit(change, 0, |_| Ok(Decision::again(command.clone())))
         .await?;
+    if let Command::Resource(ResourceCommand::UpdateRbdPool { id, rbd }) = command {
+        let missing = api.cluster.await_ceph_key(id, *rbd).await.join(", ");
+        if !missing.is_empty() {
+            warnings.push(format!(
+                "these nodes have not confirmed the new key: {missing}; keep the previous key valid, and repeat this \
+                 command to check again"
+            ));
+        }
+    }
     Ok(api
         .written_object_with(status, applied, |_, _: &Pool| warnings)
         .await)

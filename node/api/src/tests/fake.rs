@@ -549,6 +549,10 @@ impl Cluster for Fake {
         Box::pin(async { Ok((rbd, Vec::new())) })
     }
 
+    fn await_ceph_key(&self, _: PoolId, _: RbdPool) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
+
     fn mark_pool(
         &self,
         directory: String,

@@ -170,6 +170,10 @@ impl Cluster for ApiBackend {
         Box::pin(self.0.peer_rpc.rbd.register(pool, access))
     }
 
+    fn await_ceph_key(&self, pool: PoolId, rbd: RbdPool) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(self.0.peer_rpc.rbd.clone().await_key(pool, rbd))
+    }
+
     fn mark_pool(
         &self,
         directory: String,

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use godwit_control_plane::state::State;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::CephAccess;
 use godwit_proto::cluster::{Pool, RbdPool};
@@ -15,7 +14,7 @@ use godwit_rbd::Key;
 use godwit_storage::Storage;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, block_in_place};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::rpc::peer::{ask, peer_of};
@@ -26,6 +25,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 const KEY_TIMEOUT: Duration = Duration::from_secs(2);
+const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// This node's access to RBD pools.
 pub(crate) struct RbdPools {
@@ -88,42 +88,71 @@ impl RbdPools {
         .await
     }
 
+    /// Waits briefly until the other hosts have fetched the key of `rbd`. Returns the names of those that have not.
+    pub(crate) async fn await_key(self: Arc<Self>, pool: PoolId, rbd: RbdPool) -> Vec<String> {
+        let key = block_in_place(|| self.storage.ceph_key(&rbd)).map(|key| key.0);
+        let others: Vec<_> = self.log.with_state(|state| {
+            let hosts = state.hosts().filter(|node| node.id != self.me);
+            hosts
+                .filter_map(|node| Some((node.meta.name.clone(), peer_of(state, node.id).ok()?)))
+                .collect()
+        });
+        let mut checks = JoinSet::new();
+        for (name, peer) in others {
+            let (this, key) = (self.clone(), key.clone());
+            let confirmed = timeout(DISTRIBUTION_TIMEOUT, async move {
+                let request = PeerRequest::ReadCephKey { pool };
+                loop {
+                    match ask(&this.peers, &peer, &request, KEY_TIMEOUT).await {
+                        Ok(PeerResponse::Text(found @ Some(_))) if found == key => break,
+                        _ => sleep(POLL_INTERVAL).await,
+                    }
+                }
+            });
+            checks.spawn(async move { confirmed.await.is_err().then_some(name) });
+        }
+        let mut missing: Vec<_> = checks.join_all().await.into_iter().flatten().collect();
+        missing.sort();
+        missing
+    }
+
     fn is_host(&self, id: NodeId) -> bool {
         self.log
             .with_state(|state| state.node(id).is_some_and(|node| !node.is_witness()))
     }
 
     async fn probe(self: Arc<Self>, id: PoolId) {
-        let mut last_error = None;
+        let (mut last_error, mut was_available) = (None, true);
         while let Some(pool) = self.pool(id) {
             let probed = pool.clone();
-            let result = match self.fetch_key(&pool).await {
-                Ok(()) => {
-                    blocking(&self.storage, move |storage| {
-                        storage.probe_rbd_pool(&probed)
-                    })
-                    .await
-                }
-                Err(error) => Err(error),
-            };
+            let fetched = self.fetch_key(&pool).await;
+            // The previous key may still work.
+            let result = blocking(&self.storage, move |storage| {
+                storage.probe_rbd_pool(&probed)
+            })
+            .await;
+            let is_available = result.is_ok();
             self.pools.set_rbd_status(id, result.clone().ok());
-            let error = result.err();
+            let error = fetched.and(result).err();
             match &error {
-                _ if error == last_error => {}
+                _ if error == last_error && is_available == was_available => {}
+                Some(error) if is_available => {
+                    tracing::warn!(%error, pool = pool.meta.name, "an RBD pool still uses its previous key on this node");
+                }
                 Some(error) => {
                     tracing::warn!(%error, pool = pool.meta.name, "an RBD pool is unavailable on this node");
                 }
                 None => tracing::info!(pool = pool.meta.name, "an RBD pool is available again"),
             }
             let next = Instant::now() + error.as_ref().map_or(PROBE_INTERVAL, |_| RETRY_INTERVAL);
-            last_error = error;
+            (last_error, was_available) = (error, is_available);
             while Instant::now() < next && self.pool(id).as_ref() == Some(&pool) {
                 sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// Requests a missing key from the other nodes. If none has it, the probe reports that.
+    /// Requests a missing key from the other nodes.
     async fn fetch_key(&self, pool: &Pool) -> Result<(), CodedError> {
         let Some(rbd) = pool
             .rbd
@@ -141,7 +170,9 @@ impl RbdPools {
                 .collect()
         });
         let request = PeerRequest::ReadCephKey { pool: pool.id };
-        let mut stored = Ok(());
+        let missing = CodedError::new(ErrorCode::Disk, "no reachable node has the pool's Ceph key");
+        let mut stored = Err(missing
+            .with_fix("start a node that has the key, or supply it again with `godwit pool set`"));
         for peer in others {
             if let Ok(PeerResponse::Text(Some(key))) =
                 ask(&self.peers, &peer, &request, KEY_TIMEOUT).await
@@ -220,9 +251,9 @@ impl RbdPools {
             sleep(CLEANUP_INTERVAL).await;
             if block_in_place(|| self.storage.has_ceph_keys()) && self.log.linearize().await.is_ok()
             {
-                let used =
-                    |state: &State| state.pools().filter_map(|pool| pool.rbd.clone()).collect();
-                let used: Vec<_> = self.log.with_state(used);
+                let used: Vec<_> = self
+                    .log
+                    .with_state(|state| state.pools().cloned().collect());
                 block_in_place(|| self.storage.prune_ceph_keys(&used));
             }
         }

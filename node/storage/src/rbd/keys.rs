@@ -1,12 +1,14 @@
 //! The Ceph keys of this node. Each file is named after the digest that the cluster state has.
+//!
+//! A file named after a pool's ID has the user and the digest that last worked. They apply until a new key arrives.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use godwit_proto::cluster::RbdPool;
+use godwit_proto::cluster::{Pool, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_rbd::Key;
 use ring::digest::{SHA256, digest};
@@ -39,13 +41,42 @@ impl Storage {
                 "the received Ceph key is not the pool's",
             ));
         }
+        self.write_key_file(&self.key_path(rbd), key.0.as_bytes())
+    }
+
+    /// The access to a pool and its key. While the current key is missing, these are the previous user and key.
+    pub(super) fn ceph_access(&self, pool: &Pool) -> Option<(RbdPool, Key)> {
+        let with_key = |rbd: RbdPool| self.ceph_key(&rbd).map(|key| (rbd, key));
+        with_key(pool.rbd.clone()?).or_else(|| with_key(self.recorded_access(pool)?))
+    }
+
+    /// Records that Ceph has accepted `rbd` for this pool.
+    pub(super) fn record_access(&self, pool: &Pool, rbd: &RbdPool) -> Result<(), CodedError> {
+        if self.recorded_access(pool).as_ref() == Some(rbd) {
+            return Ok(());
+        }
+        let record = serde_json::json!([rbd.user, rbd.key_digest]).to_string();
+        self.write_key_file(&self.record_path(pool), record.as_bytes())
+    }
+
+    fn recorded_access(&self, pool: &Pool) -> Option<RbdPool> {
+        let record = fs::read(self.record_path(pool)).ok()?;
+        let (user, key_digest) = serde_json::from_slice(&record).ok()?;
+        Some(RbdPool {
+            user,
+            key_digest,
+            ..pool.rbd.clone()?
+        })
+    }
+
+    fn write_key_file(&self, path: &Path, content: &[u8]) -> Result<(), CodedError> {
         let dir = self.data_dir().join(Self::CEPH_KEYS);
         let write = || -> io::Result<()> {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
             let mut file = NamedTempFile::new_in(&dir)?;
-            file.write_all(key.0.as_bytes())?;
+            file.write_all(content)?;
             file.as_file().sync_all()?;
-            file.persist(self.key_path(rbd))?;
+            file.persist(path)?;
             File::open(&dir)?.sync_all()?;
             File::open(self.data_dir())?.sync_all()
         };
@@ -65,11 +96,17 @@ impl Storage {
     }
 
     /// Deletes the keys that none of `pools` uses, which must come from the latest cluster state.
-    pub fn prune_ceph_keys(&self, pools: &[RbdPool]) {
+    pub fn prune_ceph_keys(&self, pools: &[Pool]) {
+        let mut used = Vec::new();
+        for pool in pools {
+            let accesses = [pool.rbd.clone(), self.recorded_access(pool)];
+            used.extend(accesses.iter().flatten().map(|rbd| self.key_path(rbd)));
+            used.push(self.record_path(pool));
+        }
         for path in self.key_files() {
             let modified = fs::metadata(&path).and_then(|file| file.modified());
             if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > MIN_AGE))
-                && pools.iter().all(|rbd| self.key_path(rbd) != path)
+                && !used.contains(&path)
                 && let Err(error) = fs::remove_file(&path)
             {
                 tracing::warn!(%error, path = %path.display(), "cannot delete an unused Ceph key");
@@ -86,6 +123,12 @@ impl Storage {
             .map(|entry| entry.path())
     }
 
+    fn record_path(&self, pool: &Pool) -> PathBuf {
+        self.data_dir()
+            .join(Self::CEPH_KEYS)
+            .join(pool.id.to_string())
+    }
+
     fn key_path(&self, rbd: &RbdPool) -> PathBuf {
         self.data_dir()
             .join(Self::CEPH_KEYS)
@@ -98,4 +141,47 @@ pub(super) fn digest_of(key: &Key) -> [u8; 32] {
         .as_ref()
         .try_into()
         .expect("a SHA-256 has 32 bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::UNIX_EPOCH;
+
+    use godwit_proto::cluster::PoolKind;
+
+    use super::*;
+    use crate::test_node;
+
+    #[test]
+    fn the_previous_ceph_key_is_used_and_kept_until_the_new_one_arrives() {
+        let (_dir, path, layout) = test_node::layout();
+        let storage = test_node::open(&layout, b"ca");
+        let [old, new] = ["old", "new"].map(|name| RbdPool {
+            pool: "rbd".into(),
+            user: name.into(),
+            options: [].into(),
+            key_digest: digest_of(&Key(name.into())),
+        });
+        let access_after_pruning = |pool: &Pool| {
+            for path in storage.key_files() {
+                File::open(path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+            }
+            storage.prune_ceph_keys(std::slice::from_ref(pool));
+            storage.ceph_access(pool).unwrap().0
+        };
+        let mut pool = test_node::pool(&path, PoolKind::Rbd);
+        pool.rbd = Some(old.clone());
+        storage.store_ceph_key(&old, &Key("old".into())).unwrap();
+        storage.record_access(&pool, &old).unwrap();
+
+        pool.rbd = Some(new.clone());
+        assert_eq!(access_after_pruning(&pool), old);
+        storage.store_ceph_key(&new, &Key("new".into())).unwrap();
+        assert_eq!(access_after_pruning(&pool), new);
+        storage.record_access(&pool, &new).unwrap();
+        assert_eq!(access_after_pruning(&pool), new);
+        assert!(storage.ceph_key(&old).is_none());
+        storage.prune_ceph_keys(&[]);
+        assert!(!storage.has_ceph_keys());
+    }
 }

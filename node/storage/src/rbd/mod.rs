@@ -49,7 +49,11 @@ impl Storage {
 
     /// Checks that this node can use an RBD pool, and returns its capacity.
     pub fn probe_rbd_pool(&self, pool: &Pool) -> Result<PoolRoom, CodedError> {
-        let status = self.rbd_client(pool)?.status()?;
+        let (rbd, key) = self.require_access(pool)?;
+        let status = self.client_with(&rbd, key).status()?;
+        if let Err(error) = self.record_access(pool, &rbd) {
+            tracing::warn!(%error, pool = pool.meta.name, "cannot record which Ceph key is in use");
+        }
         Ok(PoolRoom {
             pool: pool.id.to_string(),
             total_bytes: status.used_bytes.saturating_add(status.free_bytes),
@@ -160,11 +164,12 @@ impl Storage {
     }
 
     fn rbd_client(&self, pool: &Pool) -> Result<Client, CodedError> {
-        let client = pool
-            .rbd
-            .as_ref()
-            .and_then(|rbd| Some(self.client_with(rbd, self.ceph_key(rbd)?)));
-        client.ok_or_else(|| {
+        let (rbd, key) = self.require_access(pool)?;
+        Ok(self.client_with(&rbd, key))
+    }
+
+    fn require_access(&self, pool: &Pool) -> Result<(RbdPool, Key), CodedError> {
+        self.ceph_access(pool).ok_or_else(|| {
             CodedError::new(
                 ErrorCode::Disk,
                 format!(
