@@ -2,6 +2,7 @@
 //! [`godwit_storage::Storage`] changes them.
 
 pub(crate) mod images;
+mod pool_tasks;
 pub(crate) mod pools;
 pub(crate) mod rbd;
 pub(crate) mod replicas;

@@ -2,16 +2,18 @@
 //!
 //! An id is never given to another volume, so a node whose state is outdated removes nothing that is in use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, LeaseState, Node as Member, ResourceCommand, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, Revision, VolumeId};
+use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
 use godwit_storage::Storage;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::storage::pool_tasks::PoolTasks;
 
 /// How often to check for volumes to erase.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -21,25 +23,37 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Erases volumes as long as the daemon runs.
 pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) {
     let mut looked = Revision::new(0);
+    let mut tasks = PoolTasks::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+        if tasks.reap() {
+            // A removal may have failed, or more volumes were deleted while the pool was busy.
+            looked = Revision::new(0);
+        }
         let found = log.with_state(|state| {
             let revision = state.revision();
             (revision > looked).then(|| (revision, to_erase(state, me)))
         });
-        let Some((revision, volumes)) = found else {
+        let Some((revision, pools)) = found else {
             continue;
         };
         looked = revision;
-        for (volume, has_file) in volumes {
-            if let Err(error) = erase(&log, &storage, volume, has_file).await {
-                tracing::warn!(%error, %volume, "cannot remove the disk image of a deleted volume; retrying");
-                looked = Revision::new(0);
-            }
+        for (pool, volumes) in pools {
+            tasks.start(pool, erase_all(log.clone(), storage.clone(), volumes));
         }
-        if looked != revision {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn erase_all(log: Arc<ClusterLog>, storage: Arc<Storage>, volumes: Vec<(VolumeId, bool)>) {
+    let mut has_failed = false;
+    for (volume, has_file) in volumes {
+        if let Err(error) = erase(&log, &storage, volume, has_file).await {
+            tracing::warn!(%error, %volume, "cannot remove the disk image of a deleted volume; retrying");
+            has_failed = true;
         }
+    }
+    if has_failed {
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -64,7 +78,7 @@ async fn erase(
 
 /// The volumes that `me` must delete, and whether it has their files: those on this node, those in a shared pool if `me`
 /// is the first node with a lease that reaches the pool, and those of removed nodes if `me` is the leader.
-fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, bool)> {
+fn to_erase(state: &State, me: NodeId) -> BTreeMap<PoolId, Vec<(VolumeId, bool)>> {
     let reaches = |node: &&Member, volume: &Volume| {
         let lease = state.lease(node.id);
         node.pools.contains(&volume.pool)
@@ -89,7 +103,14 @@ fn to_erase(state: &State, me: NodeId) -> Vec<(VolumeId, bool)> {
             Some(node) => (node, true),
             None => (state.nodes().find(|node| reaches(node, volume))?.id, true),
         };
-        (eraser == me).then_some((volume.id, has_file))
+        (eraser == me).then_some((volume, has_file))
     });
-    own.collect()
+    let mut pools = BTreeMap::<_, Vec<_>>::new();
+    for (volume, has_file) in own {
+        pools
+            .entry(volume.pool)
+            .or_default()
+            .push((volume.id, has_file));
+    }
+    pools
 }

@@ -1,6 +1,7 @@
 //! Removes the images that were deleted, and the files of volumes that were never created; keeps a second copy of each
 //! image in the cluster.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,11 +9,12 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::Image;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{ImageId, NodeId, Revision, VolumeId};
+use godwit_proto::id::{ImageId, NodeId, PoolId, Revision, VolumeId};
 use tokio::task::{block_in_place, spawn_blocking};
 
 use super::Images;
 use super::locked;
+use crate::storage::pool_tasks::PoolTasks;
 
 /// How often to check for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,8 +26,13 @@ const COPIES: usize = 2;
 impl Images {
     /// Removes files that nothing needs, as long as the daemon runs.
     pub(crate) async fn run_gc(self: Arc<Self>) {
+        let mut tasks = PoolTasks::default();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
+            tasks.reap();
+            for (pool, volumes) in self.abandoned_volumes() {
+                tasks.start(pool, self.clone().discard_volumes(volumes));
+            }
             if let Err(error) = self.delete_unused().await {
                 tracing::warn!(%error, "cannot remove unused disk image files; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -43,21 +50,36 @@ impl Images {
                 self.discard_image(image).await?;
             }
         }
-        let made: Vec<(VolumeId, Instant)> = locked(&self.made)
+        Ok(())
+    }
+
+    /// The volumes whose files were made here, and that the cluster has not created in time.
+    fn abandoned_volumes(&self) -> BTreeMap<PoolId, Vec<VolumeId>> {
+        let mut abandoned = BTreeMap::<_, Vec<_>>::new();
+        let made: Vec<_> = locked(&self.made)
             .iter()
-            .map(|(volume, (_, until))| (*volume, *until))
+            .map(|(volume, (pool, until))| (*volume, pool.id, *until))
             .collect();
-        for (volume, until) in made {
+        for (volume, pool, until) in made {
             if self
                 .replica
                 .with_state(|state| state.volume(volume).is_some())
             {
                 locked(&self.made).remove(&volume);
-            } else if until <= now {
-                self.settle_volume_here(volume, false).await?;
+            } else if until <= Instant::now() {
+                abandoned.entry(pool).or_default().push(volume);
             }
         }
-        Ok(())
+        abandoned
+    }
+
+    async fn discard_volumes(self: Arc<Self>, volumes: Vec<VolumeId>) {
+        for volume in volumes {
+            if let Err(error) = self.settle_volume_here(volume, false).await {
+                tracing::warn!(%error, %volume, "cannot remove the disk image of a volume that was never created; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
     }
 
     /// The images on this node that its state does not have.
