@@ -101,6 +101,12 @@ pub fn force_detach(dir: &Path) {
     }
 }
 
+/// Whether an image is attached in `dir`, or is being attached.
+#[must_use]
+pub fn has_attachments(dir: &Path) -> bool {
+    logs(dir).next().is_some()
+}
+
 fn logs(dir: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries

@@ -32,7 +32,9 @@ const REPORT_AFTER: Duration = Duration::from_secs(4);
 /// Prepares the volumes of a VM before its process is created. It blocks, so the process's supervisor thread calls it.
 /// The path is the process's directory.
 pub(crate) type Preparation =
-    Box<dyn FnOnce(&Launch, &Path) -> Result<PreparedDisks, CodedError> + Send>;
+    Box<dyn FnOnce(&Launch, &Path, CheckWanted<'_>) -> Result<PreparedDisks, CodedError> + Send>;
+/// Fails once the process is no longer needed.
+type CheckWanted<'a> = &'a dyn Fn() -> Result<(), CodedError>;
 /// The local disks by ID, and the RBD attachments, which must be kept until the process has opened its disks.
 type PreparedDisks = (BTreeMap<String, LocalDisk>, Vec<Attachment>);
 
@@ -61,7 +63,7 @@ impl Volumes {
         migration: Option<MigrationId>,
     ) -> Preparation {
         let (volumes, runtime) = (self.clone(), Handle::current());
-        Box::new(move |launch, dir| {
+        Box::new(move |launch, dir, check_wanted| {
             let disks = launch.machine.disks.iter();
             let disks: Vec<_> = disks
                 .filter(|disk| migration.is_none() || !disk.shared || disk.is_rbd())
@@ -74,6 +76,8 @@ impl Volumes {
             let mut attachments = Vec::new();
             for disk in disks {
                 if disk.is_rbd() {
+                    // Attaching can take long, and fences the previous writer.
+                    check_wanted()?;
                     let incoming = migration.is_some();
                     attachments.push(storage.attach_rbd(log, disk, dir, revision, incoming)?);
                     continue;

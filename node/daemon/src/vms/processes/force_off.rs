@@ -16,7 +16,13 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Kills the process unless it exits within [`EXIT_TIMEOUT`].
 pub(super) fn kill_if_hung(shared: Arc<Shared>, dir: PathBuf) {
-    let Some(process) = shared.known().process.clone() else {
+    let process = shared.known().process.clone();
+    let Some(process) = process else {
+        // The supervisor may be waiting for Ceph to attach a disk.
+        if godwit_rbd::has_attachments(&dir) {
+            shared.known().forced = Some(Forced::OnRequest);
+            godwit_rbd::force_detach(&dir);
+        }
         return;
     };
     let watch = move || {

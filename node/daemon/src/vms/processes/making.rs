@@ -39,7 +39,18 @@ impl GuestSupervisor {
     ) -> Result<Client, CodedError> {
         let failed = |error: io::Error| CodedError::from_error(ErrorCode::Other, &error);
         fs::create_dir_all(&self.dir).map_err(failed)?;
-        let (local_disks, _attachments) = prepare_volumes(launch, &self.dir)?;
+        let check_wanted = || {
+            let known = self.shared.known();
+            match known.is_destroyed || known.forced.is_some() {
+                true => Err(CodedError::new(
+                    ErrorCode::Cancelled,
+                    "the VM's start was canceled",
+                )),
+                false => Ok(()),
+            }
+        };
+        let (local_disks, _attachments) = prepare_volumes(launch, &self.dir, &check_wanted)?;
+        check_wanted()?;
         let has_replicas = local_disks.values().any(|disk| disk.has_replicas);
         let lease = launch
             .lease_pool

@@ -348,8 +348,9 @@ impl Guests {
                 // The supervisor may be waiting for a process that does not answer.
                 if let Some(pidfd) = &known.process {
                     let _ = pidfd_send_signal(pidfd, Signal::KILL);
-                    godwit_rbd::force_detach(&process.dir);
                 }
+                // This also interrupts an attachment that waits for Ceph, before there is a process.
+                godwit_rbd::force_detach(&process.dir);
                 let _ = process.orders.send(Order::Destroy);
             }
         });

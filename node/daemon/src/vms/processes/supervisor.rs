@@ -314,8 +314,7 @@ impl GuestSupervisor {
                     Err(over) => return over,
                 },
             }
-            // A paused process may be a migration's source that still serves memory.
-            if self.shared.known().found.doing == Doing::Running
+            if needs_disks(&self.shared.known().found)
                 && let Some(error) = rbd.failure()
             {
                 self.kill();
@@ -653,6 +652,15 @@ impl GuestSupervisor {
 /// to be revived under it, and the epoch of an adopted process is certain only once the process has reported it.
 pub(super) fn takes_proof(process: &Found, epoch: Epoch) -> bool {
     !process.is_unread && process.epoch == epoch
+}
+
+/// Whether the process must fail when it loses a disk. A migration's paused source may still serve memory.
+fn needs_disks(process: &Found) -> bool {
+    match process.doing {
+        Doing::Running => true,
+        Doing::Ended(_) => false,
+        _ => !process.is_unread && process.sending.is_none(),
+    }
 }
 
 /// The stage of a migration away. `over`: the process has given the guest up.
