@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel, GuestCommand,
-    Labels, NodeCommand, Owner, PoolKind, RaiseLevel, ResourceCommand, VolumeContent,
+    Labels, NodeCommand, Owner, PoolKind, RaiseLevel, RbdPool, ResourceCommand, VolumeContent,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId};
 
@@ -18,10 +18,16 @@ use crate::workload::{Random, Size, Workload};
 
 /// The number of seeds in an ordinary run.
 const SEEDS: u64 = 200;
+const RBD_POOL: PoolId = PoolId::from_bytes([10; 16]);
 
 impl World {
     /// A cluster whose nodes hold leases and own guests. Nothing runs yet.
     fn new(setup: Setup) -> Self {
+        Self::with_storage(setup, false)
+    }
+
+    /// With `on_rbd`, the volumes of HA VMs are in an RBD pool instead of a shared directory.
+    fn with_storage(setup: Setup, on_rbd: bool) -> Self {
         let mut random = Random::new(setup.seed);
         let size = Size {
             nodes: 0,
@@ -46,6 +52,19 @@ impl World {
             path: "/local".into(),
         };
         workload.apply(Command::Resource(local)).unwrap();
+        if on_rbd {
+            let create = ResourceCommand::CreateRbdPool {
+                id: RBD_POOL,
+                name: "ceph".into(),
+                rbd: Box::new(RbdPool {
+                    pool: "rbd".into(),
+                    user: "godwit".into(),
+                    options: BTreeMap::new(),
+                    key_digest: [0; 32],
+                }),
+            };
+            workload.apply(Command::Resource(create)).unwrap();
+        }
         let report = workload.node(0);
         let ids: Vec<NodeId> = (0..setup.nodes)
             .map(|number| NodeId::from_bytes([number as u8 + 1; 16]))
@@ -57,6 +76,7 @@ impl World {
             report.pools = (0..4)
                 .map(|pool| PoolId::from_bytes([pool; 16]))
                 .chain([POOL])
+                .chain(on_rbd.then_some(RBD_POOL))
                 .collect();
             let join = NodeCommand::Join {
                 report: Box::new(report),
@@ -94,13 +114,14 @@ impl World {
                 _ => FailoverPolicy::Restart { priority: number },
             };
             let guest = new.id;
-            if number % 3 == 0 {
+            let is_local = number % 3 == 0;
+            if is_local || (on_rbd && number % 3 == 2) {
                 let create = ResourceCommand::CreateVolume {
                     replicas: 0,
                     id: new.template.volumes[0].volume,
                     name: new.name.clone(),
-                    pool: POOL,
-                    node: Some(ids[usize::from(number) % ids.len()]),
+                    pool: if is_local { POOL } else { RBD_POOL },
+                    node: is_local.then(|| ids[usize::from(number) % ids.len()]),
                     size_bytes: 1 << 30,
                     content: Some(VolumeContent { is_blank: true }),
                 };
@@ -391,5 +412,47 @@ fn a_vm_that_renews_its_disk_lease_outlives_a_partition_and_fails_over_when_it_d
             assert_ne!(owner(&world).0, node, "seed {seed}");
         }
         assert_eq!(world.wrong, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_vm_on_rbd_has_no_disk_lease_and_fails_over_in_a_partition() {
+    // Odd seeds start below the feature level of RBD pools.
+    for seed in (0..10).step_by(2) {
+        let setup = Setup {
+            nodes: 5,
+            voters: 5,
+            ..Setup::of_seed(seed)
+        };
+        let mut world = World::with_storage(setup, true);
+        world.until(Duration::from_secs(20));
+        let guest = world.truth.guest_named("g2").unwrap().id;
+        let runners = |world: &World| -> Vec<usize> {
+            let runs = |host: &usize| {
+                let mut processes = world.hosts[*host].processes.iter();
+                processes.any(|(key, process)| key.0 == guest && process.runs())
+            };
+            (0..5).filter(runs).collect()
+        };
+        let host = runners(&world)[0];
+        let others = (0..5).filter(|other| *other != host);
+        world
+            .cut
+            .extend(others.map(|other| (host.min(other), host.max(other))));
+        world.until(Duration::from_secs(50));
+        let after = runners(&world);
+        assert!(
+            after.len() == 1 && after[0] != host,
+            "seed {seed}: {after:?}"
+        );
+        assert_eq!(world.wrong, None, "seed {seed}");
+
+        let mut world = World::with_storage(setup, true);
+        world.schedule_faults();
+        assert_eq!(
+            world.run().err().map(|failure| failure.what),
+            None,
+            "seed {seed}"
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! VMs with volumes in a real Ceph cluster.
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use godwit_lab::ReservedPort;
@@ -11,7 +11,7 @@ use godwit_testkit::Ceph;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::Cluster;
+use super::{CHECKS_MEMORY, Cluster};
 
 const WRITER: &str = "every=200 blk=rate:50,size:256K,flush:4";
 
@@ -110,6 +110,17 @@ impl World {
         processes
             .filter(|found| role.is_none_or(|role| role == found.role))
             .for_each(|found| found.signal(signal));
+    }
+
+    /// Waits until all three nodes are ready, and the others have removed their instances of the VM.
+    fn until_only_on(&self, node: usize) {
+        self.cluster.until("the cluster recovers", |cluster| {
+            let status = cluster.lab.api(node).cluster_status().wait().ok()?;
+            let has_recovered = status.nodes.get("ready") == Some(&3)
+                && (0..3).all(|other| other == node || cluster.sockets(other).is_empty())
+                && cluster.runs_on(0, "db") == Some(node);
+            has_recovered.then_some(())
+        });
     }
 
     fn until_no_helpers(&self, node: usize) {
@@ -295,4 +306,107 @@ fn a_vm_on_rbd_waits_through_a_ceph_outage() {
     thread::sleep(Duration::from_secs(1));
     world.run("vm stop db --force");
     world.until_no_helpers(0);
+}
+
+#[test]
+#[ignore = "starts its own Ceph cluster"]
+fn an_rbd_outage_delays_neither_a_forced_stop_nor_other_pools() {
+    let Some(world) = World::new(1) else {
+        return;
+    };
+    world.run(&world.create_pool("rbd", "client.godwit"));
+    world.cluster.reached_by("ceph", 1);
+    world.run("volume create root --pool ceph --size 8M");
+    world.run("volume create remote --pool ceph --size 8M");
+    world.run("volume create local --pool default --node a --size 8M");
+
+    // The pool counts as available until its next probe has timed out.
+    world.ceph.set_frozen(true);
+    world.run("volume delete remote --yes --detach");
+    world
+        .cluster
+        .create_with(0, "db", "never", WRITER, &["--disk", "root", "--detach"]);
+    world
+        .cluster
+        .until("the removal and the attachment wait for Ceph", |cluster| {
+            let is_attaching = godwit_rbd::has_attachments(cluster.sockets(0).pop()?.parent()?);
+            let processes = cluster.lab.processes(0).into_iter();
+            let clients = processes.filter(|found| found.role == Role::CephClient);
+            (is_attaching && clients.count() >= 2).then_some(())
+        });
+    let start = Instant::now();
+    world.run("vm stop db --force");
+    world.run("volume delete local --yes");
+    world.cluster.until("the start is canceled", |cluster| {
+        cluster.sockets(0).is_empty().then_some(())
+    });
+    // An attachment times out after 45 s.
+    assert!(start.elapsed() < Duration::from_secs(25));
+}
+
+#[test]
+#[ignore = "takes two minutes"]
+fn a_vm_on_rbd_keeps_its_flushed_writes_through_repeated_faults() {
+    let Some(mut world) = World::new(3) else {
+        return;
+    };
+    world.run(&world.create_pool("rbd", "client.godwit"));
+    world.cluster.reached_by("ceph", 3);
+    world.run("volume create root --pool ceph --size 8M");
+    let cmdline = format!("{WRITER} {CHECKS_MEMORY}");
+    world.cluster.create_with(
+        0,
+        "db",
+        "restart",
+        &cmdline,
+        &["--disk", "root", "--node", "a"],
+    );
+    world.writes_on(&[0]);
+
+    // This migration would take minutes. It ends early, because the target has lost its disk.
+    world
+        .run("vm migrate db --target b --detach --mode=pre-copy --bandwidth=64K --compression=off");
+    let migration = || world.run("migration list")["items"][0].clone();
+    assert!(
+        world
+            .cluster
+            .watch_migration(0, migration()["id"].as_str().unwrap())
+            .any(|reading| reading["round"].as_u64() >= Some(1))
+    );
+    world.signal(1, Some(Role::CephClient), Signal::KILL);
+    world.cluster.until("the migration is aborted", |_| {
+        (migration()["phase"] == "aborted").then_some(())
+    });
+    let (mut home, mut flushed) = world.writes_on(&[0]);
+    assert_eq!(world.reported(0, "blk writes=", "run"), Some(1));
+
+    world.cluster.kill(2);
+    let rotate = format!("pool set ceph {} --user admin", world.access("all"));
+    let warnings = world.run(&rotate)["warnings"].to_string();
+    assert!(warnings.contains("the new key: c;"), "{warnings}");
+    world.cluster.start(2);
+    world.cluster.until("all nodes have the new key", |_| {
+        (!world.run(&rotate)["warnings"]
+            .to_string()
+            .contains("the new key"))
+        .then_some(())
+    });
+
+    let others = |node: usize| [(node + 1) % 3, (node + 2) % 3];
+    for is_frozen in [false, true].repeat(3) {
+        match is_frozen {
+            true => world.signal(home, None, Signal::STOP),
+            false => world.cluster.lab.kill_node(home),
+        }
+        let (next, _) = world.writes_on(&others(home));
+        assert!(world.reported(next, "blk-verify", "complete") >= Some(flushed));
+        match is_frozen {
+            true => world.signal(home, None, Signal::CONT),
+            false => world.cluster.start(home),
+        }
+        world.until_only_on(next);
+        world.run("vm migrate db");
+        (home, flushed) = world.writes_on(&others(next));
+        world.until_only_on(home);
+    }
 }
