@@ -232,6 +232,7 @@ fn moves(bench: &Bench) -> Result<Vec<Row>, BenchError> {
                 terms: godwit_proto::migrate::Terms::default(),
                 asked_by: String::new(),
                 why: String::new(),
+                replicated_disks: Vec::new(),
             })?;
             Ok((began.elapsed(), moved))
         })();

@@ -95,6 +95,7 @@ impl Migrate {
             asked_by: std::env::var("USER").unwrap_or_default(),
             why: self.why.clone(),
             terms: self.terms.told(),
+            replicated_disks: Vec::new(),
         };
         if !self.inject.is_empty() {
             let injected = client.inject_faults(&self.inject);

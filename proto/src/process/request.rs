@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::mandate::{Mandate, Proof};
 use super::response::HandedTap;
+use crate::field::{self, Optional};
 use crate::guest::{GuestSpec, SerialSpec};
 use crate::id::{Epoch, MigrationId};
 use crate::migrate::Terms;
@@ -170,6 +171,9 @@ pub struct MigrateRequest {
     pub asked_by: String,
     /// The reason for the migration, for the receipt.
     pub why: String,
+    /// For a forecast: the IDs of the disks that the target already has.
+    #[rkyv(with = Optional<{ field::name("forecast.in_sync") }>)]
+    pub replicated_disks: Vec<String>,
 }
 
 /// A console of a guest.

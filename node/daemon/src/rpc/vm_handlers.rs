@@ -199,7 +199,8 @@ impl VmHandlers {
         let request = MigrateRequest {
             to: address,
             token,
-            ..godwit_guest::migrate::forecast_without(&in_sync)
+            replicated_disks: in_sync,
+            ..MigrateRequest::default()
         };
         self.with_guests(move |guests| guests.forecast(guest, request))
             .await

@@ -64,15 +64,7 @@ pub fn move_guest(
     known: &Mutex<ForecastIdentities>,
 ) -> Result<Receipt, CodedError> {
     let replicated_bytes = leaver.mirrors.as_ref().map_or(0, Mirrors::migrated_bytes);
-    let (runtime, plan) = Plan::of(
-        guest,
-        request,
-        leaver,
-        arrived,
-        &[],
-        &controls.faults,
-        known,
-    )?;
+    let (runtime, plan) = Plan::of(guest, request, leaver, arrived, &controls.faults, known)?;
     let asked = Request {
         asked_by: request.asked_by.clone(),
         why: request.why.clone(),
@@ -118,18 +110,8 @@ pub fn forecast(
         let text = "cannot forecast a local migration: it does not copy memory";
         return Err(CodedError::new(ErrorCode::Usage, text));
     }
-    // See `forecast_without`.
-    let omitted: Vec<String> = serde_json::from_str(&request.why).unwrap_or_default();
     // The memory that the target has kept of the guest is for the real move.
-    let (runtime, plan) = Plan::of(
-        guest,
-        request,
-        leaver,
-        None,
-        &omitted,
-        &controls.faults,
-        known,
-    )?;
+    let (runtime, plan) = Plan::of(guest, request, leaver, None, &controls.faults, known)?;
     runtime.block_on(async {
         let link = plan.connect().await?;
         let faults = controls.faults.clone();
@@ -145,16 +127,6 @@ pub fn forecast(
         fault::report_missed(&faults);
         forecast.map_err(|reasons| one_of(&reasons))
     })
-}
-
-/// The request for a forecast that omits the disks with these IDs. A forecast has no report, so the list takes the place of the
-/// reason, which processes of released versions ignore.
-#[must_use]
-pub fn forecast_without(disks: &[String]) -> MigrateRequest {
-    MigrateRequest {
-        why: serde_json::Value::from(disks).to_string(),
-        ..MigrateRequest::default()
-    }
 }
 
 /// All of `reasons` as one error, with the code of the first.
@@ -184,7 +156,7 @@ impl Plan {
         request: &MigrateRequest,
         leaver: Leaver,
         arrived: Option<Arrived>,
-        omitted_disks: &[String],
+
         faults: &Faults,
         known: &Mutex<ForecastIdentities>,
     ) -> Result<(Runtime, Self), CodedError> {
@@ -207,7 +179,7 @@ impl Plan {
         }
         let sends_disks = leaver.holder.mandate().is_some() && leaver.mirrors.is_none();
         let disks = sends_disks
-            .then(|| Disks::without(&guest, omitted_disks))
+            .then(|| Disks::without(&guest, &request.replicated_disks))
             .flatten();
         if disks.is_some() && request.terms.timeout_ms.is_none() {
             options.timeout = WITH_DISKS;

@@ -16,6 +16,7 @@ pub(super) fn migrate_request() -> MigrateRequest {
         terms: terms(),
         asked_by: "alice".into(),
         why: "maintenance".into(),
+        replicated_disks: Vec::new(),
     }
 }
 
