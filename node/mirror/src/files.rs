@@ -179,7 +179,10 @@ impl Medium for LockedFiles {
                 )
             })? == 0
             {
-                return Err(io::Error::other("its file is too short"));
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    "its file is too short",
+                ));
             }
         }
         data.truncate(length);

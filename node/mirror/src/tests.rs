@@ -177,8 +177,28 @@ fn a_term_on_a_lost_replica_fails_instead_of_waiting() {
     let mirror = Mirror::new(Start::Incoming, None).unwrap();
     mirror.handle(order.clone(), Some(files(1).0));
     mirror.take_over();
-    eventually("the mirror fails", || mirror.is_closed());
+    eventually("the mirror fails", || mirror.is_blocked());
     assert_eq!(mirror.handle(order, None).failed_replica, Some(1));
+}
+
+#[test]
+fn a_target_that_dies_in_the_handover_window_does_not_keep_a_vcpu_waiting() {
+    let (_server, _, mut order) = server();
+    let view = &mut order.replication;
+    (view.replicas[1].sync, view.replicas[1].server) =
+        (godwit_proto::cluster::SyncState::InSync, None);
+    view.successor = Some(godwit_proto::cluster::VolumeWriter {
+        term: 2,
+        replica: 2,
+        epoch: Some(Epoch::new(2)),
+        certificate: None,
+    });
+    view.is_handover_open = true;
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order, Some(files(1).0));
+    let ticket = mirror.flush(&|| false).unwrap();
+    eventually("the wait ends", || mirror.is_blocked());
+    assert!(mirror.flushed() < ticket);
 }
 
 #[test]

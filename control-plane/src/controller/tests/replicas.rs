@@ -365,3 +365,18 @@ fn a_replica_that_cannot_be_copied_is_removed_when_one_is_enough() {
     leader.run(&mut cluster, 0);
     assert_eq!(cluster.layout(1), "1*");
 }
+
+#[test]
+fn a_pool_change_is_canceled_if_its_primary_is_unusable_but_not_if_it_was_deleted() {
+    for (is_lost, layout) in [(false, "1*"), (true, "1* 1?")] {
+        let mut cluster = Cluster::new(1);
+        cluster.create_volume(1, &[1]);
+        cluster.change(1, ReplicaChange::MovePool(pool(2))).unwrap();
+        cluster.damage(1, 1, is_lost).unwrap();
+        Leader::of(&cluster).run(&mut cluster, 0);
+        assert_eq!(
+            (cluster.layout(1), cluster.of(1).is_moving()),
+            (layout.into(), is_lost)
+        );
+    }
+}

@@ -143,14 +143,7 @@ impl Planner<'_> {
                 let fix = "restore that replica, or use another one with `godwit volume recover`";
                 self.block(volume, primary, fix);
                 is_unsettled = true;
-                // An enlarged file is usable again once it is the only replica.
-                let extra = replication
-                    .replicas
-                    .iter()
-                    .find(|one| one.sync == SyncState::New && replication.wanted == 1);
-                if let Some(extra) = extra.filter(|_| primary.problem.is_some()) {
-                    self.change(volume, ReplicaChange::Discard(extra.id));
-                }
+                self.cancel_copy((volume, replication), primary);
                 continue;
             }
             let nodes = self.select(group, (volume, replication), &shared);
@@ -198,6 +191,28 @@ impl Planner<'_> {
         // The VM can fail over to the old node until the new one has all of its volumes.
         for (volume, replica) in surplus.into_iter().filter(|_| !is_unsettled) {
             self.change(volume, ReplicaChange::Retire(replica));
+        }
+    }
+
+    /// Gives up an unneeded copy of a primary that cannot be used: an enlarged file is usable again once it is the only replica.
+    /// The copy of a lost primary continues, because its VM may still have the file open.
+    fn cancel_copy(&mut self, (volume, replication): Member<'_>, primary: &VolumeReplica) {
+        let copy = replication
+            .replicas
+            .iter()
+            .find(|one| one.sync == SyncState::New);
+        if let (Some(copy), Some(problem)) = (copy, &primary.problem)
+            && !problem.is_lost
+            && replication.wanted == 1
+            && replication.in_sync().count() == 1
+        {
+            self.change(
+                volume,
+                match replication.is_moving() {
+                    true => ReplicaChange::MovePool(primary.pool),
+                    false => ReplicaChange::Discard(copy.id),
+                },
+            );
         }
     }
 

@@ -252,7 +252,7 @@ impl DiskMirror for MirroredDisk {
         self.mirror.primary_failed(error)
     }
 
-    fn is_closed(&self) -> bool {
-        self.mirror.is_closed()
+    fn is_blocked(&self) -> bool {
+        self.mirror.is_blocked()
     }
 }

@@ -131,10 +131,16 @@ impl Mirror {
         }
     }
 
-    /// Whether no write will ever complete again.
+    /// Whether no flush will complete before the VM has paused or ended.
     #[must_use]
-    pub fn is_closed(&self) -> bool {
-        self.with(|inner, _| inner.closed_term == u64::MAX && inner.start != Start::Plain)
+    pub fn is_blocked(&self) -> bool {
+        self.with(|inner, _| {
+            inner.closed_term == u64::MAX && inner.start != Start::Plain
+                || inner
+                    .writer
+                    .as_ref()
+                    .is_some_and(Writer::is_blocked_by_handover)
+        })
     }
 
     fn start_background(&self) -> io::Result<&'static Network> {

@@ -135,7 +135,13 @@ impl<M: Medium> Replica<M> {
         if next_data >= range.end {
             return Ok(Response::Hole(next_data));
         }
-        let data = self.medium.read(range)?;
+        let blocks = (range.end - range.start).div_ceil(M::BLOCK_BYTES) as usize;
+        let data = match self.medium.read(range) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
+            // These match nothing, so the writer overwrites the chunk. That is how a disk gets rid of a bad sector.
+            Err(_) => return Ok(Response::Digests(vec![0; blocks])),
+            Ok(data) => data,
+        };
         Ok(Response::Digests(
             data.chunks(M::BLOCK_BYTES as usize)
                 .map(|block| digest(block, seed))

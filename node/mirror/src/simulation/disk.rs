@@ -21,6 +21,8 @@ pub(super) struct Disk {
     durable_metadata: Metadata,
     /// The error of about every third operation.
     pub(super) fault: Option<io::ErrorKind>,
+    /// A byte that cannot be read until it is overwritten.
+    pub(super) bad_sector: Option<u64>,
     /// The number of syncs that have lost writes.
     losses: u64,
     lock: Weak<()>,
@@ -40,6 +42,7 @@ impl Disk {
             durable_metadata: metadata.clone(),
             metadata,
             fault: None,
+            bad_sector: None,
             losses: 0,
             lock: Weak::new(),
             random: Random::new(seed),
@@ -153,6 +156,9 @@ impl Medium for Open {
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         let mut disk = self.disk.borrow_mut();
+        if disk.bad_sector.is_some_and(|at| range.contains(&at)) {
+            return Err(io::Error::other("bad sector"));
+        }
         disk.attempt(false)?;
         Ok(disk.cached[range.start as usize..range.end as usize]
             .to_vec()
@@ -162,6 +168,7 @@ impl Medium for Open {
     fn apply(&self, change: &Change) -> io::Result<()> {
         let mut disk = self.disk.borrow_mut();
         let result = disk.attempt(true);
+        disk.bad_sector.take_if(|at| change.range().contains(at));
         for (index, offset) in change.range().enumerate() {
             if result.is_ok() || disk.random.one_in(2) {
                 disk.cached[offset as usize] = match change {

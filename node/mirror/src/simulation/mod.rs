@@ -109,6 +109,10 @@ impl World {
             }
             self.step();
         }
+        self.recover();
+    }
+
+    fn recover(&mut self) {
         (0..NODES).for_each(|node| self.restore(node));
         (self.write_interval, self.commit_interval) = (u64::MAX, 1);
         let has_recovered = (0..RECOVERY_STEPS).any(|_| {
@@ -330,4 +334,30 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
             "no run had a {event}"
         );
     }
+}
+#[test]
+fn a_scrub_rewrites_what_a_replica_cannot_read() {
+    let mut world = World::new(0, false);
+    world.write_interval = 1;
+    (0..STEPS).for_each(|_| world.step());
+    world.recover();
+    let view = committed(&world.log);
+    let copy = world.disks[&view
+        .in_sync()
+        .find(|one| one.id != view.writer.replica)
+        .unwrap()
+        .id]
+        .1
+        .clone();
+    let sector = copy
+        .borrow()
+        .cached
+        .iter()
+        .position(|byte| *byte != 0)
+        .unwrap();
+    copy.borrow_mut().bad_sector = Some(sector as u64);
+    world.change(ReplicaChange::Scrub);
+    world.recover();
+    assert_eq!(copy.borrow().bad_sector, None);
+    assert!(committed(&world.log).scrub.repaired_bytes > 0);
 }

@@ -110,6 +110,22 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
     }
     make_bridge();
     let mut cluster = Cluster::at(Site::apart(3));
+    cluster.reached_by("default", 3);
+    cluster.done(
+        0,
+        &[
+            "volume",
+            "create",
+            "v",
+            "--size",
+            "1M",
+            "--replicas",
+            "2",
+            "--node",
+            "a",
+        ],
+    );
+    cluster.await_in_sync(0, 2);
     let renumber = |cluster: &mut Cluster, changes: &[(usize, &str, &str)]| {
         for (node, _, new) in changes {
             cluster.kill(*node);
@@ -141,6 +157,14 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
         (2, "10.66.0.23", "10.67.0.3"),
     ];
     renumber(&mut cluster, &all);
+    // The replica servers have outlived their daemons, with the old addresses.
+    let scrub = |cluster: &Cluster| {
+        cluster.done(0, &["volume", "show", "v"])["replication"]["scrub"].clone()
+    };
+    cluster.done(0, &["volume", "scrub", "v"]);
+    cluster.until("the replicas reach each other", |cluster| {
+        scrub(cluster)["finished"].is_string().then_some(())
+    });
 }
 
 #[test]

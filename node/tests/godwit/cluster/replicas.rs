@@ -22,7 +22,7 @@ impl Cluster {
     }
 
     /// Waits until `v` has exactly `count` replicas, all in sync, and returns their nodes.
-    fn await_in_sync(&self, node: usize, count: usize) -> Vec<usize> {
+    pub(super) fn await_in_sync(&self, node: usize, count: usize) -> Vec<usize> {
         self.until("the replicas are in sync", |cluster| {
             let replication = cluster.replication(node);
             let replicas = replication["replicas"]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -219,7 +220,19 @@ impl Pass<'_> {
             self.supervisor.servers.insert(id, server);
         }
         let dir = self.supervisor.servers.get(&id)?.dir.clone();
+        let own_address = self.supervisor.node.guests.address;
+        let is_outdated = |server: &ReplicaServer| {
+            server
+                .address
+                .parse::<SocketAddr>()
+                .is_ok_and(|found| found.ip() != own_address)
+        };
         match self.call(&dir, None, &[id]) {
+            // The server has outlived a change of the node's address.
+            Ok(status) if status.server.as_ref().is_some_and(is_outdated) => {
+                self.stop_server(id);
+                None
+            }
             Ok(status) => status.server.filter(|_| status.failure.is_none()),
             Err(error) => {
                 if matches!(

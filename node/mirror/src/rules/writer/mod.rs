@@ -206,6 +206,20 @@ impl<M: Medium> Writer<M> {
         })
     }
 
+    /// Whether flushes wait for a migration's target that has failed, and that cannot be dropped before the migration ends.
+    #[must_use]
+    pub fn is_blocked_by_handover(&self) -> bool {
+        let next = self
+            .view
+            .successor
+            .filter(|next| self.view.is_handover_open && next.epoch != self.me.epoch);
+        next.is_some_and(|next| {
+            self.peers
+                .iter()
+                .any(|peer| peer.logged.id == next.replica && peer.dropping.is_some())
+        })
+    }
+
     /// Ends the term. Returns the last requests, and the primary, on which the caller runs [`Request::Seal`] too.
     #[must_use]
     pub fn close(mut self) -> (BTreeMap<LinkId, Vec<Request>>, Option<Replica<M>>) {

@@ -70,7 +70,7 @@ impl DiskContent {
             pages.try_for_each(|(number, bytes)| self.write(number, bytes))?;
             return self.sync();
         };
-        let give_up = || give_up() || mirror.is_closed();
+        let give_up = || give_up() || mirror.is_blocked();
         for (number, bytes) in pages {
             mirror
                 .write(number * PAGE, bytes.to_vec(), &give_up)

@@ -33,6 +33,6 @@ pub trait DiskMirror: Debug + Send + Sync {
     /// Reports that the file could not be read or synced. Returns whether the VM restarts on another replica; the guest must not
     /// see the error then.
     fn failed(&self, error: &io::Error) -> bool;
-    /// Whether nothing will complete any more, because the VM is ending.
-    fn is_closed(&self) -> bool;
+    /// Whether no flush will complete before the VM has paused or ended. A vCPU must stop waiting then.
+    fn is_blocked(&self) -> bool;
 }

@@ -52,7 +52,7 @@ impl DiskMirror for Remote {
     fn failed(&self, _: &io::Error) -> bool {
         false
     }
-    fn is_closed(&self) -> bool {
+    fn is_blocked(&self) -> bool {
         false
     }
 }
