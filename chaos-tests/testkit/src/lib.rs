@@ -3,13 +3,11 @@
 //! Any crate may have this one as a dev-dependency. It needs only the standard library.
 
 mod budget;
-mod ceph;
 mod isolation;
 
 use std::io::Write;
 
 pub use budget::{Load, claim};
-pub use ceph::Ceph;
 pub use isolation::{in_own_process, in_own_process_under};
 
 /// Starts every line that `.ci/run` lists as a skip.

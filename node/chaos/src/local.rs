@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use godwit_lab::{Lab, Place};
+use godwit_lab::{Ceph, Lab, Place};
 use godwit_proto::api::{Guest, Node, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -16,7 +16,7 @@ use crate::history::Clients;
 use crate::journal::{Check, Journal, Kind};
 use crate::observer::Observer;
 use crate::report::Report;
-use crate::scenario::{Action, FaultKind, NODE_NAMES, Operation, Scenario, Step};
+use crate::scenario::{Action, DiskKind, FaultKind, NODE_NAMES, Operation, Scenario, Step};
 use crate::workload::{Target, Workload, require, retry};
 use crate::{echo, orphans, preflight};
 
@@ -56,6 +56,15 @@ pub enum Plan {
 }
 
 impl Plan {
+    /// Random plans never use RBD, so that a seed has the same steps on every host.
+    fn needs_ceph(&self) -> bool {
+        let is_rbd = |step: &Step| match step.action {
+            Action::Operation(Operation::Create { disk, .. }) => disk == DiskKind::Rbd,
+            _ => false,
+        };
+        matches!(self, Self::Scenario(scenario) if scenario.steps.iter().any(is_rbd))
+    }
+
     /// The numbers of nodes and VMs.
     fn size(&self) -> (usize, usize) {
         match self {
@@ -77,6 +86,9 @@ impl Plan {
 /// The run could not be set up. Later errors are in the report.
 pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedError> {
     let (nodes, vms) = plan.size();
+    if plan.needs_ceph() {
+        Ceph::check_host()?;
+    }
     preflight::check(&options.dir, nodes, vms)?;
     let journal = Arc::new(Journal::new(options.attended));
     let lab = Lab::new(godwit_lab::Options {
@@ -169,6 +181,10 @@ impl Run {
         let lab = &mut self.target.lab;
         lab.form()?;
         lab.create_shared_pool()?;
+        if plan.needs_ceph() {
+            self.workload.journal.note("starting Ceph");
+            lab.create_rbd_pool()?;
+        }
         // A node reports its networks together with its pools.
         let nodes = lab.until("a node responds", |lab| {
             Ok(Some(lab.api(0).list::<Node>().wait()?.items))
@@ -290,7 +306,10 @@ impl Run {
             let api = target.api();
             let vms = api.list::<Guest>().wait()?.items;
             let volumes = api.list::<Volume>().wait()?.items;
-            let found = orphans::find(&target.lab, &vms, &volumes);
+            let mut found = orphans::find(&target.lab, &vms, &volumes);
+            if let Some(ceph) = target.lab.ceph() {
+                found.extend(orphans::rbd_images(ceph, &volumes)?);
+            }
             if !found.is_empty() {
                 target.sleep(Duration::from_millis(200))?;
             }

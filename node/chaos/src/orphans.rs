@@ -5,8 +5,9 @@ use std::io;
 use std::path::Path;
 
 use godwit_lab::processes::Role;
-use godwit_lab::{Lab, SHARED_POOL};
+use godwit_lab::{Ceph, Lab, SHARED_POOL};
 use godwit_proto::api::{Guest, Volume};
+use godwit_proto::codes::CodedError;
 use godwit_proto::id::VolumeId;
 
 use crate::canary::key;
@@ -58,6 +59,14 @@ pub(crate) fn find(lab: &Lab, vms: &[Guest], volumes: &[Volume]) -> Vec<String> 
         }
     }
     found
+}
+
+/// Describes each RBD image that belongs to none of `volumes`.
+pub(crate) fn rbd_images(ceph: &Ceph, volumes: &[Volume]) -> Result<Vec<String>, CodedError> {
+    let images = ceph.run("rbd ls")?;
+    let is_orphan = |image: &&str| !volumes.iter().any(|volume| image.ends_with(&volume.id));
+    let orphans = images.lines().filter(is_orphan);
+    Ok(orphans.map(|image| format!("RBD image {image}")).collect())
 }
 
 /// The taps of VMs in the calling thread's network.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_client::{Call, Client, Error, MigrationProgress, Outcome, StopMode};
-use godwit_lab::SHARED_POOL;
+use godwit_lab::{RBD_POOL, SHARED_POOL};
 use godwit_proto::api::{
     CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, LabelMap, MigrateGuest,
     Migration, MigrationPhase, NewDisk, Node, ReplicationState, Scheduling, StartDrain, StartGuest,
@@ -431,7 +431,9 @@ impl Workload {
                 request = CreateVolume::new(&name, "default", REPLICATED_DISK_BYTES);
                 (request.replicas, load) = (Some(count), REPLICATED_LOAD);
             }
-            if disk != DiskKind::Shared {
+            if disk == DiskKind::Rbd {
+                request.pool = RBD_POOL.into();
+            } else if disk != DiskKind::Shared {
                 let node = match node {
                     Some(node) => node.into(),
                     None => schedule(target, &guest)?,

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::process::Command;
 
 use rustix::mount::{MountPropagationFlags, mount_change};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// linux/fs.h and linux/ext4.h.
 const FIFREEZE: u64 = 0xc004_5877;
@@ -31,6 +32,14 @@ pub(crate) fn start_in_new_session(command: &mut Command) {
     let setsid = || rustix::process::setsid().map(drop).map_err(io::Error::from);
     // SAFETY: the closure makes one async-signal-safe system call, and neither allocates nor takes a lock.
     unsafe { command.pre_exec(setsid) };
+}
+
+/// Makes the process of `command` enter a network namespace.
+pub(crate) fn start_in_network(command: &mut Command, namespace: File) {
+    let kind = Some(LinkNameSpaceType::Network);
+    let setns = move || move_into_link_name_space(namespace.as_fd(), kind).map_err(io::Error::from);
+    // SAFETY: the closure makes one system call, and neither allocates nor takes a lock.
+    unsafe { command.pre_exec(setns) };
 }
 
 /// Moves this thread, and the threads and processes that it starts, into a private mount namespace.

@@ -19,7 +19,7 @@ use crate::cleanup::{self, Claim, Owned};
 use crate::links::{Impaired, Links};
 use crate::network::{self, Site};
 use crate::processes::{self, NODE_VARIABLE, Process};
-use crate::{Disk, Host, Options, Place, failed, kernel};
+use crate::{Ceph, Disk, Host, Options, Place, failed, kernel};
 
 /// The limit of [`Lab::until`]. Emulated VMs on a busy machine can delay a step by half a minute.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,6 +44,9 @@ pub struct Lab {
     dir: PathBuf,
     pub(crate) nodes: Vec<Node>,
     links: Arc<Links>,
+    /// Ceph's own namespace if there is a router, so that a node's network faults do not cut the others off from it.
+    pub(crate) ceph_site: Option<Site>,
+    pub(crate) ceph: Option<Ceph>,
     claim: Option<Claim>,
     /// Why the nodes have no [`Disk`], if faults were requested.
     pub no_disks: Option<String>,
@@ -89,6 +92,8 @@ impl Lab {
             dir,
             nodes: Vec::new(),
             links: Arc::default(),
+            ceph_site: None,
+            ceph: None,
             claim: Some(claim),
             no_disks: None,
             no_router: None,
@@ -98,7 +103,11 @@ impl Lab {
         let sites = match lab.options.faults {
             false => network::direct(count),
             true => root()
-                .and_then(|()| network::routed(count, &lab.links))
+                .and_then(|()| network::routed(count + 1, &lab.links))
+                .map(|mut sites| {
+                    lab.ceph_site = sites.pop();
+                    sites
+                })
                 .or_else(|error| {
                     lab.no_router = Some(error.to_string());
                     network::relayed(count, &lab.links)
@@ -289,6 +298,12 @@ impl Lab {
         self.nodes[index].disk.as_mut()
     }
 
+    /// The Ceph cluster that [`Self::create_rbd_pool`] has started.
+    #[must_use]
+    pub fn ceph(&self) -> Option<&Ceph> {
+        self.ceph.as_ref()
+    }
+
     /// Impairs these links, and heals all others.
     pub fn set_links(&self, impaired: Impaired) {
         self.links.set(impaired);
@@ -381,6 +396,7 @@ impl Lab {
         for index in 0..self.nodes.len() {
             self.kill_node(index);
         }
+        self.ceph = None;
         // The mounts disappear with this process.
         for node in self.nodes.iter().filter(|node| node.disk.is_some()) {
             for kind in ["guests", "replica-servers"] {
@@ -408,6 +424,7 @@ impl Drop for Lab {
         for index in 0..self.nodes.len() {
             self.kill_daemon(index);
         }
+        self.ceph = None;
         if let Err(error) = cleanup::remove(&self.dir) {
             eprintln!("cannot remove {}: {error}", self.dir.display());
         }

@@ -4,6 +4,7 @@
 //! network namespace and a file system on a loop device, mounted in a private mount namespace. The host's network and
 //! mounts never change. A watchdog process removes the lab if its creator is killed.
 
+mod ceph;
 pub mod cleanup;
 mod disk;
 pub mod freeze;
@@ -22,11 +23,12 @@ use std::fmt::Display;
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+pub use ceph::Ceph;
 pub use disk::Disk;
 pub use lab::{Lab, api, sleep};
 pub use options::{Host, Options, Place};
 pub use port::ReservedPort;
-pub use setup::SHARED_POOL;
+pub use setup::{RBD_POOL, SHARED_POOL};
 
 fn failed(what: &str, error: &dyn Display) -> CodedError {
     CodedError::new(ErrorCode::Other, format!("{what}: {error}"))

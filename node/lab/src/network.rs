@@ -21,7 +21,7 @@ const PORT: u16 = 7400;
 pub(crate) struct Site {
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: Option<SocketAddr>,
-    namespace: Option<File>,
+    pub(crate) namespace: Option<File>,
     /// Held while the lab exists, because a daemon that restarts needs its port again.
     _port: Option<ReservedPort>,
 }
@@ -37,7 +37,7 @@ impl Site {
         }
     }
 
-    fn on_loopback() -> io::Result<Self> {
+    pub(crate) fn on_loopback() -> io::Result<Self> {
         let port = ReservedPort::new()?;
         let site = Self::at(port.address());
         Ok(Self {

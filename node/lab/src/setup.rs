@@ -3,15 +3,20 @@
 use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use godwit_proto::api::{ClusterStatus, CreatePool, Pool, PoolKind};
 use godwit_proto::codes::CodedError;
 use godwit_system::unix_path;
 
-use crate::{Lab, failed};
+use crate::{Ceph, Lab, failed};
 
 /// The name of the pool that all nodes share, and of its directory.
 pub const SHARED_POOL: &str = "shared-pool";
+/// The name of the RBD pool, and of Ceph's directory.
+pub const RBD_POOL: &str = "ceph";
+/// A node tests its Ceph permissions before it creates an RBD pool.
+const CREATE_POOL_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_VOTERS: usize = 5;
 
 impl Lab {
@@ -60,19 +65,43 @@ impl Lab {
     /// The directory cannot be created, or as [`Self::until`].
     pub fn create_shared_pool(&mut self) -> Result<(), CodedError> {
         self.claim_entry(SHARED_POOL)?;
-        let (path, count) = (self.dir().join(SHARED_POOL), self.nodes.len());
+        let path = self.dir().join(SHARED_POOL);
         fs::create_dir(&path).map_err(|error| failed("cannot create the shared pool", &error))?;
-        let pool = CreatePool {
+        self.create_pool(&CreatePool {
             name: SHARED_POOL.into(),
             kind: PoolKind::Shared,
             path: path.to_string_lossy().into(),
             rbd_pool: None,
             ceph: None,
-        };
+        })
+    }
+
+    /// Starts a [`Ceph`] cluster, creates [`RBD_POOL`] in it, and waits until all nodes have all pools.
+    ///
+    /// # Errors
+    /// As [`Ceph::start`] and [`Self::until`].
+    pub fn create_rbd_pool(&mut self) -> Result<(), CodedError> {
+        self.claim_entry(RBD_POOL)?;
+        let ceph = Ceph::start_at(&self.dir().join(RBD_POOL), self.ceph_site.take())?;
+        let access = self.ceph.insert(ceph).access();
+        self.create_pool(&CreatePool {
+            name: RBD_POOL.into(),
+            kind: PoolKind::Rbd,
+            path: String::new(),
+            rbd_pool: Some(Ceph::POOL.into()),
+            ceph: Some(access.map_err(|error| failed("cannot read Ceph's files", &error))?),
+        })
+    }
+
+    fn create_pool(&self, request: &CreatePool) -> Result<(), CodedError> {
+        let count = self.nodes.len();
         self.until("the pools are available on all nodes", |lab| {
             let pools = lab.api(0).list::<Pool>().wait()?.items;
-            if !pools.iter().any(|pool| pool.name == SHARED_POOL) {
-                lab.api(0).create(&pool).wait()?;
+            if !pools.iter().any(|pool| pool.name == request.name) {
+                lab.api(0)
+                    .with_timeout(CREATE_POOL_TIMEOUT)
+                    .create(request)
+                    .wait()?;
                 return Ok(None);
             }
             let everywhere = |pool: &Pool| pool.nodes.len() == count;

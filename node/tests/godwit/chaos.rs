@@ -275,6 +275,23 @@ fn bad_input_is_rejected_before_anything_starts() {
     );
 }
 
+#[test]
+fn an_rbd_scenario_without_ceph_says_what_to_install() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("test.chaos"), "create db disk=rbd").unwrap();
+    let mut command = Command::new(GODWIT);
+    command.args(["chaos", "replay", "test.chaos", "--dir", "labs"]);
+    let output = command
+        .current_dir(&dir)
+        .env("PATH", dir.path())
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(13), "{stderr}");
+    assert!(stderr.contains("ceph-mon, ceph-osd"), "{stderr}");
+    assert!(!dir.path().join("labs").exists());
+}
+
 fn list<T: Resource>(lab: &Lab) -> Vec<T> {
     let list = |lab: &Lab| Ok(Some(lab.api(0).list().wait()?.items));
     lab.until(T::COLLECTION, list).unwrap()

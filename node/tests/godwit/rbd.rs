@@ -6,15 +6,22 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use godwit_lab::ReservedPort;
+use godwit_lab::Ceph;
 use godwit_proto::codes::CodedError;
 use godwit_rbd::{AttachOptions, Client, Conf, Connection, HelperWatch, Keyring};
-use godwit_testkit::{Ceph, Load, claim};
+use godwit_testkit::{Load, claim, skipped};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::support::{GODWIT, PATIENCE};
 
 const SIZE: u64 = 2 << 30;
+
+/// Whether this host can run Ceph. If not, reports the test as skipped.
+pub(crate) fn has_ceph() -> bool {
+    Ceph::check_host()
+        .inspect_err(|error| skipped!("{}", error.message))
+        .is_ok()
+}
 
 struct Disk {
     file: File,
@@ -62,12 +69,12 @@ impl Disk {
 
 #[test]
 fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
-    if !Ceph::is_available() {
+    if !has_ceph() {
         return;
     }
     claim(Load::BUSY);
-    let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new().unwrap());
-    let ceph = Ceph::start(dir.path(), port.address());
+    let dir = tempfile::tempdir().unwrap();
+    let ceph = Ceph::start(dir.path()).unwrap();
     let text = |path: PathBuf| fs::read_to_string(path).unwrap();
     let Keyring { user, key } = Keyring::parse(&text(ceph.keyring()), None).unwrap();
     let options = Conf::parse(&text(ceph.conf()), &user).unwrap().options;
@@ -86,7 +93,8 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
         assert!(error.to_string().contains(reason), "{error}");
     };
     // No image would open if this took effect.
-    ceph.run("ceph config set client rbd_plugins absent");
+    ceph.run("ceph config set client rbd_plugins absent")
+        .unwrap();
     rejected(1, "does not exist");
 
     let first = Disk::attach(&client, 1, |options| options.is_blank = true).unwrap();
@@ -111,8 +119,8 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
 
     let reader = Disk::attach(&client, 3, |options| options.read_only = true).unwrap();
     first.assert_fenced("fenced");
-    let entry = ceph.run("ceph osd blocklist ls");
-    let next_month = ceph.run("date -I -d +30days");
+    let entry = ceph.run("ceph osd blocklist ls").unwrap();
+    let next_month = ceph.run("date -I -d +30days").unwrap();
     assert!(entry.split(' ').nth(1) > Some(&next_month), "{entry}");
     target.assert_fenced("newer instance");
     rejected(2, "newer instance");
@@ -121,13 +129,15 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     drop(reader);
     rejected(2, "newer instance");
 
-    ceph.run("ceph config rm client rbd_plugins");
-    ceph.run("rbd config pool set rbd rbd_cache true");
+    ceph.run("ceph config rm client rbd_plugins").unwrap();
+    ceph.run("rbd config pool set rbd rbd_cache true").unwrap();
     rejected(4, "pool overrides rbd_cache");
-    ceph.run("rbd config pool remove rbd rbd_cache");
-    ceph.run("rbd config image set disk rbd_persistent_cache_mode ssd");
+    ceph.run("rbd config pool remove rbd rbd_cache").unwrap();
+    ceph.run("rbd config image set disk rbd_persistent_cache_mode ssd")
+        .unwrap();
     rejected(4, "image overrides rbd_persistent_cache_mode");
-    ceph.run("rbd config image set disk rbd_plugins pwl_cache");
+    ceph.run("rbd config image set disk rbd_plugins pwl_cache")
+        .unwrap();
     rejected(4, "rbd config image remove");
 
     // The source is deleted, so an attempt to open it would fail with a different error.
@@ -137,9 +147,11 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     ceph.run_with(
         "rbd migration prepare --import-only imported --source-spec",
         &[&spec.to_string()],
-    );
-    ceph.run("rbd snap create imported@base");
-    ceph.run("rbd clone --rbd-default-clone-format 2 imported@base child");
+    )
+    .unwrap();
+    ceph.run("rbd snap create imported@base").unwrap();
+    ceph.run("rbd clone --rbd-default-clone-format 2 imported@base child")
+        .unwrap();
     fs::remove_file(source).unwrap();
     for error in [
         Disk::attach(&client, 4, |options| options.image = "imported".into()).err(),
@@ -153,7 +165,8 @@ fn an_rbd_image_has_one_writer_and_no_unsafe_options() {
     ceph.run_with(
         "ceph auth caps client.godwit",
         &["mon", "allow r", "osd", "profile rbd"],
-    );
+    )
+    .unwrap();
     let error = client.check("check".into()).unwrap_err();
     assert!(error.message.contains("cannot blocklist"), "{error}");
 }

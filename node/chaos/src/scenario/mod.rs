@@ -93,6 +93,7 @@ pub(crate) enum DiskKind {
     /// With this number of replicas.
     Replicated(u8),
     Shared,
+    Rbd,
     None,
 }
 

@@ -250,6 +250,7 @@ impl Known<'_> {
             ("local", DiskKind::Local),
             ("replicated", DiskKind::Replicated(2)),
             ("shared", DiskKind::Shared),
+            ("rbd", DiskKind::Rbd),
             ("none", DiskKind::None),
         ];
         let modes = [

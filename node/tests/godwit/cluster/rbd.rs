@@ -4,33 +4,28 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use godwit_lab::ReservedPort;
+use godwit_lab::Ceph;
 use godwit_lab::processes::Role;
 use godwit_proto::codes::ErrorCode;
-use godwit_testkit::Ceph;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{CHECKS_MEMORY, Cluster};
+use crate::rbd::has_ceph;
 
 const WRITER: &str = "every=200 blk=rate:50,size:256K,flush:4";
 
 struct World {
     ceph: Ceph,
     cluster: Cluster,
-    _port: ReservedPort,
 }
 
 impl World {
     fn new(nodes: usize) -> Option<Self> {
-        Ceph::is_available().then(|| {
-            let (cluster, port) = (Cluster::of(nodes), ReservedPort::new().unwrap());
-            let ceph = Ceph::start(&cluster.lab.dir().join("ceph"), port.address());
-            Self {
-                ceph,
-                cluster,
-                _port: port,
-            }
+        has_ceph().then(|| {
+            let cluster = Cluster::of(nodes);
+            let ceph = Ceph::start(&cluster.lab.dir().join("ceph")).unwrap();
+            Self { ceph, cluster }
         })
     }
 
@@ -112,17 +107,6 @@ impl World {
             .for_each(|found| found.signal(signal));
     }
 
-    /// Waits until all three nodes are ready, and the others have removed their instances of the VM.
-    fn until_only_on(&self, node: usize) {
-        self.cluster.until("the cluster recovers", |cluster| {
-            let status = cluster.lab.api(node).cluster_status().wait().ok()?;
-            let has_recovered = status.nodes.get("ready") == Some(&3)
-                && (0..3).all(|other| other == node || cluster.sockets(other).is_empty())
-                && cluster.runs_on(0, "db") == Some(node);
-            has_recovered.then_some(())
-        });
-    }
-
     fn until_no_helpers(&self, node: usize) {
         self.cluster
             .until("the VM and its Ceph client exit", |cluster| {
@@ -143,7 +127,8 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     };
     world
         .ceph
-        .run("ceph-authtool -C wrong.keyring -g -n client.godwit");
+        .run("ceph-authtool -C wrong.keyring -g -n client.godwit")
+        .unwrap();
     world.rejected(
         &world.create_pool("rbd", "wrong"),
         ErrorCode::Disk,
@@ -184,7 +169,7 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         ErrorCode::RequestInvalid,
         "stopped",
     );
-    let info = world.ceph.run(&format!("rbd info {image}"));
+    let info = world.ceph.run(&format!("rbd info {image}")).unwrap();
     assert!(
         info.contains("size 8 MiB") && info.contains("parent: rbd/godwit-base-"),
         "{info}"
@@ -192,7 +177,8 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
 
     let key = world
         .ceph
-        .run("ceph-authtool all.keyring -p -n client.godwit");
+        .run("ceph-authtool all.keyring -p -n client.godwit")
+        .unwrap();
     let found = Command::new("grep")
         .args(["-rlF", key.trim()])
         .args(world.cluster.lab.data_dirs())
@@ -226,7 +212,8 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     let locks: Value = serde_json::from_str(
         &world
             .ceph
-            .run(&format!("rbd lock ls {image} --format json")),
+            .run(&format!("rbd lock ls {image} --format json"))
+            .unwrap(),
     )
     .unwrap();
     world.signal(1, None, Signal::STOP);
@@ -236,6 +223,7 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
         world
             .ceph
             .run("ceph osd blocklist ls")
+            .unwrap()
             .contains(locks[0]["address"].as_str().unwrap())
     );
     world.signal(1, None, Signal::CONT);
@@ -246,14 +234,17 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
 
     world.run("vm stop db --force");
     world.run("vm delete db --yes");
-    world.ceph.run(&format!("rbd export {image} exported"));
+    world
+        .ceph
+        .run(&format!("rbd export {image} exported"))
+        .unwrap();
     let exported = fs::read(world.ceph.conf().with_file_name("exported")).unwrap();
     assert!(exported[1 << 20..content.len()] == content[1 << 20..]);
     world.run("volume delete root --yes");
     world
         .cluster
         .until("the volume and its base are removed", |_| {
-            world.ceph.run("rbd ls").is_empty().then_some(())
+            world.ceph.run("rbd ls").unwrap().is_empty().then_some(())
         });
     world.run("pool delete ceph");
 }
@@ -293,7 +284,7 @@ fn a_vm_on_rbd_waits_through_a_ceph_outage() {
         "pool set ceph {} --user admin",
         world.access("all")
     ));
-    world.ceph.run("ceph auth rm client.godwit");
+    world.ceph.run("ceph auth rm client.godwit").unwrap();
     let before = world.cluster.sockets(0);
     world.signal(0, Some(Role::CephClient), Signal::KILL);
     world.cluster.until("the VM fails", |cluster| {
@@ -345,8 +336,8 @@ fn an_rbd_outage_delays_neither_a_forced_stop_nor_other_pools() {
 }
 
 #[test]
-#[ignore = "takes two minutes"]
-fn a_vm_on_rbd_keeps_its_flushed_writes_through_repeated_faults() {
+#[ignore = "starts its own Ceph cluster"]
+fn a_vm_on_rbd_survives_a_lost_target_client_and_a_key_rotation() {
     let Some(mut world) = World::new(3) else {
         return;
     };
@@ -377,7 +368,7 @@ fn a_vm_on_rbd_keeps_its_flushed_writes_through_repeated_faults() {
     world.cluster.until("the migration is aborted", |_| {
         (migration()["phase"] == "aborted").then_some(())
     });
-    let (mut home, mut flushed) = world.writes_on(&[0]);
+    world.writes_on(&[0]);
     assert_eq!(world.reported(0, "blk writes=", "run"), Some(1));
 
     world.cluster.kill(2);
@@ -391,22 +382,5 @@ fn a_vm_on_rbd_keeps_its_flushed_writes_through_repeated_faults() {
             .contains("the new key"))
         .then_some(())
     });
-
-    let others = |node: usize| [(node + 1) % 3, (node + 2) % 3];
-    for is_frozen in [false, true].repeat(3) {
-        match is_frozen {
-            true => world.signal(home, None, Signal::STOP),
-            false => world.cluster.lab.kill_node(home),
-        }
-        let (next, _) = world.writes_on(&others(home));
-        assert!(world.reported(next, "blk-verify", "complete") >= Some(flushed));
-        match is_frozen {
-            true => world.signal(home, None, Signal::CONT),
-            false => world.cluster.start(home),
-        }
-        world.until_only_on(next);
-        world.run("vm migrate db");
-        (home, flushed) = world.writes_on(&others(next));
-        world.until_only_on(home);
-    }
+    world.writes_on(&[0]);
 }
