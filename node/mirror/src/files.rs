@@ -1,7 +1,7 @@
 //! The data and metadata files of a replica.
 
 use std::fs::{File, TryLockError};
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -12,11 +12,14 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use godwit_proto::replica_file::{MARKS_OFFSET, ReplicaHeader};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
-use rustix::io::{Errno, retry_on_intr};
+use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
 use crate::control::ReplicaFiles;
 use crate::locked;
 use crate::rules::{Change, Medium, Metadata, Regions};
+
+/// `RWF_DONTCACHE` (Linux 6.14): a resync or a scrub leaves the page cache as it was.
+const DONT_CACHE: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x80);
 
 /// The files of a replica, which another process may be using.
 #[derive(Debug)]
@@ -107,9 +110,9 @@ impl Files {
 }
 
 impl LockedFiles {
-    /// Starts to write a range to the disk, so that the next sync has less to do. Pages under writeback stay in the cache.
-    pub(crate) fn start_writeback(&self, range: &Range<u64>) {
-        // This is only a hint. The next sync reports any error.
+    /// Frees the cache of a synced range, so that a copy does not displace the data of running VMs.
+    pub(crate) fn evict(&self, range: &Range<u64>) {
+        // This is only a hint.
         let _ = fadvise(
             self.data(),
             range.start,
@@ -168,24 +171,23 @@ impl Medium for LockedFiles {
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         let length = (range.end - range.start) as usize;
-        let mut data = Vec::with_capacity(length);
-        while data.len() < length {
-            let offset = range.start + data.len() as u64;
-            if retry_on_intr(|| {
-                rustix::io::pread(
-                    self.data(),
-                    rustix::buffer::spare_capacity(&mut data),
-                    offset,
-                )
-            })? == 0
-            {
-                return Err(io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    "its file is too short",
-                ));
-            }
-        }
-        data.truncate(length);
+        let mut data = vec![0; length];
+        // Older kernels and some file systems reject the flag. The second read reports any other error.
+        let read = preadv2(
+            self.data(),
+            &mut [IoSliceMut::new(&mut data)],
+            range.start,
+            DONT_CACHE,
+        )
+        .unwrap_or(0);
+        self.data()
+            .read_exact_at(&mut data[read..], range.start + read as u64)
+            .map_err(|error| match error.kind() {
+                kind @ io::ErrorKind::UnexpectedEof => {
+                    io::Error::new(kind, "its file is too short")
+                }
+                _ => error,
+            })?;
         Ok(data.into())
     }
 

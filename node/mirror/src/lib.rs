@@ -5,7 +5,7 @@
 //! | [`rules`] | the writer and the replica, without threads, sockets or a clock |
 //! | `mirror` | runs a writer for a guest's disk, or for a volume without a VM |
 //! | `link`, `server`, `wire` | the two ends of a connection, and its format |
-//! | `files` | a replica's data and metadata files |
+//! | `files`, `writeback` | a replica's data and metadata files |
 //! | [`control`] | the daemon's protocol with the process that has those files |
 //! | `simulation` | tests the rules together with the cluster's state, under faults |
 
@@ -22,6 +22,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 mod wire;
+mod writeback;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -20,6 +20,7 @@ use crate::files::{Files, LockedFiles};
 use crate::link::Network;
 use crate::rules::{Change, Replica, Request, Response};
 use crate::wire::{Frame, tuning};
+use crate::writeback::Writeback;
 use crate::{Mirror, Start};
 
 /// The most connections at a time that have not named a valid term. A further one replaces the oldest.
@@ -30,10 +31,6 @@ const SEAL_GRACE: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A sync of up to this many bytes runs on the network thread, which saves two thread switches. Larger ones could time QUIC out.
 const INLINE_SYNC_BYTES: u64 = 256 << 10;
-/// Contiguous writes start to go to the disk once they add up to this.
-const WRITEBACK_BYTES: u64 = 4 << 20;
-/// Repairs are synced at this interval: one large sync at the end could stall the Raft log on the same disk.
-const REPAIR_SYNC_BYTES: u64 = 128 << 20;
 
 /// A replica's server.
 pub struct ReplicaProcess {
@@ -205,7 +202,8 @@ async fn session(
     sending
         .write_chunk(Frame::from(replica.opened()).to_bytes())
         .await?;
-    let (mut unsynced, mut run, mut checks) = (0, 0..0, interval(CHECK_INTERVAL));
+    let (mut unsynced, mut writeback, mut checks) =
+        (0, Writeback::default(), interval(CHECK_INTERVAL));
     loop {
         let request: Request = tokio::select! {
             biased;
@@ -215,6 +213,9 @@ async fn session(
                 continue;
             }
         };
+        if matches!(request, Request::Flush(_) | Request::Seal) {
+            writeback.finish().await?;
+        }
         let response;
         match &request {
             Request::Seal => return on_thread(replica, request).await.map(drop),
@@ -228,23 +229,12 @@ async fn session(
                 .write_chunk(Frame::from(response).to_bytes())
                 .await?;
         }
-        if let Request::Change(Change::Write(offset, data))
-        | Request::Repair(Change::Write(offset, data)) = &request
+        if let Request::Change(Change::Write(_, data)) | Request::Repair(Change::Write(_, data)) =
+            &request
         {
-            let length = data.len() as u64;
-            unsynced += length;
-            if run.end != *offset && length >= INLINE_SYNC_BYTES {
-                run = *offset..*offset;
-            }
-            run.end += if run.end == *offset { length } else { 0 };
-            if run.end - run.start >= WRITEBACK_BYTES {
-                files.start_writeback(&run);
-                run.start = run.end;
-            }
-            if unsynced >= REPAIR_SYNC_BYTES && matches!(request, Request::Repair(_)) {
-                (replica, unsynced) = (on_thread(replica, Request::Flush(0)).await?.0, 0);
-            }
+            unsynced += data.len() as u64;
         }
+        writeback.note(&files, &request).await?;
     }
 }
 

@@ -82,6 +82,7 @@ impl Case {
 pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let nodes = Nodes::new(bench)?;
     nodes.create_volume("data", DISK_MIB, 2)?;
+    nodes.create_volume("single", DISK_MIB, 1)?;
     let mirror = Mirror::new(bench, &nodes, DISK_MIB, BOTH)?;
     let on_disk = Ceph::start(bench, Store::Disk, DISK_MIB)?;
     let in_memory = match bench.quick {
@@ -89,8 +90,16 @@ pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         false => Ceph::start(bench, Store::Memory, DISK_MIB)?,
     };
     let cmdline = FLUSH.cmdline(bench);
-    let [mut ours, mut unsynced, mut synced, mut disk, mut memory] = [const { Samples::new() }; 5];
-    for _ in 0..bench.repeats(1, 3) {
+    let [
+        mut ours,
+        mut unsynced,
+        mut synced,
+        mut disk,
+        mut memory,
+        mut single,
+    ] = [const { Samples::new() }; 6];
+    for _ in 0..bench.repeats(1, 5) {
+        single.push(FLUSH.result(nodes.benchmark("single", 1, &cmdline)?)?);
         ours.push(FLUSH.result(nodes.benchmark("data", 2, &cmdline)?)?);
         if let Some(mirror) = &mirror {
             unsynced.push(FLUSH.result(mirror.benchmark(&cmdline, false)?)?);
@@ -112,6 +121,7 @@ pub(super) fn flush(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             .beside("QEMU on Ceph RBD, 2 BlueStore replicas", &disk)
             .note("Ceph is unencrypted"),
         row(Aim::Nothing).beside("QEMU on Ceph RBD, 1 replica in memory", &memory),
+        row(Aim::Nothing).beside("Godwit, 1 replica", &single),
     ])
 }
 
@@ -150,7 +160,7 @@ fn beside_mirror(
     let mut rows = Vec::new();
     for case in cases {
         let (cmdline, mut ours, mut theirs) = (case.cmdline(bench), Samples::new(), Samples::new());
-        for _ in 0..bench.repeats(1, 3) {
+        for _ in 0..bench.repeats(1, 5) {
             ours.push(case.result(nodes.benchmark("data", 2, &cmdline)?)?);
             if let Some(mirror) = &mirror {
                 theirs.push(case.result(mirror.benchmark(&cmdline, false)?)?);
@@ -182,7 +192,7 @@ pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         };
         let mut command = Command::new(&program);
         command.args(guest.godwit(bench).get_args());
-        for _ in 0..bench.repeats(1, 3) {
+        for _ in 0..bench.repeats(1, 5) {
             ours.push(case.result(nodes.benchmark(
                 &format!("data-{replicas}"),
                 replicas,

@@ -13,6 +13,7 @@ pub(super) struct Guest {
     /// What it expects to read.
     content: Content,
     point: Point,
+    requests: u64,
     /// Each flush in progress: its ticket, what it covers, and whether the primary has finished it.
     flushes: Vec<(u64, Point, bool)>,
     /// The ticket of the handover for which it is paused.
@@ -36,6 +37,7 @@ impl World {
             file: Open::new(&files.disk),
             content,
             point: (epoch, 0),
+            requests: 0,
             flushes: Vec::new(),
             handover: None,
         }
@@ -66,7 +68,11 @@ impl World {
             && writer.is_writable(self.now)
             && self.random.one_in(self.write_interval)
         {
-            match self.random.one_in(4) && guest.flushes.len() < 4 {
+            // A regular pattern makes the writer send flushes early.
+            guest.requests += 1;
+            let is_flush =
+                self.random.one_in(16) || guest.requests % (2 + guest.requests / 64 % 5) == 0;
+            match is_flush && guest.flushes.len() < 4 {
                 true => guest.flushes.push((writer.flush(), guest.point, false)),
                 false => self.write(guest, writer),
             }

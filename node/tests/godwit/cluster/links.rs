@@ -159,11 +159,11 @@ fn a_cluster_works_again_after_one_host_and_then_all_hosts_are_renumbered() {
     renumber(&mut cluster, &all);
     // The replica servers have outlived their daemons, with the old addresses.
     let scrub = |cluster: &Cluster| {
-        cluster.done(0, &["volume", "show", "v"])["replication"]["scrub"].clone()
+        cluster.done(0, &["volume", "show", "v"])["replication"]["scrubs"].clone()
     };
     cluster.done(0, &["volume", "scrub", "v"]);
     cluster.until("the replicas reach each other", |cluster| {
-        scrub(cluster)["finished"].is_string().then_some(())
+        (scrub(cluster) == 1).then_some(())
     });
 }
 

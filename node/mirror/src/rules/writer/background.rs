@@ -267,7 +267,7 @@ impl<M: Medium> Writer<M> {
             if std::mem::take(&mut background.has_remote_marks)
                 || !self.primary.marks().is_subset(&keep)
             {
-                let ticket = self.flush();
+                let ticket = self.send_flush();
                 self.background.clearing = Some(Clearing {
                     ticket,
                     keep,
@@ -286,7 +286,7 @@ impl<M: Medium> Writer<M> {
         {
             (background.is_dirty, background.sync_at) = (false, now + HANDOVER_SYNC_INTERVAL);
             return Some(Task::Sync {
-                ticket: self.flush(),
+                ticket: self.send_flush(),
             });
         }
         None

@@ -6,6 +6,7 @@
 
 mod background;
 mod membership;
+mod prediction;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -39,6 +40,7 @@ pub struct Writer<M> {
     /// The highest ticket of a guest's flush that the primary has finished.
     synced: u64,
     background: background::Background,
+    prediction: prediction::Prediction,
     /// Why the primary cannot be used any more.
     failure: Option<String>,
 }
@@ -74,6 +76,7 @@ impl<M: Medium> Writer<M> {
             tickets,
             synced: tickets,
             background: background::Background::default(),
+            prediction: prediction::Prediction::default(),
             failure: None,
         };
         writer.set_view(view, None, now);
@@ -97,7 +100,7 @@ impl<M: Medium> Writer<M> {
     pub fn allow_bypass(&mut self) -> bool {
         let is_alone = self.peers.is_empty() && self.failure.is_none();
         if is_alone {
-            self.seal = 0;
+            (self.seal, self.prediction.ticket) = (0, None);
         }
         is_alone
     }
@@ -125,17 +128,27 @@ impl<M: Medium> Writer<M> {
             .inspect_err(|error| self.write_failed(error, now))?;
         self.seal = 0;
         self.background.note_write(&range, regions);
+        let expects_flush = self.prediction.note_write();
         if let Err(error) = self.primary.medium().apply(change) {
             self.write_failed(&error, now);
             self.mirror_remains(range, now);
             return Err(error);
         }
         self.mirror(change);
+        if expects_flush {
+            self.prediction.ticket = Some(self.send_flush());
+        }
         Ok(())
     }
 
     /// Starts a flush, and returns its ticket. The caller then syncs the primary and calls [`Writer::primary_synced`].
     pub fn flush(&mut self) -> u64 {
+        self.prediction
+            .note_flush()
+            .unwrap_or_else(|| self.send_flush())
+    }
+
+    fn send_flush(&mut self) -> u64 {
         self.tickets += 1;
         self.broadcast(&Request::Flush(self.tickets));
         self.tickets
