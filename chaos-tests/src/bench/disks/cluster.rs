@@ -1,6 +1,7 @@
 //! Godwit's side: volumes and VMs on a cluster of two nodes, operated through the CLI.
 
 use std::fs;
+use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -41,24 +42,25 @@ impl Nodes {
         Ok(())
     }
 
-    /// Creates a volume that is full of data, with its primary on `a`.
+    /// Creates a volume that is full of data, with its primary on `a`. Returns the primary's file.
     pub(super) fn create_volume(
         &self,
         name: &str,
         mib: u64,
         replicas: usize,
-    ) -> Result<(), BenchError> {
+    ) -> Result<PathBuf, BenchError> {
         let created = self.run(&format!("volume create {name} --node a --size {mib}M"))?;
         // The first boot creates the file.
         let vm = self.start("filler", Some(name), IDLE)?;
         vm.last_line("godwit-payload")?;
         vm.delete()?;
         let pool = self.0.directory.join("a/guest-volumes");
-        fill(&pool.join(text(&created, "/id")?), mib)?;
+        let file = pool.join(text(&created, "/id")?);
+        fill(&file, mib)?;
         if replicas > 1 {
             self.run(&format!("volume set {name} --replicas {replicas}"))?;
         }
-        self.until_in_sync(name, replicas).map(drop)
+        self.until_in_sync(name, replicas).map(|_| file)
     }
 
     /// Waits until a volume has exactly `replicas`, all in sync. Returns their description.

@@ -10,7 +10,7 @@ use super::super::{Aim, Bench, BenchError, Program, Row, Samples, image};
 use super::ceph::{Ceph, Store};
 use super::cluster::Nodes;
 use super::qemu::Mirror;
-use super::{IDLE, MEMORY_MIB, fill};
+use super::{IDLE, MEMORY_MIB};
 
 pub(super) const DISK_MIB: u64 = 128;
 const BOTH: &[End] = &[End::Source, End::Target];
@@ -174,10 +174,12 @@ fn beside_mirror(
 /// I/O that stays on one node, against `godwit run` on a plain file. `GODWIT_RELEASED` selects another version for that.
 pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let nodes = Nodes::new(bench)?;
-    nodes.create_volume("data-1", DISK_MIB, 1)?;
-    nodes.create_volume("data-2", DISK_MIB, 2)?;
-    let (kernel, file) = (image::payload(bench)?, bench.file("plain.raw"));
-    fill(&file, DISK_MIB)?;
+    // Both use the same file, because the state of its page cache changes the result by a quarter.
+    let files = [
+        nodes.create_volume("data-1", DISK_MIB, 1)?,
+        nodes.create_volume("data-2", DISK_MIB, 2)?,
+    ];
+    let kernel = image::payload(bench)?;
     let (program, baseline) = match std::env::var_os("GODWIT_RELEASED") {
         Some(program) => (program.into(), "godwit run of GODWIT_RELEASED"),
         None => (bench.godwit.clone(), "godwit run, plain file"),
@@ -187,7 +189,7 @@ pub(super) fn local(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let (cmdline, mut ours, mut plain) = (case.cmdline(bench), Samples::new(), Samples::new());
         let guest = BenchGuest {
             memory_mib: MEMORY_MIB,
-            disk: Some(file.clone()),
+            disk: Some(files[replicas - 1].clone()),
             ..BenchGuest::new(&kernel, &cmdline)
         };
         let mut command = Command::new(&program);

@@ -109,6 +109,13 @@ impl Pass {
         Some(())
     }
 
+    /// Whether the pass has yet to request all of `range`. Sending a write there would transfer it twice, and split a hole.
+    pub(super) fn will_cover<M: Medium>(&self, range: &Range<u64>) -> bool {
+        range.start >= self.cursor
+            && (range.start / M::REGION_BYTES..range.end.div_ceil(M::REGION_BYTES))
+                .all(|region| self.regions.contains(region))
+    }
+
     pub(super) fn note_write(&mut self, range: &Range<u64>) {
         self.spans
             .iter_mut()

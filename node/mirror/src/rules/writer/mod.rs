@@ -327,6 +327,9 @@ impl<M: Medium> Writer<M> {
             .filter(|peer| peer.stage >= Stage::Resyncing)
         {
             if let Some(pass) = &mut peer.pass {
+                if peer.stage == Stage::Resyncing && pass.will_cover::<M>(&change.range()) {
+                    continue;
+                }
                 pass.note_write(&change.range());
             }
             peer.send(Request::Change(change.clone()));
