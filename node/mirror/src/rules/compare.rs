@@ -28,6 +28,8 @@ pub(super) struct Pass {
     size: u64,
     /// Everything before this offset was requested or skipped.
     cursor: u64,
+    /// The end of the furthest write that was sent. Before it, a reported hole may be out of date.
+    sent_end: u64,
     spans: VecDeque<Span>,
 }
 
@@ -55,6 +57,7 @@ impl Pass {
             regions,
             size,
             cursor: 0,
+            sent_end: 0,
             spans: VecDeque::new(),
         }
     }
@@ -111,12 +114,13 @@ impl Pass {
 
     /// Whether the pass has yet to request all of `range`. Sending a write there would transfer it twice, and split a hole.
     pub(super) fn will_cover<M: Medium>(&self, range: &Range<u64>) -> bool {
-        range.start >= self.cursor
+        range.start >= self.cursor.max(self.sent_end)
             && (range.start / M::REGION_BYTES..range.end.div_ceil(M::REGION_BYTES))
                 .all(|region| self.regions.contains(region))
     }
 
     pub(super) fn note_write(&mut self, range: &Range<u64>) {
+        self.sent_end = self.sent_end.max(range.end);
         self.spans
             .iter_mut()
             .for_each(|span| span.was_written |= overlap(&span.range, range));
@@ -216,5 +220,23 @@ impl Span {
             repairs: repairs.collect(),
             read,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::files::LockedFiles;
+
+    /// The response in flight may claim a hole there, and zeros in the primary would match it.
+    #[test]
+    fn a_change_is_not_skipped_where_an_earlier_write_was_sent() {
+        let chunk = LockedFiles::CHUNK_BYTES;
+        let mut pass = Pass::new(Regions::full(1), 16 * chunk);
+        assert_eq!(pass.next_request::<LockedFiles>(), Some(0));
+        let ahead = chunk..chunk + 512;
+        assert!(pass.will_cover::<LockedFiles>(&ahead));
+        pass.note_write(&(chunk - 512..ahead.end));
+        assert!(!pass.will_cover::<LockedFiles>(&ahead));
     }
 }
