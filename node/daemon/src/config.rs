@@ -252,6 +252,7 @@ impl DataDir {
         for dir in [
             self.shutdown(),
             self.replica(),
+            self.replica_servers(),
             self.tokens(),
             self.0.join(godwit_storage::Storage::CEPH_KEYS),
             self.identity(),
@@ -435,7 +436,11 @@ mod tests {
             for own in [data.images(), data.replica(), volumes.clone()] {
                 fs::create_dir_all(own).unwrap();
             }
-            for file in [Some("godwit-pool.json"), kept].into_iter().flatten() {
+            let metadata = "18323853-5687-4fc3-836b-e909cb94d554.replica";
+            for file in [Some("godwit-pool.json"), Some(metadata), kept]
+                .into_iter()
+                .flatten()
+            {
                 fs::write(volumes.join(file), "").unwrap();
             }
             data.clear().unwrap();

@@ -133,6 +133,16 @@ impl Storage {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+        // They name the old node ID, and would keep the host from holding these volumes after it joins again.
+        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+            let name = entry.file_name();
+            let volume = name
+                .to_str()
+                .and_then(|name| name.strip_suffix(godwit_proto::replica_file::SUFFIX));
+            if volume.is_some_and(|id| id.parse::<godwit_proto::id::VolumeId>().is_ok()) {
+                fs::remove_file(entry.path())?;
+            }
+        }
         match fs::remove_dir(directory) {
             Err(error)
                 if !matches!(
