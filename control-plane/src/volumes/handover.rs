@@ -5,8 +5,8 @@
 //! the VM may have written here. The node then claims the volumes first, with commands that every release applies alike.
 
 use godwit_proto::cluster::{
-    AbortCause, Command, GuestCommand, GuestReport, MigrationCommand, NodeState, ObservedState,
-    Owner, Volume,
+    AbortCause, Command, DesiredState, GuestCommand, GuestReport, MigrationCommand, NodeState,
+    ObservedState, Owner, Role, Volume,
 };
 use godwit_proto::id::NodeId;
 
@@ -109,6 +109,31 @@ pub fn amend(state: &State, command: Command, handover: Handover) -> Option<Comm
         }
         (_, command) => Some(command),
     }
+}
+
+/// Whether `command` is about a VM whose disks are all shared or replicated, so that no file can change it. It then need not wait
+/// for the node's copy of the state, which stops advancing when the node's disk fails.
+#[must_use]
+pub fn is_independent_of_files(desired: &DesiredState, command: &Command) -> bool {
+    let guest = desired
+        .guests
+        .iter()
+        .find(|guest| match (command, &guest.role) {
+            (Command::Guest(GuestCommand::Report(report)), _) => report.guest == guest.id,
+            (
+                Command::Migration(MigrationCommand::Abort { migration, .. }),
+                Role::Source(found) | Role::Target(found),
+            ) => found.migration == *migration,
+            _ => false,
+        });
+    let has_replicas = |id| desired.volumes.iter().any(|found| found.volume.id == id);
+    guest.is_some_and(|guest| {
+        guest
+            .machine
+            .disks
+            .iter()
+            .all(|disk| disk.shared || has_replicas(disk.volume))
+    })
 }
 
 /// The node that may have a newer copy of `volume` and has not said so, with advice for the operator.

@@ -23,7 +23,9 @@ mod replica_files;
 mod tests;
 
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
-pub use handover::{Handover, amend, deciding_volumes, doubt, may_need_amending};
+pub use handover::{
+    Handover, amend, deciding_volumes, doubt, is_independent_of_files, may_need_amending,
+};
 pub use prepare::{VolumeError, before_arrival, before_boot, before_departure};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_replica};

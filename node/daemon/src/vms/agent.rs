@@ -10,6 +10,7 @@ use godwit_control_plane::agent::{Action, Agent};
 use godwit_control_plane::grace;
 use godwit_control_plane::lease::ClockBound;
 use godwit_control_plane::state::State;
+use godwit_control_plane::volumes::is_independent_of_files;
 use godwit_proto::cluster::{Command, GuestCommand, LeaseAnswer, MigrationCommand, Role, Window};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision};
@@ -361,8 +362,17 @@ impl AgentLoop {
         let actor = forced.map_or_else(|| log.actor().into(), |forced| forced.note(log.actor()));
         let (log, volumes) = (log.clone(), volumes.clone());
         let space = self.space.get().cloned();
+        let is_final = self
+            .agent()
+            .desired()
+            .is_some_and(|desired| is_independent_of_files(desired, &command));
         tokio::spawn(async move {
-            let Some(command) = volumes.amend(command, revision).await else {
+            let amended = if is_final {
+                Some(command)
+            } else {
+                volumes.amend(command, revision).await
+            };
+            let Some(command) = amended else {
                 return;
             };
             let command = match space {
