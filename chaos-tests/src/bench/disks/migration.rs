@@ -36,7 +36,7 @@ pub(super) fn with_copy(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let [mut ours, mut theirs, mut our_rate, mut their_rate] = [const { Samples::new() }; 4];
         let write_rate =
             |from: &str, to: &str| is_busy.then(|| mb_per_second(from, to)).transpose();
-        for _ in 0..bench.repeats(1, 3) {
+        for _ in 0..bench.repeats(1, 5) {
             nodes.settle();
             let mut vm = nodes.start("web", Some("data"), cmdline)?;
             let before = vm.last_line(keyword)?;
@@ -90,7 +90,7 @@ pub(super) fn to_replica(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     )?;
     writer.last_line("blk ")?;
     let mut turns = [writer, nodes.start("diskless", None, IDLE)?].map(|vm| (vm, Samples::new()));
-    for _ in 0..bench.repeats(3, 11) {
+    for _ in 0..bench.repeats(3, 21) {
         for (vm, samples) in &mut turns {
             nodes.until_in_sync("data", 2)?;
             // Lets the previous source exit.

@@ -181,9 +181,9 @@ impl Medium for Open {
     }
 
     fn next_data(&self, offset: u64) -> u64 {
-        let disk = self.disk.borrow();
+        let cached = self.disk.borrow().cached;
         (offset..self.size())
-            .find(|at| disk.cached[*at as usize] != 0)
+            .find(|at| cached[*at as usize] != 0)
             .unwrap_or(self.size())
     }
 
