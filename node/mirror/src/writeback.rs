@@ -34,7 +34,7 @@ impl Writeback {
                 *all = all.start.min(new.start)..all.end.max(new.end);
             }
             Request::Change(Change::Write(_, data)) if data.len() >= LARGE_WRITE_BYTES => {
-                self.bytes += data.len()
+                self.bytes += data.len();
             }
             Request::Flush(_) => self.bytes = 0,
             _ => {}
