@@ -30,7 +30,7 @@ use crate::peer::{
 use crate::support::{PATIENCE, names};
 
 /// The offered guest has 128 MiB, of which nothing is written.
-const MOST_BYTES: u64 = 48 << 20;
+const MOST_BYTES: u64 = 16 << 20;
 /// How long a peer floods.
 const FLOOD: Duration = Duration::from_secs(5);
 /// Targets that are lied to at once.
@@ -382,6 +382,7 @@ fn lie_to_a_target(lie: Lie, expected: ErrorCode, offer: Offer) -> Vec<String> {
     let ended = target.end();
     let mut wrong = Vec::new();
     let peak = watched.join().unwrap();
+    eprintln!("{lie:?}: {peak} bytes");
     if peak >= MOST_BYTES {
         wrong.push(format!("{lie:?}: {peak} bytes"));
     }

@@ -123,23 +123,25 @@ pub(crate) fn drain_bulk(link: &mut TargetLink) {
 /// The most memory that a process has had, bytes; `None` when it has ended. A later reading can be a little lower:
 /// the kernel shows the exact size while it is the peak, and records an estimate when memory is freed.
 pub(crate) fn peak_bytes(pid: i32) -> Option<u64> {
+    status_bytes(pid, "VmHWM:")
+}
+
+fn status_bytes(pid: i32, key: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmHWM:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(key))?;
     let kib = line.trim().trim_end_matches(" kB");
     Some(kib.parse::<u64>().unwrap() << 10)
 }
 
-/// Looks at [`peak_bytes`] until the process has ended.
+/// The final [`peak_bytes`] of a process, without the pages of its binary, which depend on the build and the page cache.
 pub(crate) fn watch_peak(pid: i32) -> JoinHandle<u64> {
     thread::spawn(move || {
-        let mut peak = 0;
-        while let Some(now) = peak_bytes(pid) {
-            peak = now;
+        let (mut peak, mut binary) = (0, 0);
+        while let Some((now, mapped)) = peak_bytes(pid).zip(status_bytes(pid, "RssFile:")) {
+            (peak, binary) = (now, binary.max(mapped));
             thread::sleep(Duration::from_millis(5));
         }
-        peak
+        peak.saturating_sub(binary)
     })
 }
 
