@@ -90,7 +90,7 @@ impl Background {
     }
 
     pub(super) fn cancel_clearing(&mut self) {
-        self.clearing = None;
+        self.has_remote_marks |= self.clearing.take().is_some();
     }
 }
 
