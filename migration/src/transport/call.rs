@@ -1,6 +1,6 @@
 //! Connects to a target: to one of its addresses, or to all at once.
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,21 +61,19 @@ impl Caller {
         carries: Carries,
         bound: &Arc<QueueBound>,
     ) -> Result<Called, TransportError> {
-        let any = match address {
-            SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-        };
         let pin = Arc::new(PinnedTarget::new(provider(), self.target));
         let pinned = Arc::clone(&pin);
-        let mut config = self.tuning.client(&self.identity, pinned, carries, bound)?;
-        let bind = || socket::endpoint(any, &self.tuning);
-        let (endpoint, bulk_loop) = if carries == Carries::Bulk {
+        let mut config = self
+            .tuning
+            .client(&self.identity, pinned, &carries, bound)?;
+        let bind = |large| socket::endpoint(address, &self.tuning, large);
+        let (endpoint, bulk_loop) = if let Carries::Bulk(large) = carries {
             let first_id = self.key.first_id();
             config.initial_dst_cid_provider(Arc::new(move || first_id));
-            let started = BulkLoop::start(&self.tuning, bind)?;
+            let started = BulkLoop::start(&self.tuning, || bind(large))?;
             (started.endpoint.clone(), Some(started))
         } else {
-            (bind()?, None)
+            (bind(None)?, None)
         };
         let connecting = {
             // quinn serves a connection on the runtime that it is made in.
@@ -113,8 +111,12 @@ impl Caller {
         let mut calls = JoinSet::new();
         for (place, &address) in addresses.iter().enumerate() {
             let (caller, bound) = (self.clone(), Arc::clone(bound));
+            let carries = match self.tuning.connections_to(addresses.len()) {
+                0 => Carries::Bulk(None),
+                _ => Carries::Messages,
+            };
             calls.spawn(async move {
-                let called = caller.call(address, Carries::Bulk, &bound).await;
+                let called = caller.call(address, carries, &bound).await;
                 (place, called)
             });
         }

@@ -17,6 +17,7 @@ use super::addresses::Addresses;
 use super::cable::Cable;
 use super::error::TransportError;
 use super::identity::Identity;
+use super::large::{self, LargePackets};
 use super::shallow::{QueueBound, ShallowConfig};
 use super::verify::{AnySource, PinnedTarget};
 use crate::ports::Threads;
@@ -24,9 +25,15 @@ use crate::ports::Threads;
 /// The protocol's name in TLS. A change that an older build cannot follow gets a new number.
 pub(super) const ALPN: &[u8] = b"godwit-migrate/1";
 /// The smallest datagram of QUIC.
-const MIN_MTU: u16 = 1200;
+pub(super) const MIN_MTU: u16 = 1200;
 /// The most bytes of a UDP datagram over IPv4.
 const MAX_MTU: u16 = 65_507;
+/// The same over IPv6.
+const MAX_UDP_PAYLOAD: u16 = 65_527;
+/// How long the target may delay the acknowledgement of a large packet. QUIC's 25 ms would look like a long queue.
+const LARGE_ACK_DELAY: Duration = Duration::from_millis(2);
+/// How long a connection stays at the smallest MTU after a black hole, as when large packets are disabled.
+const BLACK_HOLE_COOLDOWN: Duration = Duration::from_millis(250);
 /// The most bulk streams of a link.
 pub(super) const MAX_BULK_STREAMS: u8 = 16;
 /// The most connections of a link besides the first: one for each address.
@@ -57,12 +64,12 @@ pub enum Congestion {
 }
 
 /// The streams that a connection carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub(super) enum Carries {
     /// Only control and faults.
     Messages,
     /// Bulk, and also control and faults if there is no other connection.
-    Bulk,
+    Bulk(Option<Arc<LargePackets>>),
 }
 
 /// The settings of one side of a link. The two sides may differ: the lower number of streams and
@@ -77,6 +84,9 @@ pub struct Tuning {
     /// The largest UDP payload that is sent or accepted, 1,200 to 65,507 bytes. The link begins
     /// with 1,200 and discovers what the path lets through.
     pub mtu_limit: u16,
+    /// Bulk connections use large packets (MIG-99) if the round trip is at most this long: returning to ordinary ones takes several.
+    /// With `None`, this side neither sends nor accepts them.
+    pub large_packets_within: Option<Duration>,
     /// The number of bulk streams, 1 to 16.
     pub bulk_streams: u8,
     /// The number of connections for bulk alone, 0 to 8. If a target has several addresses, there
@@ -115,6 +125,7 @@ impl Default for Tuning {
             congestion: Congestion::Shallow,
             // Jumbo frames: 9,000 bytes less the headers of IPv6 and UDP.
             mtu_limit: 8952,
+            large_packets_within: Some(Duration::from_millis(30)),
             bulk_streams: 4,
             bulk_connections: 1,
             // Four streams fill 10 Gb/s at a round trip of 6 ms; larger windows would only hold
@@ -217,7 +228,10 @@ impl Tuning {
 
     pub(super) fn endpoint(&self) -> Result<EndpointConfig, TransportError> {
         let mut config = EndpointConfig::default();
-        let set = config.max_udp_payload_size(self.mtu_limit);
+        let set = config.max_udp_payload_size(match self.large_packets_within {
+            Some(_) => MAX_UDP_PAYLOAD,
+            None => self.mtu_limit,
+        });
         set.map_err(|_| TransportError::Tuning {
             setting: "mtu_limit",
             value: self.mtu_limit.into(),
@@ -229,7 +243,7 @@ impl Tuning {
         &self,
         identity: &Identity,
         pin: Arc<PinnedTarget>,
-        carries: Carries,
+        carries: &Carries,
         bound: &Arc<QueueBound>,
     ) -> Result<quinn::ClientConfig, TransportError> {
         let mut tls = rustls::ClientConfig::builder_with_provider(provider())
@@ -246,14 +260,21 @@ impl Tuning {
         let mut transport = self.transport(0, 0)?;
         match (carries, self.congestion) {
             (Carries::Messages, _) => transport.congestion_controller_factory(cubic_for_messages()),
-            (Carries::Bulk, Congestion::Shallow) => {
+            (Carries::Bulk(large), Congestion::Shallow) => {
+                if large.is_some() {
+                    let mut acks = quinn::AckFrequencyConfig::default();
+                    acks.max_ack_delay(Some(LARGE_ACK_DELAY));
+                    transport
+                        .initial_mtu(large::PACKET_BYTES)
+                        .ack_frequency_config(Some(acks));
+                }
                 transport.congestion_controller_factory(Arc::new(ShallowConfig {
                     bound: bound.clone(),
-                    cubic: Arc::default(),
+                    large: large.clone(),
                 }))
             }
-            (Carries::Bulk, Congestion::Cubic) => &mut transport,
-            (Carries::Bulk, Congestion::Bbr) => {
+            (Carries::Bulk(_), Congestion::Cubic) => &mut transport,
+            (Carries::Bulk(_), Congestion::Bbr) => {
                 transport.congestion_controller_factory(Arc::new(BbrConfig::default()))
             }
         };
@@ -286,7 +307,9 @@ impl Tuning {
 
     fn transport(&self, bidi: u32, uni: u8) -> Result<TransportConfig, TransportError> {
         let mut discovery = MtuDiscoveryConfig::default();
-        discovery.upper_bound(self.mtu_limit);
+        discovery
+            .upper_bound(self.mtu_limit)
+            .black_hole_cooldown(BLACK_HOLE_COOLDOWN);
         let idle = IdleTimeout::try_from(self.dead_after);
         let idle = idle.expect("Tuning::check keeps it below an hour");
         let window = Self::connection_window(self.bulk_streams, self.stream_window_bytes);

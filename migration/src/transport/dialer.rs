@@ -1,5 +1,7 @@
 //! Makes links at the source.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +16,12 @@ use super::admission::{ANSWER_BYTES, Answer, Ask, EXPORTER_BYTES, EXPORTER_LABEL
 use super::bulk::BulkSender;
 use super::call::{Called, Caller, Reached};
 use super::cap::Cap;
-use super::config::{Carries, MAX_BULK_CONNECTIONS, Tuning};
+use super::config::{Carries, Congestion, MAX_BULK_CONNECTIONS, Tuning};
 use super::connections::Shared;
-use super::error::{Phase, TransportError};
+use super::error::{CloseCode, Phase, TransportError};
 use super::framed::Framed;
 use super::identity::Identity;
+use super::large::{LargePackets, Probe};
 use super::link::{Link, Peer, SourceLink};
 use super::stream::StreamKind;
 use super::tag::TagKey;
@@ -134,12 +137,16 @@ impl Dialer {
     ) -> Result<SourceLink, TransportError> {
         let (tuning, bound) = (&self.caller.tuning, Arc::default());
         tuning.check_addresses(to)?;
-        let Reached { called, unreached } = self.caller.reach(to, grace, &bound).await?;
+        let probes = self.probe(to);
+        let Reached {
+            mut called,
+            unreached,
+        } = self.caller.reach(to, grace, &bound).await?;
         for missing in &unreached {
             tracing::warn!(address = %missing.address, why = missing.why, "skipping a target address");
         }
         let addresses: Vec<_> = called.iter().map(|called| called.address).collect();
-        let mut spare: Vec<_> = called.into_iter().map(Some).collect();
+
         let mut ask = Ask {
             purpose,
             index: 0,
@@ -147,26 +154,30 @@ impl Dialer {
             bulk_connections: tuning.connections_to(addresses.len()),
         };
         // Control, faults and the first bulk connection use the first address; further bulk connections take all in turn.
-        let first = match spare[0].take_if(|_| ask.bulk_connections == 0) {
-            Some(called) => called,
-            None => {
-                let call = self.caller.call(addresses[0], Carries::Messages, &bound);
-                call.await?
-            }
-        };
-        let first = self.admitted(first, ask).await?;
+        for spare in called.drain(1..) {
+            spare.connection.close(CloseCode::Done.varint(), b"");
+        }
+        let first = self.admitted(called.remove(0), ask).await?;
         let (control, answer) = (first.stream, first.answer);
+        let is_near = tuning.large_packets_within >= Some(first.called.connection.rtt());
+        let datagram_bytes: BTreeMap<_, _> = probes
+            .into_iter()
+            .filter(|_| is_near)
+            .filter_map(|(address, probe)| Some((address, probe.largest_answered()?)))
+            .collect();
         // Asks must come in order, but the handshakes can take their round trips together.
         let mut calls = JoinSet::new();
         for turn in 0..usize::from(answer.bulk_connections) {
-            let place = turn % addresses.len();
+            let address = addresses[turn % addresses.len()];
             let (caller, bound) = (self.caller.clone(), Arc::clone(&bound));
-            let (address, made) = (addresses[place], spare[place].take());
+            let large = datagram_bytes
+                .get(&address)
+                .map(|&bytes| Arc::new(LargePackets::new(bytes)));
             calls.spawn(async move {
-                match made {
-                    Some(called) => (turn, Ok(called)),
-                    None => (turn, caller.call(address, Carries::Bulk, &bound).await),
-                }
+                (
+                    turn,
+                    caller.call(address, Carries::Bulk(large), &bound).await,
+                )
             });
         }
         let mut others = calls.join_all().await;
@@ -181,6 +192,16 @@ impl Dialer {
         let cap = Cap::new(tuning.bandwidth_cap);
         let shared = Shared::new(connections, endpoints, cap, bound).without(unreached);
         self.streams(Arc::new(shared), control, answer).await
+    }
+
+    /// Asks each address whether it takes large packets. Only the shallow controller can return to ordinary ones.
+    fn probe(&self, to: &Addresses) -> Vec<(SocketAddr, Probe)> {
+        let tuning = &self.caller.tuning;
+        if tuning.large_packets_within.is_none() || tuning.congestion != Congestion::Shallow {
+            return Vec::new();
+        }
+        let send = |&address| Some((address, Probe::send(address, tuning.mtu_limit).ok()?));
+        to.as_slice().iter().filter_map(send).collect()
     }
 
     /// Sends the ask and receives the answer.

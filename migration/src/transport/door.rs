@@ -94,7 +94,14 @@ impl Door {
     ) {
         let (address, limit) = (incoming.remote_address(), self.tuning.handshake_limit);
         match timeout(limit, self.admit(incoming, bulk_loop, admitted)).await {
-            Ok(Ok(())) => {}
+            // A source closes a connection that only showed that this address is reachable.
+            Ok(
+                Ok(())
+                | Err(TransportError::Closed {
+                    code: CloseCode::Done,
+                    ..
+                }),
+            ) => {}
             Ok(Err(error)) => {
                 tracing::info!(%address, %error, "rejected a connection from a source");
             }

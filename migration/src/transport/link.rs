@@ -66,6 +66,8 @@ pub struct LinkStats {
     pub lost_packets: u64,
     /// How often the path seemed to accept only smaller datagrams than before.
     pub black_holes: u64,
+    /// The number of connections that send large packets (MIG-99).
+    pub large_packet_connections: usize,
 }
 
 impl Peer {
@@ -95,6 +97,8 @@ impl Peer {
             sum.sent_bytes += stats.udp_tx.bytes;
             sum.received_bytes += stats.udp_rx.bytes;
             sum.lost_packets += stats.path.lost_packets;
+            sum.large_packet_connections +=
+                usize::from(stats.path.current_mtu == super::large::PACKET_BYTES);
             sum.black_holes += stats.path.black_holes_detected;
         }
         sum

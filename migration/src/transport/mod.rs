@@ -82,6 +82,7 @@ mod door;
 mod error;
 mod framed;
 mod identity;
+mod large;
 mod link;
 mod meter;
 pub mod pinned;

@@ -1,7 +1,7 @@
 //! Plain QUIC connections between processes that know each other's certificates, on the sockets and TLS settings of a migration.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use quinn::{Connection, Endpoint};
@@ -18,7 +18,7 @@ use super::{Fingerprint, Identity, Tuning, socket};
 pub fn listen(socket: UdpSocket, identity: &Identity, tuning: &Tuning) -> io::Result<Endpoint> {
     let server = tuning.server(identity).map_err(io::Error::other)?;
     socket::serve(
-        socket::wrap(socket, tuning)?,
+        socket::wrap(socket, tuning, None)?,
         tuning.endpoint().map_err(io::Error::other)?,
         Some(server),
     )
@@ -34,15 +34,11 @@ pub async fn connect(
     identity: &Identity,
     tuning: &Tuning,
 ) -> io::Result<Connection> {
-    let local = match address {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
     let pin = Arc::new(PinnedTarget::new(provider(), server));
     let config = tuning
-        .client(identity, pin, Carries::Messages, &Arc::default())
+        .client(identity, pin, &Carries::Messages, &Arc::default())
         .map_err(io::Error::other)?;
-    let endpoint = socket::endpoint(local, tuning).map_err(io::Error::other)?;
+    let endpoint = socket::endpoint(address, tuning, None).map_err(io::Error::other)?;
     Ok(endpoint
         .connect_with(config, address, Identity::NAME)
         .map_err(io::Error::other)?

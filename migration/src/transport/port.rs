@@ -30,6 +30,7 @@ use super::tag::{Tag, TagKey};
 pub(super) const MAX_LOOPS: usize = 2 * MAX_BULK_CONNECTIONS as usize;
 /// The most datagrams that wait for another socket's endpoint. Further ones are lost, as in a full socket.
 const MAX_PASSED: usize = 256;
+const MAX_PASSED_BYTES: usize = 1 << 20;
 
 /// A datagram that arrived at another socket than its own.
 type Passed = (RecvMeta, Vec<u8>);
@@ -89,7 +90,7 @@ impl Port {
         if let Some(tag) = tag {
             config.cid_generator(move || Box::new(tag));
         }
-        let made = socket::wrap(bound, &self.tuning).and_then(|inner| {
+        let made = socket::wrap(bound, &self.tuning, None).and_then(|inner| {
             let socket = Arc::new(Sharing {
                 inner,
                 port: self.clone(),
@@ -114,9 +115,6 @@ impl Port {
 
     /// Gives `datagram` to the endpoint that it is for, and starts that if it is the first of a loop.
     fn pass(self: &Arc<Self>, meta: RecvMeta, datagram: &[u8]) {
-        if datagram.len() > self.tuning.mtu_limit.into() {
-            return;
-        }
         let mut loops = self.loops();
         loops.retain(|(_, inbox)| !inbox.is_closed());
         let tag = Tag::of(datagram);
@@ -138,7 +136,11 @@ impl Port {
             }
             (None, _) => &self.listener,
         };
-        let _ = inbox.try_send((meta, datagram.to_vec()));
+        // Large packets may fill only a part of the queue, which bounds its bytes.
+        let waiting = MAX_PASSED - inbox.capacity();
+        if waiting * datagram.len() <= MAX_PASSED_BYTES {
+            let _ = inbox.try_send((meta, datagram.to_vec()));
+        }
     }
 
     fn start_loop(

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use super::large::{self, LargePackets, Suitability};
+
 /// The queue that bulk may build while only messages wait behind it: sender and receiver may be off
 /// the processor for this long without the link becoming idle.
 const PATIENT: Duration = Duration::from_millis(4);
@@ -208,9 +210,20 @@ struct Shallow {
     limit: Limit,
     bound: Arc<QueueBound>,
     mtu: u64,
+    /// `Some` while the connection makes large packets.
+    large: Option<(Arc<LargePackets>, Suitability)>,
 }
 
 impl Shallow {
+    fn judge_path(&mut self, record: impl FnOnce(&mut Suitability)) {
+        if let Some((large, path)) = &mut self.large {
+            record(path);
+            if let Some(reason) = path.objection() {
+                large.disable(reason);
+            }
+        }
+    }
+
     fn limit(&self) -> u64 {
         let cap = self.limit.cap.unwrap_or(u64::MAX);
         cap.max(LEAST_DATAGRAMS * self.mtu)
@@ -231,6 +244,7 @@ impl Controller for Shallow {
         rtt: &RttEstimator,
     ) {
         let round_trip = now.saturating_duration_since(sent);
+        self.judge_path(|path| path.acknowledged(bytes, round_trip.saturating_sub(rtt.min())));
         let what = (bytes, !app_limited);
         let may_grow = self.limit.arrived(now, what, round_trip, self.bound.time());
         // A window of twice the limit is enough to start from when the limit rises.
@@ -257,17 +271,24 @@ impl Controller for Shallow {
         is_persistent_congestion: bool,
         lost_bytes: u64,
     ) {
+        self.judge_path(|path| path.lost(lost_bytes));
         self.cubic
             .on_congestion_event(now, sent, is_persistent_congestion, lost_bytes);
     }
 
     fn on_mtu_update(&mut self, new_mtu: u16) {
+        if let Some((large, _)) = self.large.take() {
+            large.disable("large packets do not arrive");
+            // Their loss says nothing about congestion.
+            self.cubic = cubic_for_large(Instant::now(), new_mtu);
+        }
         self.mtu = new_mtu.into();
         self.cubic.on_mtu_update(new_mtu);
     }
 
     fn window(&self) -> u64 {
-        self.cubic.window().min(self.limit())
+        let least = self.large.as_ref().map_or(0, |_| large::MIN_WINDOW);
+        self.cubic.window().min(self.limit()).max(least)
     }
 
     fn metrics(&self) -> ControllerMetrics {
@@ -293,16 +314,34 @@ impl Controller for Shallow {
 #[derive(Clone, Debug)]
 pub(super) struct ShallowConfig {
     pub(super) bound: Arc<QueueBound>,
-    pub(super) cubic: Arc<CubicConfig>,
+    pub(super) large: Option<Arc<LargePackets>>,
+}
+
+fn cubic_for_large(now: Instant, datagram_bytes: u16) -> Cubic {
+    let mut config = CubicConfig::default();
+    config.initial_window(large::MIN_WINDOW);
+    Cubic::new(Arc::new(config), now, datagram_bytes)
 }
 
 impl ControllerFactory for ShallowConfig {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
+        // Cubic counts in datagrams, not in large packets, so that it takes no more of a shared link than TCP does.
+        let (cubic, mtu) = match &self.large {
+            Some(large) => (
+                cubic_for_large(now, large.datagram_bytes),
+                large.datagram_bytes,
+            ),
+            None => (Cubic::new(Arc::default(), now, current_mtu), current_mtu),
+        };
         Box::new(Shallow {
-            cubic: Cubic::new(self.cubic.clone(), now, current_mtu),
+            cubic,
+            large: self
+                .large
+                .clone()
+                .map(|large| (large, Suitability::default())),
             limit: Limit::default(),
             bound: self.bound.clone(),
-            mtu: current_mtu.into(),
+            mtu: mtu.into(),
         })
     }
 }

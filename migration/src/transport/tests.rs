@@ -12,6 +12,7 @@ use super::config::ALPN;
 use super::*;
 
 mod endpoints;
+mod large;
 mod loops;
 
 const LOOPBACK: &str = "127.0.0.1:0";
@@ -265,7 +266,7 @@ fn stranger(
     };
     tls.alpn_protocols = vec![alpn.to_vec()];
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
-    let endpoint = super::socket::endpoint(LOOPBACK.parse().unwrap(), &Tuning::default());
+    let endpoint = super::socket::endpoint(LOOPBACK.parse().unwrap(), &Tuning::default(), None);
     (
         endpoint.unwrap(),
         quinn::ClientConfig::new(Arc::new(crypto)),

@@ -178,7 +178,7 @@ struct Asked {
 
 /// Connects `caller` and sends `ask`, proven by the secret of `token`.
 async fn ask(caller: &Caller, token: &Token, at: SocketAddr, ask: Ask) -> Asked {
-    let called = caller.call(at, Carries::Bulk, &Arc::default()).await;
+    let called = caller.call(at, Carries::Bulk(None), &Arc::default()).await;
     let called = called.unwrap();
     let exported: [u8; EXPORTER_BYTES] = exporter(&called.connection).unwrap();
     let bytes = ask.encode(token.secret(), &exported, caller.identity.fingerprint());

@@ -1,0 +1,54 @@
+//! Large QUIC packets, carried as several datagrams (MIG-99).
+//!
+//! QUIC pays for a header, a cipher setup, bookkeeping and an acknowledgement per packet, which at 1,500 bytes costs more than
+//! the bytes do. So a bulk connection makes packets of [`PACKET_BYTES`], and its socket sends each as one batch of fragments
+//! that fit the path. The target's socket reassembles them. QUIC still encrypts, authenticates and retransmits whole packets,
+//! so a lost or forged fragment is a lost packet and nothing more.
+//!
+//! A [`Probe`] finds out beforehand whether the target reassembles, and how large a datagram may be. On a path that turns out
+//! to be lossy or slow, [`Suitability`] returns the connection to ordinary packets for good.
+
+mod fragment;
+mod probe;
+mod socket;
+mod suitability;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+pub(super) use probe::Probe;
+pub(super) use socket::Fragmenting;
+pub(super) use suitability::Suitability;
+
+/// The size of a large packet. With the headers of its fragments it fits one batch of the kernel (GSO).
+pub(super) const PACKET_BYTES: u16 = 64_000;
+/// The smallest congestion window: the target acknowledges every second packet, and a third keeps the link busy meanwhile.
+pub(super) const MIN_WINDOW: u64 = 3 * PACKET_BYTES as u64 + 1;
+
+/// The use of large packets by one connection, shared by its socket and its congestion controller.
+#[derive(Debug)]
+pub(super) struct LargePackets {
+    /// The largest datagram that the path carried.
+    pub(super) datagram_bytes: u16,
+    enabled: AtomicBool,
+}
+
+impl LargePackets {
+    pub(super) const fn new(datagram_bytes: u16) -> Self {
+        Self {
+            datagram_bytes,
+            enabled: AtomicBool::new(true),
+        }
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.enabled.load(Ordering::Relaxed)
+    }
+
+    /// Makes the socket drop large packets. quinn has no call that lowers its MTU, but detects such a black hole within a few
+    /// round trips, and then discovers the real MTU.
+    pub(super) fn disable(&self, reason: &str) {
+        if self.enabled.swap(false, Ordering::Relaxed) {
+            tracing::debug!(reason, "a bulk connection returns to ordinary packets");
+        }
+    }
+}
