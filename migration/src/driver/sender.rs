@@ -210,6 +210,11 @@ impl Sender {
             let work = self.send_piece(&piece, pieces.len() == 0).await?;
             if self.burst.is_none() {
                 self.loops.observe(&work);
+                self.encoder.codec_mut().observe_write(
+                    work.guest_bytes,
+                    work.wire_bytes,
+                    work.waited,
+                );
             }
             all.add(&work);
             // Also when nothing is to be sent: the connection must show that it lives.

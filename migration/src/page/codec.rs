@@ -2,7 +2,7 @@
 //!
 //! The link carries bytes while others are compressed, so a zstd level moves `min(speed of the loop, link / ratio)`
 //! guest bytes a second, and raw pages move at the speed of the link. The chooser takes the best of
-//! these, and compresses while the link is not known (MIG-78). Over fast links a [`Comparison`] checks
+//! these once the [`FastStart`] has ended (MIG-78). Over fast links a [`Comparison`] checks
 //! the prediction, which takes processors for granted. Over narrow ones raw pages must be much faster: they
 //! take several times the bytes from a link that others need too.
 //!
@@ -13,6 +13,7 @@
 use std::time::Duration;
 
 use super::comparison::Comparison;
+use super::fast_start::FastStart;
 use super::link_estimate::LinkEstimate;
 
 /// The user's choice.
@@ -122,6 +123,7 @@ pub struct CodecChooser {
     /// The last blocks in a row after which raw pages looked better for a narrow link.
     poor_blocks: u32,
     comparison: Comparison,
+    fast_start: FastStart,
 }
 
 impl CodecChooser {
@@ -140,6 +142,7 @@ impl CodecChooser {
             try_up: false,
             poor_blocks: 0,
             comparison: Comparison::new(),
+            fast_start: FastStart::new(),
         };
         chooser.decide();
         chooser
@@ -163,12 +166,12 @@ impl CodecChooser {
     /// Whether the link may be so slow that it is worth the processor's time to prepare for deltas.
     #[must_use]
     pub fn link_is_slow(&self) -> bool {
-        self.link.is_slow()
+        self.link.is_slow() && !self.fast_start.link_is_fast()
     }
 
     /// The codec for the next block; it may be a try.
     pub fn next_block(&mut self) -> Codec {
-        if self.compression != Compression::Auto {
+        if self.compression != Compression::Auto || self.fast_start.sends_raw() {
             return self.current;
         }
         self.blocks_to_try = self.blocks_to_try.saturating_sub(1);
@@ -222,6 +225,12 @@ impl CodecChooser {
         self.decide();
     }
 
+    /// Records one write for the [`FastStart`], which must react sooner than the estimate of the link.
+    pub(crate) fn observe_write(&mut self, guest_bytes: u64, wire_bytes: u64, waited: Duration) {
+        self.fast_start.observe(guest_bytes, wire_bytes, waited);
+        self.decide();
+    }
+
     /// Says whether the sender measures the link by bursts. If so, no page goes raw on a guess about it.
     pub fn allow_bursts(&mut self, can_burst: bool) {
         self.can_burst = can_burst;
@@ -249,7 +258,7 @@ impl CodecChooser {
     /// Records that this stream moved `bytes` bytes of pages with content within `took`, which includes
     /// encoding them and writing them to the link.
     pub fn observe_moved(&mut self, bytes: u64, took: Duration) {
-        if bytes >= COMPARED_BYTES && !self.link.is_narrow() {
+        if bytes >= COMPARED_BYTES && !self.link.is_narrow() && !self.fast_start.sends_raw() {
             self.comparison.observe(bytes, took);
             self.decide();
         }
@@ -272,6 +281,7 @@ impl CodecChooser {
         self.current = match self.compression {
             Compression::Off => Codec::Raw,
             Compression::Level(level) => Codec::Zstd(level.clamp(LOWEST_LEVEL, HIGHEST_LEVEL)),
+            Compression::Auto if self.fast_start.sends_raw() => Codec::Raw,
             Compression::Auto if !self.link.is_known() => Codec::Zstd(USUAL_LEVEL),
             Compression::Auto => {
                 let level = self.best_level();
