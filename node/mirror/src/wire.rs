@@ -39,7 +39,8 @@ pub(crate) fn tuning() -> Tuning {
         stream_window_bytes: 4 << 20,
         keep_alive: Duration::from_secs(1),
         dead_after: Duration::from_secs(5),
-        ..Tuning::default()
+        large_packets_within: None,
+..Tuning::default()
     }
 }
 
