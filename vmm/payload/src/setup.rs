@@ -15,8 +15,8 @@ use crate::logic::workload::{Check, Dirty, Place, Workload};
 use crate::pci::Pci;
 use crate::platform::Machine;
 use crate::tasks::{
-    BlkBenchTask, BlkTask, CheckTask, ConsoleTask, DirtyTask, Finish, Heartbeat, NetTask, RegsTask,
-    RngTask, Site, Task,
+    BlkBenchTask, BlkTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish, Heartbeat,
+    NetTask, RegsTask, RngTask, Site, Task,
 };
 use crate::{paging, schedule, smp};
 
@@ -108,7 +108,8 @@ fn stage(workload: &Workload) -> u32 {
     match workload {
         Workload::Dirty(Dirty { at: Some(_), .. }) => 1,
         Workload::Dirty(Dirty { size: 1.., .. }) | Workload::Check(Check { size: 1.., .. }) => 2,
-        Workload::Dirty(_) | Workload::Check(_) => 3,
+        Workload::Chase { size: 1.., .. } => 2,
+        Workload::Dirty(_) | Workload::Check(_) | Workload::Chase { .. } => 3,
         _ => 0,
     }
 }
@@ -148,6 +149,10 @@ fn assign_workloads(cpu: &CpuBlock, machine: &mut Machine, options: &Options) {
                 }
                 Workload::Dirty(dirty) => assign_dirty(cpu, machine, (id, dirty), cpus, every),
                 Workload::Check(check) => assign_check(cpu, machine, (id, check), cpus, every),
+                Workload::Chase { size, .. } => {
+                    let task = ChaseTask::new(claim(cpu, machine, *size), every);
+                    assign(cpu, machine, cpus.start, "chase", Task::Chase(task));
+                }
                 _ => {
                     let pci = *pci.get_or_insert_with(|| Pci::new(machine.ecam));
                     assign_device(cpu, machine, pci, workload, cpus.start, every);
@@ -186,7 +191,10 @@ fn assign_device(
             "console",
             ConsoleTask::new(&mut site, device, every).map(Task::Console),
         ),
-        Workload::Dirty(_) | Workload::Check(_) | Workload::Regs { .. } => return,
+        Workload::Dirty(_)
+        | Workload::Check(_)
+        | Workload::Chase { .. }
+        | Workload::Regs { .. } => return,
     };
     match task {
         Ok(task) => assign(me, machine, index, name, task),

@@ -174,6 +174,13 @@ mod tests {
     }
 
     #[test]
+    fn a_chase_workload_has_a_size_and_one_cpu() {
+        let (place, size) = (Place::One(1), 8 << 20);
+        assert_eq!(only("chase=8M,cpu:1"), Workload::Chase { place, size });
+        assert_eq!(parse("chase=cpu:all,rate:1").1, ["cpu:all", "rate:1"]);
+    }
+
+    #[test]
     fn values_out_of_range_are_refused() {
         for item in [
             "small:7",

@@ -110,6 +110,12 @@ pub(crate) struct NetBench {
 pub(crate) enum Workload {
     Dirty(Dirty),
     Check(Check),
+    /// Dependent random reads.
+    Chase {
+        place: Place,
+        /// Bytes; 0 for all free memory.
+        size: u64,
+    },
     /// Hold values in all registers.
     Regs {
         place: Place,
@@ -134,6 +140,7 @@ impl Workload {
         match self {
             Self::Dirty(Dirty { place, .. })
             | Self::Check(Check { place, .. })
+            | Self::Chase { place, .. }
             | Self::Regs { place }
             | Self::Blk(Blk { place, .. })
             | Self::BlkBench(BlkBench { place, .. })
@@ -202,6 +209,10 @@ pub(crate) fn workload(name: &str, value: &str, refuse: &mut dyn FnMut(&str)) ->
                 duration: 1_000,
             }),
         }),
+        "chase" => Workload::Chase {
+            place: Place::Turn,
+            size: 0,
+        },
         "regs" => Workload::Regs { place: Place::Turn },
         "rng" => Workload::Rng {
             place: Place::Turn,
@@ -236,6 +247,7 @@ fn set_item(workload: &mut Workload, key: &str, value: &str) -> Option<()> {
             Workload::Check(check) => check.place = place,
             Workload::Regs { place: at } => *at = place,
             _ if place == Place::All => return None,
+            Workload::Chase { place: at, .. } => *at = place,
             Workload::Blk(blk) => blk.place = place,
             Workload::BlkBench(bench) => bench.place = place,
             Workload::Net(net) => net.place = place,
@@ -246,7 +258,11 @@ fn set_item(workload: &mut Workload, key: &str, value: &str) -> Option<()> {
     match workload {
         Workload::Dirty(dirty) => set_dirty(dirty, key, value),
         Workload::Check(check) => set_check(check, key, value),
-        Workload::Regs { .. } => None,
+        Workload::Chase { size, .. } if key.is_empty() => {
+            *size = number(value)?;
+            Some(())
+        }
+        Workload::Chase { .. } | Workload::Regs { .. } => None,
         Workload::Blk(blk) => set_blk(blk, key, value),
         Workload::BlkBench(bench) => set_blk_bench(bench, key, value),
         Workload::Net(net) => set_net(net, key, value),

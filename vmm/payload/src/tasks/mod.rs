@@ -2,6 +2,7 @@
 
 mod blk;
 mod blk_bench;
+mod chase;
 mod check;
 mod console;
 mod dirty;
@@ -13,6 +14,7 @@ mod rng;
 
 pub use blk::BlkTask;
 pub use blk_bench::BlkBenchTask;
+pub use chase::ChaseTask;
 pub use check::CheckTask;
 pub use console::ConsoleTask;
 pub use dirty::DirtyTask;
@@ -42,6 +44,7 @@ pub struct Site<'a> {
 pub enum Task {
     Heartbeat(Heartbeat),
     Dirty(DirtyTask),
+    Chase(ChaseTask),
     Check(CheckTask),
     Regs(RegsTask),
     Blk(BlkTask),
@@ -58,6 +61,7 @@ impl Task {
         match self {
             Self::Heartbeat(task) => task.poll(cpu, now),
             Self::Dirty(task) => task.poll(cpu, now),
+            Self::Chase(task) => task.poll(cpu, now),
             Self::Check(task) => task.poll(cpu, now),
             Self::Regs(task) => task.poll(cpu, now),
             Self::Blk(task) => task.poll(cpu, now),
@@ -77,6 +81,7 @@ impl Task {
             Self::BlkBench(_) | Self::Rng(_) => true,
             Self::Heartbeat(_)
             | Self::Dirty(_)
+            | Self::Chase(_)
             | Self::Check(_)
             | Self::Regs(_)
             | Self::Console(_)
