@@ -1,4 +1,4 @@
-//! The system calls of a lab that need `unsafe`: sessions, namespaces, TUN devices, file system ioctls, and ptrace.
+//! The system calls of a lab that need `unsafe`: sessions, namespaces, TUN devices, file system ioctls, CPU clocks, and ptrace.
 
 #![allow(unsafe_code)]
 
@@ -128,6 +128,31 @@ fn check(result: libc::c_int) -> io::Result<()> {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
     }
+}
+
+/// The CPU time of all threads of a process, including those that have exited, at nanosecond resolution.
+///
+/// # Errors
+/// If the process has been reaped.
+pub fn cpu_time(pid: rustix::process::Pid) -> io::Result<std::time::Duration> {
+    let mut clock = 0;
+    // SAFETY: the call only writes to `clock`.
+    let error = unsafe { libc::clock_getcpuclockid(pid.as_raw_nonzero().get(), &raw mut clock) };
+    if error != 0 {
+        return Err(io::Error::from_raw_os_error(error));
+    }
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the call only writes to `time`.
+    if unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(std::time::Duration::new(
+        time.tv_sec as u64,
+        time.tv_nsec as u32,
+    ))
 }
 
 #[cfg(test)]
