@@ -24,6 +24,8 @@ pub struct Document {
     pub machine: Machine,
     /// The peer's version; none when it cannot be had.
     pub peer_version: Option<String>,
+    /// Cloud Hypervisor's version, if it was a baseline.
+    pub cloud_hypervisor_version: Option<String>,
     /// The revision of the source; empty outside a working tree.
     pub revision: String,
     /// Whether fewer repeats were made.
@@ -63,6 +65,10 @@ impl Document {
                 load_after: 0.0,
             },
             peer_version: bench.peer.as_ref().map(|peer| peer.version().to_owned()),
+            cloud_hypervisor_version: bench
+                .cloud_hypervisor
+                .as_ref()
+                .map(|binary| binary.version.clone()),
             revision: said(
                 Command::new("git")
                     .args(["describe", "--always", "--dirty"])
@@ -145,6 +151,9 @@ impl Document {
             );
         }
         text.push('\n');
+        if let Some(version) = &self.cloud_hypervisor_version {
+            let _ = writeln!(text, "- Second baseline: {version}.");
+        }
         for row in self.rows.iter().filter(|row| !row.note.is_empty()) {
             let _ = writeln!(text, "- {}: {}.", row.what, row.note);
         }

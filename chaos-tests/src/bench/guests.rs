@@ -53,6 +53,8 @@ pub struct BenchGuest {
     pub cpus: u32,
     /// MiB of memory.
     pub memory_mib: u64,
+    /// Godwit's `--huge-pages`, if not its default.
+    pub huge_pages: Option<&'static str>,
     /// A raw disk.
     pub disk: Option<PathBuf>,
     /// A tap.
@@ -79,6 +81,7 @@ impl BenchGuest {
             cmdline: cmdline.to_owned(),
             cpus: 1,
             memory_mib: 512,
+            huge_pages: None,
             disk: None,
             tap: None,
             content: None,
@@ -102,6 +105,9 @@ impl BenchGuest {
             .args(["--cmdline", &self.cmdline])
             .args(["--cpus", &self.cpus.to_string()])
             .args(["--memory", &format!("{}M", self.memory_mib)]);
+        if let Some(kind) = self.huge_pages {
+            command.args(["--huge-pages", kind]);
+        }
         if let Some(content) = &self.content {
             command.arg("--initrd").arg(&content.file);
         }
@@ -114,7 +120,7 @@ impl BenchGuest {
         command
     }
 
-    /// Under QEMU. Memory is a memfd there too, so that it can be told from the rest.
+    /// Under QEMU, with its default memory backing: anonymous transparent huge pages.
     /// `disk_aio` is how it does disk I/O (`threads`, `io_uring`).
     #[must_use]
     pub fn qemu(&self, peer: &Peer, machine: QemuMachine, disk_aio: &str) -> Command {
@@ -140,7 +146,7 @@ impl BenchGuest {
             .args(["-smp", &self.cpus.to_string()])
             .arg("-object")
             .arg(format!(
-                "memory-backend-memfd,id=ram,size={}M,share=on",
+                "memory-backend-ram,id=ram,size={}M",
                 self.memory_mib
             ))
             .args(machine.arguments())

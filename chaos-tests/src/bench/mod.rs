@@ -8,6 +8,7 @@
 //! See `docs/benchmarks.md` for what each row means.
 
 mod cloud;
+mod cloud_hypervisor;
 pub mod control;
 mod disks;
 pub mod document;
@@ -30,6 +31,7 @@ pub mod qmp;
 pub mod row;
 mod run;
 pub mod samples;
+mod wakeups;
 
 use std::io;
 use std::path::PathBuf;
@@ -37,6 +39,7 @@ use std::time::{Duration, Instant};
 
 use crate::nested::HostError;
 use crate::nested::external::ExternalError;
+use cloud_hypervisor::CloudHypervisor;
 
 pub use document::Document;
 pub use peer::Peer;
@@ -165,6 +168,7 @@ pub struct Bench {
     pub godwit: PathBuf,
     /// QEMU, if it can be had.
     pub peer: Option<Peer>,
+    cloud_hypervisor: Option<CloudHypervisor>,
     /// An empty folder on the disk that snapshots are written to.
     pub folder: tempfile::TempDir,
 }
@@ -173,7 +177,7 @@ impl Bench {
     /// Builds Godwit and looks for the peer, where `subject` is about guests.
     ///
     /// # Errors
-    /// When Godwit cannot be built.
+    /// When Godwit cannot be built, or the given Cloud Hypervisor does not run.
     pub fn prepare(subject: Subject, quick: bool, only: &str) -> Result<Self, BenchError> {
         let has_guests = !matches!(
             subject,
@@ -197,6 +201,10 @@ impl Bench {
             only: only.to_owned(),
             godwit,
             peer: if has_guests { Peer::find() } else { None },
+            cloud_hypervisor: match subject {
+                Subject::Run | Subject::Migrate => CloudHypervisor::find()?,
+                _ => None,
+            },
             folder,
         })
     }
@@ -221,6 +229,11 @@ impl Bench {
     /// `quick` repeats, or `full` ones.
     fn repeats(&self, quick: usize, full: usize) -> usize {
         if self.quick { quick } else { full }
+    }
+
+    /// The runs of each contender in a comparison that no overall time limit may shorten. Each run has its own timeouts.
+    fn runs(&self) -> usize {
+        self.repeats(2, 7)
     }
 
     fn file(&self, name: &str) -> PathBuf {

@@ -1,14 +1,17 @@
 //! What a VMM takes beyond its guest's memory.
 //!
 //! The proportional set size (PSS) of all mappings of the process but the guest's
-//! memory, which is a memfd under both VMMs. What the kernel holds for the
+//! memory. What the kernel holds for the
 //! process (page tables, KVM's structures) is not in it.
 
 use std::fs;
 
 use super::BenchError;
 
-const GUEST_MEMORY: [&str; 2] = ["memfd:godwit-guest-memory", "memfd:memory-backend-memfd"];
+/// Godwit's guest memory: a memfd, or an unlinked file on a private tmpfs.
+const GUEST_FILE: &str = "godwit-guest-memory";
+/// The smallest memory of a VM.
+const MIN_GUEST_KIB: u64 = 16 << 10;
 
 /// Of the process `pid`, MiB.
 ///
@@ -30,20 +33,28 @@ pub fn mib(pid: u32) -> Result<f64, BenchError> {
 
 /// Sum of PSS over all mappings but the guest's memory; `None` when that is not there.
 fn overhead_kib(smaps: &str) -> Option<u64> {
-    let (mut sum, mut seen, mut is_guest) = (0, false, false);
+    let (mut total, mut in_file, mut anonymous) = (0, None, None);
+    let (mut header, mut size, mut pss) = ("", 0, 0);
     for line in smaps.lines() {
         let mut words = line.split_whitespace();
         match words.next() {
-            Some("Pss:") if !is_guest => sum += words.next()?.parse::<u64>().ok()?,
-            // A mapping's first line: its addresses.
-            Some(first) if !first.ends_with(':') => {
-                is_guest = GUEST_MEMORY.iter().any(|name| line.contains(name));
-                seen |= is_guest;
+            Some("Size:") => size = words.next()?.parse().ok()?,
+            Some("Pss:") => {
+                pss = words.next()?.parse::<u64>().ok()?;
+                total += pss;
+                if header.contains(GUEST_FILE) {
+                    *in_file.get_or_insert(0) += pss;
+                }
             }
+            // The baselines' guest memory has no name. It is their largest mapping that asks for huge pages.
+            Some("VmFlags:") if size >= MIN_GUEST_KIB && words.any(|flag| flag == "hg") => {
+                anonymous = anonymous.max(Some((size, pss)));
+            }
+            Some(first) if !first.ends_with(':') => header = line,
             _ => {}
         }
     }
-    seen.then_some(sum)
+    Some(total - in_file.or(anonymous.map(|(_, pss)| pss))?)
 }
 
 #[cfg(test)]
@@ -67,7 +78,24 @@ Pss:                   8 kB
     }
 
     #[test]
+    fn guest_memory_on_a_private_tmpfs_does_not_count() {
+        let smaps = SMAPS.replace("memfd:", "");
+        assert_eq!(overhead_kib(&smaps), Some(78));
+    }
+
+    #[test]
+    fn anonymous_huge_pages_are_guest_memory_only_if_no_file_is() {
+        let smaps =
+            format!("{SMAPS}9-a rw-p 0 00:00 0\nSize: 65536 kB\nPss: 2048 kB\nVmFlags: rd hg\n");
+        assert_eq!(overhead_kib(&smaps), Some(78 + 2048));
+        assert_eq!(
+            overhead_kib(&smaps.replace("guest-memory", "other")),
+            Some(78 + 5000)
+        );
+    }
+
+    #[test]
     fn a_process_without_guest_memory_is_not_measured() {
-        assert_eq!(overhead_kib(&SMAPS.replace("memfd", "fd")), None);
+        assert_eq!(overhead_kib(&SMAPS.replace("guest-memory", "other")), None);
     }
 }

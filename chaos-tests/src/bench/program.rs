@@ -17,7 +17,6 @@ const READ_BYTES: usize = 64 << 10;
 /// A program that writes a longer line has run wild.
 const MAX_LINE_BYTES: usize = 64 << 10;
 const ERROR_BYTES: u64 = 1000;
-const CLOCK_TICKS_PER_SECOND: f64 = 100.0;
 
 /// A running program whose standard output is read. Dropping it kills it.
 #[derive(Debug)]
@@ -75,25 +74,9 @@ impl Program {
     /// When the kernel does not tell it.
     pub fn processor_seconds(&self) -> Result<f64, BenchError> {
         let doing = format!("read the CPU time of {}", self.name);
-        let stat = match std::fs::read_to_string(format!("/proc/{}/stat", self.pid())) {
-            Ok(stat) => stat,
-            Err(source) => return Err(BenchError::System { doing, source }),
-        };
-        // The name in brackets may hold spaces (proc(5)).
-        let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-        let ticks: Vec<f64> = fields
-            .split(' ')
-            .skip(11)
-            .take(2)
-            .filter_map(|field| field.parse().ok())
-            .collect();
-        match ticks[..] {
-            [user, system] => Ok((user + system) / CLOCK_TICKS_PER_SECOND),
-            _ => Err(BenchError::Report {
-                line: stat,
-                key: doing,
-            }),
-        }
+        let time = godwit_lab::cpu_time(rustix::process::Pid::from_child(&self.child));
+        time.map(|time| time.as_secs_f64())
+            .map_err(|source| BenchError::System { doing, source })
     }
 
     /// From before its start to its first byte of output.
@@ -207,7 +190,8 @@ impl Program {
         }
     }
 
-    fn not_seen(&mut self, expected: &str) -> BenchError {
+    /// The error for something that did not happen, with the end of the standard error.
+    pub(super) fn not_seen(&mut self, expected: &str) -> BenchError {
         let errors = tail(&mut self.errors).unwrap_or_default();
         BenchError::NotSeen {
             program: self.name.clone(),

@@ -14,6 +14,7 @@ mod disk;
 mod etcd;
 mod failover;
 mod grpc;
+mod idle;
 mod load;
 pub(super) mod nodes;
 mod outage;
@@ -32,13 +33,14 @@ pub use voter::run as run_voter;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 9] = [
+const PARTS: [Part; 10] = [
     ("commits", commits::measure),
     ("takeover", takeover::measure),
     ("busy-disk", busy_disk::measure),
     ("placement", placement::decisions),
     ("state", placement::state),
     ("daemon", daemon::measure),
+    ("wakeups", idle::measure),
     ("agents", agents::measure),
     ("failover", failover::measure),
     ("outage", outage::measure),

@@ -4,19 +4,18 @@ use std::time::Duration;
 
 use super::super::guests::BenchGuest;
 use super::super::{Aim, Bench, BenchError, Row, Samples, image, rounds};
+use super::heartbeat;
 use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
-use super::trip::{Asked, Mover, Trip, once};
-use super::{best, heartbeat};
+use super::results::{Results, movers};
+use super::trip::{Asked, Mover, once};
 
 const LIMIT: Duration = Duration::from_secs(130);
 const IDLE_MIB: u64 = 1024;
 /// QEMU's settings that are tried on an idle guest.
-const IDLE_TUNINGS: [Tuning; 4] = [
+const IDLE_TUNINGS: [Tuning; 2] = [
     Tuning::of(Channels::One),
-    Tuning::of(Channels::Multi(2)),
     Tuning::of(Channels::MultiZstd(2)),
-    Tuning::of(Channels::One).with_ring(),
 ];
 /// And on one that writes what does not compress.
 const BUSY_TUNINGS: [Tuning; 3] = [
@@ -30,12 +29,11 @@ const TAP: &str = "tap0";
 const DISK_BYTES: usize = 16 << 20;
 const PAGE: f64 = 4096.0;
 
-/// A move under both VMMs, all of QEMU's settings in turn.
+/// Downtimes as the guest saw them, and as Godwit reported its own.
+#[derive(Default)]
 struct Compared {
-    godwit: Samples,
-    godwit_own: Samples,
-    qemu: Vec<(Tuning, Samples)>,
-    qemu_own: Vec<(Tuning, Samples)>,
+    seen: Results,
+    reported: Samples,
 }
 
 fn compare(
@@ -43,66 +41,27 @@ fn compare(
     link: &Link,
     guest: &BenchGuest,
     asked: &Asked,
-    tunings: &[Tuning],
-    repeats: usize,
+    movers: &[Mover<'_>],
 ) -> Result<Compared, BenchError> {
-    let none = || {
-        tunings
-            .iter()
-            .map(|&tuning| (tuning, Samples::new()))
-            .collect()
-    };
-    let mut compared = Compared {
-        godwit: Samples::new(),
-        godwit_own: Samples::new(),
-        qemu: none(),
-        qemu_own: none(),
-    };
-    let add = |trip: &Trip, seen: &mut Samples, own: &mut Samples| {
-        seen.push_ms(trip.blackout);
-        if let Some(ms) = trip.own_blackout_ms() {
-            own.push(ms);
-        }
-    };
-    let mut round = 0;
-    rounds(repeats, LIMIT, || {
-        let trip = once(bench, link, guest, Mover::Godwit, asked)?;
-        add(&trip, &mut compared.godwit, &mut compared.godwit_own);
-        if let Some(peer) = &bench.peer {
-            // One of its settings in each round.
-            let index = round % tunings.len();
-            let mover = Mover::Qemu(peer, tunings[index]);
+    let mut compared = Compared::default();
+    for _ in 0..bench.runs() {
+        for &mover in movers {
             let trip = once(bench, link, guest, mover, asked)?;
-            let (seen, own) = (&mut compared.qemu[index].1, &mut compared.qemu_own[index].1);
-            add(&trip, seen, own);
+            compared.seen.push(mover, trip.blackout.as_secs_f64() * 1e3);
+            if matches!(mover, Mover::Godwit) {
+                compared.reported.extend(trip.own_blackout_ms());
+            }
         }
-        round += 1;
-        Ok(())
-    })?;
+    }
     Ok(compared)
 }
 
 impl Compared {
-    /// A row with QEMU at its best.
-    fn row(&self, what: &str, aim: Aim) -> Row {
-        let row = Row::new(what, "ms", &self.godwit, aim);
-        let own = |samples: &Samples| samples.median().map_or("-".into(), |ms| format!("{ms:.2}"));
-        let mut note = format!(
-            "Godwit's migration report shows {} ms",
-            own(&self.godwit_own)
-        );
-        let Some((tuning, samples)) = best(&self.qemu, false) else {
-            return row.note(note);
-        };
-        for ((tuning, samples), (_, said)) in self.qemu.iter().zip(&self.qemu_own) {
-            let seen = own(samples);
-            note += &format!(
-                "; {}: {seen} ms, self-reported {} ms",
-                tuning.name(),
-                own(said)
-            );
-        }
-        row.beside(tuning.name(), samples).note(note)
+    fn rows(&self, what: &str, aims: [Aim; 2]) -> Vec<Row> {
+        let reported = self.reported.median().unwrap_or(0.0);
+        let note = format!("Godwit's migration report shows {reported:.2} ms");
+        let rows = self.seen.rows(what, "ms", aims);
+        rows.into_iter().map(|row| row.note(&note)).collect()
     }
 }
 
@@ -110,32 +69,28 @@ pub(super) fn idle(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let link = Link::new(Speed::Unshaped)?;
     let mut guest = BenchGuest::new(&image::payload(bench)?, &heartbeat::words());
     guest.memory_mib = IDLE_MIB;
-    let repeats = bench.repeats(8, 100);
-    let compared = compare(
-        bench,
-        &link,
-        &guest,
-        &Asked::default(),
-        &IDLE_TUNINGS,
-        repeats,
-    )?;
+    let mut movers = movers(bench, &IDLE_TUNINGS, &[1, 2]);
+    // The tail needs more samples than the median.
+    movers.extend([Mover::Godwit; 2]);
+    let compared = compare(bench, &link, &guest, &Asked::default(), &movers)?;
     let what = "downtime, idle 1 GiB VM";
     let mut last = Samples::new();
-    if let Some(p99) = compared.godwit.quantile(0.99) {
+    if let Some(p99) = compared.seen.godwit.quantile(0.99) {
         last.push(p99);
     }
     let mut longest = Row::new(format!("{what}, p99"), "ms", &last, Aim::AtMost(10.0));
-    longest.repeats[0] = compared.godwit.count();
-    Ok(vec![
-        compared.row(what, Aim::AtMostOfPeer(0.5)),
+    longest.repeats[0] = compared.seen.godwit.count();
+    let mut rows = compared.rows(what, [0.5, 0.3].map(Aim::AtMostOfPeer));
+    rows.extend([
         Row::new(
             format!("{what}, p50"),
             "ms",
-            &compared.godwit,
+            &compared.seen.godwit,
             Aim::AtMost(2.0),
         ),
         longest,
-    ])
+    ]);
+    Ok(rows)
 }
 
 /// A guest whose disk and network card are at work. Godwit alone: QEMU's fastest machine has no PCI.
@@ -177,15 +132,17 @@ pub(super) fn half_the_link(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         downtime_limit_ms: Some(DOWNTIME_LIMIT_MS),
         ..Asked::default()
     };
-    let repeats = bench.repeats(3, 21);
-    let compared = compare(bench, &link, &guest, &asked, &BUSY_TUNINGS, repeats)?;
+    let movers = movers(bench, &BUSY_TUNINGS, &[1]);
+    let compared = compare(bench, &link, &guest, &asked, &movers)?;
     let what = "downtime, dirty rate at half of 1 Gb/s";
     let mut worst = Samples::new();
-    if let Some([_, most]) = compared.godwit.spread() {
+    if let Some([_, most]) = compared.seen.godwit.spread() {
         worst.push(most / DOWNTIME_LIMIT_MS as f64);
     }
     let longest = format!("{what}, maximum / {DOWNTIME_LIMIT_MS} ms limit");
     let mut longest = Row::new(longest, "x", &worst, Aim::AtMost(1.1));
-    longest.repeats[0] = compared.godwit.count();
-    Ok(vec![compared.row(what, Aim::AtMostOfPeer(0.2)), longest])
+    longest.repeats[0] = compared.seen.godwit.count();
+    let mut rows = compared.rows(what, [Aim::AtMostOfPeer(0.2), Aim::Nothing]);
+    rows.push(longest);
+    Ok(rows)
 }

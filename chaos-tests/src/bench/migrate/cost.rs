@@ -10,12 +10,15 @@ use super::corpus::Kind;
 use super::heartbeat;
 use super::link::{End, Link, Speed};
 use super::qemu::{Channels, Tuning};
+use super::results::{Results, movers};
 use super::trip::{Asked, Mover, Pair, Trip, once};
 
 const LIMIT: Duration = Duration::from_secs(120);
 const CONTENT_MIB: u64 = 256;
 const OTHER_MIB: u64 = 64;
 const TUNING: Tuning = Tuning::of(Channels::Multi(2));
+/// The share of its speed that a guest should keep during pre-copy.
+const GUEST_SPEED: f64 = 0.85;
 const SAMPLE_EVERY: Duration = Duration::from_millis(50);
 
 /// Pages that a processor writes in a second, over 16 MiB as fast as it can, during the move and before.
@@ -30,29 +33,28 @@ pub(super) fn throughput(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     guest.cmdline += &format!(",at:{:#x}", guest.content_at() - (32 << 20));
     let asked = Asked {
         ready: "dirty id=0 cpu=1 pages",
-        calm: Duration::from_secs(3),
-        ..Asked::default()
+        calm: Duration::from_millis(1500),
+        ..Asked::without_downtime()
     };
-    let (mut godwit, mut qemu) = (Samples::new(), Samples::new());
-    let mut seconds = [const { Samples::new() }; 2];
-    rounds(bench.repeats(1, 7), LIMIT, || {
-        let trip = once(bench, &link, &guest, Mover::Godwit, &asked)?;
-        godwit.push(undisturbed(&trip)?);
-        seconds[0].push(trip.total.as_secs_f64());
-        if let Some(peer) = &bench.peer {
-            let trip = once(bench, &link, &guest, Mover::Qemu(peer, TUNING), &asked)?;
-            qemu.push(undisturbed(&trip)?);
-            seconds[1].push(trip.total.as_secs_f64());
+    let (mut speeds, mut seconds) = (Results::of_speed(), Results::default());
+    for _ in 0..bench.runs() {
+        for mover in movers(bench, &[TUNING], &[1]) {
+            let trip = once(bench, &link, &guest, mover, &asked)?;
+            speeds.push(mover, undisturbed(&trip)?);
+            seconds.push(mover, trip.total.as_secs_f64());
         }
-        Ok(())
-    })?;
+    }
     let what = "guest throughput during pre-copy / before";
-    let row = Row::new(what, "x", &godwit, Aim::AtLeast(0.85));
-    let total = Row::new("same migration, total time", "s", &seconds[0], Aim::Nothing);
-    Ok(vec![
-        row.beside(TUNING.name(), &qemu),
-        total.beside(TUNING.name(), &seconds[1]),
-    ])
+    let mut rows = speeds.rows(what, "x", [Aim::AtLeast(GUEST_SPEED); 2]);
+    let aims = [Aim::AtMostOfPeer(1.3), Aim::Nothing];
+    for mut row in seconds.rows("same migration, total time", "s", aims) {
+        if row.met == Some(true) && speeds.godwit.median() < Some(GUEST_SPEED) {
+            row.met = Some(false);
+            row = row.note(format!("the guest's speed was below {GUEST_SPEED}"));
+        }
+        rows.push(row);
+    }
+    Ok(rows)
 }
 
 /// Pages a second during the move by those before.
@@ -138,20 +140,38 @@ fn watch(
         ready: "dirty id=0",
         ..Asked::default()
     };
-    let mut pair = Pair::start(bench, link, guest, mover, &asked)?;
-    let pids = pair.programs().map(|program| program.pid());
-    let over = AtomicBool::new(false);
-    let peaks = std::thread::scope(|scope| {
-        let watcher = scope.spawn(|| peaks(pids, &over));
-        let trip = pair.migrate(bench, link, End::Source, &asked);
-        over.store(true, Ordering::Release);
-        let peaks = watcher.join().expect("watching does not panic");
-        trip.map(|_| peaks)
-    })?;
+    let (_, peaks) = with_peaks(bench, link, guest, mover, &asked)?;
     for (samples, peak) in into.iter_mut().zip(peaks) {
         samples.push(peak);
     }
     Ok(())
+}
+
+/// Migrates the guest once. Also returns the peak memory overhead of source and target, in MiB.
+pub(super) fn with_peaks(
+    bench: &Bench,
+    link: &Link,
+    guest: &BenchGuest,
+    mover: Mover<'_>,
+    asked: &Asked,
+) -> Result<(Trip, [f64; 2]), BenchError> {
+    let mut pair = Pair::start(bench, link, guest, mover, asked)?;
+    let pids = pair.programs().map(|program| program.pid());
+    let over = AtomicBool::new(false);
+    let (trip, peaks) = std::thread::scope(|scope| {
+        let watcher = scope.spawn(|| peaks(pids, &over));
+        let trip = pair.migrate(bench, link, End::Source, asked);
+        over.store(true, Ordering::Release);
+        let peaks = watcher.join().expect("watching does not panic");
+        trip.map(|trip| (trip, peaks))
+    })?;
+    if peaks.contains(&0.0) {
+        return Err(BenchError::Report {
+            line: format!("the memory maps of {}", mover.name()),
+            key: "guest memory mapping".to_owned(),
+        });
+    }
+    Ok((trip, peaks))
 }
 
 /// The most that either process took until it was `over`, MiB.

@@ -56,7 +56,8 @@ impl GodwitProcess {
         let socket = fresh(bench, &format!("{end:?}.sock"));
         let token = fresh(bench, "token");
         let mut command = Command::new(&bench.godwit);
-        command.arg("receive");
+        // The benchmark itself holds the memory that the target will get: see `warm`.
+        command.args(["receive", "--overcommit"]);
         for port in loops.map_or(0..1, |loops| FIRST_PORT..FIRST_PORT + loops) {
             command.args(["--listen", &format!("{}:{port}", end.address())]);
         }
@@ -126,7 +127,7 @@ impl GodwitProcess {
 }
 
 /// A path of this run where nothing is.
-fn fresh(bench: &Bench, name: &str) -> PathBuf {
+pub(super) fn fresh(bench: &Bench, name: &str) -> PathBuf {
     let path = bench.file(name);
     // Left from the trip before.
     let _ = fs::remove_file(&path);

@@ -52,15 +52,16 @@ pub(super) struct Beats {
 }
 
 impl Beats {
-    /// The next ones that `program` shows; all that it shows meanwhile is `said`.
+    /// The next `wanted` ones that `program` shows; all that it shows meanwhile is `said`.
     pub(super) fn listen(
         program: &mut Program,
         epoch: Instant,
+        wanted: usize,
         said: &mut Vec<(Instant, String)>,
     ) -> Result<Self, BenchError> {
         let deadline = Instant::now() + PATIENCE;
         let (mut beats, mut count) = (Self::none(), 0);
-        while count < BEATS {
+        while count < wanted {
             let left = deadline.saturating_duration_since(Instant::now());
             let (at, line) = program.heard("", left)?;
             // What two processes said of one line may lack a piece.

@@ -41,7 +41,7 @@ impl Speed {
         (self == Self::Gigabit).then_some(GIGABIT)
     }
 
-    fn mtu(self) -> &'static str {
+    pub(super) fn mtu(self) -> &'static str {
         match self {
             Self::Gigabit | Self::UnshapedOrdinary => "1500",
             Self::Unshaped => "9000",

@@ -1,12 +1,13 @@
 //! Subject `migrate`: a guest that moves over a link between two network namespaces.
 //!
-//! Both VMMs move the same guest over the same link, in turn. What the guest did not
-//! see of the time, what the wire carried and how long a command took are measured from
-//! outside, alike for both; what either says of itself is in the notes. QEMU is set as
-//! well as it could be: where several settings are tried, the best median is its.
+//! Godwit, QEMU and Cloud Hypervisor migrate the same guest over the same link, in turns.
+//! Downtime, wire bytes and total time are measured from outside, in the same way for all.
+//! Where a baseline runs with several settings, the one with the best median counts.
 
+mod access;
 mod blackout;
 mod bytes;
+mod cloud_hypervisor;
 mod compression;
 mod corpus;
 mod cost;
@@ -14,22 +15,24 @@ mod disks;
 mod follow;
 mod godwit;
 mod heartbeat;
+mod large;
 mod link;
 mod loops;
 mod qemu;
 mod rate;
+mod results;
 mod tls;
 mod trip;
+mod warm;
 
 use super::{Bench, BenchError, Document, Row, Samples};
 pub(super) use link::End;
-use qemu::Tuning;
 pub(super) use qemu::credentials;
 
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 14] = [
+const PARTS: [Part; 19] = [
     ("idle downtime", blackout::idle),
     ("devices", blackout::with_devices),
     ("busy downtime", blackout::half_the_link),
@@ -39,7 +42,12 @@ const PARTS: [Part; 14] = [
     ("compression", compression::choices),
     ("small writes", bytes::small_writes),
     ("return", bytes::there_and_back),
-    ("encrypted", rate::encrypted),
+    ("encrypted 1500", rate::random_1500),
+    ("encrypted 9000", rate::random_9000),
+    ("encrypted files", rate::files),
+    ("random access", access::random_reads),
+    ("large 10 GiB", large::ten_gib),
+    ("large 1 TiB", large::one_tib),
     ("workers", loops::scaling),
     ("throughput", cost::throughput),
     ("memory", cost::memory),
@@ -58,7 +66,7 @@ pub(super) fn measure(bench: &Bench, document: &mut Document) {
 }
 
 /// The tuning with the smallest median (or the largest, for a rate), with its samples.
-fn best(tried: &[(Tuning, Samples)], larger_is_better: bool) -> Option<(&Tuning, &Samples)> {
+fn best<T>(tried: &[(T, Samples)], larger_is_better: bool) -> Option<(&T, &Samples)> {
     let sign = if larger_is_better { -1.0 } else { 1.0 };
     tried
         .iter()

@@ -1,88 +1,77 @@
-//! How many bytes of the guest move in a second when only the machine limits them.
+//! The speed and CPU time of an encrypted migration that only the machine limits.
 
 use std::fs;
 use std::time::Duration;
 
 use super::super::guests::BenchGuest;
-use super::super::{Aim, Bench, BenchError, Row, Samples, image, rounds};
+use super::super::hosts::failed;
+use super::super::{Aim, Bench, BenchError, Row, Samples, image};
 use super::corpus::Kind;
 use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
-use super::trip::{Asked, Mover, once};
-use super::{best, heartbeat, tls};
+use super::results::{Results, movers};
+use super::trip::{Asked, once};
+use super::{heartbeat, tls};
 
-const LIMIT: Duration = Duration::from_secs(240);
 const CONTENT_MIB: u64 = 768;
-const OTHER_MIB: u64 = 64;
-const TUNINGS: [Tuning; 3] = [
-    Tuning::of(Channels::One).with_tls(),
-    Tuning::of(Channels::Multi(2)).with_tls(),
-    Tuning::of(Channels::MultiZstd(2)).with_tls(),
-];
-const OPEN: Tuning = Tuning::of(Channels::Multi(2));
+/// Small, because Cloud Hypervisor also sends unused memory, which the rates do not count.
+const OTHER_MIB: u64 = 16;
+const MULTIFD: Tuning = Tuning::of(Channels::Multi(2)).with_tls();
+const ZSTD: Tuning = Tuning::of(Channels::MultiZstd(2)).with_tls();
+const CONNECTIONS: [u8; 3] = [1, 2, 4];
+const COPY: &str = "copy over TLS and TCP";
 
-pub(super) fn encrypted(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let link = Link::new(Speed::Unshaped)?;
-    let mut rows = Vec::new();
-    for kind in [Kind::Random, Kind::Files] {
-        rows.extend(of_content(bench, &link, kind)?);
-    }
-    Ok(rows)
+pub(super) fn random_1500(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    measure(bench, Speed::UnshapedOrdinary, Kind::Random, &[MULTIFD])
 }
 
-fn of_content(bench: &Bench, link: &Link, kind: Kind) -> Result<Vec<Row>, BenchError> {
+pub(super) fn random_9000(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    measure(bench, Speed::Unshaped, Kind::Random, &[MULTIFD])
+}
+
+pub(super) fn files(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    measure(bench, Speed::Unshaped, Kind::Files, &[MULTIFD, ZSTD])
+}
+
+fn measure(
+    bench: &Bench,
+    speed: Speed,
+    kind: Kind,
+    tunings: &[Tuning],
+) -> Result<Vec<Row>, BenchError> {
+    let link = Link::new(speed)?;
     let mut guest = BenchGuest::new(&image::payload(bench)?, &heartbeat::calm_words());
     guest.memory_mib = CONTENT_MIB + OTHER_MIB;
     let content = kind.content(bench, CONTENT_MIB)?;
-    let bytes = fs::read(&content.file).map_err(|source| BenchError::System {
-        doing: format!("read {}", content.file.display()),
-        source,
-    })?;
+    let bytes = fs::read(&content.file).map_err(failed("read the guest's content"))?;
     guest.content = Some(content);
     let rate = |time: Duration| bytes.len() as f64 / 1e6 / time.as_secs_f64();
-    let gib = bytes.len() as f64 / f64::from(1 << 30);
-    let (mut ours, mut theirs) = ([const { Samples::new() }; 2], [const { Samples::new() }; 2]);
-    let (mut godwit, mut limit, mut open) = (Samples::new(), Samples::new(), Samples::new());
-    let mut tried = TUNINGS.map(|tuning| (tuning, Samples::new()));
-    rounds(bench.repeats(2, 7), LIMIT, || {
-        let asked = Asked::default();
-        let trip = once(bench, link, &guest, Mover::Godwit, &asked)?;
-        let copied = tls::copy(link, &bytes)?;
-        godwit.push(rate(trip.total));
-        limit.push(rate(copied.total));
-        for end in 0..2 {
-            ours[end].push(trip.processor_seconds[end] / gib);
-            theirs[end].push(copied.processor_seconds[end] / gib);
-        }
-        if let Some(peer) = &bench.peer {
-            for (tuning, samples) in &mut tried {
-                let mover = Mover::Qemu(peer, *tuning);
-                samples.push(rate(once(bench, link, &guest, mover, &asked)?.total));
+    let gib = CONTENT_MIB as f64 / 1024.0;
+    let (mut rates, mut copy_rates) = (Results::of_speed(), Samples::new());
+    let mut costs: [(Results, Samples); 2] = Default::default();
+    for _ in 0..bench.runs() {
+        for mover in movers(bench, tunings, &CONNECTIONS) {
+            let trip = once(bench, &link, &guest, mover, &Asked::without_downtime())?;
+            rates.push(mover, rate(trip.total));
+            for ((cost, _), seconds) in costs.iter_mut().zip(trip.processor_seconds) {
+                cost.push(mover, seconds / gib);
             }
-            let mover = Mover::Qemu(peer, OPEN);
-            open.push(rate(once(bench, link, &guest, mover, &asked)?.total));
         }
-        Ok(())
-    })?;
-    let what = format!("encrypted, unshaped, {}", kind.name());
-    let mut rows = vec![
-        Row::new(&what, "MB/s", &godwit, Aim::AtLeastOfPeer(1.2))
-            .beside("copy over TLS and TCP", &limit),
-    ];
-    for (end, name) in ["source", "target"].into_iter().enumerate() {
-        let what = format!("{what}, {name} CPU time");
-        let row = Row::new(what, "s/GiB", &ours[end], Aim::AtMostOfPeer(1.3));
-        rows.push(row.beside("copy over TLS and TCP", &theirs[end]));
+        let copied = tls::copy(&link, &bytes)?;
+        copy_rates.push(rate(copied.total));
+        for ((_, cost), seconds) in costs.iter_mut().zip(copied.processor_seconds) {
+            cost.push(seconds / gib);
+        }
     }
-    if let Some((tuning, samples)) = best(&tried, true) {
+    let what = format!("encrypted, unshaped, MTU {}, {}", speed.mtu(), kind.name());
+    let mut rows = rates.rows(&what, "MB/s", [2.0, 1.2].map(Aim::AtLeastOfPeer));
+    rows.push(Row::new(&what, "MB/s", &rates.godwit, Aim::Nothing).beside(COPY, &copy_rates));
+    for (end, (cost, copy)) in ["source", "target"].into_iter().zip(&costs) {
+        let what = format!("{what}, {end} CPU time");
         rows.push(
-            Row::new(&what, "MB/s", &godwit, Aim::AtLeastOfPeer(1.5))
-                .beside(tuning.name(), samples),
+            Row::new(&what, "s/GiB", &cost.godwit, Aim::AtMostOfPeer(1.2)).beside(COPY, copy),
         );
-        rows.push(
-            Row::new(&what, "MB/s", &godwit, Aim::Nothing)
-                .beside(format!("{}, unencrypted", OPEN.name()), &open),
-        );
+        rows.extend(cost.rows(&what, "s/GiB", [Aim::Nothing; 2]));
     }
     Ok(rows)
 }

@@ -1,20 +1,22 @@
-//! One move of one guest, with either VMM, and what was seen of it.
+//! One migration of one guest, with any VMM, and what was seen of it.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 use serde_json::Value;
 
+use super::super::cloud_hypervisor::{self, CloudHypervisor};
 use super::super::guests::BenchGuest;
 use super::super::{Bench, BenchError, Peer, Program};
+use super::cloud_hypervisor::CloudHypervisorPair;
 use super::godwit::GodwitProcess;
-use super::heartbeat::Beats;
+use super::heartbeat::{BEATS, Beats};
 use super::link::{End, Link};
 use super::qemu::{QemuProcess, Tuning};
+use super::warm::touch_free_memory;
 
-/// How long a guest may take to be ready.
-const READY: Duration = Duration::from_secs(60);
+/// Enough heartbeats to show that the guest runs, but not to measure its downtime.
+const FEW_BEATS: usize = 3;
 /// How long a source says nothing when the guest has left, though its reader may be late.
 const QUIET: Duration = Duration::from_millis(300);
 
@@ -25,6 +27,20 @@ pub(super) enum Mover<'a> {
     Godwit,
     /// QEMU as it is set.
     Qemu(&'a Peer, Tuning),
+    /// Cloud Hypervisor in pre-copy mode, with this many TLS connections.
+    CloudHypervisor(&'a CloudHypervisor, u8),
+}
+
+impl Mover<'_> {
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Godwit => "Godwit".to_owned(),
+            Self::Qemu(_, tuning) => tuning.name(),
+            Self::CloudHypervisor(_, count) => {
+                format!("{}, TLS, connections={count}", cloud_hypervisor::NAME)
+            }
+        }
+    }
 }
 
 /// What goes first.
@@ -69,8 +85,10 @@ pub(super) struct Asked {
     pub(super) content_bytes: u64,
     /// How long the guest is left alone before the move, to show its usual speed.
     pub(super) calm: Duration,
-    /// How long a move may take.
+    /// How long the guest may take to be ready, and the migration to complete.
     pub(super) patience: Duration,
+    /// Whether to spend the additional second that an accurate [`Trip::blackout`] needs.
+    pub(super) measures_downtime: bool,
 }
 
 impl Default for Asked {
@@ -85,6 +103,17 @@ impl Default for Asked {
             content_bytes: 0,
             calm: Duration::ZERO,
             patience: Duration::from_secs(60),
+            measures_downtime: true,
+        }
+    }
+}
+
+impl Asked {
+    /// The defaults for a row that does not use the downtime.
+    pub(super) fn without_downtime() -> Self {
+        Self {
+            measures_downtime: false,
+            ..Self::default()
         }
     }
 }
@@ -101,7 +130,7 @@ pub(super) struct Trip {
     pub(super) processor_seconds: [f64; 2],
     /// Bytes that the source put on the wire; only of a shaped link.
     pub(super) wire_bytes: u64,
-    /// Godwit's receipt, or QEMU's answer to `query-migrate`.
+    /// Godwit's receipt, or QEMU's answer to `query-migrate`; null for Cloud Hypervisor.
     pub(super) own: Value,
     /// What the guest said at the source, from the ready line to the move.
     pub(super) said: Vec<(Instant, String)>,
@@ -133,6 +162,7 @@ pub(super) enum Pair {
         target: QemuProcess,
         tuning: Tuning,
     },
+    CloudHypervisor(CloudHypervisorPair),
 }
 
 impl Pair {
@@ -154,8 +184,11 @@ impl Pair {
                 target: QemuProcess::receive(bench, peer, link, guest, tuning, asked)?,
                 tuning,
             },
+            Mover::CloudHypervisor(binary, connections) => Self::CloudHypervisor(
+                CloudHypervisorPair::start(bench, binary, link, guest, connections)?,
+            ),
         };
-        pair.programs()[0].heard(asked.ready, READY)?;
+        pair.programs()[0].heard(asked.ready, asked.patience)?;
         Ok(pair)
     }
 
@@ -163,6 +196,7 @@ impl Pair {
     pub(super) fn programs(&mut self) -> [&mut Program; 2] {
         match self {
             Self::Godwit { source, target } => [&mut source.program, &mut target.program],
+            Self::CloudHypervisor(pair) => pair.programs(),
             Self::Qemu { source, target, .. } => [&mut source.program, &mut target.program],
         }
     }
@@ -182,32 +216,44 @@ impl Pair {
     ) -> Result<Trip, BenchError> {
         let epoch = Instant::now();
         let mut said = Vec::new();
+        let (beats, quiet) = match asked.measures_downtime {
+            true => (BEATS, QUIET),
+            false => (FEW_BEATS, Duration::ZERO),
+        };
+        // Both processes finish starting before their usual CPU usage is sampled.
+        Beats::listen(self.programs()[0], epoch, FEW_BEATS, &mut said)?;
         let idle_before = self.processor_seconds()?;
-        let before = Beats::listen(self.programs()[0], epoch, &mut said)?;
-        let (idle, idle_seconds) = (self.processor_seconds()?, epoch.elapsed().as_secs_f64());
-        let usual = |end: usize| (idle[end] - idle_before[end]) / idle_seconds;
         let calm = Instant::now()..Instant::now() + asked.calm;
         std::thread::sleep(asked.calm);
-        touch_free_memory(asked.content_bytes)?;
+        let mut memory = touch_free_memory(asked.content_bytes)?;
+        // Heartbeats from before this point would attribute a stall during the preparation to the migration.
+        said.extend(self.programs()[0].lines_until_quiet(Duration::ZERO));
+        let before = Beats::listen(self.programs()[0], epoch, beats, &mut said)?;
         let count = || match link.speed.bytes_per_second() {
             Some(_) => link.wire_bytes(from),
             None => Ok(0),
         };
         let bytes_before = count()?;
+        memory.start_releasing()?;
         let busy_before = self.processor_seconds()?;
         let began = Instant::now();
-        let (total, own) = match self {
-            Self::Godwit { source, target } => source.migrate(bench, target, asked)?,
-            Self::Qemu { source, tuning, .. } => source.migrate(*tuning, asked)?,
-        };
-        let busy = self.processor_seconds()?;
+        let idle_seconds = (began - calm.start).as_secs_f64();
+        let usual = |end: usize| (busy_before[end] - idle_before[end]) / idle_seconds;
+        let ((total, own), busy) = memory.release_during(|| {
+            let outcome = match self {
+                Self::Godwit { source, target } => source.migrate(bench, target, asked)?,
+                Self::Qemu { source, tuning, .. } => source.migrate(*tuning, asked)?,
+                Self::CloudHypervisor(pair) => (pair.migrate(bench, asked)?, Value::Null),
+            };
+            self.processor_seconds().map(|busy| (outcome, busy))
+        })?;
         let wire_bytes = count()? - bytes_before;
         let [source, target] = self.programs();
         // A guest that left says nothing more.
-        said.extend(source.lines_until_quiet(QUIET));
+        said.extend(source.lines_until_quiet(quiet));
         target.precede(source.unfinished());
         let mut arrived = Vec::new();
-        let after = Beats::listen(target, epoch, &mut arrived)?;
+        let after = Beats::listen(target, epoch, beats, &mut arrived)?;
         arrived.extend(target.lines_until_quiet(Duration::ZERO));
         Ok(Trip {
             blackout: before.blackout(&after),
@@ -233,25 +279,11 @@ impl Pair {
                     target: GodwitProcess::receive(bench, link, End::Source, None)?,
                 })
             }
-            Self::Qemu { .. } => Err(BenchError::Peer(
+            Self::Qemu { .. } | Self::CloudHypervisor(_) => Err(BenchError::Peer(
                 "return migration is not supported".to_owned(),
             )),
         }
     }
-}
-
-/// Uses `bytes` of memory and a little more, and frees them. The host of a virtual machine may take back what has been free
-/// for some seconds. Its first use then takes several times as long as the rest of a move, whichever VMM happens to get it.
-fn touch_free_memory(bytes: u64) -> Result<(), BenchError> {
-    if bytes == 0 {
-        return Ok(());
-    }
-    let file = memfd_create("touched", MemfdFlags::CLOEXEC);
-    let touched = file.and_then(|file| fallocate(file, FallocateFlags::empty(), 0, bytes * 5 / 4));
-    touched.map_err(|error| BenchError::System {
-        doing: "touch free memory".to_owned(),
-        source: error.into(),
-    })
 }
 
 /// Starts `guest` and moves it once.
@@ -263,7 +295,10 @@ pub(super) fn once(
     asked: &Asked,
 ) -> Result<Trip, BenchError> {
     let asked = &Asked {
-        content_bytes: guest.content.as_ref().map_or(0, |content| content.bytes),
+        content_bytes: guest
+            .content
+            .as_ref()
+            .map_or(asked.content_bytes, |content| content.bytes),
         ..asked.clone()
     };
     Pair::start(bench, link, guest, mover, asked)?.migrate(bench, link, End::Source, asked)

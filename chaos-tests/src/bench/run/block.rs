@@ -1,19 +1,16 @@
 //! virtio-blk as the built-in guest sees it.
 //!
-//! Both VMMs use the same file through the page cache, which holds all of it, so
+//! All VMMs use the same file through the page cache, which holds all of it, so
 //! the device model is measured and no disk. QEMU gets an I/O thread, and the better of
 //! its two ways to do I/O counts. It needs its default firmware, which sets up PCI.
 
-use std::time::Duration;
-
 use super::super::guests::{BenchGuest, QemuMachine};
 use super::super::program::number;
-use super::super::{Aim, Bench, BenchError, Program, Row, Samples, rounds};
+use super::super::{Aim, Bench, BenchError, Program, Row, Samples, cloud_hypervisor};
 use super::snapshot::Scratch;
 use super::{PATIENCE, image};
 
 const DISK_MIB: u64 = 256;
-const LIMIT: Duration = Duration::from_secs(60);
 const AIO: [&str; 2] = ["threads", "io_uring"];
 
 struct Case {
@@ -22,15 +19,15 @@ struct Case {
     unit: &'static str,
 }
 
-const CASES: [Case; 4] = [
+const WRITE: Case = Case {
+    name: "virtio-blk sequential write, 128 KiB, depth 32",
+    options: "op:write,block:131072,depth:32",
+    unit: "MB/s",
+};
+const READS: [Case; 3] = [
     Case {
         name: "virtio-blk sequential read, 128 KiB, depth 32",
         options: "op:read,block:131072,depth:32",
-        unit: "MB/s",
-    },
-    Case {
-        name: "virtio-blk sequential write, 128 KiB, depth 32",
-        options: "op:write,block:131072,depth:32",
         unit: "MB/s",
     },
     Case {
@@ -45,12 +42,20 @@ const CASES: [Case; 4] = [
     },
 ];
 
-pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+pub(super) fn reads(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    measure(bench, &READS)
+}
+
+pub(super) fn writes(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    measure(bench, &[WRITE])
+}
+
+fn measure(bench: &Bench, cases: &[Case]) -> Result<Vec<Row>, BenchError> {
     let disk = Scratch::random_in(bench.folder.path(), DISK_MIB)?;
     let kernel = image::payload(bench)?;
     let duration_ms = bench.repeats(500, 1000);
     let mut rows = Vec::new();
-    for case in &CASES {
+    for case in cases {
         let cmdline = format!(
             "heartbeat=1000 blk-bench=0,{},for:{duration_ms} end=poweroff",
             case.options
@@ -58,7 +63,8 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let mut guest = BenchGuest::new(&kernel, &cmdline);
         guest.disk = Some(disk.0.clone());
         let (mut godwit, mut qemu) = (Samples::new(), [const { Samples::new() }; 2]);
-        rounds(bench.repeats(2, 7), LIMIT, || {
+        let mut cloud = Samples::new();
+        for _ in 0..bench.runs() {
             let program = Program::start("godwit", &mut guest.godwit(bench))?;
             godwit.push(result(program, case.unit)?);
             if let Some(peer) = &bench.peer {
@@ -68,8 +74,11 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
                     samples.push(result(program, case.unit)?);
                 }
             }
-            Ok(())
-        })?;
+            if let Some(binary) = &bench.cloud_hypervisor {
+                let program = Program::start(cloud_hypervisor::NAME, &mut binary.run(&guest))?;
+                cloud.push(result(program, case.unit)?);
+            }
+        }
         let by_median = |one: &usize, two: &usize| {
             let median = |index: usize| qemu[index].median().unwrap_or(0.0);
             median(*one).total_cmp(&median(*two))
@@ -79,6 +88,10 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             Row::new(case.name, case.unit, &godwit, Aim::AtLeastOfPeer(1.0))
                 .beside(format!("QEMU q35, aio={}", AIO[best]), &qemu[best]),
         );
+        if cloud.count() > 0 {
+            let row = Row::new(case.name, case.unit, &godwit, Aim::Nothing);
+            rows.push(row.beside(cloud_hypervisor::NAME, &cloud));
+        }
     }
     Ok(rows)
 }

@@ -1,42 +1,69 @@
-//! What an idle guest costs beyond its memory.
-//!
-//! The proportional set size (PSS) of all mappings of the process but the guest's
-//! memory, which is a memfd under both VMMs. What the kernel holds for the
-//! process (page tables, KVM's structures) is in neither.
+//! What an idle guest costs: memory beyond its own, and wakeups of the VM process.
 
+use std::process::Command;
 use std::time::Duration;
 
 use super::super::guests::{BenchGuest, QemuMachine};
-use super::super::{Aim, Bench, BenchError, Program, Row, Samples, overhead, rounds};
+use super::super::{Aim, Bench, BenchError, Program, Row, Samples};
+use super::super::{cloud_hypervisor, overhead, wakeups};
 use super::{PATIENCE, image};
 
-const LIMIT: Duration = Duration::from_secs(60);
-/// From the first heartbeat to the reading.
-const SETTLE: Duration = Duration::from_secs(1);
+const PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+struct Costs {
+    mib: Samples,
+    wakeups: Samples,
+}
+
+impl Costs {
+    fn add(&mut self, name: &str, mut command: Command) -> Result<(), BenchError> {
+        let mut program = Program::start(name, &mut command)?;
+        // The guest prints the first heartbeat before it has finished booting.
+        for _ in 0..2 {
+            program.line("heartbeat", PATIENCE)?;
+        }
+        self.wakeups
+            .push(wakeups::per_second(program.pid(), PERIOD)?);
+        self.mib.push(overhead::mib(program.pid())?);
+        Ok(())
+    }
+
+    fn rows(&self, name: &str, baseline: &Self) -> [Row; 2] {
+        [
+            Row::new(
+                "idle memory overhead (PSS)",
+                "MiB",
+                &self.mib,
+                Aim::AtMost(12.0),
+            )
+            .beside(name, &baseline.mib),
+            Row::new(
+                "idle built-in guest, wakeups",
+                "1/s",
+                &self.wakeups,
+                Aim::Nothing,
+            )
+            .beside(name, &baseline.wakeups),
+        ]
+    }
+}
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let guest = BenchGuest::new(&image::payload(bench)?, "");
-    let (mut godwit, mut qemu) = (Samples::default(), Samples::default());
-    rounds(bench.repeats(2, 5), LIMIT, || {
-        let program = Program::start("godwit", &mut guest.godwit(bench))?;
-        godwit.push(settled(program)?);
+    let [mut godwit, mut qemu, mut cloud]: [Costs; 3] = Default::default();
+    for _ in 0..bench.runs() {
+        godwit.add("godwit", guest.godwit(bench))?;
         if let Some(peer) = &bench.peer {
-            let mut command = guest.qemu(peer, QemuMachine::Microvm, "threads");
-            qemu.push(settled(Program::start("QEMU", &mut command)?)?);
+            qemu.add("QEMU", guest.qemu(peer, QemuMachine::Microvm, "threads"))?;
         }
-        Ok(())
-    })?;
-    let row = Row::new(
-        "idle memory overhead (PSS)",
-        "MiB",
-        &godwit,
-        Aim::AtMost(12.0),
-    );
-    Ok(vec![row.beside(QemuMachine::Microvm.name(), &qemu)])
-}
-
-fn settled(mut program: Program) -> Result<f64, BenchError> {
-    program.line("heartbeat", PATIENCE)?;
-    std::thread::sleep(SETTLE);
-    overhead::mib(program.pid())
+        if let Some(binary) = &bench.cloud_hypervisor {
+            cloud.add(cloud_hypervisor::NAME, binary.run(&guest))?;
+        }
+    }
+    let mut rows = godwit.rows(QemuMachine::Microvm.name(), &qemu).to_vec();
+    if bench.cloud_hypervisor.is_some() {
+        rows.extend(godwit.rows(cloud_hypervisor::NAME, &cloud));
+    }
+    Ok(rows)
 }

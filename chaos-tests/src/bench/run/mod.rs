@@ -18,13 +18,14 @@ const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 9] = [
+const PARTS: [Part; 10] = [
     ("start", start::measure),
-    ("idle memory", memory::measure),
+    ("idle memory and wakeups", memory::measure),
     (pause::NAME, pause::measure),
     ("snapshot", snapshot::measure),
     ("lazy restore", lazy::measure),
-    ("virtio-blk", block::measure),
+    ("virtio-blk read", block::reads),
+    ("virtio-blk write", block::writes),
     ("virtio-net", net::measure),
     ("nested Linux", nested::measure),
     ("instructions on KVM", instructions::measure),

@@ -1,6 +1,6 @@
 //! From the start of the process to the guest's first instruction, and to its first heartbeat.
 //!
-//! Both VMMs start the same ELF by its PVH entry. The first is a kernel whose first
+//! All VMMs start the same ELF by its PVH entry. The first is a kernel whose first
 //! instructions write a byte to the serial port: the byte's arrival in this
 //! process, less the moment before the VMM was started, is what is measured.
 
@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::super::guests::{BenchGuest, QemuMachine};
-use super::super::{Aim, Bench, BenchError, Program, Row, Samples, rounds};
+use super::super::{Aim, Bench, BenchError, Program, Row, Samples, cloud_hypervisor, rounds};
 use super::{PATIENCE, image};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -43,6 +43,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         let guest = BenchGuest::new(&kernel, "");
         let many = bench.repeats(7, 25);
         rows.extend(compare(bench, mark, &guest, &fast, many, LIMIT)?);
+        rows.extend(against_cloud_hypervisor(bench, mark, &guest, many)?);
         let few = bench.repeats(1, 3);
         let rest = compare(bench, mark, &guest, &slow, few, SLOW_LIMIT)?;
         rows.extend(rest.into_iter().filter(|row| row.peer.is_some()));
@@ -74,6 +75,24 @@ fn compare(
         Row::new(mark.name(), "ms", &godwit, AIM).beside(machine.name(), samples)
     };
     Ok(machines.iter().zip(&qemu).map(row).collect())
+}
+
+fn against_cloud_hypervisor(
+    bench: &Bench,
+    mark: Mark,
+    guest: &BenchGuest,
+    repeats: usize,
+) -> Result<Option<Row>, BenchError> {
+    let Some(binary) = &bench.cloud_hypervisor else {
+        return Ok(None);
+    };
+    let (mut godwit, mut cloud) = (Samples::new(), Samples::new());
+    for _ in 0..repeats {
+        godwit.push_ms(time("godwit", &mut guest.godwit(bench), mark)?);
+        cloud.push_ms(time(cloud_hypervisor::NAME, &mut binary.run(guest), mark)?);
+    }
+    let row = Row::new(mark.name(), "ms", &godwit, Aim::Nothing);
+    Ok(Some(row.beside(cloud_hypervisor::NAME, &cloud)))
 }
 
 fn time(name: &str, command: &mut Command, mark: Mark) -> Result<Duration, BenchError> {
