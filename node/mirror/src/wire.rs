@@ -40,7 +40,7 @@ pub(crate) fn tuning() -> Tuning {
         keep_alive: Duration::from_secs(1),
         dead_after: Duration::from_secs(5),
         large_packets_within: None,
-..Tuning::default()
+        ..Tuning::default()
     }
 }
 

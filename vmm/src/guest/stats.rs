@@ -3,9 +3,14 @@
 use godwit_proto::id::PAGE_BYTES;
 use godwit_proto::process::{DeviceStats, NamedCounter};
 
-use super::Guest;
+use super::{Guest, Phase};
 
 impl Guest {
+    /// Whether the vCPUs run. Unlike [`Guest::stats`], this does not sample memory.
+    pub fn is_running(&self) -> bool {
+        matches!(*self.phase(), Phase::Running)
+    }
+
     pub(super) fn device_stats(&self) -> Vec<DeviceStats> {
         let mut devices = self.machine.device_stats();
         let arriving = self.arriving().clone();

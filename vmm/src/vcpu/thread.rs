@@ -342,8 +342,8 @@ impl Runner {
     fn serve(mut self) {
         self.vcpu.begin_thread();
         confine_thread(Part::Vcpu);
-// KVM finishes its setup in the first run, which would otherwise add to the downtime of an incoming migration.
-self.complete_exit();
+        // KVM finishes its setup in the first run, which would otherwise add to the downtime of an incoming migration.
+        self.complete_exit();
         loop {
             let request = if self.running {
                 match self.next_request() {

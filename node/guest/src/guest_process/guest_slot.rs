@@ -33,7 +33,7 @@ use godwit_migration::report::Outcome;
 use godwit_migration::transport::Fingerprint;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
-use godwit_proto::process::{ConsoleKind, ExitReason, GuestState, Request, Response};
+use godwit_proto::process::{ConsoleKind, ExitReason, Request, Response};
 use godwit_vmm::devices::terminal::InputPump;
 use godwit_vmm::guest::{
     self, Attachments, DirtyTracking, Guest, GuestError, GuestEvent, InheritedResources,
@@ -271,7 +271,7 @@ impl GuestSlot {
     /// # Errors
     /// There is no guest.
     pub fn is_running(&self) -> Result<bool, CodedError> {
-        self.with_guest(|guest| Ok(guest.stats().state == GuestState::Running))
+        self.with_guest(|guest| Ok(guest.is_running()))
     }
 
     /// Starts a guest that was created or restored, or resumes a paused one.

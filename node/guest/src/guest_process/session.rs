@@ -91,9 +91,9 @@ fn requests(
             }
         };
         let request = Request::from_frame(&frame)?;
-// Freeing the memory of a VM that has left takes long, and can wait until the client has the report.
-let _memory = matches!(request, Request::Migrate(_)).then(|| machine.hold_memory());
-let response = match request {
+        // Freeing the memory of a VM that has left takes long, and can wait until the client has the report.
+        let _memory = matches!(request, Request::Migrate(_)).then(|| machine.hold_memory());
+        let response = match request {
             Request::AttachConsole { which } => match machine.can_attach(which) {
                 Ok(()) => return Ok(End::Console(which)),
                 Err(error) => Response::Error(error),

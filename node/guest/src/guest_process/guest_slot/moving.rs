@@ -153,11 +153,11 @@ impl GuestSlot {
     }
 
     /// Keeps the VM's memory and its KVM object, but none of its devices, until the result is dropped.
-pub(crate) fn hold_memory(&self) -> Option<impl Sized + use<>> {
-Some(self.lease().ok()?.dirty_log().clone())
-}
+    pub(crate) fn hold_memory(&self) -> Option<impl Sized + use<>> {
+        Some(self.lease().ok()?.dirty_log().clone())
+    }
 
-/// The local disks, if they migrate as replicas.
+    /// The local disks, if they migrate as replicas.
     pub(crate) fn replicated_disks(&self) -> Option<Mirrors> {
         Some(self.options.mirrors.clone()).filter(Mirrors::are_replicated)
     }

@@ -14,8 +14,8 @@ use godwit_migration::transport::Addresses;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 use godwit_proto::process::{
-    AwaitRequest, Departure, ExitReason, GuestState, Leaving, MandateState, MandateStatus,
-    MigrateRequest, Parting,
+    AwaitRequest, Departure, ExitReason, Leaving, MandateState, MandateStatus, MigrateRequest,
+    Parting,
 };
 use godwit_vmm::opened::OpenedFiles;
 use tokio::sync::watch;
@@ -101,7 +101,7 @@ impl GuestControl for GuestSlot {
             return Ok(());
         };
         match guest.pause() {
-            Err(error) if guest.stats().state == GuestState::Running => Err(error.coded()),
+            Err(error) if guest.is_running() => Err(error.coded()),
             // A migration may have paused the guest.
             _ => Ok(()),
         }
