@@ -222,6 +222,7 @@ struct Driver {
     log_over: Arc<Mutex<bool>>,
     faults: Faults,
     window: Option<Window>,
+    urgent: bool,
 }
 
 impl Driver {
@@ -243,6 +244,7 @@ impl Driver {
         let estimate = Box::new(move |pages: &PageSet| known.go_whole_again(&*memory, pages));
         let mut driver = Self {
             pages: offer.pages,
+            urgent: offer.urgent,
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
             copied: (offer.digests == DigestMode::Switch).then(|| PageSet::empty(offer.pages)),
@@ -592,7 +594,7 @@ impl Driver {
         if let Err(error) = armed {
             return self.failed(Step::SendRound, &*error);
         }
-        let guests_first = kind == RoundKind::Copy && round == UNHURRIED_ROUND;
+        let guests_first = kind == RoundKind::Copy && round == UNHURRIED_ROUND && !self.urgent;
         self.guest.threads.let_guests_go_first(guests_first);
         if kind == RoundKind::Copy {
             self.log.round_begins();

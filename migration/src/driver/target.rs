@@ -117,6 +117,7 @@ pub async fn receive(
         resumed: begin,
         first_frame: None,
         ready: false,
+        urgent: false,
         outcome: None,
         faults: watched.faults,
     };
@@ -214,6 +215,7 @@ struct Driver {
     first_frame: Option<FirstFrame>,
     /// Whether the source was told that the target is ready: it may have relinquished.
     ready: bool,
+    urgent: bool,
     outcome: Option<Outcome>,
     faults: Faults,
 }
@@ -269,14 +271,19 @@ impl Driver {
         self.carry_out(commands).await;
     }
 
-    fn share_processors(&self, event: &Event) {
+    fn share_processors(&mut self, event: &Event) {
+        if let Event::Control(FromSource::Offer(offer)) = event {
+            self.urgent = offer.urgent;
+        }
         let guests_first = match event {
             Event::Control(FromSource::RoundBegin { round, .. }) => *round == UNHURRIED_ROUND,
             // The threads that build the guest pass their priority on to its vCPUs. A forecast may have left them behind others.
             Event::Control(FromSource::Offer(_) | FromSource::Switch { .. }) => false,
             _ => return,
         };
-        self.host.threads().let_guests_go_first(guests_first);
+        self.host
+            .threads()
+            .let_guests_go_first(guests_first && !self.urgent);
     }
 
     async fn carry_out(&mut self, commands: Vec<Command>) {

@@ -46,6 +46,7 @@ pub(crate) fn offer(mode: Mode, compare: bool) -> Offer {
         local: None,
         tsc_khz: 0,
         arch_capabilities: None,
+        urgent: false,
     }
 }
 

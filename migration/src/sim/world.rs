@@ -120,6 +120,7 @@ impl World {
             local: None,
             tsc_khz: 0,
             arch_capabilities: None,
+            urgent: false,
         };
         let options = Options {
             mode: setup.mode,

@@ -73,6 +73,9 @@ pub(super) struct Drain {
     /// Bandwidth limit per migration, in bytes per second; accepts K, M or G
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<Size>,
+    /// Do not yield CPU time to VMs; the drain completes sooner on busy nodes, but slows their VMs
+    #[arg(long, conflicts_with = "what")]
+    urgent: bool,
     /// How long the node retains the memory of migrated VMs, so that `godwit node restore` transfers only changed pages.
     /// The memory is released earlier if the node runs low. VMs with local disks are not retained
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
@@ -132,6 +135,7 @@ impl Drain {
             terms: Terms {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
                 retain_ms: (self.retain > 0).then_some(self.retain * 1000),
+                urgent: self.urgent,
                 ..Terms::default()
             },
         };

@@ -57,6 +57,9 @@ pub(super) struct Terms {
     /// quickly [default: 0]
     #[arg(long, value_name = "SECONDS")]
     retain: Option<u64>,
+    /// Do not yield CPU time to VMs on either host; the migration completes sooner on busy hosts, but slows their VMs
+    #[arg(long)]
+    urgent: bool,
 }
 
 /// The mode of a migration.
@@ -148,6 +151,7 @@ impl Terms {
             verify: self.verify,
             recovery_window_ms: ms(self.recovery_window),
             retain_ms: ms(self.retain),
+            urgent: self.urgent,
         }
     }
 

@@ -50,6 +50,9 @@ pub struct Offer {
     /// The value that the guest reads, if any. Older versions do not report it.
     #[rkyv(with = Optional<{ field::name("offer.arch_caps") }>)]
     pub arch_capabilities: Option<ArchCapabilities>,
+    /// See [`Terms::urgent`](super::Terms::urgent). Older versions ignore it.
+    #[rkyv(with = Optional<{ field::name("offer.urgent") }>)]
+    pub urgent: bool,
 }
 
 /// How the guest came to the source. The target may be its former host and still have its memory.

@@ -4,6 +4,7 @@ use rkyv::Archive;
 
 use super::Mode;
 use crate::codes::{CodedError, ErrorCode};
+use crate::field::{self, Required};
 
 /// The most bulk streams that a user may ask for.
 pub const MAX_ASKED_STREAMS: u16 = 16;
@@ -83,6 +84,11 @@ pub struct Terms {
     /// How long the source retains guest memory to speed up a migration back, in milliseconds. 0 disables retention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retain_ms: Option<u64>,
+    /// Whether the migration competes with VMs for CPU time on both hosts, instead of yielding to them. A cluster below
+    /// feature level 3 ignores it.
+    #[serde(skip_serializing_if = "is_false")]
+    #[rkyv(with = Required<{ field::name("terms.urgent") }, 3>)]
+    pub urgent: bool,
 }
 
 /// The action to take if a VM has not switched over when the timeout expires.

@@ -24,7 +24,7 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::Requester;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, space, view};
-use super::migrations::check_terms;
+use super::migrations::{check_terms, supported_terms};
 use godwit_system::random;
 
 impl Collection for Operation {
@@ -138,7 +138,7 @@ pub(in super::super) async fn begin(
             node,
             operation,
             way: DrainWay::Out,
-            terms: request.terms.clone(),
+            terms: supported_terms(state, &request.terms),
             parallel: request.parallel,
             moves: moves.collect(),
         };
@@ -230,7 +230,7 @@ pub(in super::super) async fn restore(
     check_terms(&request.terms)?;
     let decide = |state: &State| {
         let node = find::node(state, &name)?;
-        let Some(plan) = call_home(state, node.id, request.terms.clone()) else {
+        let Some(plan) = call_home(state, node.id, supported_terms(state, &request.terms)) else {
             let text = format!("no drain is recorded for node {name}");
             let error = CodedError::new(ErrorCode::WrongState, text);
             return Err(

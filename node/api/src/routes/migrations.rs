@@ -6,7 +6,9 @@ use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_migration::options::Options;
 use godwit_proto::api::{self, MigrateGuest};
-use godwit_proto::cluster::{Command, Guest, Migration, MigrationCommand, MigrationReason, Owner};
+use godwit_proto::cluster::{
+    Command, FeatureLevel, Guest, Migration, MigrationCommand, MigrationReason, Owner,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 use godwit_proto::migrate::Terms;
@@ -43,6 +45,14 @@ pub(super) fn check_terms(terms: &Terms) -> Result<(), CodedError> {
     Options::from(terms).check_for_user()
 }
 
+/// Drops urgency while older nodes cannot store it. It is only a preference, and must not prevent a drain during an upgrade.
+pub(super) fn supported_terms(state: &State, terms: &Terms) -> Terms {
+    Terms {
+        urgent: terms.urgent && state.feature_level() >= FeatureLevel::COMMITTED,
+        ..terms.clone()
+    }
+}
+
 pub(in super::super) async fn begin(
     Of(api): Of<Api>,
     Name(name): Name,
@@ -69,7 +79,7 @@ pub(in super::super) async fn begin(
             guest: guest.id,
             target: placing::target(state, &space, guest, target)?,
             reason: MigrationReason::Asked,
-            terms: request.terms.clone(),
+            terms: supported_terms(state, &request.terms),
             expected: Some(guest.meta.revision),
         };
         Ok(Decision {

@@ -171,6 +171,7 @@ fn all_terms_of_a_migration_are_in_the_document() {
         verify: true,
         recovery_window_ms: Some(1000),
         retain_ms: Some(1),
+        urgent: true,
     };
     let terms = serde_json::to_value(terms).unwrap();
     let schemas = &DOCUMENT["components"]["schemas"];

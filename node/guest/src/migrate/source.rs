@@ -206,6 +206,7 @@ impl Plan {
             local: request.local.clone(),
             retained: arrived.as_ref().map(Arrived::retained),
             pages: memory.pages(),
+            urgent: request.terms.urgent,
             ..offer(&guest, &options, &leaver)?
         };
         let (runtime, threads) = Threads::start()?;
@@ -343,5 +344,6 @@ fn offer(guest: &Guest, options: &Options, leaver: &Leaver) -> Result<Offer, Cod
         local: None,
         tsc_khz: guest.tsc_khz(),
         arch_capabilities: guest.arch_capabilities(),
+        urgent: false,
     })
 }

@@ -142,6 +142,7 @@ fn offer(mode: Mode) -> Offer {
         local: (mode == Mode::Local).then(|| "/run/godwit/web-1.sock".into()),
         tsc_khz: 0,
         arch_capabilities: None,
+        urgent: false,
     }
 }
 
@@ -149,6 +150,7 @@ fn offer(mode: Mode) -> Offer {
 fn an_offer_carries_the_tsc_frequency_and_the_arch_capabilities() {
     let offer = Offer {
         tsc_khz: 2_400_000,
+        urgent: true,
         arch_capabilities: Some(godwit_proto::cluster::ArchCapabilities(0x4c)),
         ..offer(Mode::PreCopy)
     };

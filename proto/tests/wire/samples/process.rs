@@ -35,6 +35,7 @@ pub(super) fn terms() -> Terms {
         verify: true,
         recovery_window_ms: Some(60_000),
         retain_ms: Some(120_000),
+        urgent: false,
     }
 }
 

@@ -31,6 +31,11 @@ pub(super) fn records() -> Vec<Sample> {
                 ..migration(MigrationPhase::Prepared, MigrationReason::Asked)
             },
         ),
+        record("migration-urgent", {
+            let mut migration = migration(MigrationPhase::Prepared, MigrationReason::Asked);
+            migration.terms.urgent = true;
+            migration
+        }),
         record(
             "operation-with-fields",
             Operation {
