@@ -135,7 +135,7 @@ impl Drain {
             terms: Terms {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
                 retain_ms: (self.retain > 0).then_some(self.retain * 1000),
-                urgent: self.urgent,
+                urgent: session.urgency(self.urgent)?,
                 ..Terms::default()
             },
         };
@@ -158,6 +158,9 @@ impl Drain {
                         return Err(CodedError::new(ErrorCode::InUse, text).with_fix(fix));
                     }
                     session.output.say(&text);
+                    if request.terms.urgent {
+                        session.output.say("--urgent does not change a drain in progress; use --abort, then drain again");
+                    }
                     session.client.show::<Operation>(&operation).raw().wait()?
                 }
                 // That drain has ended since the refusal.

@@ -193,6 +193,16 @@ impl Session {
         Ok(level.map_or(FeatureLevel::INITIAL, FeatureLevel))
     }
 
+    /// Whether to request an urgent migration. Older daemons would reject the option.
+    pub(super) fn urgency(&self, requested: bool) -> Result<bool, CodedError> {
+        if requested && self.feature_level()? < FeatureLevel::COMMITTED {
+            self.output
+                .say("ignoring --urgent: it requires feature level 3; upgrade all nodes to use it");
+            return Ok(false);
+        }
+        Ok(requested)
+    }
+
     /// Sends a write, prints its warnings, and returns the response as JSON.
     pub(super) fn change<T>(&self, call: Call<Written<T>>) -> Result<Value, CodedError> {
         let changed = call.parse_as::<Document<Written<Value>>>().wait()?;

@@ -58,7 +58,7 @@ fn forecast_and_move(cmdline: &str, words: &[&str]) -> (Value, Value) {
     let usual = rustix::process::getpriority_process(None).unwrap();
     // The software processor's vCPUs choose a priority of their own.
     if has_kvm_open(target.pid()) {
-        assert_eq!(priorities_of_vcpus(target.pid()), [usual; 2]);
+        assert_eq!(priorities(target.pid(), "vcpu"), [usual; 2]);
     }
     (forecast, receipt)
 }
@@ -73,12 +73,12 @@ fn has_kvm_open(pid: i32) -> bool {
     files.any(|file| file.to_string_lossy().contains("kvm-vcpu"))
 }
 
-fn priorities_of_vcpus(pid: i32) -> Vec<i32> {
+fn priorities(pid: i32, thread_prefix: &str) -> Vec<i32> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let priority = |thread: std::fs::DirEntry| {
         // The name in brackets, and 17 fields later the nice value (proc(5)).
         let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
-        let (_, fields) = stat.split_once("(vcpu")?;
+        let (_, fields) = stat.split_once(&format!("({thread_prefix}"))?;
         fields.split(' ').nth(17)?.parse().ok()
     };
     threads.flatten().filter_map(priority).collect()
@@ -258,4 +258,29 @@ fn a_forecast_that_is_cancelled_or_makes_no_sense_changes_nothing() {
     client.pause().unwrap();
     client.resume().unwrap();
     assert_healthy(&mut source);
+}
+
+#[test]
+fn an_urgent_migration_keeps_its_priority_at_both_ends() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let mut source = run(dir, "a.sock", "1", "check=2M,rate:10,verify:10");
+    report(&mut source, "check id=", "filled");
+    let (target, to, token) = receive(dir, "token", &[]);
+    let usual = rustix::process::getpriority_process(None).unwrap();
+    let mut ends = [source.pid(), target.pid()].map(|pid| (pid, Vec::new()));
+    thread::scope(|scope| {
+        let options = ["--urgent", "--mode", "pre-copy", "--bandwidth", "2M"];
+        let mover = scope.spawn(move || migrate(dir, &to, &token, &options));
+        while !mover.is_finished() {
+            for (pid, seen) in &mut ends {
+                seen.extend(priorities(*pid, "migration"));
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        document(&mover.join().unwrap());
+    });
+    for (_, seen) in ends {
+        assert_eq!(seen.into_iter().max(), Some(usual));
+    }
 }

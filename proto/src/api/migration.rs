@@ -59,6 +59,9 @@ pub struct Migration {
     /// Whether the VM is stopped, and only its local disks migrate. Such a migration has no report.
     #[serde(default)]
     pub offline: bool,
+    /// Whether the migration is urgent. `terms` omits this, because older clients reject unknown options.
+    #[serde(default)]
+    pub urgent: bool,
 }
 
 /// The reason for a migration: `"asked"`, `"rebalance"` or `{"drain": {"operation": "..."}}`.

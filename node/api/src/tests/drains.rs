@@ -181,3 +181,27 @@ async fn what_cannot_be_drained_or_undone_says_why() {
             .contains("label node b with zone=a")
     );
 }
+
+#[tokio::test]
+async fn urgency_is_stored_from_feature_level_3_and_ignored_below() {
+    for is_raised in [false, true] {
+        let world = World::new();
+        if is_raised {
+            world.fake.raise_level();
+        }
+        guests(&world, &["one", "two"]).await;
+        let urgent = json!({"terms": {"urgent": true}});
+        let begun = world
+            .post("/v1/guests/one/migrate", urgent.clone())
+            .await
+            .ok();
+        assert_eq!(begun["object"]["urgent"], is_raised);
+        assert_eq!(begun["object"]["terms"], json!({}));
+        world.post("/v1/nodes/a/drain", urgent).await.ok();
+        let state = world.fake.state().clone();
+        assert_eq!(
+            state.drain_plans().next().unwrap().1.terms.urgent,
+            is_raised
+        );
+    }
+}

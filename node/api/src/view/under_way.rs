@@ -35,7 +35,11 @@ pub(in super::super) fn migration(state: &State, migration: &Migration) -> api::
         epoch: migration.epoch.get(),
         target: named_node(state, migration.target),
         successor: migration.successor.get(),
-        terms: migration.terms.clone(),
+        terms: godwit_proto::migrate::Terms {
+            urgent: false,
+            ..migration.terms.clone()
+        },
+        urgent: migration.terms.urgent,
         reason: match &migration.reason {
             MigrationReason::Asked => api::Reason::Asked,
             MigrationReason::Rebalance => api::Reason::Rebalance,

@@ -49,10 +49,9 @@ impl Migrate {
         if self.dry_run {
             return show_plan(session, &guest, target.as_deref());
         }
-        let request = MigrateGuest {
-            target,
-            terms: self.terms.told(),
-        };
+        let mut terms = self.terms.told();
+        terms.urgent = session.urgency(terms.urgent)?;
+        let request = MigrateGuest { target, terms };
         let migrate = session.client.migrate_guest(&guest, &request);
         let begun: Written<Value> = migrate.parse_as().wait()?;
         if self.detach.is_detached() {
