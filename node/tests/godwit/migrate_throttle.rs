@@ -16,7 +16,7 @@ fn gap_of_the_idle_vcpu(dirty_log: &str) -> Duration {
     claim(Load::BUSY);
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    let cmdline = "heartbeat=300 every=100 dirty=2M,cpu:1,rate:5000,entropy:100";
+    let cmdline = "heartbeat=300 tick=1000 every=100 dirty=2M,cpu:1,rate:5000,entropy:100";
     let words = [
         "run", "--socket", "a.sock", "--memory", "64M", "--cpus", "2",
     ];

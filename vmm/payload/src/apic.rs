@@ -3,7 +3,6 @@
 
 use core::sync::atomic::{AtomicU8, Ordering::Relaxed};
 
-use crate::cpu::CpuBlock;
 use crate::gate;
 
 /// Vector of the periodic tick.
@@ -88,20 +87,15 @@ pub fn id() -> u32 {
     }
 }
 
-/// Ticks every `period_us` from now on, unless it already does.
-pub fn tick(cpu: &CpuBlock, period_us: u64) {
-    if !cpu.ticking.swap(true, Relaxed) {
-        write(DIVIDE, DIVIDE_BY_1);
-        write(TIMER, PERIODIC | u64::from(TICK_VECTOR));
-        write(INITIAL_COUNT, (period_us * 1_000).min(u32::MAX.into()));
-    }
+/// Puts the timer in periodic mode.
+pub fn prepare_tick() {
+    write(DIVIDE, DIVIDE_BY_1);
+    write(TIMER, PERIODIC | u64::from(TICK_VECTOR));
 }
 
-/// No more ticks.
-pub fn tick_off(cpu: &CpuBlock) {
-    if cpu.ticking.swap(false, Relaxed) {
-        write(INITIAL_COUNT, 0);
-    }
+/// Ticks every `period_ns` from now on; 0 stops the timer.
+pub fn tick(period_ns: u64) {
+    write(INITIAL_COUNT, period_ns.min(u32::MAX.into()));
 }
 
 /// Counts down from `count` without an interrupt.

@@ -43,8 +43,8 @@ pub struct CpuBlock {
     pub gap_ns: AtomicU64,
     /// Largest step since the start, ns.
     pub gap_ever_ns: AtomicU64,
-    /// The periodic tick runs.
-    pub ticking: AtomicBool,
+    /// While the CPU sleeps on purpose, when it should wake, ns. Otherwise 0.
+    pub asleep_until_ns: AtomicU64,
     /// Reached CPL3.
     pub online: AtomicBool,
 }
@@ -89,7 +89,7 @@ impl CpuBlock {
         let last = self.last_ns.load(Relaxed);
         if now > last {
             self.last_ns.store(now, Relaxed);
-            let gap = now - last;
+            let gap = now.saturating_sub(last.max(self.asleep_until_ns.load(Relaxed)));
             if last != 0 && gap > self.gap_ns.load(Relaxed) {
                 self.gap_ns.store(gap, Relaxed);
                 if gap > self.gap_ever_ns.load(Relaxed) {

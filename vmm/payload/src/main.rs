@@ -25,11 +25,9 @@ mod smp;
 mod tasks;
 mod virtio;
 
-use core::sync::atomic::{AtomicU64, Ordering::Acquire, Ordering::Relaxed, Ordering::Release};
+use core::sync::atomic::{Ordering::Relaxed, Ordering::Release};
 
 use cpu::CpuBlock;
-
-static TICK_US: AtomicU64 = AtomicU64::new(1_000);
 
 /// The first processor comes here from the stub.
 #[unsafe(no_mangle)]
@@ -39,7 +37,6 @@ extern "C" fn rust_main(_cpu: &'static CpuBlock, _flags: u64, start_info: u64) -
     cpu.apic_id.store(apic::id(), Relaxed);
     let source = clock::start(cpu);
     let tick = setup::run(cpu, start_info, source);
-    TICK_US.store(tick, Relaxed);
     schedule::run(cpu, tick)
 }
 
@@ -49,7 +46,7 @@ extern "C" fn ap_main(cpu: &'static CpuBlock) -> ! {
     apic::start();
     clock::register(cpu);
     cpu.online.store(true, Release);
-    schedule::run(cpu, TICK_US.load(Acquire))
+    schedule::run(cpu, None)
 }
 
 /// A processor that faulted comes here, interrupts masked.

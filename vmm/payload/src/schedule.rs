@@ -7,6 +7,7 @@ use core::sync::atomic::{
 
 use crate::cpu::{CpuBlock, MAX_CPUS};
 use crate::logic::span::{PAGE, Span};
+use crate::logic::timer::Timer;
 use crate::tasks::Task;
 use crate::{apic, clock, gate, smp};
 
@@ -88,23 +89,29 @@ pub fn pass(cpu: &CpuBlock) -> Next {
 }
 
 /// Runs this processor's tasks for good.
-pub fn run(cpu: &CpuBlock, tick_us: u64) -> ! {
+pub fn run(cpu: &CpuBlock, tick_us: Option<u64>) -> ! {
+    let mut timer = Timer::default();
+    apic::prepare_tick();
     loop {
         let seen = cpu.irqs.load(Acquire);
-        match pass(cpu) {
-            Next::Busy => {}
-            Next::At(time) => {
-                if time > clock::now(cpu) {
-                    apic::tick(cpu, tick_us);
-                    gate::wait(&cpu.irqs, seen);
-                }
+        let next = pass(cpu);
+        let now = clock::now(cpu);
+        let period = match (next, tick_us) {
+            (Next::Busy, _) => continue,
+            (Next::At(time), _) if time <= now => continue,
+            (Next::At(_), Some(tick_us)) => timer.repeat(tick_us * 1_000),
+            (Next::At(time), None) => {
+                cpu.asleep_until_ns.store(time, Relaxed);
+                timer.wake_at(time, now, cpu.taken(apic::TICK_VECTOR))
             }
-            Next::Interrupt | Next::Done => {
-                apic::tick_off(cpu);
-                gate::wait(&cpu.irqs, seen);
-            }
+            (Next::Interrupt | Next::Done, _) => timer.repeat(0),
+        };
+        if let Some(period) = period {
+            apic::tick(period);
         }
+        gate::wait(&cpu.irqs, seen);
         clock::now(cpu);
+        cpu.asleep_until_ns.store(0, Relaxed);
     }
 }
 

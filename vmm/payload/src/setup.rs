@@ -31,7 +31,7 @@ static MACHINE: Once = Once(UnsafeCell::new(Machine::EMPTY));
 
 /// Reads what there is and what is wanted, starts it, and returns the tick in
 /// microseconds.
-pub fn run(cpu: &'static CpuBlock, start_info: u64, source: &str) -> u64 {
+pub fn run(cpu: &'static CpuBlock, start_info: u64, source: &str) -> Option<u64> {
     // SAFETY: called once, on the first processor.
     let machine = unsafe { &mut *MACHINE.0.get() };
     machine.read(start_info);

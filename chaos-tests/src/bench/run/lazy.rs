@@ -19,7 +19,7 @@ use super::snapshot::{GodwitGuest, QemuGuest, full_guest, remove, remove_dir};
 
 const SIZES_MIB: [u64; 3] = [64, 1024, 4096];
 const LIMIT: Duration = Duration::from_secs(60);
-const OPTIONS: &str = "heartbeat=5";
+const OPTIONS: &str = "heartbeat=5 tick=1000";
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();

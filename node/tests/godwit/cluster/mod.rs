@@ -69,7 +69,7 @@ use crate::support::{GODWIT, PATIENCE};
 const NAMES: [&str; 10] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
 /// What a guest does that has nothing but memory.
 const CHECKS_MEMORY: &str = "heartbeat=100 check=8M,rate:2000,verify:5000";
-/// Wakes an idle guest 100 times per second instead of 1,000. Workloads still reach their rates.
+/// Wakes a guest with rate-limited workloads 100 times per second instead of 1,000. Workloads still reach their rates.
 const SLOW_TICK: &str = "tick=10000";
 
 /// What a command said.

@@ -17,5 +17,6 @@ pub(crate) mod real;
 pub(crate) mod registers;
 pub(crate) mod ring;
 pub(crate) mod span;
+pub(crate) mod timer;
 pub(crate) mod value;
 pub(crate) mod workload;

@@ -32,8 +32,8 @@ pub(crate) const NOWHERE: u64 = 0xfd00_0000;
 pub(crate) struct Options {
     /// Milliseconds between heartbeats.
     pub(crate) heartbeat: Option<u64>,
-    /// Microseconds between timer ticks of an idle processor.
-    pub(crate) tick: u64,
+    /// Microseconds between timer ticks of the first CPU; `None` to sleep until the next deadline.
+    pub(crate) tick: Option<u64>,
     /// Milliseconds between report lines of a workload.
     pub(crate) every: u64,
     /// Milliseconds until the end.
@@ -55,7 +55,7 @@ impl Options {
     pub(crate) fn parse(line: &str, mut refuse: impl FnMut(&str)) -> Self {
         let mut options = Self {
             heartbeat: None,
-            tick: 1_000,
+            tick: None,
             every: 1_000,
             run_for: None,
             end: None,
@@ -79,7 +79,7 @@ impl Options {
         match name {
             "heartbeat" if value.is_empty() => self.heartbeat = Some(100),
             "heartbeat" => self.heartbeat = Some(number(value)?.clamp(1, 86_400_000)),
-            "tick" => self.tick = number(value)?.clamp(200, 1_000_000),
+            "tick" => self.tick = Some(number(value)?.clamp(200, 1_000_000)),
             "every" => self.every = number(value)?.clamp(1, 86_400_000),
             "for" => self.run_for = Some(number(value)?),
             "cpus" => self.cpus = Some(u32::try_from(number(value)?).ok()?),
