@@ -14,7 +14,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::ops::ControlFlow;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
@@ -32,6 +33,10 @@ const BACKLOG: usize = 256 << 10;
 const MAX_CLIENTS: usize = 16;
 /// Input that is read at a time, bytes.
 const CHUNK: usize = 256;
+/// How long the hub waits for the rest of a line. A serial port writes single bytes, and each would wake the hub.
+const LINE_WAIT: Duration = Duration::from_millis(2);
+/// The output that ends this wait even without a newline, bytes.
+const LINE_BYTES: usize = 256;
 
 const WAKE: u64 = 0;
 const LISTENER: u64 = 1;
@@ -43,6 +48,7 @@ const FIRST_CLIENT: u64 = 16;
 struct Outbox {
     waiting: Mutex<Waiting>,
     wake: EventFd,
+    line_complete: Condvar,
     lost: AtomicU64,
 }
 
@@ -50,11 +56,21 @@ struct Outbox {
 struct Waiting {
     output: VecDeque<u8>,
     clients: Vec<UnixStream>,
+    /// Whether `output` has a newline or [`LINE_BYTES`].
+    has_line: bool,
 }
 
 impl Outbox {
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_for_line(&self) {
+        let is_partial = |waiting: &mut Waiting| !waiting.has_line;
+        drop(
+            self.line_complete
+                .wait_timeout_while(self.waiting(), LINE_WAIT, is_partial),
+        );
     }
 
     fn wake(&self) {
@@ -76,6 +92,7 @@ impl HubSink {
         Ok(Self(Arc::new(Outbox {
             waiting: Mutex::default(),
             wake: EventFd::new(EFD_NONBLOCK)?,
+            line_complete: Condvar::new(),
             lost: AtomicU64::new(0),
         })))
     }
@@ -91,7 +108,13 @@ impl Sink for HubSink {
         let mut waiting = self.0.waiting();
         let idle = waiting.output.is_empty();
         let lost = append(&mut waiting.output, bytes, OUTBOX);
+        let completes_line =
+            !waiting.has_line && (waiting.output.len() >= LINE_BYTES || bytes.contains(&b'\n'));
+        waiting.has_line |= completes_line;
         drop(waiting);
+        if completes_line {
+            self.0.line_complete.notify_one();
+        }
         self.0.lost.fetch_add(lost, Ordering::Relaxed);
         if idle {
             self.0.wake();
@@ -216,9 +239,14 @@ struct Clients {
 }
 
 impl Clients {
-    /// Distributes the output in the outbox, and admits the clients that were attached.
-    fn take_outbox(&mut self, poller: &mut Poller) {
-        let Waiting { output, clients } = std::mem::take(&mut *self.outbox.waiting());
+    /// Distributes the output in the outbox, and admits the clients that were attached. Returns whether the output was
+    /// only part of a line.
+    fn take_outbox(&mut self, poller: &mut Poller) -> bool {
+        let Waiting {
+            output,
+            clients,
+            has_line,
+        } = std::mem::take(&mut *self.outbox.waiting());
         let (front, back) = output.as_slices();
         for bytes in [front, back] {
             for client in &mut self.clients {
@@ -233,6 +261,7 @@ impl Clients {
         for client in clients {
             self.admit(client, poller);
         }
+        !output.is_empty() && !has_line
     }
 
     fn admit(&mut self, stream: UnixStream, poller: &mut Poller) {
@@ -351,7 +380,13 @@ impl Handler for Clients {
 
     fn handle(&mut self, token: u64, poller: &mut Poller) -> ControlFlow<()> {
         match token {
-            WAKE => self.take_outbox(poller),
+            WAKE => {
+                // The first bytes never wait, so a keystroke is echoed immediately. Nor does input that is held.
+                if self.take_outbox(poller) && self.held.is_empty() {
+                    self.outbox.wait_for_line();
+                    self.take_outbox(poller);
+                }
+            }
             LISTENER => self.accept(poller),
             SPACE => {
                 if !self.held.is_empty() && self.deliver() {
@@ -371,7 +406,7 @@ impl Handler for Clients {
 mod tests {
     use super::*;
     use crate::devices::serial::test_port as port;
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     const PATIENCE: Duration = Duration::from_secs(20);
 
