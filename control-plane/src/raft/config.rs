@@ -39,7 +39,7 @@ pub struct ReplicaConfig {
 /// voter's disk within `election_min`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The interval between the leader's heartbeats.
+    /// The shortest interval between the leader's heartbeats. On fast links they are a fifth further apart.
     pub heartbeat: Duration,
     /// The shortest random wait before an election.
     pub election_min: Duration,

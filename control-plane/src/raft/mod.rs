@@ -28,7 +28,7 @@
 //! The files are layered. Each imports only from files listed before it:
 //!
 //! 1. Types, storage and transport: `pace`, `types`, `log`, `state_machine`, `link`, `error`.
-//! 2. Configuration and status: `config`, `role`.
+//! 2. Configuration and status: `config`, `role`, `timers`.
 //! 3. Outgoing requests: `silence`, `notices`, `outgoing`.
 //! 4. Incoming requests: `senders`, `fetch_server`, `incoming`.
 //! 5. Catch-up outside of the Raft group: `fetching`.
@@ -52,6 +52,7 @@ mod silence;
 mod state_machine;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod types;
 
 pub use godwit_proto::raft::Member;

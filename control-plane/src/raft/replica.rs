@@ -37,6 +37,7 @@ use super::role::Role;
 use super::senders::Senders;
 use super::silence::Silence;
 use super::state_machine::{Engine, ReplicatedState, Shared};
+use super::timers;
 use super::types::{Address, Peer, TypeConfig};
 use crate::state::State;
 use crate::store::{Command, Store, StoreConfig, StoreError};
@@ -137,6 +138,12 @@ impl Replica {
         let raft = Engine::new(me, library_config, network.clone(), log, machine).await;
         let raft = raft.map_err(|error| OpenError::Content(error.to_string()))?;
         role.send_replace(Role::of(&raft.metrics().borrow_watched()));
+        tokio::spawn(timers::run(
+            config.node,
+            raft.clone(),
+            role.subscribe(),
+            config.timing,
+        ));
         let senders = Senders::new(
             raft.clone(),
             store.clone(),
@@ -198,17 +205,6 @@ impl Replica {
             Some(reply) => reply,
         };
         Ok(link::encode(&reply)?)
-    }
-
-    /// While the timers are slowed down, sends a leader's heartbeats at the usual rate: a follower with fast links, or of
-    /// an older version, expects them. Never returns.
-    pub async fn keep_heartbeats_frequent(&self) {
-        loop {
-            if pace::factor() > 1 && self.inner.role.borrow().am_leader {
-                let _ = self.inner.raft.trigger().heartbeat().await;
-            }
-            sleep(self.inner.timing.heartbeat).await;
-        }
     }
 
     /// Never stands for election again, but keeps following. For a node that was removed.

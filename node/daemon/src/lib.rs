@@ -236,8 +236,6 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     ));
     let round_trips = node.round_trips.clone();
     tasks.spawn(round_trips.run(me, replica.clone(), peers.clone()));
-    let leader = replica.clone();
-    tasks.spawn(async move { leader.keep_heartbeats_frequent().await });
     tasks.spawn(raft_group::run(me, replica.clone()));
     tasks.spawn(node.admission.clone().run(replica.clone()));
     tasks.spawn(node.levels.clone().run());
