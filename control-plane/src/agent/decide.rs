@@ -41,6 +41,7 @@ impl Agent {
     /// Call this after each change and at [`Agent::next_wake`]. The daemon must have taken up all
     /// actions of one call, in order, before the next call.
     pub fn decide(&mut self, now: Duration, found: &[Found]) -> Vec<Action> {
+        self.proposals.expire(now);
         let Some(desired) = self.desired.take() else {
             return Vec::new();
         };

@@ -27,9 +27,13 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
+    /// Forgets the proposals that may be repeated, so that the deadline does not stay in the past.
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.made.retain(|(_, at)| now < *at + RETRY);
+    }
+
     /// Whether to propose `command` now.
     pub(super) fn begin(&mut self, command: &Command, now: Duration) -> bool {
-        self.made.retain(|(_, at)| now < *at + RETRY);
         let subject = subject(command);
         let is_new = self.made.iter().all(|(made, _)| *made != subject);
         if is_new {
@@ -64,5 +68,31 @@ fn subject(command: &Command) -> Subject {
             | MigrationCommand::NoteReceipt { .. } => Subject::Other,
         },
         _ => Subject::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::cluster::Ledger;
+    use godwit_proto::id::NodeId;
+
+    use super::*;
+    use crate::agent::Agent;
+    use crate::lease::ClockBound;
+
+    #[test]
+    fn a_proposal_that_needs_no_retry_stops_waking_the_agent() {
+        let mut agent = Agent::new(
+            NodeId::from_bytes([1; 16]),
+            ClockBound::DEFAULT,
+            &Ledger::default(),
+        );
+        let migration = MigrationId::from_bytes([2; 16]);
+        let command = Command::Migration(MigrationCommand::OpenWindow { migration });
+        assert!(agent.proposals.begin(&command, Duration::ZERO));
+        agent.decide(RETRY / 2, &[]);
+        assert_eq!(agent.next_wake(), Some(RETRY));
+        agent.decide(RETRY, &[]);
+        assert_eq!(agent.next_wake(), None);
     }
 }
