@@ -15,12 +15,13 @@ use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use godwit_storage::Storage;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::leader::Leadership;
+use crate::host::poll::next_poll;
 use crate::rpc::peer::{ask, peer_of};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Also the most threads that a hung file server can block.
 const CONCURRENT_READS: usize = 16;
@@ -54,7 +55,7 @@ impl DiskLeases {
     pub(crate) async fn run(self: Arc<Self>, leadership: Arc<Leadership>) {
         let (this, leadership) = (&self, &leadership);
         for round in 0.. {
-            sleep(POLL_INTERVAL).await;
+            next_poll(POLL_INTERVAL).await;
             let read = |guest| async move {
                 if let Some(reading) = this.read(guest, round).await {
                     leadership.disk_lease_read(guest, reading);

@@ -10,6 +10,8 @@ use godwit_control_plane::voters::{self, MAX_VOTERS, Situation, Step};
 use godwit_proto::cluster::Scheduling;
 use godwit_proto::id::NodeId;
 
+use crate::host::poll::next_poll;
+
 /// How often the leader checks the members of the Raft group.
 const LOOK: Duration = Duration::from_millis(500);
 /// The pause after a change: the next step can follow at once.
@@ -25,7 +27,10 @@ const RECENT: Duration = Duration::from_millis(700);
 pub(crate) async fn run(me: NodeId, replica: Replica) {
     let mut pause = LOOK;
     loop {
-        tokio::time::sleep(pause).await;
+        match pause {
+            LOOK => next_poll(LOOK).await,
+            _ => tokio::time::sleep(pause).await,
+        }
         pause = LOOK;
         if !replica.role().borrow().am_leader {
             continue;

@@ -16,6 +16,7 @@ use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use tokio::time::Instant;
 
+use crate::host::poll::next_poll;
 use crate::rpc::peer::{peer, wrong_answer};
 use godwit_peers::identity::{Authority, Credentials, IdentityError, forget_authority_key};
 use godwit_peers::peers::Peers;
@@ -161,7 +162,7 @@ impl CaKey {
     /// Makes sure that every voter has the key, as long as this node has it.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            next_poll(LOOK).await;
             if let Err(error) = self.give().await {
                 tracing::debug!(%error, "a voter has not taken the key of the cluster's authority yet; trying again");
                 tokio::time::sleep(AGAIN).await;

@@ -20,6 +20,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::membership::ca_key::CaKey;
 use crate::membership::record::MembershipRecord;
 use crate::membership::status::Membership;
@@ -191,7 +192,7 @@ impl Leaving {
         // Whether this daemon has started the drain, or seen it.
         let mut has_begun = false;
         loop {
-            tokio::time::sleep(LOOK).await;
+            next_poll(LOOK).await;
             if self.membership.recorded() != MembershipRecord::Leaving {
                 has_begun = false;
                 continue;

@@ -13,6 +13,7 @@ use godwit_system::firmware;
 
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::host::resources;
 use crate::membership::status::Membership;
 use crate::network::nat_activation::NatActivation;
@@ -62,7 +63,7 @@ impl Reporter {
     /// Sends a new report whenever something in it has changed.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            next_poll(LOOK_EVERY).await;
             self.update().await;
             self.label().await;
         }

@@ -17,6 +17,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::rpc::peer::{ask, peer_of};
 use crate::storage::pools::Pools;
 
@@ -55,7 +56,7 @@ impl RbdPools {
             }
             known = current;
             while tasks.try_join_next().is_some() {}
-            sleep(POLL_INTERVAL).await;
+            next_poll(POLL_INTERVAL).await;
         }
     }
 
@@ -147,7 +148,7 @@ impl RbdPools {
             let next = Instant::now() + error.as_ref().map_or(PROBE_INTERVAL, |_| RETRY_INTERVAL);
             (last_error, was_available) = (error, is_available);
             while Instant::now() < next && self.pool(id).as_ref() == Some(&pool) {
-                sleep(POLL_INTERVAL).await;
+                next_poll(POLL_INTERVAL).await;
             }
         }
     }
@@ -208,7 +209,7 @@ impl RbdPools {
                 next = Instant::now() + CLEANUP_INTERVAL;
             }
             counts = current;
-            sleep(POLL_INTERVAL).await;
+            next_poll(POLL_INTERVAL).await;
         }
         if let Some(pool) = &responsible {
             self.remove_unused_bases(pool).await;

@@ -22,6 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::consensus::leader::Leadership;
+use crate::host::poll::next_poll;
 use crate::rpc::vm_requests::VmRequests;
 
 /// The pause between two checks of the migrations to this node.
@@ -76,7 +77,7 @@ impl SpaceGuard {
     /// Aborts migrations to this node that no longer fit, the newest first, as long as the daemon runs.
     pub(crate) async fn watch_arrivals(self: Arc<Self>) {
         loop {
-            sleep(CHECK_INTERVAL).await;
+            next_poll(CHECK_INTERVAL).await;
             if self.log.with_state(|state| self.arriving(state).is_empty()) {
                 continue;
             }

@@ -13,6 +13,7 @@ use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
 use godwit_storage::Storage;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::storage::pool_tasks::PoolTasks;
 
 /// How often to check for volumes to erase.
@@ -25,7 +26,7 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>)
     let mut looked = Revision::new(0);
     let mut tasks = PoolTasks::default();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        next_poll(POLL_INTERVAL).await;
         if tasks.reap() {
             // A removal may have failed, or more volumes were deleted while the pool was busy.
             looked = Revision::new(0);

@@ -18,6 +18,7 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
@@ -155,7 +156,7 @@ impl Volumes {
         let mut first_seen = BTreeMap::<PathBuf, Instant>::new();
         let (mut reconciled, mut rescan_at) = (Revision::new(0), Instant::now());
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_poll(POLL_INTERVAL).await;
             let (revision, now) = (self.log.with_state(State::revision), Instant::now());
             if revision <= reconciled && now < rescan_at {
                 continue;

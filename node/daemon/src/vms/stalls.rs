@@ -13,9 +13,10 @@ use godwit_proto::cluster::{
     Command, FailoverPolicy, Guest, GuestCommand, GuestNote, GuestReport, ObservedState,
 };
 use godwit_proto::id::{GuestId, NodeId};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::vms::processes::Guests;
 use crate::vms::processes::stall::{Stalled, Status};
 
@@ -29,7 +30,7 @@ pub(crate) async fn run(me: NodeId, log: Arc<ClusterLog>, guests: Arc<Guests>) {
     let mut raised: BTreeMap<GuestId, (GuestNote, Instant)> = BTreeMap::new();
     let mut settled = None;
     loop {
-        sleep(INTERVAL).await;
+        next_poll(INTERVAL).await;
         let statuses = guests.statuses();
         let seen = (log.with_state(State::revision), statuses);
         let (_, statuses) = &seen;

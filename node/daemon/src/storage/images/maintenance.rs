@@ -14,6 +14,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 
 use super::Images;
 use super::locked;
+use crate::host::poll::next_poll;
 use crate::storage::pool_tasks::PoolTasks;
 
 /// How often to check for work.
@@ -28,7 +29,7 @@ impl Images {
     pub(crate) async fn run_gc(self: Arc<Self>) {
         let mut tasks = PoolTasks::default();
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_poll(POLL_INTERVAL).await;
             tasks.reap();
             for (pool, volumes) in self.abandoned_volumes() {
                 tasks.start(pool, self.clone().discard_volumes(volumes));
@@ -139,7 +140,7 @@ impl Images {
     pub(crate) async fn run_replication(self: Arc<Self>) {
         let mut looked = Revision::new(0);
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            next_poll(POLL_INTERVAL).await;
             let found = self.replica.with_state(|state| {
                 let revision = state.revision();
                 (revision > looked).then(|| (revision, to_keep(state, self.me)))

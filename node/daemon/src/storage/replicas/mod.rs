@@ -23,6 +23,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use self::server_process::ServerProcess;
 use self::supervisor::Supervisor;
 use crate::consensus::cluster_log::ClusterLog;
+use crate::host::poll::next_poll;
 use crate::vms::processes::Guests;
 
 const ADOPT_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,7 +83,7 @@ impl Replicas {
     /// Lets the volumes of released versions have replicas, as soon as that is safe (REP-12). Never returns.
     pub(crate) async fn adopt_released_volumes(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(ADOPT_INTERVAL).await;
+            next_poll(ADOPT_INTERVAL).await;
             let (adoptable, is_done) = self.log.with_state(|state| {
                 let is_done = state
                     .volumes()
