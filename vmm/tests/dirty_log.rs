@@ -138,6 +138,24 @@ fn what_devices_write_is_in_the_log() {
 }
 
 #[test]
+fn the_log_of_a_large_guest_has_only_what_was_written() {
+    if !has_rings() {
+        skipped!("this KVM has no dirty ring");
+        return;
+    }
+    let mut spec = spec("heartbeat=20");
+    spec.memory.size_bytes = 65 << 30;
+    let guest = Running::start(&spec);
+    let (ram, log) = (guest.guest.ram(), guest.guest.dirty_log());
+    log.start().unwrap();
+    ram.write(ram.bytes() - 1, &[1]).unwrap();
+    let mut dirty = PageSet::empty(ram.bytes() / PAGE);
+    log.collect(&mut dirty).unwrap();
+    assert!(dirty.contains(dirty.capacity() - 1));
+    assert!(dirty.count() < 10_000, "{}", dirty.count());
+}
+
+#[test]
 fn a_reset_leaves_no_page_out_of_the_log() {
     let guest = Running::start(&spec("heartbeat=20"));
     let (ram, log) = (guest.guest.ram(), guest.guest.dirty_log());

@@ -3,11 +3,11 @@
 //! This is pure bookkeeping, and many threads can use it at once.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use super::layout::PAGE_SIZE;
 use super::post_copy::PostCopyError;
+use super::shrinking_set::ShrinkingSet;
 
 /// Most huge pages that can be incomplete at a time: 128 MiB. A source sends each huge page over
 /// one stream, so at most as many are incomplete as there are streams and requests.
@@ -15,7 +15,7 @@ const MAX_GATHERED: usize = 64;
 
 /// The pages that have not arrived yet.
 pub(super) struct AbsentPages {
-    words: Box<[AtomicU64]>,
+    set: ShrinkingSet,
     pages: u64,
     /// Guest pages per host page, a power of two up to 512.
     unit: u64,
@@ -40,7 +40,7 @@ impl AbsentPages {
     /// An empty set for `pages` pages, on a host whose pages have `unit` of them.
     pub(super) fn new(pages: u64, unit: u64) -> Self {
         Self {
-            words: (0..pages.div_ceil(64)).map(|_| AtomicU64::new(0)).collect(),
+            set: ShrinkingSet::new(pages),
             pages,
             unit,
             gathered: Mutex::default(),
@@ -56,30 +56,26 @@ impl AbsentPages {
 
     /// The number of pages that have not arrived.
     pub(super) fn count(&self) -> u64 {
-        let words = self.words.iter().map(|word| word.load(Ordering::Relaxed));
-        words.map(|word| u64::from(word.count_ones())).sum()
+        self.set.count()
     }
 
     pub(super) fn contains(&self, page: u64) -> bool {
-        page < self.pages && self.word(page / 64) >> (page % 64) & 1 == 1
+        page < self.pages && self.set.next(page..page + 1, true).is_some()
     }
 
+    /// Only valid before any page has arrived.
     pub(super) fn insert(&self, first: u64, count: u64) {
-        self.for_words(first, count, |word, mask| {
-            word.fetch_or(mask, Ordering::AcqRel);
-        });
+        self.set.insert(first..(first + count).min(self.pages));
     }
 
     pub(super) fn remove(&self, first: u64, count: u64) {
-        self.for_words(first, count, |word, mask| {
-            word.fetch_and(!mask, Ordering::AcqRel);
-        });
+        self.set.remove(first..(first + count).min(self.pages));
     }
 
     /// The first run of absent pages at or after `from` and before `end`, as (first page, pages).
     pub(super) fn next_run(&self, from: u64, end: u64) -> Option<(u64, u64)> {
-        let first = self.next(from, end, true)?;
-        let after = self.next(first, end, false).unwrap_or(end);
+        let first = self.set.next(from..end, true)?;
+        let after = self.set.next(first..end, false).unwrap_or(end);
         Some((first, after - first))
     }
 
@@ -133,37 +129,6 @@ impl AbsentPages {
             first: index * self.unit,
             bytes: unit.bytes,
         })
-    }
-
-    fn word(&self, index: u64) -> u64 {
-        self.words[index as usize].load(Ordering::Acquire)
-    }
-
-    fn for_words(&self, first: u64, count: u64, change: impl Fn(&AtomicU64, u64)) {
-        let (mut page, end) = (first, (first + count).min(self.pages));
-        while page < end {
-            let bit = page % 64;
-            let count = (64 - bit).min(end - page);
-            let mask = (u64::MAX >> (64 - count)) << bit;
-            change(&self.words[(page / 64) as usize], mask);
-            page += count;
-        }
-    }
-
-    fn next(&self, from: u64, end: u64, absent: bool) -> Option<u64> {
-        let mut index = from / 64;
-        let mut mask = u64::MAX << (from % 64);
-        while index * 64 < end {
-            let word = self.word(index);
-            let bits = if absent { word } else { !word } & mask;
-            if bits != 0 {
-                let page = index * 64 + u64::from(bits.trailing_zeros());
-                return (page < end).then_some(page);
-            }
-            mask = u64::MAX;
-            index += 1;
-        }
-        None
     }
 }
 

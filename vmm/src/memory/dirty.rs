@@ -69,7 +69,7 @@ impl DirtyLog {
     pub fn start(&self) -> Result<(), ProcessorError> {
         for (region, slot) in self.ram.memory().iter().zip(self.ram.slots()) {
             self.vm
-                .take_device_log(slot, || region.get_mmap().bitmap().get_and_reset());
+                .take_device_log(slot, || region.get_mmap().bitmap().take());
         }
         self.rings().written.fill(0);
         self.ram.set_logging(&self.vm, true)
@@ -91,8 +91,10 @@ impl DirtyLog {
         // Collect the devices' log first: a software processor that notices a device's write to code moves the mark to
         // its own log.
         for (region, slot) in self.ram.memory().iter().zip(self.ram.slots()) {
-            let take = || region.get_mmap().bitmap().get_and_reset();
-            into.insert_words(slot.first_page, &self.vm.take_device_log(slot, take));
+            let take = || region.get_mmap().bitmap().take();
+            for (word, bits) in self.vm.take_device_log(slot, take) {
+                into.insert_words(slot.first_page + word as u64 * 64, &bits);
+            }
         }
         if self.vm.ring_entries() > 0 {
             let mut rings = self.rings();
@@ -199,13 +201,15 @@ fn arm_slot(
     protected: &mut u64,
 ) -> Result<(), ProcessorError> {
     let all = slot.len / PAGE_SIZE;
-    for first in (0..all).step_by(ARM_CHUNK_PAGES as usize) {
+    let mut from = slot.first_page;
+    while let Some((page, _)) = set.next_run(from)
+        && page < slot.first_page + all
+    {
+        let first = (page - slot.first_page) / ARM_CHUNK_PAGES * ARM_CHUNK_PAGES;
+        from = slot.first_page + first + ARM_CHUNK_PAGES;
         let pages = (all - first).min(ARM_CHUNK_PAGES);
         let words = &set.words(slot.first_page + first, pages);
         let count: u64 = words.iter().map(|word| u64::from(word.count_ones())).sum();
-        if count == 0 {
-            continue;
-        }
         if *protected + count > ARM_CHUNK_PAGES {
             thread::sleep(ARM_BREAK);
             *protected = 0;

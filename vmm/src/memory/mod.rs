@@ -1,10 +1,10 @@
 //! Guest memory: its layout and backing, its dirty log, and how it is filled on demand.
 
 use vm_memory::GuestMemoryMmap;
-use vm_memory::bitmap::AtomicBitmap;
 
 mod absent;
 mod dirty;
+mod dirty_devices;
 pub(crate) mod dirty_rate;
 pub mod heap;
 pub(crate) mod image;
@@ -15,10 +15,13 @@ pub(crate) mod lazy;
 pub(crate) mod missing;
 pub mod post_copy;
 pub mod ram;
+mod shrinking_set;
 
 pub use dirty::DirtyLog;
+pub(crate) use dirty_devices::BitmapParts;
+pub use dirty_devices::DeviceLog;
 pub use ram::{GuestRam, HugePages, MemoryError};
 
 /// The guest's memory, as devices and the loader see it. Every write through it marks the page in
 /// the region's bitmap, from which the dirty log learns of writes by devices.
-pub type GuestMemory = GuestMemoryMmap<AtomicBitmap>;
+pub type GuestMemory = GuestMemoryMmap<DeviceLog>;

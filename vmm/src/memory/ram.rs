@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 
 use rustix::fs::{FallocateFlags, fallocate};
-use vm_memory::bitmap::AtomicBitmap;
+use vm_memory::bitmap::{Bitmap, NewBitmap};
 use vm_memory::mmap::{MmapRegionBuilder, MmapRegionError};
 use vm_memory::{
     Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestRegionMmap,
@@ -379,11 +379,13 @@ impl GuestRam {
     /// # Errors
     /// The kernel's error.
     pub fn clear(&self) -> io::Result<()> {
+        let punched = self.punch(0, self.bytes);
+        // Afterwards: a migration that took the marks and then read the old content would never send the zeros.
         for region in self.memory.iter() {
             let mapping = region.get_mmap();
-            mapping.bitmap().set_addr_range(0, mapping.size());
+            mapping.bitmap().mark_dirty(0, mapping.size());
         }
-        self.punch(0, self.bytes)
+        punched
     }
 
     /// Returns the pages of `len` bytes at `offset` of the memory file to the host.
@@ -482,15 +484,14 @@ fn map(
     offset: u64,
     len: u64,
     huge_pages: HugePages,
-) -> Result<vm_memory::MmapRegion<AtomicBitmap>, MmapRegionError> {
+) -> Result<vm_memory::MmapRegion<super::DeviceLog>, MmapRegionError> {
     // Without NORESERVE the kernel reserves huge pages now, so that a guest is never killed by SIGBUS because
     // there is none left later.
     let reserve = match huge_pages {
         HugePages::Huge2M => 0,
         HugePages::None | HugePages::Transparent => libc::MAP_NORESERVE,
     };
-    let page_size = std::num::NonZeroUsize::new(PAGE_SIZE as usize).expect("not zero");
-    let bitmap = AtomicBitmap::new(len as usize, page_size);
+    let bitmap = super::DeviceLog::with_len(len as usize);
     MmapRegionBuilder::new_with_bitmap(len as usize, bitmap)
         .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE)
         .with_mmap_flags(libc::MAP_SHARED | reserve)

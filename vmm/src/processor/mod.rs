@@ -149,7 +149,7 @@ impl Hypervisor {
         match self {
             Self::Kvm(kvm) => {
                 let mut vm = kvm.create_vm()?;
-                vm::track_dirty_pages(kvm, &mut vm, tracking)?;
+                vm::track_dirty_pages(kvm, &mut vm, tracking, ram.bytes())?;
                 let vm = Vm::Kvm(vm, kvm.msr_indices()?);
                 // Add memory before the interrupt controllers. They replace in-kernel devices, and adding a memory
                 // slot waits some milliseconds for the kernel to free the old list of these.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use godwit_proto::state::clock::ClockState;
 use godwit_proto::state::irqchip::IrqchipState;
 
-use vm_memory::bitmap::AtomicBitmap;
+use vm_memory::bitmap::Bitmap;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use super::SoftwareError;
@@ -15,7 +15,7 @@ use super::clock::Clock;
 use super::interrupts::Interrupts;
 use super::smp::{CodeMap, Mailbox, Request};
 use crate::memory::layout::{FIRMWARE_START, HIGH_RAM_START, PAGE_SIZE, VARIABLES_BYTES};
-use crate::memory::{GuestMemory, GuestRam};
+use crate::memory::{BitmapParts, DeviceLog, GuestMemory, GuestRam};
 
 /// The most processors of a guest: a page's code owners are the bits of one byte.
 pub(super) const MAX_VCPUS: u32 = 8;
@@ -90,7 +90,7 @@ impl Memory {
     }
 
     /// Queries the devices' dirty log for the page at `frame`. `ask` gets the log and the page's offset in it.
-    fn ask_device_log(&self, frame: u64, ask: impl FnOnce(&AtomicBitmap, usize) -> bool) -> bool {
+    fn ask_device_log(&self, frame: u64, ask: impl FnOnce(&DeviceLog, usize) -> bool) -> bool {
         self.guest
             .find_region(GuestAddress(frame))
             .is_some_and(|region| {
@@ -100,17 +100,11 @@ impl Memory {
     }
 
     fn has_device_write(&self, frame: u64) -> bool {
-        self.ask_device_log(frame, AtomicBitmap::is_addr_set)
+        self.ask_device_log(frame, DeviceLog::dirty_at)
     }
 
     fn take_device_write(&self, frame: u64) -> bool {
-        self.ask_device_log(frame, |log, inside| {
-            let written = log.is_addr_set(inside);
-            if written {
-                log.reset_addr_range(inside, PAGE_SIZE as usize);
-            }
-            written
-        })
+        self.ask_device_log(frame, DeviceLog::take_page)
     }
 }
 
@@ -260,7 +254,11 @@ impl Machine {
         let words = &self.written.0[first..first + count];
         let taken: Vec<_> = words
             .iter()
-            .map(|word| word.swap(0, Ordering::SeqCst))
+            // Reading a zero is equivalent to swapping it for a zero, and much cheaper.
+            .map(|word| match word.load(Ordering::SeqCst) {
+                0 => 0,
+                _ => word.swap(0, Ordering::SeqCst),
+            })
             .collect();
         if taken.iter().any(|&word| word != 0) {
             self.tell_all(Request::WatchAll);
@@ -270,13 +268,19 @@ impl Machine {
 
     /// Reads the devices' log of `[start, ..)` through `take`, and marks decoded code of the pages in it as out of
     /// date.
-    pub(super) fn take_device_log(&self, start: u64, take: impl FnOnce() -> Vec<u64>) -> Vec<u64> {
+    pub(super) fn take_device_log(
+        &self,
+        start: u64,
+        take: impl FnOnce() -> BitmapParts,
+    ) -> BitmapParts {
         self.code.telling.fetch_add(1, Ordering::SeqCst);
         let taken = take();
         let first = (start / PAGE_SIZE / 64) as usize;
-        for (stale, &words) in self.stale.0[first..].iter().zip(&taken) {
-            if words != 0 {
-                stale.fetch_or(words, Ordering::SeqCst);
+        for (word, bits) in &taken {
+            for (stale, &words) in self.stale.0[first + word..].iter().zip(bits) {
+                if words != 0 {
+                    stale.fetch_or(words, Ordering::SeqCst);
+                }
             }
         }
         self.code.telling.fetch_sub(1, Ordering::SeqCst);

@@ -60,6 +60,7 @@ use godwit_proto::state::vcpu::{CpuidEntry, VcpuState};
 
 use crate::boot::BootRegisters;
 use crate::kvm::Registers;
+use crate::memory::BitmapParts;
 use crate::memory::GuestRam;
 use crate::vcpu::{Exit, Outside};
 use cpu::Cpu;
@@ -147,7 +148,11 @@ impl Vm {
 
     /// Reads the devices' dirty log at guest address `start` through `take`. It also tells which decoded code is out of
     /// date.
-    pub(crate) fn take_device_log(&self, start: u64, take: impl FnOnce() -> Vec<u64>) -> Vec<u64> {
+    pub(crate) fn take_device_log(
+        &self,
+        start: u64,
+        take: impl FnOnce() -> BitmapParts,
+    ) -> BitmapParts {
         self.machine.take_device_log(start, take)
     }
 

@@ -317,7 +317,9 @@ impl ports::DirtyLog for LogWithDisks {
     /// Only RAM needs this: the log of a disk reports every write after it was collected.
     fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
         let mut ram = PageSet::empty(self.disks.ram_pages);
-        ram.insert_words(0, &pages.words(0, self.disks.ram_pages));
+        for (first, count) in pages.runs().take_while(|run| run.0 < self.disks.ram_pages) {
+            ram.insert_run(first, count);
+        }
         self.memory.arm(&ram)
     }
 

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::process::Command;
 
 use vm_memory::GuestMemoryMmap;
-use vm_memory::bitmap::AtomicBitmap;
 
 use super::*;
 
@@ -17,7 +16,7 @@ struct Tables {
 impl Tables {
     fn of(vcpus: u32) -> Self {
         let ranges = [(GuestAddress(0), 16 << 20)];
-        let memory = GuestMemoryMmap::<AtomicBitmap>::from_ranges(&ranges).unwrap();
+        let memory = GuestMemoryMmap::from_ranges(&ranges).unwrap();
         let rsdp = build(&memory, vcpus).unwrap();
         Self { memory, rsdp }
     }
@@ -164,7 +163,7 @@ fn the_madt_lists_every_vcpu_once_and_the_io_apic() {
 #[test]
 fn absurd_numbers_of_vcpus_are_refused() {
     let ranges = [(GuestAddress(0), 16 << 20)];
-    let memory = GuestMemoryMmap::<AtomicBitmap>::from_ranges(&ranges).unwrap();
+    let memory = GuestMemoryMmap::from_ranges(&ranges).unwrap();
     for vcpus in [0, MAX_VCPUS + 1, u32::MAX] {
         let error = build(&memory, vcpus).unwrap_err().to_string();
         assert!(error.contains("use 1 to 4096"), "{error}");
@@ -176,7 +175,7 @@ fn absurd_numbers_of_vcpus_are_refused() {
 #[test]
 fn a_guest_without_ram_below_1_mib_gets_an_error() {
     let ranges = [(GuestAddress(0), 4096)];
-    let memory = GuestMemoryMmap::<AtomicBitmap>::from_ranges(&ranges).unwrap();
+    let memory = GuestMemoryMmap::from_ranges(&ranges).unwrap();
     let error = build(&memory, 1).unwrap_err();
     assert!(matches!(error, AcpiError::Write { .. }), "{error}");
 }

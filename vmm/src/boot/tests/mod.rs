@@ -5,7 +5,6 @@ use std::io::Write;
 
 use linux_loader::bootparam::{boot_params, setup_header};
 use linux_loader::start_info::{hvm_memmap_table_entry, hvm_modlist_entry, hvm_start_info};
-use vm_memory::bitmap::AtomicBitmap;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 use super::*;
@@ -32,7 +31,7 @@ impl Guest {
             .map(|range| (GuestAddress(range.start), range.len as usize))
             .collect();
         Self {
-            memory: GuestMemoryMmap::<AtomicBitmap>::from_ranges(&ranges).unwrap(),
+            memory: GuestMemoryMmap::from_ranges(&ranges).unwrap(),
             ram,
         }
     }
