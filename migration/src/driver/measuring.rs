@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 
+use super::blocking::run_beside;
 use super::rounds::UnderWay;
 use crate::PageSet;
 use crate::ports::{DirtyLog, PortError};
@@ -19,6 +20,8 @@ use crate::source::RoundSoFar;
 const SOONEST: Duration = Duration::from_millis(400);
 /// The log is left alone for so many times as long as it took to collect.
 const REST: u32 = 20;
+/// Arming more pages than these 16 GiB can take a noticeable part of the time after which a silent link counts as dead.
+const QUICKLY_ARMED_PAGES: u64 = 1 << 22;
 
 /// The dirty log of a guest, and what it has reported of the round under way.
 pub(super) struct MeasuredLog {
@@ -60,6 +63,11 @@ impl MeasuredLog {
 
     fn round(&self) -> MutexGuard<'_, Round> {
         self.round.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Arms `pages`. The connections on this thread keep working if that takes long.
+    pub(super) fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
+        run_beside(pages.count() > QUICKLY_ARMED_PAGES, || self.log.arm(pages))
     }
 
     /// The dirty log was armed for a round, which begins.

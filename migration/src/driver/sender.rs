@@ -19,6 +19,7 @@ use tokio::task::yield_now;
 
 use super::blocking::run_beside;
 use super::rounds::{Job, Loops};
+use super::untouched::HOLE_PAGES;
 use super::worker_scaling::Work;
 use crate::page::wire::MAX_BLOCK_PAGES;
 use crate::page::{PageEncoder, PageStats, Run, SentPages};
@@ -141,7 +142,7 @@ impl Sender {
         self.round = job.round.round - 1;
         self.encoder.codec_mut().allow_bursts(true);
         while self.loops.needs(self.rank, job) {
-            let runs = job.round.take();
+            let runs = job.round.take(&*self.memory);
             if runs.is_empty() {
                 break;
             }
@@ -200,7 +201,10 @@ impl Sender {
         let begin = Instant::now();
         let mut all = Work::default();
         let mut pieces = match runs {
-            &[(first, count)] if self.round == 0 && self.memory.is_untouched(first, count) => {
+            &[(first, count)]
+                if (self.round == 0 || count >= HOLE_PAGES)
+                    && self.memory.is_untouched(first, count) =>
+            {
                 vec![runs.to_vec()]
             }
             _ => pieces(runs),

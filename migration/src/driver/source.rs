@@ -16,7 +16,7 @@ use super::hello::settle;
 use super::measuring::MeasuredLog;
 use super::rounds::Rounds;
 use super::source_inbox::{Happening, from_target, listen};
-use super::untouched::leave_out_untouched;
+use super::untouched::{hole_at, leave_out_untouched, pages_to_sample};
 use super::{MAX_HEARD, UNHURRIED_ROUND, coded, digest_seed, first_frame, verify};
 use crate::PageSet;
 use crate::fault::Faults;
@@ -112,6 +112,7 @@ pub async fn forecast(
 ) -> Result<Forecast, Vec<CodedError>> {
     let begin = Instant::now();
     let mut driver = Driver::new(link, reconnect, guest, &offer, &options, &mut controls);
+    driver.first_pages = pages_to_sample;
     let (mut machine, commands) = Source::survey(offer, options, watch, begin.elapsed());
     driver.carry_out(commands).await;
     driver.run(&mut machine, begin, &mut controls).await;
@@ -205,6 +206,8 @@ struct Driver {
     sent: Arc<SentPages>,
     /// The pages of all rounds so far; `None` unless both ends compare their pages at the switch.
     copied: Option<PageSet>,
+    /// Finds the pages to copy or sample, once the dirty log is started.
+    first_pages: fn(&dyn GuestMemory) -> PageSet,
     compression: Compression,
     reconnect: Reconnect,
     sender: mpsc::UnboundedSender<Happening>,
@@ -248,6 +251,7 @@ impl Driver {
             log: MeasuredLog::new(guest.log.clone(), offer.pages, estimate),
             sent,
             copied: (offer.digests == DigestMode::Switch).then(|| PageSet::empty(offer.pages)),
+            first_pages: |memory| memory.populated(),
             compression: match options.compression {
                 options::Compression::Auto => Compression::Auto,
                 options::Compression::Off => Compression::Off,
@@ -446,7 +450,7 @@ impl Driver {
                 Command::SendControl(message) => self.say(&message).await,
                 Command::StartDirtyLog => {
                     let (log, over) = (self.guest.log.clone(), self.log_over.clone());
-                    let memory = self.guest.memory.clone();
+                    let (memory, first_pages) = (self.guest.memory.clone(), self.first_pages);
                     self.work(Step::StartDirtyLog, move || {
                         let over = over.lock().unwrap_or_else(PoisonError::into_inner);
                         if !*over {
@@ -454,7 +458,7 @@ impl Driver {
                         }
                         drop(over);
                         // In this order: the log has every write that the search for data misses.
-                        Ok(Event::DirtyLogStarted(memory.populated()))
+                        Ok(Event::DirtyLogStarted(first_pages(&*memory)))
                     });
                 }
                 Command::CollectDirty => {
@@ -584,8 +588,8 @@ impl Driver {
             copied.union(&pages);
         }
         let armed = match kind {
-            RoundKind::Copy => self.guest.log.arm(&pages),
-            RoundKind::FirstSample => self.guest.log.arm(&PageSet::full(self.pages)),
+            RoundKind::Copy => self.log.arm(&pages),
+            RoundKind::FirstSample => self.log.arm(&PageSet::full(self.pages)),
             RoundKind::Last | RoundKind::Sample => Ok(()),
         };
         if let RoundKind::FirstSample | RoundKind::Sample = kind {
@@ -627,6 +631,9 @@ impl Driver {
             self.tell_of_link(pages_sent(sent));
         } else {
             let pushing = live.rounds.push(run);
+            if let Some(hole) = hole_at(&*self.guest.memory, run.first, u64::MAX) {
+                self.tell(Event::HoleFound(hole));
+            }
             let (sender, number) = (self.sender.clone(), self.number);
             tokio::spawn(async move {
                 let event = pages_sent(pushing.await);

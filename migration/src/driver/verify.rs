@@ -7,12 +7,18 @@ use std::thread;
 use godwit_proto::migrate::{PageRun, RunDigest};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::untouched::{HOLE_PAGES, hole_at};
 use crate::PageSet;
 use crate::page::{DigestTable, is_zero};
 use crate::ports::{GuestMemory, PAGE_BYTES, PortError};
 
-/// The most pages in a digest: 2 MiB.
+/// The most pages in a digest, unless they are a hole: 2 MiB.
 const PIECE_PAGES: u64 = 512;
+/// The digests of so many zero pages. Computing them for all untouched memory would take half a minute per TiB.
+const ZERO_DIGESTS: [(u64, u64); 2] = [
+    (PIECE_PAGES, 0x94e2_6d8e_0436_4852),
+    (HOLE_PAGES, 0x998e_510a_ddb2_da2d),
+];
 /// The most threads.
 const MAX_THREADS: usize = 16;
 
@@ -21,7 +27,10 @@ pub(super) fn digests(
     memory: &dyn GuestMemory,
     pages: &PageSet,
 ) -> Result<Vec<RunDigest>, PortError> {
-    let runs: Vec<PageRun> = pages.runs().flat_map(pieces).collect();
+    let runs: Vec<PageRun> = pages
+        .runs()
+        .flat_map(|run| pieces_and_holes(memory, run))
+        .collect();
     let mut digests = in_parallel(&runs, |digester, &run| {
         let digest = digester.digest(memory, run)?;
         Ok(RunDigest { run, digest })
@@ -41,7 +50,9 @@ pub(super) fn wrong(memory: &dyn GuestMemory, digests: &[RunDigest]) -> Result<u
 /// Enters the digests of all memory in `table` (MIG-79). Zero pages are left out, because sending them
 /// costs nothing.
 pub(super) fn note(memory: &dyn GuestMemory, table: &DigestTable) -> Result<(), PortError> {
-    let runs: Vec<PageRun> = pieces((0, memory.pages())).collect();
+    let runs: Vec<PageRun> = pieces_and_holes(memory, (0, memory.pages()))
+        .filter(|run| run.count <= PIECE_PAGES)
+        .collect();
     let seed = table.seed();
     in_parallel(&runs, |digester, &run| {
         if memory.is_untouched(run.first, run.count) {
@@ -56,6 +67,21 @@ pub(super) fn note(memory: &dyn GuestMemory, table: &DigestTable) -> Result<(), 
         Ok(())
     })
     .map(drop)
+}
+
+/// Splits a run into holes of [`HOLE_PAGES`], and other pieces of at most [`PIECE_PAGES`].
+fn pieces_and_holes(
+    memory: &dyn GuestMemory,
+    (mut first, count): (u64, u64),
+) -> impl Iterator<Item = PageRun> {
+    let end = first + count;
+    std::iter::from_fn(move || {
+        let hole = hole_at(memory, first, HOLE_PAGES.min(end - first));
+        let count = PIECE_PAGES.min(end - first);
+        let run = hole.unwrap_or(PageRun { first, count });
+        first += run.count;
+        (run.count > 0).then_some(run)
+    })
 }
 
 fn pieces((first, count): (u64, u64)) -> impl Iterator<Item = PageRun> {
@@ -112,6 +138,11 @@ impl Digester {
 
     /// XXH3-64 with seed 0. Does not read untouched memory, so that none is allocated.
     fn digest(&mut self, memory: &dyn GuestMemory, run: PageRun) -> Result<u64, PortError> {
+        if let Some((_, digest)) = ZERO_DIGESTS.iter().find(|(count, _)| *count == run.count)
+            && memory.is_untouched(run.first, run.count)
+        {
+            return Ok(*digest);
+        }
         let mut hasher = Xxh3::new();
         for piece in pieces((run.first, run.count)) {
             let bytes = piece.count as usize * PAGE_BYTES;
@@ -173,6 +204,15 @@ mod tests {
 
         fn is_untouched(&self, first: u64, count: u64) -> bool {
             count == 1 && first.is_multiple_of(7)
+        }
+    }
+
+    #[test]
+    fn the_digests_of_zeros_are_those_that_a_peer_computes() {
+        for (pages, digest) in ZERO_DIGESTS {
+            let mut hasher = Xxh3::new();
+            (0..pages).for_each(|_| hasher.update(&[0; PAGE_BYTES]));
+            assert_eq!(hasher.digest(), digest);
         }
     }
 

@@ -48,6 +48,7 @@ impl PartTable {
         let chunks = pages.div_ceil(CHUNK_PAGES);
         let fits = |parts: &usize| Self::bytes(chunks, *parts) <= limit_bytes;
         let parts = PARTS.into_iter().find(fits).unwrap_or(0);
+        let chunks = if parts == 0 { 0 } else { chunks };
         let words = |index: u64| xxh3_64_with_seed(&index.to_le_bytes(), seed.0).to_le_bytes();
         Self {
             secret: (0..SECRET_WORDS).flat_map(words).collect(),
@@ -79,9 +80,6 @@ impl PartTable {
         let Some(chunk) = self.chunks.get((page / CHUNK_PAGES) as usize) else {
             return;
         };
-        if self.parts == 0 {
-            return;
-        }
         let words = CHUNK_PAGES as usize * (self.parts + 1);
         let chunk = chunk.get_or_init(|| (0..words).map(|_| AtomicU64::new(0)).collect());
         let (whole, parts) = self.words(chunk, page);
@@ -97,7 +95,7 @@ impl PartTable {
     /// `out` is unchanged if that content is not known or the delta is too long.
     pub(crate) fn encode(&self, page: u64, base: u64, bytes: &[u8], out: &mut Vec<u8>) -> Delta {
         let chunk = self.chunks.get((page / CHUNK_PAGES) as usize);
-        let Some(chunk) = chunk.and_then(OnceLock::get).filter(|_| self.parts > 0) else {
+        let Some(chunk) = chunk.and_then(OnceLock::get) else {
             return Delta::NoBase;
         };
         let (whole, parts) = self.words(chunk, page);

@@ -112,6 +112,11 @@ impl After {
                 }
                 self.push(core);
             }
+            Event::HoleFound(hole) => {
+                if let Some(plan) = &mut self.plan {
+                    plan.note_hole(hole);
+                }
+            }
             Event::LinkLost
             | Event::Failed {
                 step: Step::SendPages,

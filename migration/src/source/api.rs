@@ -42,6 +42,8 @@ pub enum Event {
         /// Bytes on the wire.
         bytes: BytesByKind,
     },
+    /// In post-copy: these pages were never touched, so pushes of them can be large (MIG-26). Only a hint.
+    HoleFound(PageRun),
     /// A command failed.
     Failed {
         /// The step that failed.

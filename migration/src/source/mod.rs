@@ -10,5 +10,5 @@ mod survey;
 mod switch;
 
 pub use api::{Command, Event, Request, RoundKind, RoundSent, RoundSoFar, Step};
-pub use push::{MAX_REQUEST_PAGES, PUSH_PAGES, PushPlan};
+pub use push::{MAX_HOLE_PAGES, MAX_REQUEST_PAGES, PUSH_PAGES, PushPlan};
 pub use state_machine::Source;

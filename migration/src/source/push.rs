@@ -1,11 +1,15 @@
 //! The order in which pages are sent in post-copy (MIG-40, MIG-41).
 
+use std::ops::Range;
+
 use godwit_proto::migrate::PageRun;
 
 use crate::PageSet;
 
 /// The most pages pushed at once: 2 MiB, so that a huge page of the target arrives whole.
 pub const PUSH_PAGES: u64 = 512;
+/// The most untouched pages that are sent at once: 4 GiB.
+pub const MAX_HOLE_PAGES: u64 = 1 << 20;
 /// The most pages of one request.
 pub const MAX_REQUEST_PAGES: u64 = 512;
 
@@ -17,6 +21,8 @@ pub struct PushPlan {
     missing: PageSet,
     unsent: PageSet,
     cursor: u64,
+    /// The untouched pages that were found last.
+    hole: Range<u64>,
 }
 
 impl PushPlan {
@@ -26,6 +32,7 @@ impl PushPlan {
             unsent: missing.clone(),
             missing,
             cursor: 0,
+            hole: 0..0,
         }
     }
 
@@ -34,14 +41,23 @@ impl PushPlan {
         self.unsent.count()
     }
 
-    /// The next pages to push, at most [`PUSH_PAGES`], not across a 2 MiB boundary; `None` when all
-    /// have been sent.
+    /// Notes that the pages of `hole` were never touched.
+    pub fn note_hole(&mut self, hole: PageRun) {
+        self.hole = hole.first..hole.first.saturating_add(hole.count);
+    }
+
+    /// The next pages to push; `None` when all have been sent. They do not cross a 2 MiB boundary, unless they are whole
+    /// huge pages in a hole.
     pub fn next_push(&mut self) -> Option<PageRun> {
         let (first, count) = self
             .unsent
             .next_run(self.cursor)
             .or_else(|| self.unsent.next_run(0))?;
-        let to_boundary = PUSH_PAGES - first % PUSH_PAGES;
+        let mut to_boundary = PUSH_PAGES - first % PUSH_PAGES;
+        if to_boundary == PUSH_PAGES && self.hole.contains(&first) {
+            let untouched = count.min(self.hole.end - first).min(MAX_HOLE_PAGES);
+            to_boundary *= (untouched / PUSH_PAGES).max(1);
+        }
         let run = PageRun {
             first,
             count: count.min(to_boundary),
@@ -103,6 +119,25 @@ mod tests {
         assert_eq!(plan.next_push(), Some(run(1024, 76)));
         assert_eq!(plan.next_push(), None);
         assert_eq!(plan.unsent(), 0);
+    }
+
+    #[test]
+    fn a_hole_is_pushed_in_large_runs_of_whole_huge_pages() {
+        const MOST: u64 = MAX_HOLE_PAGES;
+        let mut plan = PushPlan::new(PageSet::full(MOST + 3000));
+        plan.note_hole(run(0, MOST + 2100));
+        plan.request(run(1100, 1));
+        let pushes: Vec<_> = std::iter::from_fn(|| plan.next_push()).collect();
+        let expected = [
+            run(1101, 435),
+            run(1536, MOST),
+            run(MOST + 1536, 512),
+            run(MOST + 2048, 512),
+            run(MOST + 2560, 440),
+            run(0, 1024),
+            run(1024, 76),
+        ];
+        assert_eq!(pushes, expected);
     }
 
     #[test]

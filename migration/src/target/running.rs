@@ -115,13 +115,12 @@ impl Running {
         }
         let mut received = PageSet::full(self.offer.pages);
         received.subtract(self.absent.missing());
-        let bitmap = received.words(0, self.offer.pages);
-        let pieces = bitmap.len().div_ceil(MAX_BITMAP_WORDS);
-        for (index, words) in bitmap.chunks(MAX_BITMAP_WORDS).enumerate() {
+        let step = MAX_BITMAP_WORDS as u64 * 64;
+        for first in (0..self.offer.pages).step_by(step as usize) {
             core.send(FromTarget::Received {
-                first: (index * MAX_BITMAP_WORDS * 64) as u64,
-                words: words.to_vec(),
-                last: index + 1 == pieces,
+                first,
+                words: received.words(first, step),
+                last: first + step >= self.offer.pages,
             });
         }
         self.absent.ask_again(&mut core.out);

@@ -232,6 +232,12 @@ impl World {
 
     pub(super) fn send_pages(&mut self, run: PageRun, requested: bool) {
         let pages = self.read(run);
+        if !requested && self.setup.seed % 4 == 3 {
+            // A hole is only a hint, so even a wrong one must lose no page (MIG-26).
+            let (first, count) = (run.first, PAGES - run.first);
+            let hole = source::Event::HoleFound(PageRun { first, count });
+            self.at(self.now, Happening::Source(hole));
+        }
         let (sent, arrival) = if requested {
             let wire = run.count * 4096 * 1_000_000_000 / self.setup.bandwidth;
             let sent = self.now + Duration::from_nanos(wire);
