@@ -51,7 +51,7 @@ pub(super) struct GuestArgs {
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
     /// Type of host pages backing guest memory
-    #[arg(long, value_enum, default_value_t = HugePagesArg::None, value_name = "KIND")]
+    #[arg(long, value_enum, default_value_t = HugePagesArg::Transparent, value_name = "KIND")]
     huge_pages: HugePagesArg,
     /// CPU profile presented to the guest: host, x86-64-v2, x86-64-v3, x86-64-v4, or baseline:TEXT
     #[arg(long, value_name = "PROFILE", default_value = "host")]

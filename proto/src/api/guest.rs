@@ -142,9 +142,9 @@ pub struct NewDisk {
 #[serde(rename_all = "kebab-case")]
 pub enum HugePages {
     /// 4 KiB pages.
-    #[default]
     None,
     /// Transparent huge pages (2 MiB), where the host provides them.
+    #[default]
     Transparent,
     /// 2 MiB pages from the host's reserved huge page pool.
     #[serde(rename = "2m")]

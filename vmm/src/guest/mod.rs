@@ -21,6 +21,7 @@ mod event;
 mod files;
 mod first_frame;
 mod hardware;
+mod incoming_memory;
 mod power_on;
 mod restore;
 mod save;
@@ -47,7 +48,7 @@ use crate::devices::virtio::console::Console;
 use crate::fence::Fence;
 use crate::memory::dirty_rate::DirtyRate;
 use crate::memory::lazy::LazyFill;
-use crate::memory::post_copy::{Arrival, PostCopy};
+use crate::memory::post_copy::PostCopy;
 use crate::memory::{DirtyLog, GuestRam};
 use crate::opened::OpenedFiles;
 use crate::processor::ProcessorChoice;
@@ -193,6 +194,7 @@ impl Guest {
     pub fn build(spec: &GuestSpec, attachments: Attachments) -> Result<Self, GuestError> {
         let spec = boot_source::select(spec, &attachments.files)?;
         let guest = Self::assemble(spec, attachments, Claiming::Now, Phase::Created)?;
+        guest.ram().resume_huge_pages();
         guest.machine.boot()?;
         Ok(guest)
     }
@@ -221,75 +223,6 @@ impl Guest {
         match self.current() {
             Phase::Waiting => restore::take_state(self, state),
             other => Err(wrong_state("load state into", other)),
-        }
-    }
-
-    /// Discards the content of pages of a guest of [`Guest::build_waiting`], given as runs of (first page, pages),
-    /// because the post-copy phase will deliver it. This takes the kernel some time for each page.
-    ///
-    /// # Errors
-    /// [`GuestError`]; the guest is then unusable.
-    pub fn give_up_memory(
-        &self,
-        pages: impl IntoIterator<Item = (u64, u64)>,
-    ) -> Result<(), GuestError> {
-        let _turn = self.turn();
-        match self.current() {
-            Phase::Waiting => Ok(PostCopy::give_up(self.ram(), pages)?),
-            other => Err(wrong_state("discard memory of", other)),
-        }
-    }
-
-    /// Prepares pages of a guest of [`Guest::build_waiting`] for post-copy, given as runs of (first page, pages):
-    /// accesses wait until their content arrives. [`Guest::give_up_memory`] must have discarded all of them. Until
-    /// [`Guest::memory_arrived`] the guest can be neither reset nor written to a snapshot.
-    ///
-    /// # Errors
-    /// [`GuestError`]; the guest is then unusable.
-    pub fn await_memory(
-        &self,
-        missing: impl IntoIterator<Item = (u64, u64)>,
-        tell: impl FnMut(Arrival) + Send + 'static,
-    ) -> Result<Arc<PostCopy>, GuestError> {
-        let _turn = self.turn();
-        match self.current() {
-            Phase::Waiting => {}
-            other => return Err(wrong_state("start post-copy for", other)),
-        }
-        let arriving = Arc::new(PostCopy::start(self.ram(), missing, tell)?);
-        *self.arriving() = Some(arriving.clone());
-        Ok(arriving)
-    }
-
-    /// Ends the post-copy phase. All memory must have arrived.
-    pub fn memory_arrived(&self) {
-        let arriving = self.arriving().take();
-        if let Some(arriving) = arriving {
-            arriving.finish();
-        }
-    }
-
-    /// Permanently stops the vCPUs of a running guest that lacks memory which will never arrive. The guest must not be
-    /// dropped: its devices may wait for that memory, and would continue with zeros. They end with the process.
-    pub fn abandon(&self) {
-        *self.phase() = Phase::Lost;
-        for vcpu in &self.machine.vcpus {
-            vcpu.request_exit();
-        }
-    }
-
-    /// Reads the rest of a lazily restored guest's memory from its snapshot.
-    ///
-    /// # Errors
-    /// [`GuestError::MemoryLost`].
-    pub fn complete_memory(&self) -> Result<(), GuestError> {
-        let lazy = self.lazy().take();
-        match lazy.map(LazyFill::finish) {
-            Some(false) => {
-                let cause = "cannot read the rest of the snapshot that it was restored from".into();
-                Err(GuestError::MemoryLost { cause })
-            }
-            Some(true) | None => Ok(()),
         }
     }
 
@@ -474,6 +407,7 @@ impl Guest {
         *self.phase() = Phase::Lost;
         // Memory that has not been read from a snapshot yet is not needed.
         drop(self.lazy().take());
+        self.ram().resume_huge_pages();
         self.machine.reset()?;
         self.inbox.clear();
         *self.phase() = Phase::Created;
@@ -681,7 +615,7 @@ impl Drop for Guest {
             vcpu.request_exit();
         }
         drop(self.lazy().take());
-        self.memory_arrived();
+        self.end_post_copy();
         drop(
             self.throttle
                 .lock()

@@ -213,6 +213,7 @@ pub(super) fn restore(
         })?;
         *guest.lazy() = Some(fill);
     } else {
+        ram.resume_huge_pages();
         image::read(ram, &file, &memory)?;
     }
     apply(&guest, saved)?;

@@ -116,6 +116,7 @@ pub fn enter(room: &Room) -> Vec<Missing> {
         false => processes::own_users(),
     };
     let space = space.and_then(|()| processes::unshare(UnshareFlags::NEWNS));
+    crate::memory::backing::prepare_for_jail();
     // The first process of a process namespace has the number 1.
     let is_apart = rustix::process::getpid().as_raw_nonzero().get() == 1;
     let apart = match is_apart {

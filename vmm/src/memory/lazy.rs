@@ -23,6 +23,7 @@ use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::GuestRam;
+use super::layout::PAGE_SIZE;
 use super::missing::{MissingError, MissingMemory};
 
 /// Milliseconds without a fault before the next unit is read in advance.
@@ -124,6 +125,7 @@ impl LazyFill {
         on_failure: impl FnOnce(Failure) + Send + 'static,
     ) -> Result<Self, LazyError> {
         let memory = MissingMemory::register(ram.clone())?;
+        memory.verify_missing(0, ram.bytes() / PAGE_SIZE)?;
         let stop = EventFd::new(EFD_CLOEXEC | EFD_NONBLOCK).map_err(LazyError::Thread)?;
         let epoll = Epoll::new().map_err(LazyError::Thread)?;
         for (fd, token) in [(memory.as_raw_fd(), FAULT), (stop.as_raw_fd(), STOP)] {
@@ -213,6 +215,7 @@ impl Filler {
             Ok(true) => {
                 self.progress.complete.store(true, Ordering::Release);
                 self.memory.release();
+                self.memory.ram().resume_huge_pages();
             }
             Ok(false) => self.memory.release(),
             Err(failure) => {
@@ -385,11 +388,13 @@ mod tests {
     }
 
     fn start(source: Source) -> Option<(Arc<GuestRam>, LazyFill, mpsc::Receiver<Failure>)> {
-        let ram = Arc::new(GuestRam::allocate(SIZE, HugePages::None).unwrap());
+        let ram = Arc::new(GuestRam::allocate(SIZE, HugePages::Transparent).unwrap());
         let (sender, failures) = mpsc::channel();
         match LazyFill::start(&ram, source, move |f| sender.send(f).unwrap()) {
             Ok(fill) => Some((ram, fill, failures)),
-            Err(LazyError::Missing(error)) => {
+            Err(LazyError::Missing(
+                error @ (MissingError::Open(_) | MissingError::Register { .. }),
+            )) => {
                 godwit_testkit::skipped!("no userfaultfd here: {error}");
                 None
             }

@@ -12,9 +12,12 @@ use std::sync::Arc;
 
 use userfaultfd::{Error, Event, FeatureFlags, RegisterMode, Uffd, UffdBuilder};
 use userfaultfd_sys::{UFFD_API, uffdio_api};
+use vm_memory::{FileOffset, MmapRegion};
 use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 
-use super::GuestRam;
+use super::layout::PAGE_SIZE;
+use super::ram::leave_out_of_dumps;
+use super::{GuestRam, HugePages};
 
 /// Why memory cannot have missing pages.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +36,12 @@ pub enum MissingError {
         /// The kernel's error.
         #[source]
         source: Error,
+    },
+    /// A page that must be missing exists, so the guest would not wait for its content.
+    #[error("the host allocated page {page} of guest memory before its content arrived")]
+    Present {
+        /// The page's number.
+        page: u64,
     },
 }
 
@@ -68,6 +77,36 @@ fn open_by_call() -> io::Result<Uffd> {
     }
 }
 
+/// Keeps the kernel from collapsing holes of the memory file into huge pages.
+///
+/// Since Linux 6.4 it does not do so while any mapping of the file is registered for missing faults. This is such a
+/// mapping. Nothing accesses it, so it can exist before there is a thread that serves faults.
+pub(super) struct HoleGuard {
+    _mapping: MmapRegion<()>,
+    _uffd: Uffd,
+}
+
+impl HoleGuard {
+    pub(super) fn new(ram: &GuestRam) -> Option<Self> {
+        let uffd = MissingMemory::open().ok()?;
+        let file = FileOffset::from_arc(ram.file().clone(), 0);
+        let flags = libc::MAP_SHARED | libc::MAP_NORESERVE;
+        let mapping =
+            MmapRegion::build(Some(file), ram.bytes() as usize, libc::PROT_NONE, flags).ok()?;
+        leave_out_of_dumps(mapping.as_ptr() as u64, ram.bytes());
+        uffd.register_with_mode(
+            mapping.as_ptr().cast(),
+            mapping.size(),
+            RegisterMode::MISSING,
+        )
+        .ok()?;
+        Some(Self {
+            _mapping: mapping,
+            _uffd: uffd,
+        })
+    }
+}
+
 /// Guest memory that is registered with a userfaultfd. Dropping it closes the userfaultfd: missing pages then read as
 /// zero.
 pub(super) struct MissingMemory {
@@ -99,7 +138,26 @@ impl MissingMemory {
 
     /// Registers `ram`, so that accesses to missing pages are reported from now on.
     pub(super) fn register(ram: Arc<GuestRam>) -> Result<Self, MissingError> {
-        Self::over(Self::open()?, ram)
+        let uffd = Self::open()?;
+        ram.suspend_huge_pages();
+        Self::over(uffd, ram)
+    }
+
+    /// Checks that `pages` pages from `first` on are missing. Returns the first page after them that exists.
+    pub(super) fn verify_missing(&self, first: u64, pages: u64) -> Result<u64, MissingError> {
+        // hugetlbfs does not report holes, but it neither splits nor collapses pages.
+        if self.ram.huge_pages() == HugePages::Huge2M {
+            return Ok(self.ram.bytes() / PAGE_SIZE);
+        }
+        let page = self
+            .ram
+            .next_data(first * PAGE_SIZE)
+            .map_or(first, |data| data / PAGE_SIZE);
+        if page < first + pages {
+            Err(MissingError::Present { page })
+        } else {
+            Ok(page)
+        }
     }
 
     fn over(uffd: Uffd, ram: Arc<GuestRam>) -> Result<Self, MissingError> {
@@ -231,7 +289,6 @@ mod tests {
     use vm_memory::{Bytes, GuestAddress};
 
     use super::*;
-    use crate::memory::HugePages;
 
     #[test]
     fn memory_is_filled_in_as_well_by_a_userfaultfd_of_the_system_call() {

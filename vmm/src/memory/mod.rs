@@ -3,6 +3,7 @@
 use vm_memory::GuestMemoryMmap;
 
 mod absent;
+pub(crate) mod backing;
 mod dirty;
 mod dirty_devices;
 pub(crate) mod dirty_rate;
@@ -20,7 +21,7 @@ mod shrinking_set;
 pub use dirty::DirtyLog;
 pub(crate) use dirty_devices::BitmapParts;
 pub use dirty_devices::DeviceLog;
-pub use ram::{GuestRam, HugePages, MemoryError};
+pub use ram::{GuestRam, HugePageSupport, HugePages, MemoryError};
 
 /// The guest's memory, as devices and the loader see it. Every write through it marks the page in
 /// the region's bitmap, from which the dirty log learns of writes by devices.

@@ -21,6 +21,7 @@ use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use super::absent::{AbsentPages, Gathered};
 use super::layout::PAGE_SIZE;
 use super::missing::{MissingError, MissingMemory};
+use super::ram::split_at_blocks;
 use super::{GuestRam, HugePages};
 
 /// Tokens of the listening thread's event sources.
@@ -134,6 +135,7 @@ impl PostCopy {
         pages: impl IntoIterator<Item = (u64, u64)>,
     ) -> Result<(), PostCopyError> {
         let unit_pages = ram.huge_pages().page_bytes() / PAGE_SIZE;
+        ram.suspend_huge_pages();
         for (first, pages) in pages {
             if first % unit_pages != 0 || pages % unit_pages != 0 {
                 return Err(PostCopyError::Unaligned { first, pages });
@@ -168,8 +170,10 @@ impl PostCopy {
             }
             absent.insert(first, pages);
         }
+        let memory = MissingMemory::register(ram.clone())?;
+        verify_absent(&memory, &absent)?;
         let shared = Arc::new(Shared {
-            memory: MissingMemory::register(ram.clone())?,
+            memory,
             absent,
             zeros: vec![0; (unit_pages * PAGE_SIZE) as usize].into(),
         });
@@ -274,14 +278,62 @@ fn give_up(ram: &GuestRam, first: u64, pages: u64) -> Result<(), PostCopyError> 
         ram.punch(start, len).map_err(failed)?;
         // For explicit huge pages the kernel does not report this, but it always discards them as a
         // whole.
-        let is_gone = ram.huge_pages() == HugePages::Huge2M
-            || ram.next_data(start).is_none_or(|data| data >= start + len);
+        let is_gone = ram.huge_pages() == HugePages::Huge2M || ram.is_untouched(start, len);
         if is_gone {
             return Ok(());
         }
         thread::yield_now();
     }
-    Err(failed(io::ErrorKind::ResourceBusy.into()))
+    for (start, len) in split_at_blocks(start, len) {
+        if !ram.is_untouched(start, len) {
+            rewrite_block_without(ram, start..start + len).map_err(failed)?;
+        }
+    }
+    if ram.is_untouched(start, len) {
+        Ok(())
+    } else {
+        Err(failed(io::ErrorKind::ResourceBusy.into()))
+    }
+}
+
+/// Replaces a huge page that cannot be split by 4 KiB pages, except for `stale`. The kernel can
+/// always discard a huge page as a whole.
+fn rewrite_block_without(ram: &GuestRam, stale: std::ops::Range<u64>) -> io::Result<()> {
+    let (start, len) = ram.block_at(stale.start);
+    let mut kept = Vec::new();
+    for at in (start..start + len).step_by(PAGE_SIZE as usize) {
+        if !stale.contains(&at) && !ram.is_untouched(at, PAGE_SIZE) {
+            let mut page = vec![0; PAGE_SIZE as usize];
+            ram.read(at, &mut page).map_err(io::Error::other)?;
+            kept.push((at, page));
+        }
+    }
+    // The last huge page may extend beyond the end of the file.
+    ram.punch(start, HugePages::Huge2M.page_bytes())?;
+    kept.iter()
+        .try_for_each(|(at, page)| ram.write(*at, page))
+        .map_err(io::Error::other)
+}
+
+/// Checks after the registration that the absent pages are holes in the memory file.
+///
+/// This is part of the downtime. Every run was checked when it was discarded, so if nothing could
+/// collapse the file since then, only one run in each 2 MiB is checked again.
+fn verify_absent(memory: &MissingMemory, absent: &AbsentPages) -> Result<(), MissingError> {
+    let ram = memory.ram();
+    let is_guarded = ram.suspend_huge_pages() || ram.huge_pages() == HugePages::None;
+    let step = if is_guarded {
+        HugePages::Huge2M.page_bytes() / PAGE_SIZE
+    } else {
+        1
+    };
+    let (mut from, end) = (0, ram.bytes() / PAGE_SIZE);
+    while let Some((first, pages)) = absent.next_run(from, end) {
+        from = memory
+            .verify_missing(first, pages)?
+            .max((first + pages).next_multiple_of(step));
+    }
+    Ok(())
 }
 
 impl Shared {

@@ -1,14 +1,15 @@
-//! The RAM of a guest: one memfd, mapped once per range of the address map.
+//! The RAM of a guest: one file in memory, mapped once per range of the address map.
 //!
-//! A memfd can be passed to another process (so that an in-place upgrade of the VMM copies no page), can be
+//! The file can be passed to another process (so that an in-place upgrade of the VMM copies no page), can be
 //! sparse, and supports both missing and minor faults of userfaultfd.
 
 #![allow(unsafe_code)]
 
-use std::ffi::CStr;
+mod huge;
+
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, Mutex};
 
@@ -19,16 +20,22 @@ use vm_memory::{
     Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestRegionMmap,
 };
 
-use super::GuestMemory;
 use super::layout::{FIRMWARE_START, PAGE_SIZE, Platform, VARIABLES_BYTES};
+use super::{GuestMemory, backing};
 use crate::kvm::MemorySlot;
 use crate::processor::{ProcessorError, Vm};
+
+pub use huge::HugePageSupport;
+use huge::HugeState;
+pub(super) use huge::split_at_blocks;
 
 /// Smallest guest, bytes.
 pub(crate) const MIN_BYTES: u64 = 16 << 20;
 /// Largest guest, bytes.
 pub const MAX_BYTES: u64 = 1 << 40;
 const HUGE_2M: u64 = 2 << 20;
+/// How often to try to get a mapping that is aligned for huge pages.
+const ALIGN_TRIES: usize = 16;
 
 /// The pages that back guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -91,7 +98,7 @@ pub enum MemoryError {
     /// A file from another process is not the memory file of a guest of this size.
     #[error(
         "the file that was handed over is not valid guest memory of {bytes} bytes: it has {found} bytes, or \
-         is not sealed against shrinking"
+         is neither a sealed memfd nor an unlinked tmpfs file"
     )]
     Foreign {
         /// The guest's memory size.
@@ -123,6 +130,7 @@ pub struct GuestRam {
     /// Held while the memory file is written. The kernel lets one thread write to a file at a time, and the
     /// others would spin; they write to the mapping instead.
     filling: Mutex<()>,
+    huge: HugeState,
 }
 
 impl GuestRam {
@@ -143,9 +151,7 @@ impl GuestRam {
         huge_pages: HugePages,
     ) -> Result<Self, MemoryError> {
         check_size(bytes, huge_pages)?;
-        let file = memory_file(huge_pages)
-            .and_then(|file| file.set_len(bytes).map(|()| file))
-            .and_then(|file| fix_size(&file).map(|()| file))
+        let file = backing::create(bytes, huge_pages)
             .map_err(|source| MemoryError::Create { bytes, source })?;
         Self::over(platform, Arc::new(file), bytes, huge_pages)
     }
@@ -164,7 +170,7 @@ impl GuestRam {
     ) -> Result<Self, MemoryError> {
         check_size(bytes, huge_pages)?;
         let found = file.metadata().map_or(0, |metadata| metadata.len());
-        if found != bytes || !has_fixed_size(&file) {
+        if found != bytes || !backing::is_memory_file(&file, huge_pages) {
             return Err(MemoryError::Foreign { bytes, found });
         }
         Self::over(platform, Arc::new(file), bytes, huge_pages)
@@ -180,13 +186,10 @@ impl GuestRam {
         let mut regions = Vec::new();
         let mut slots = Vec::new();
         for (number, range) in platform.ram_ranges(bytes).into_iter().enumerate() {
-            let region = map(&file, offset, range.len, huge_pages)
+            let region = map_aligned(&file, offset, range.len, huge_pages)
                 .map_err(|error| map_error(error, bytes, range.start, huge_pages))?;
             let host_address = region.as_ptr() as u64;
             leave_out_of_dumps(host_address, range.len);
-            if huge_pages == HugePages::Transparent {
-                advise_huge(host_address, range.len);
-            }
             slots.push(MemorySlot {
                 slot: number as u32,
                 guest_address: range.start,
@@ -206,7 +209,8 @@ impl GuestRam {
         }
         let memory =
             GuestMemory::from_regions(regions).expect("the address map's ranges are disjoint");
-        Ok(Self {
+        let ram = Self {
+            huge: HugeState::new(bytes, huge_pages, !backing::is_sealed(&file)),
             memory,
             slots,
             file,
@@ -214,7 +218,9 @@ impl GuestRam {
             bytes,
             platform,
             filling: Mutex::default(),
-        })
+        };
+        ram.init_huge_pages();
+        Ok(ram)
     }
 
     /// The machine whose RAM it is.
@@ -270,11 +276,24 @@ impl GuestRam {
     }
 
     /// Copies memory from `offset` of the memory file on. If the guest writes to it at the same time, each byte
-    /// is either old or new.
+    /// is either old or new. Reading allocates no huge page.
     ///
     /// # Errors
     /// When the range is not inside guest memory.
     pub fn read(&self, offset: u64, bytes: &mut [u8]) -> Result<(), GuestMemoryError> {
+        self.end_of(offset, bytes.len() as u64)?;
+        for (at, len) in split_at_blocks(offset, bytes.len() as u64) {
+            let part = &mut bytes[(at - offset) as usize..][..len as usize];
+            if self.is_empty_block(at) {
+                part.fill(0);
+            } else {
+                self.read_mapped(at, part)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn read_mapped(&self, offset: u64, bytes: &mut [u8]) -> Result<(), GuestMemoryError> {
         let len = bytes.len();
         self.pieces(offset, len)?
             .try_for_each(|(address, start, len)| {
@@ -295,24 +314,28 @@ impl GuestRam {
             })
     }
 
-    /// Writes to memory from `offset` of the memory file on, through the file. The kernel then allocates missing
-    /// pages without zeroing them first and without a page fault for each. A later access to such a page maps it.
+    /// Writes to memory that is probably not allocated yet, without a page fault for each page. Huge pages are
+    /// allocated and mapped as a whole. 4 KiB pages are written through the file, which spares zeroing them first.
     /// Not for memory whose writes are logged.
     ///
     /// # Errors
     /// When the range is not inside guest memory, or the kernel has no free page.
     pub fn fill(&self, offset: u64, bytes: &[u8]) -> Result<(), GuestMemoryError> {
-        // Huge pages are not written through the file, because that would split them.
+        let len = bytes.len() as u64;
+        self.end_of(offset, len)?;
+        if self.huge_pages == HugePages::Transparent {
+            split_at_blocks(offset, len)
+                .try_for_each(|(at, len)| self.allocate_in_block(at, len))
+                .map_err(GuestMemoryError::IOError)?;
+        }
+        // A write to the file would allocate no huge page, and only one thread could copy at a time.
         if self.huge_pages != HugePages::None {
             return self.write(offset, bytes);
         }
-        let inside = offset.checked_add(bytes.len() as u64);
-        inside
-            .filter(|&end| end <= self.bytes)
-            .ok_or(GuestMemoryError::InvalidBackendAddress)?;
         let Ok(filling) = self.filling.try_lock() else {
             // Clearing the pages first costs more, but any number of threads can do it at once.
-            self.populate(offset, bytes.len())?;
+            self.populate(offset, len)
+                .map_err(GuestMemoryError::IOError)?;
             return self.write(offset, bytes);
         };
         let written = self.file.write_all_at(bytes, offset);
@@ -321,20 +344,34 @@ impl GuestRam {
     }
 
     /// Allocates and maps `len` bytes at `offset` of the memory file, a range with one call instead of a fault for each page.
-    fn populate(&self, offset: u64, len: usize) -> Result<(), GuestMemoryError> {
-        for (_, start, len) in self.pieces(offset, len)? {
-            let (address, _) = self.host_range(offset + start as u64);
-            // SAFETY: the range is inside a mapping of `self.memory`; the advice changes how it is backed, not what it holds.
-            let result = unsafe {
-                libc::madvise(address as *mut libc::c_void, len, libc::MADV_POPULATE_WRITE)
-            };
-            let error = io::Error::last_os_error();
+    fn populate(&self, offset: u64, len: u64) -> io::Result<()> {
+        let inside = offset % PAGE_SIZE;
+        match self.advise(offset - inside, len + inside, libc::MADV_POPULATE_WRITE) {
             // Linux before 5.14 does not know the advice; there the write allocates.
-            if result != 0 && error.raw_os_error() != Some(libc::EINVAL) {
-                return Err(GuestMemoryError::IOError(error));
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Calls madvise for `len` bytes at `offset` of the memory file.
+    fn advise(&self, offset: u64, len: u64, advice: libc::c_int) -> io::Result<()> {
+        for (_, start, len) in self
+            .pieces(offset, len as usize)
+            .map_err(io::Error::other)?
+        {
+            let (address, _) = self.host_range(offset + start as u64);
+            // SAFETY: the range is inside a mapping of `self.memory`, to whose content no reference exists.
+            if unsafe { libc::madvise(address as *mut libc::c_void, len, advice) } != 0 {
+                return Err(io::Error::last_os_error());
             }
         }
         Ok(())
+    }
+
+    /// The end of a range of the memory file, if it is inside guest memory.
+    fn end_of(&self, offset: u64, len: u64) -> Result<u64, GuestMemoryError> {
+        let end = offset.checked_add(len).filter(|&end| end <= self.bytes);
+        end.ok_or(GuestMemoryError::InvalidBackendAddress)
     }
 
     /// The guest ranges of `len` bytes at `offset` of the memory file, as (guest address, start in the range,
@@ -344,10 +381,7 @@ impl GuestRam {
         offset: u64,
         len: usize,
     ) -> Result<impl Iterator<Item = (u64, usize, usize)>, GuestMemoryError> {
-        let end = offset
-            .checked_add(len as u64)
-            .filter(|&end| end <= self.bytes)
-            .ok_or(GuestMemoryError::InvalidBackendAddress)?;
+        let end = self.end_of(offset, len as u64)?;
         let mut base = 0;
         Ok(self.slots.iter().filter_map(move |slot| {
             let (first, last) = (base, base + slot.len);
@@ -394,13 +428,16 @@ impl GuestRam {
     /// The kernel's error.
     pub fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        self.huge.forget(offset, len);
         Ok(fallocate(&self.file, flags, offset, len)?)
     }
 
     /// The size of all pages that are allocated, bytes.
     pub fn resident_bytes(&self) -> u64 {
         use std::os::unix::fs::MetadataExt;
-        self.file.metadata().map_or(0, |m| m.blocks() * 512)
+        self.file
+            .metadata()
+            .map_or(0, |m| self.bytes.min(m.blocks() * 512))
     }
 
     /// The host address at `offset` of the memory file, and the number of bytes from there to the end of its
@@ -444,39 +481,59 @@ fn check_size(bytes: u64, huge_pages: HugePages) -> Result<(), MemoryError> {
     }
 }
 
-fn memory_file(huge_pages: HugePages) -> io::Result<File> {
-    const NAME: &CStr = c"godwit-guest-memory";
-    let mut flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
-    if huge_pages == HugePages::Huge2M {
-        flags |= libc::MFD_HUGETLB | libc::MFD_HUGE_2MB;
-    }
-    // SAFETY: the name is a NUL-terminated string; the call touches no other memory.
-    let fd = unsafe { libc::memfd_create(NAME.as_ptr(), flags) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the kernel just returned this descriptor and nothing else owns it.
-    Ok(File::from(unsafe { OwnedFd::from_raw_fd(fd) }))
-}
-
-/// A process that maps a file is killed when it accesses a part that was cut off meanwhile.
-const FIXED_SIZE: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
-
-/// Seals `file` so that no process can change its size.
-fn fix_size(file: &File) -> io::Result<()> {
-    // SAFETY: the call touches no memory of this process.
-    let result = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_ADD_SEALS, FIXED_SIZE) };
-    if result != 0 {
-        Err(io::Error::last_os_error())
-    } else {
-        Ok(())
+/// Maps a range so that address and file offset are equal modulo 2 MiB, as transparent huge pages require.
+///
+/// The kernel does that for the tmpfs but not for a memfd, and vm-memory takes no address. The kernel uses the top of a
+/// free range, so padding there moves the next try down. If that fails, the memory only lacks huge pages.
+fn map_aligned(
+    file: &Arc<File>,
+    offset: u64,
+    len: u64,
+    huge_pages: HugePages,
+) -> Result<vm_memory::MmapRegion<AtomicBitmap>, MmapRegionError> {
+    let mut paddings = Vec::new();
+    loop {
+        let region = map(file, offset, len, huge_pages)?;
+        let address = region.as_ptr() as u64;
+        let excess = address.wrapping_sub(offset) % HUGE_2M;
+        if huge_pages != HugePages::Transparent
+            || excess == 0
+            || len < HUGE_2M
+            || paddings.len() == ALIGN_TRIES
+        {
+            return Ok(region);
+        }
+        drop(region);
+        paddings.push(Padding::new(address + len - excess, excess as usize));
     }
 }
 
-fn has_fixed_size(file: &File) -> bool {
-    // SAFETY: the call touches no memory of this process; it fails for a file that is not a memfd.
-    let seals = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GET_SEALS) };
-    seals >= 0 && seals & FIXED_SIZE == FIXED_SIZE
+/// Address space that is occupied until this is dropped.
+struct Padding(*mut libc::c_void, usize);
+
+impl Padding {
+    fn new(address: u64, len: usize) -> Option<Self> {
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
+        // SAFETY: without MAP_FIXED the address is a hint, and no existing mapping changes.
+        let found = unsafe {
+            libc::mmap(
+                address as *mut libc::c_void,
+                len,
+                libc::PROT_NONE,
+                flags,
+                -1,
+                0,
+            )
+        };
+        (found != libc::MAP_FAILED).then(|| Self(found, len))
+    }
+}
+
+impl Drop for Padding {
+    fn drop(&mut self) {
+        // SAFETY: this value owns the mapping, and nothing accesses it.
+        unsafe { libc::munmap(self.0, self.1) };
+    }
 }
 
 fn map(
@@ -522,7 +579,7 @@ fn map_error(
 }
 
 /// Excludes guest memory from core dumps of the process, because it may contain secrets.
-fn leave_out_of_dumps(address: u64, len: u64) {
+pub(super) fn leave_out_of_dumps(address: u64, len: u64) {
     // SAFETY: the range is a mapping made above; the advice changes what is dumped of it, not what it holds.
     let result = unsafe {
         libc::madvise(
@@ -533,22 +590,6 @@ fn leave_out_of_dumps(address: u64, len: u64) {
     };
     if result != 0 {
         tracing::warn!(error = %io::Error::last_os_error(), "cannot exclude guest memory from core dumps");
-    }
-}
-
-/// This is only a hint; a kernel without transparent huge pages for shared memory ignores it.
-fn advise_huge(address: u64, len: u64) {
-    // SAFETY: the range is a mapping made above; the advice changes how it is backed, not what it
-    // holds.
-    let result = unsafe {
-        libc::madvise(
-            address as *mut libc::c_void,
-            len as usize,
-            libc::MADV_HUGEPAGE,
-        )
-    };
-    if result != 0 {
-        tracing::debug!(error = %io::Error::last_os_error(), "no transparent huge pages");
     }
 }
 

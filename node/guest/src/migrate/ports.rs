@@ -8,7 +8,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::MandateState;
 use godwit_vmm::guest::Guest;
 use godwit_vmm::memory::post_copy::{Arrival, PostCopy};
-use godwit_vmm::memory::{DirtyLog, GuestRam};
+use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
 
 use super::disks::Disks;
 use crate::guest_process::mandate::Holder;
@@ -42,8 +42,8 @@ impl ports::GuestMemory for MemoryPort {
     fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError> {
         let at = offset(first)?;
         // Long runs are usually memory that arrives for the first time. Single pages are those that
-        // the guest writes again and again, and will soon touch.
-        if bytes.len() >= FILLED_BYTES {
+        // the guest writes again and again, and will soon touch. Huge pages are always left mapped.
+        if bytes.len() >= FILLED_BYTES || self.0.huge_pages() == HugePages::Transparent {
             Ok(self.0.fill(at, bytes)?)
         } else {
             Ok(self.0.write(at, bytes)?)
@@ -51,26 +51,14 @@ impl ports::GuestMemory for MemoryPort {
     }
 
     fn write_zeros(&self, first: u64, count: u64) -> Result<(), PortError> {
-        if self.is_untouched(first, count) {
-            return Ok(());
-        }
-        let (start, len) = (offset(first)?, offset(count)?);
-        if start
-            .checked_add(len)
-            .is_none_or(|end| end > self.0.bytes())
-        {
-            return Err(format!("pages {first}+{count} are outside guest memory").into());
-        }
-        Ok(self.0.punch(start, len)?)
+        Ok(self.0.zero(offset(first)?, offset(count)?)?)
     }
 
     fn is_untouched(&self, first: u64, count: u64) -> bool {
         let (Ok(start), Ok(len)) = (offset(first), offset(count)) else {
             return false;
         };
-        self.0
-            .next_data(start)
-            .is_some_and(|data| data >= start.saturating_add(len))
+        self.0.is_untouched(start, len)
     }
 }
 

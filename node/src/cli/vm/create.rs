@@ -54,7 +54,7 @@ pub(super) struct Create {
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
     /// Type of host pages backing guest memory
-    #[arg(long, value_enum, default_value_t = HugePagesArg::None, value_name = "KIND")]
+    #[arg(long, value_enum, default_value_t = HugePagesArg::Transparent, value_name = "KIND")]
     huge_pages: HugePagesArg,
     /// CPU features presented to the guest: those common to all nodes, all features of the VM's first node, or an x86-64
     /// microarchitecture level

@@ -28,7 +28,9 @@ fn start_over(
     PostCopy::give_up(ram, missing.clone()).expect("gives up");
     match PostCopy::start(ram, missing, tell) {
         Ok(post_copy) => Some((post_copy, faults)),
-        Err(PostCopyError::Missing(error)) => {
+        Err(PostCopyError::Missing(
+            error @ (MissingError::Open(_) | MissingError::Register { .. }),
+        )) => {
             godwit_testkit::skipped!("no userfaultfd here: {error}");
             None
         }

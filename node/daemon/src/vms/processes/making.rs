@@ -109,9 +109,9 @@ impl GuestSupervisor {
     fn bound(&self, process: i32, launch: &Launch, spec: &GuestSpec) {
         let machine = &launch.machine;
         let memory_bytes = match machine.huge_pages {
-            HugePages::None => machine.memory_bytes,
-            // Huge pages are reserved, and do not count.
-            _ => 0,
+            HugePages::None | HugePages::Transparent => machine.memory_bytes,
+            // Reserved huge pages are not charged to the control group.
+            HugePages::Huge2M => 0,
         };
         // Data on a disk in memory counts as memory of the process.
         let in_memory = spec.disks.iter().zip(&machine.disks);
