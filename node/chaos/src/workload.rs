@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use godwit_client::{Call, Client, Error, MigrationProgress, Outcome, StopMode};
 use godwit_lab::{RBD_POOL, SHARED_POOL};
 use godwit_proto::api::{
-    CreateGuest, CreateVolume, Failover, Guest, GuestState, Intent, LabelMap, MigrateGuest,
-    Migration, MigrationPhase, NewDisk, Node, ReplicationState, Scheduling, StartDrain, StartGuest,
-    StartRestore, Volume, Written,
+    CreateGuest, CreateVolume, Failover, Guest, GuestState, HugePages, Intent, LabelMap,
+    MigrateGuest, Migration, MigrationPhase, NewDisk, Node, ReplicationState, Scheduling,
+    StartDrain, StartGuest, StartRestore, Volume, Written,
 };
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -417,6 +417,10 @@ impl Workload {
             cmdline += &format!(" for={} end=poweroff", limits.lifetime.as_millis());
         }
         self.creations += 1;
+        // Both page sizes, independently of the disk slot, which alternates.
+        if self.creations % 3 == 2 {
+            guest.huge_pages = HugePages::None;
+        }
         if self.with_nics {
             let (nic, words) = echo::nic(self.creations);
             guest.networks.push(nic);

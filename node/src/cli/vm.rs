@@ -356,6 +356,9 @@ fn uses(usage: &GuestUsage) -> String {
         parts.push(format!("{:.2} CPUs", f64::from(permille) / 1e3));
     }
     parts.push(format!("{} of memory", bytes(usage.resident_bytes)));
+    if let Some(huge) = usage.huge_page_bytes {
+        parts.push(format!("{} in huge pages", bytes(huge)));
+    }
     if let Some(rate) = usage.dirty_bytes_per_second {
         parts.push(format!("dirty rate {}/s", bytes(rate)));
     }

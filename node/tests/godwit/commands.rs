@@ -214,7 +214,8 @@ fn a_guest_is_made_shown_stopped_started_and_deleted_by_commands() {
     assert_eq!(daemon.ok(&["vm", "list", "--node", "a"]).lines().count(), 2);
     let shown = daemon.ok(&["vm", "show", "web"]);
     assert!(shown.contains("labels     tier=web\n"), "{shown}");
-    let uses = "usage      1.25 CPUs, 300 MiB of memory, dirty rate 12 MiB/s\n";
+    let uses =
+        "usage      1.25 CPUs, 300 MiB of memory, 296 MiB in huge pages, dirty rate 12 MiB/s\n";
     assert!(shown.contains(uses), "{shown}");
     let old_news = daemon.ok(&["vm", "show", "web", "--stale"]);
     assert!(!old_news.contains("usage "), "{old_news}");

@@ -362,8 +362,11 @@ pub struct GuestUsage {
     /// CPU usage over the last few seconds, in thousandths of one CPU. Includes vCPUs, devices and migrations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processor_permille: Option<u32>,
-    /// Guest memory backed by host pages, in bytes.
+    /// Guest memory backed by host pages, in bytes. A huge page counts in full, however little of it the guest uses.
     pub resident_bytes: u64,
+    /// The part of `resident_bytes` that is mapped as huge pages. Reported only for a single VM that is configured to use them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub huge_page_bytes: Option<u64>,
     /// Dirty rate, in bytes per second, estimated from a sample. Each page written counts once, at its full size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dirty_bytes_per_second: Option<u64>,

@@ -35,6 +35,7 @@ const GUEST_USAGE: GuestUsage = GuestUsage {
     port_conflicts: Vec::new(),
     processor_permille: Some(1250),
     resident_bytes: 300 << 20,
+    huge_page_bytes: Some(296 << 20),
     dirty_bytes_per_second: Some(12 << 20),
     read_bytes_per_second: Some(3 << 20),
     written_bytes_per_second: Some(1 << 20),

@@ -11,6 +11,7 @@ use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, StallReason};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::HugePages;
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
 use godwit_proto::process::{ConsoleKind, MigrateRequest};
@@ -25,6 +26,7 @@ use crate::rpc::peer::{ask, peer_of, wrong_answer};
 use crate::storage::pools::Pools;
 use crate::vms::migrations;
 use crate::vms::processes::usage::Usage;
+use crate::vms::processes::usage::huge_page_bytes;
 use crate::vms::processes::{Departure, Guests};
 use godwit_peers::peers::{Duplex, Peers, Reply};
 
@@ -89,7 +91,7 @@ impl VmHandlers {
                 let waits = self.await_forecast(guest).await;
                 waits.map(|(address, token)| PeerResponse::Awaiting { address, token })
             }
-            PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest))),
+            PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest).await)),
             PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
             PeerRequest::Console { guest, which } => match self.console(guest, which).await {
                 Ok(stream) => return Reply::Stream(stream),
@@ -150,7 +152,21 @@ impl VmHandlers {
         }
     }
 
-    fn guest_usage(&self, guest: GuestId) -> Option<GuestUsage> {
+    async fn huge_page_bytes(&self, guest: GuestId) -> Option<u64> {
+        let pages = self
+            .replica
+            .with_state(|state| state.guest(guest).map(|guest| guest.template.huge_pages))?;
+        let pid = self
+            .guests
+            .running_pid(guest)
+            .filter(|_| pages != HugePages::None)?;
+        tokio::task::spawn_blocking(move || huge_page_bytes(pid))
+            .await
+            .ok()?
+    }
+
+    async fn guest_usage(&self, guest: GuestId) -> Option<GuestUsage> {
+        let huge = self.huge_page_bytes(guest).await;
         let used = self.guests.usage();
         let (_, usage) = used.into_iter().find(|(id, _)| *id == guest)?;
         let ports = self
@@ -158,6 +174,8 @@ impl VmHandlers {
             .with_state(|state| state.guest(guest).map(|guest| nat::ports_of(state, guest)));
         let taken = ports.into_iter().flatten().filter(godwit_network::is_taken);
         Some(GuestUsage {
+            // The resident size was measured earlier.
+            huge_page_bytes: huge.map(|huge| huge.min(usage.resident_bytes)),
             port_conflicts: taken
                 .map(|port| format!("{}/{}", port.host_port, port.protocol.name()))
                 .collect(),

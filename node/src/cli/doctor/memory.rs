@@ -2,7 +2,7 @@
 
 use godwit_daemon::host::resources::{memory_of, reserved};
 use godwit_system::size::bytes;
-use godwit_vmm::memory::post_copy;
+use godwit_vmm::memory::{HugePageSupport, post_copy};
 
 use super::finding::Finding;
 use super::host::Host;
@@ -19,6 +19,7 @@ pub(super) fn look(host: &Host) -> Vec<Finding> {
         findings.extend(huge_pages(
             &meminfo,
             &host.read(TRANSPARENT).unwrap_or_default(),
+            HugePageSupport::detect(),
         ));
     }
     findings.push(match post_copy::check() {
@@ -50,23 +51,28 @@ fn memory(meminfo: &str) -> Option<Finding> {
     })
 }
 
-fn huge_pages(meminfo: &str, transparent: &str) -> Option<Finding> {
+fn huge_pages(meminfo: &str, transparent: &str, support: HugePageSupport) -> Option<Finding> {
     let count = |name: &str| -> Option<u64> {
         let line = meminfo.lines().find(|line| line.starts_with(name))?;
         line.split_whitespace().nth(1)?.parse().ok()
     };
     let (all, free) = (count("HugePages_Total:")?, count("HugePages_Free:")?);
     // The chosen one is in brackets: `always within_size advise [never] deny force`.
-    let is_off = !transparent.contains('[')
-        || ["[never]", "[deny]"]
-            .iter()
-            .any(|off| transparent.contains(off));
-    Some(match (all, is_off) {
-        (0, true) => Finding::note("huge pages", "not enabled: large VMs run slower without them").with_fix(
-            "echo advise | sudo tee /sys/kernel/mm/transparent_hugepage/shmem_enabled    # for --huge-pages transparent",
-        ),
-        (0, false) => Finding::ok("huge pages", "transparent huge pages are enabled (use --huge-pages transparent)"),
-        (all, _) => Finding::ok("huge pages", format!("{all} reserved, {free} free")),
+    let available = match support {
+        _ if !transparent.contains('[') || transparent.contains("[deny]") => None,
+        HugePageSupport::HostSetting if transparent.contains("[never]") => None,
+        HugePageSupport::Background if transparent.contains("[never]") => {
+            Some("transparent huge pages are available, after a delay for this user")
+        }
+        _ => Some("transparent huge pages are available"),
+    };
+    let text =
+        available.unwrap_or("transparent huge pages are unavailable: VMs run slower without them");
+    Some(match (all, available) {
+        (0, None) => Finding::note("huge pages", text)
+            .with_fix(format!("echo advise | sudo tee /{TRANSPARENT}")),
+        (0, Some(_)) => Finding::ok("huge pages", text),
+        _ => Finding::ok("huge pages", format!("{all} reserved, {free} free; {text}")),
     })
 }
 
@@ -96,13 +102,27 @@ mod tests {
     #[test]
     fn huge_pages_are_reserved_or_transparent_or_none() {
         let state = |huge, transparent| {
-            let found = huge_pages(&meminfo(1, 1, huge), transparent).unwrap();
+            let found = huge_pages(
+                &meminfo(1, 1, huge),
+                transparent,
+                HugePageSupport::HostSetting,
+            )
+            .unwrap();
             found.state()
         };
         assert_eq!(state(0, "always [advise] never"), State::Ok);
         assert_eq!(state(0, "always advise [never] deny"), State::Note);
         assert_eq!(state(0, ""), State::Note);
         assert_eq!(state(8, "[never]"), State::Ok);
+        for support in [HugePageSupport::Immediate, HugePageSupport::Background] {
+            let state = |setting| {
+                huge_pages(&meminfo(1, 1, 0), setting, support)
+                    .unwrap()
+                    .state()
+            };
+            assert_eq!(state("[never] deny"), State::Ok);
+            assert_eq!(state("never [deny]"), State::Note);
+        }
     }
 
     #[test]

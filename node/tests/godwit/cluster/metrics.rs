@@ -1,5 +1,7 @@
 //! What Prometheus is told by real nodes.
 
+use godwit_vmm::memory::HugePageSupport;
+
 use godwit_client::{Client, Endpoint};
 
 use super::Cluster;
@@ -52,6 +54,13 @@ fn a_node_tells_what_its_guests_take_and_no_other_does() {
     });
     let usage = &shown["usage"];
     assert!(usage["resident_bytes"].as_f64() >= Some(8e6), "{shown}");
+    assert_eq!(shown["huge_pages"], "transparent");
+    let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
+    if HugePageSupport::detect() == HugePageSupport::Immediate
+        && setting.is_ok_and(|setting| !setting.contains("[deny]"))
+    {
+        assert!(usage["huge_page_bytes"].as_u64() > Some(0), "{shown}");
+    }
     let dirty = usage["dirty_bytes_per_second"].as_f64();
     assert!(dirty > Some(1e6), "{shown}");
     let name = shown["node"]["name"].as_str().unwrap();

@@ -210,6 +210,17 @@ impl Guests {
         used.collect()
     }
 
+    /// The ID of the process that runs `guest`.
+    pub(crate) fn running_pid(&self, guest: GuestId) -> Option<i32> {
+        self.processes()
+            .iter()
+            .find_map(|(ProcessKey(id, _), process)| {
+                let known = process.shared.known();
+                let runs = matches!(known.found.doing, Doing::Running | Doing::Paused);
+                known.pid.filter(|_| runs && *id == guest)
+            })
+    }
+
     /// Creates a process and boots the guest in it.
     pub(crate) fn start(&self, launch: Box<Launch>, volumes: Preparation) -> io::Result<()> {
         let found = found(launch.guest, launch.epoch, launch.leased, Doing::Starting);

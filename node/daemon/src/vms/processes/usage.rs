@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use godwit_proto::api::GuestUsage;
 use godwit_proto::process::DeviceStats;
 
+use crate::host::resources::memory_of;
+
 /// The resources that one guest uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
@@ -63,6 +65,7 @@ impl From<Usage> for GuestUsage {
         Self {
             processor_permille: usage.processor_permille,
             resident_bytes: usage.resident_bytes,
+            huge_page_bytes: None,
             dirty_bytes_per_second: usage.dirty_bytes_per_second,
             read_bytes_per_second: usage.traffic.map(|traffic| traffic.read),
             written_bytes_per_second: usage.traffic.map(|traffic| traffic.written),
@@ -93,6 +96,17 @@ fn parse(stat: &str) -> Option<Duration> {
     Some(Duration::from_millis(
         (user + system) * 1000 / TICKS_PER_SECOND,
     ))
+}
+
+/// Returns the guest memory that a VM process maps as huge pages; in its jail it has no `/proc` to find out itself.
+/// The kernel walks the page tables for this, so it is not polled.
+pub(crate) fn huge_page_bytes(pid: i32) -> Option<u64> {
+    parse_huge_pages(&fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?)
+}
+
+fn parse_huge_pages(smaps: &str) -> Option<u64> {
+    let fields = ["ShmemPmdMapped:", "Shared_Hugetlb:", "Private_Hugetlb:"];
+    fields.iter().map(|field| memory_of(smaps, field)).sum()
 }
 
 /// Computes the CPU load from CPU times.
@@ -144,6 +158,13 @@ mod tests {
     use godwit_proto::process::NamedCounter;
 
     use super::*;
+
+    #[test]
+    fn huge_pages_of_the_heap_are_not_guest_memory() {
+        let smaps = "AnonHugePages: 2048 kB\nShmemPmdMapped: 4096 kB\nShared_Hugetlb: 0 kB\nPrivate_Hugetlb: 8192 kB\n";
+        assert_eq!(parse_huge_pages(smaps), Some(12 << 20));
+        assert_eq!(parse_huge_pages(""), None);
+    }
 
     #[test]
     fn the_time_on_processors_is_found_behind_any_name() {

@@ -313,7 +313,13 @@ impl GuestSlot {
                     .with_fix("start one with `godwit migrate --mode local`"));
             }
         };
-        let mut inherited = self.with_guest(Guest::inherited)?;
+        let mut inherited = self.with_guest(|guest| {
+            if left_by.is_some() {
+                // The next owner of the file may punch holes for post-copy.
+                guest.ram().suspend_huge_pages();
+            }
+            guest.inherited()
+        })?;
         if left_by.is_some() {
             inherited.taps = None;
         }
@@ -373,5 +379,7 @@ fn keep_memory(guest: &Guest, receipt: &Receipt, request: &MigrateRequest) -> io
         return Ok(());
     }
     let id = receipt.migration.parse().map_err(io::Error::other)?;
+    // The next owner of the file may punch holes for post-copy.
+    guest.ram().suspend_huge_pages();
     retained_memory::start(guest.ram().file(), id, time)
 }
