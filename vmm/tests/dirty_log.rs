@@ -110,9 +110,9 @@ fn the_ring_is_complete_also_when_it_overflows() {
 }
 
 #[test]
-fn transparent_huge_pages_change_nothing() {
+fn small_pages_change_nothing() {
     let mut spec = busy();
-    spec.memory.huge_pages = HugePages::Transparent;
+    spec.memory.huge_pages = HugePages::None;
     assert_the_log_is_complete(&spec, DirtyTracking::Auto);
 }
 

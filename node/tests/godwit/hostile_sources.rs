@@ -29,8 +29,8 @@ use crate::peer::{
 };
 use crate::support::{PATIENCE, names};
 
-/// The offered guest has 128 MiB, of which nothing is written.
-const MOST_BYTES: u64 = 16 << 20;
+/// The offered guest has 128 MiB, of which at most one huge page is written.
+const MOST_BYTES: u64 = (16 + 2) << 20;
 /// How long a peer floods.
 const FLOOD: Duration = Duration::from_secs(5);
 /// Targets that are lied to at once.

@@ -23,7 +23,7 @@ pub fn spec(cmdline: &str) -> GuestSpec {
         vcpus: 1,
         memory: MemorySpec {
             size_bytes: 64 << 20,
-            huge_pages: HugePages::None,
+            huge_pages: HugePages::Transparent,
         },
         cpu_profile: "host".into(),
         boot: BootSpec {

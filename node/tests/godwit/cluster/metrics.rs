@@ -1,8 +1,7 @@
 //! What Prometheus is told by real nodes.
 
-use godwit_vmm::memory::HugePageSupport;
-
 use godwit_client::{Client, Endpoint};
+use godwit_vmm::memory::HugePageSupport;
 
 use super::Cluster;
 
