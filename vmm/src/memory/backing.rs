@@ -36,7 +36,7 @@ pub(super) fn create(bytes: u64, huge_pages: HugePages) -> io::Result<File> {
         match tmpfs_file() {
             Ok(file) => return file.set_len(bytes).map(|()| file),
             Err(error) => {
-                tracing::debug!(%error, "cannot create a tmpfs for guest memory; using a memfd")
+                tracing::debug!(%error, "cannot create a tmpfs for guest memory; using a memfd");
             }
         }
     }

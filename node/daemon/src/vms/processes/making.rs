@@ -110,7 +110,7 @@ impl GuestSupervisor {
         let machine = &launch.machine;
         let memory_bytes = match machine.huge_pages {
             HugePages::None | HugePages::Transparent => machine.memory_bytes,
-            // Reserved huge pages are not charged to the control group.
+            // Reserved huge pages are not charged to the cgroup.
             HugePages::Huge2M => 0,
         };
         // Data on a disk in memory counts as memory of the process.

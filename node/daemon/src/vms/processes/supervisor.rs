@@ -90,7 +90,7 @@ pub(super) struct Known {
     /// A pidfd to kill the process with, once it exists.
     pub(super) process: Option<Arc<OwnedFd>>,
     /// The pid of the process.
-    pid: Option<i32>,
+    pub(super) pid: Option<i32>,
     /// The resources that the guest uses, once it runs.
     pub(super) usage: Option<Usage>,
     /// Whether the VM waits for disk space or for memory.
