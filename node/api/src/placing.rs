@@ -7,12 +7,12 @@ use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Spa
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, labels};
 use godwit_proto::cluster::{
-    Guest, GuestOptions, GuestTemplate, NewGuest, Owner, Volume, VolumeAttachment,
+    FeatureLevel, Guest, GuestOptions, GuestTemplate, NewGuest, Owner, Volume, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::Slots;
 use godwit_proto::firmware::Firmware;
-use godwit_proto::guest::Kernel;
+use godwit_proto::guest::{HugePages, Kernel};
 use godwit_proto::id::{GuestId, NodeId};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -141,7 +141,12 @@ pub(super) fn new_guest(
         template: GuestTemplate {
             vcpus: request.vcpus,
             memory_bytes: request.memory_bytes,
-            huge_pages: request.huge_pages.into(),
+            huge_pages: match request.huge_pages {
+                Some(kind) => kind.into(),
+                // Older daemons leave transparent huge pages out of a VM's memory limit, and would kill the VM.
+                None if state.feature_level() < FeatureLevel::COMMITTED => HugePages::None,
+                None => HugePages::Transparent,
+            },
             cpu: request.cpu.into(),
             boot: match firmware {
                 None => request.boot.clone().into(),

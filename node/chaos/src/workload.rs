@@ -419,7 +419,7 @@ impl Workload {
         self.creations += 1;
         // Both page sizes, independently of the disk slot, which alternates.
         if self.creations % 3 == 2 {
-            guest.huge_pages = HugePages::None;
+            guest.huge_pages = Some(HugePages::None);
         }
         if self.with_nics {
             let (nic, words) = echo::nic(self.creations);

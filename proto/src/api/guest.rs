@@ -27,9 +27,9 @@ pub struct CreateGuest {
     /// Memory size, in bytes.
     #[serde(default = "default_memory_bytes")]
     pub memory_bytes: u64,
-    /// The type of host pages that back guest memory.
-    #[serde(default)]
-    pub huge_pages: HugePages,
+    /// The type of host pages that back guest memory. The default is `transparent` from feature level 3 on, and `none` before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub huge_pages: Option<HugePages>,
     /// The CPU model presented to the guest.
     #[serde(default)]
     pub cpu: Cpu,
@@ -76,7 +76,7 @@ impl CreateGuest {
             labels: LabelMap::new(),
             vcpus: one(),
             memory_bytes: default_memory_bytes(),
-            huge_pages: HugePages::default(),
+            huge_pages: None,
             cpu: Cpu::default(),
             boot: Boot::default(),
             firmware: None,

@@ -490,7 +490,7 @@ fn map_aligned(
     offset: u64,
     len: u64,
     huge_pages: HugePages,
-) -> Result<vm_memory::MmapRegion<AtomicBitmap>, MmapRegionError> {
+) -> Result<vm_memory::MmapRegion<super::DeviceLog>, MmapRegionError> {
     let mut paddings = Vec::new();
     loop {
         let region = map(file, offset, len, huge_pages)?;

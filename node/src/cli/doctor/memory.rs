@@ -60,7 +60,7 @@ fn huge_pages(meminfo: &str, transparent: &str, support: HugePageSupport) -> Opt
     // The chosen one is in brackets: `always within_size advise [never] deny force`.
     let available = match support {
         _ if !transparent.contains('[') || transparent.contains("[deny]") => None,
-        HugePageSupport::HostSetting if transparent.contains("[never]") => None,
+        HugePageSupport::Unavailable => None,
         HugePageSupport::Background if transparent.contains("[never]") => {
             Some("transparent huge pages are available, after a delay for this user")
         }
@@ -69,6 +69,9 @@ fn huge_pages(meminfo: &str, transparent: &str, support: HugePageSupport) -> Opt
     let text =
         available.unwrap_or("transparent huge pages are unavailable: VMs run slower without them");
     Some(match (all, available) {
+        (0, None) if support == HugePageSupport::Unavailable => {
+            Finding::note("huge pages", text).with_fix("upgrade to Linux 6.4 or later")
+        }
         (0, None) => Finding::note("huge pages", text)
             .with_fix(format!("echo advise | sudo tee /{TRANSPARENT}")),
         (0, Some(_)) => Finding::ok("huge pages", text),
@@ -105,12 +108,12 @@ mod tests {
             let found = huge_pages(
                 &meminfo(1, 1, huge),
                 transparent,
-                HugePageSupport::HostSetting,
+                HugePageSupport::Unavailable,
             )
             .unwrap();
             found.state()
         };
-        assert_eq!(state(0, "always [advise] never"), State::Ok);
+        assert_eq!(state(0, "always [advise] never"), State::Note);
         assert_eq!(state(0, "always advise [never] deny"), State::Note);
         assert_eq!(state(0, ""), State::Note);
         assert_eq!(state(8, "[never]"), State::Ok);

@@ -53,9 +53,9 @@ pub(super) struct Create {
     /// Memory size, in bytes or with a K, M, G or T suffix [default: 512M, or 1G with --image, --cdrom or --firmware]
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
-    /// Type of host pages backing guest memory
-    #[arg(long, value_enum, default_value_t = HugePagesArg::Transparent, value_name = "KIND")]
-    huge_pages: HugePagesArg,
+    /// Type of host pages backing guest memory [default: transparent]
+    #[arg(long, value_enum, value_name = "KIND")]
+    huge_pages: Option<HugePagesArg>,
     /// CPU features presented to the guest: those common to all nodes, all features of the VM's first node, or an x86-64
     /// microarchitecture level
     #[arg(long, value_enum, default_value_t = CpuArg::Cluster, value_name = "CPU")]
@@ -198,7 +198,9 @@ impl Create {
             },
             vcpus: self.vcpus,
             memory_bytes: self.memory.map_or(memory, |size| size.0),
-            huge_pages: HugePages::from(godwit_proto::guest::HugePages::from(self.huge_pages)),
+            huge_pages: self
+                .huge_pages
+                .map(|kind| HugePages::from(godwit_proto::guest::HugePages::from(kind))),
             cpu: self.cpu.into(),
             boot: self.boot()?,
             firmware: None,

@@ -19,9 +19,8 @@ use crate::memory::missing::HoleGuard;
 
 /// See madvise(2); the libc crate lacks it for musl.
 const MADV_COLLAPSE: libc::c_int = 25;
-/// The first kernel with `MADV_COLLAPSE`.
-const COLLAPSE_SINCE: (u32, u32) = (6, 1);
-/// The first kernel that does not collapse over holes of a file that is registered with userfaultfd.
+/// The first kernel on which huge pages are safe. Earlier ones collapse over holes that are registered with userfaultfd, and
+/// report a block as a hole while they collapse it, so that a migration or a snapshot would take it for zeros.
 const GUARD_SINCE: (u32, u32) = (6, 4);
 /// The time between passes over memory doubles from the first value to the second while there is nothing to do.
 const PASS_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(16));
@@ -42,8 +41,8 @@ pub enum HugePageSupport {
     Immediate,
     /// By collapsing 4 KiB pages in the background.
     Background,
-    /// Only if the host enables them for all shared memory.
-    HostSetting,
+    /// Not at all, because the kernel is too old.
+    Unavailable,
 }
 
 impl HugePageSupport {
@@ -51,9 +50,9 @@ impl HugePageSupport {
     #[must_use]
     pub fn detect() -> Self {
         match backing::tmpfs_file() {
+            _ if kernel_version() < GUARD_SINCE => Self::Unavailable,
             Ok(_) => Self::Immediate,
-            Err(_) if kernel_version() >= COLLAPSE_SINCE => Self::Background,
-            Err(_) => Self::HostSetting,
+            Err(_) => Self::Background,
         }
     }
 }
@@ -117,8 +116,7 @@ impl HugeState {
 }
 
 impl GuestRam {
-    /// Sets up memory that was just mapped. On an old kernel nothing stops a collapse that khugepaged has begun, so
-    /// there it gets to see the memory only when post-copy and lazy restore are ruled out.
+    /// Sets up memory that was just mapped.
     pub(super) fn init_huge_pages(&self) {
         if self.huge_pages != HugePages::Transparent {
             return;
@@ -167,7 +165,7 @@ impl GuestRam {
 
     /// Enables transparent huge pages, and collapses existing 4 KiB pages in the background. No page may be missing.
     pub(crate) fn resume_huge_pages(self: &Arc<Self>) {
-        if self.huge_pages != HugePages::Transparent {
+        if self.huge_pages != HugePages::Transparent || kernel_version() < GUARD_SINCE {
             *self
                 .huge
                 .mode
@@ -176,10 +174,7 @@ impl GuestRam {
             return;
         }
         let is_huge = self.enable_huge_pages() && self.huge.on_tmpfs;
-        if is_huge
-            || kernel_version() < COLLAPSE_SINCE
-            || self.huge.has_collapse_thread.swap(true, Ordering::AcqRel)
-        {
+        if is_huge || self.huge.has_collapse_thread.swap(true, Ordering::AcqRel) {
             return;
         }
         let ram = Arc::downgrade(self);
