@@ -172,6 +172,12 @@ pub fn main() -> ExitCode {
 pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
     let Cli { command } = Cli::parse();
     private::keep();
+    if matches!(
+        command,
+        Command::Run(_) | Command::Restore(_) | Command::Receive(_) | Command::Vmm(_)
+    ) {
+        godwit_system::open_files::reserve_for_vm();
+    }
     match command {
         Command::Run(command) => command.execute(),
         Command::Restore(command) => command.execute(),
