@@ -380,6 +380,7 @@ impl Workload {
                 node_selector: selector,
                 firmware: None,
                 slots: Default::default(),
+                queues: Default::default(),
             },
             failover: FailoverPolicy::Restart { priority },
             options: Default::default(),

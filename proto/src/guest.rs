@@ -95,6 +95,12 @@ impl GuestSpec {
         self.boot.cmdline.is_none() && self.boot_disks().next().is_some()
     }
 
+    /// Whether a disk has several queues, which releases `0126b1b` and `249b1025` do not support.
+    #[must_use]
+    pub fn has_multiqueue_disk(&self) -> bool {
+        self.disks.iter().any(|disk| disk.queue_count() > 1)
+    }
+
     /// The same VM with another boot source. Devices with stored slots keep them.
     ///
     /// # Errors
@@ -215,6 +221,9 @@ pub struct DiskSpec {
     pub discard: bool,
     /// Whether the host's page cache is bypassed (`O_DIRECT`).
     pub direct: bool,
+    /// The number of request queues; `None`: one.
+    #[rkyv(with = Required<{ field::name("disk.queues") }, 3>)]
+    pub queues: Option<u16>,
 }
 
 impl DiskSpec {

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::path::PathBuf;
 
-use godwit_proto::device::{DeviceError, DeviceKind, DeviceList};
+use godwit_proto::device::{DeviceError, DeviceKind, DeviceList, Queues};
 use godwit_proto::guest::{self as spec, GuestSpec, Kernel};
 use godwit_proto::id::GuestId;
 use xxhash_rust::xxh3::xxh3_64;
@@ -88,6 +88,14 @@ pub enum ConfigError {
     /// The devices do not fit their PCI slots.
     #[error(transparent)]
     Devices(#[from] DeviceError),
+    /// A disk has no queue or too many.
+    #[error("invalid queue count {queues} for {id:?}; use 1 to {}", Queues::MAX)]
+    DiskQueues {
+        /// The device.
+        id: String,
+        /// The requested value.
+        queues: u16,
+    },
     /// No queue pair or too many.
     #[error("invalid queue pair count {pairs} for {id:?}; use 1 to {MAX_QUEUE_PAIRS}")]
     QueuePairs {
@@ -261,6 +269,15 @@ fn check_backends(spec: &GuestSpec) -> Result<(), ConfigError> {
             });
         }
     }
+    for disk in &spec.disks {
+        let queues = disk.queue_count();
+        if !(1..=Queues::MAX).contains(&queues) {
+            return Err(ConfigError::DiskQueues {
+                id: disk.id.clone(),
+                queues,
+            });
+        }
+    }
     for net in &spec.nets {
         if !(1..=MAX_QUEUE_PAIRS).contains(&net.queue_pairs) {
             return Err(ConfigError::QueuePairs {
@@ -296,6 +313,7 @@ fn disk(disk: &spec::DiskSpec) -> BlockConfig {
         },
         is_leased: false,
         is_cdrom: false,
+        queues: disk.queue_count(),
     }
 }
 
@@ -342,6 +360,7 @@ mod tests {
                 read_only: false,
                 discard: true,
                 direct: false,
+                queues: None,
             }],
             nets: vec![NetSpec {
                 id: "net0".into(),
@@ -389,6 +408,8 @@ mod tests {
         assert!(refused(|s| s.nets[0].id = "root".into()).contains("root"));
         assert!(refused(|s| s.disks.push(s.disks[0].clone())).contains("root"));
         assert!(refused(|s| s.disks[0].id = "x".repeat(21)).contains("1 to 20"));
+        assert!(refused(|s| s.disks[0].queues = Some(0)).contains("queue count 0"));
+        assert!(refused(|s| s.disks[0].queues = Some(17)).contains("use 1 to 16"));
         assert!(refused(|s| s.nets[0].queue_pairs = 0).contains("queue pair count"));
         assert!(refused(|s| s.nets[0].mac = Some([1, 0, 0, 0, 0, 0])).contains("unicast"));
         let firmware = |s: &mut GuestSpec| s.boot.kernel = Kernel::Firmware("f".into());

@@ -101,6 +101,7 @@ fn live() {
             read_only: false,
             direct: false,
             discard: true,
+            queues: None,
         }],
         ..spec("heartbeat=20 every=50 check=1M blk=0,size:1M,flush:20 regs")
     };

@@ -69,6 +69,7 @@ fn disk(dir: &Path, id: &str, read_only: bool) -> DiskSpec {
         read_only,
         discard: false,
         direct: false,
+        queues: None,
     }
 }
 

@@ -132,6 +132,7 @@ fn what_devices_write_is_in_the_log() {
             read_only: false,
             discard: false,
             direct: false,
+            queues: None,
         }];
         assert_the_log_is_complete(&spec, tracking);
     }

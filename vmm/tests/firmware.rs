@@ -93,6 +93,7 @@ fn with_variables(path: &Path, variables: &Path) -> GuestSpec {
         read_only: false,
         discard: false,
         direct: false,
+        queues: None,
     });
     spec
 }
@@ -196,6 +197,7 @@ fn a_cd_is_in_a_drive_if_the_guest_has_firmware_and_else_a_disk_as_in_older_buil
             read_only,
             discard: false,
             direct: false,
+            queues: None,
         }
     };
     // Virtio types: block 2, SCSI 8, pointer 18.

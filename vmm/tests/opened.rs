@@ -29,6 +29,7 @@ fn of_files(dir: &Path) -> GuestSpec {
         read_only: false,
         discard: false,
         direct: false,
+        queues: None,
     });
     spec
 }

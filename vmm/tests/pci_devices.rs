@@ -73,6 +73,7 @@ fn a_guest_finds_its_devices_in_slots_with_gaps_also_after_a_restore() {
             read_only: false,
             discard: false,
             direct: false,
+            queues: None,
         });
     }
     spec.slots = spec

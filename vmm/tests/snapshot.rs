@@ -164,6 +164,7 @@ fn no_disk_write_is_lost_or_repeated_over_a_restore() {
             read_only: false,
             discard: false,
             direct: false,
+            queues: (id == "a").then_some(4),
         });
     }
     let mut guest = Running::start(&config);

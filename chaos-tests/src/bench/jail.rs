@@ -197,6 +197,7 @@ fn disk(bench: &Bench) -> Result<Vec<Row>, BenchError> {
                 read_only: false,
                 discard: true,
                 direct: false,
+                queues: None,
             });
         })?;
         guest.boot()?;

@@ -56,6 +56,7 @@ fn guest(epoch: u64, role: Role) -> DesiredGuest {
             rng: false,
             firmware: None,
             slots: Default::default(),
+            queues: Default::default(),
         },
     }
 }

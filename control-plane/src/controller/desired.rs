@@ -165,5 +165,6 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
         nets: nets.collect(),
         rng: template.rng,
         slots: template.slots.clone(),
+        queues: template.queues,
     }
 }

@@ -3,6 +3,7 @@
 use godwit_proto::cluster::{
     Capacity, CpuFeatures, FeatureLevel, GuestTemplate, Labels, Released, Settings, limits,
 };
+use godwit_proto::device::Queues;
 use godwit_proto::guest::{HugePages, Kernel};
 use godwit_proto::id::PAGE_BYTES;
 
@@ -129,6 +130,12 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
     let max = limits::MAX_GUEST_VCPUS;
     if !(1..=max).contains(&template.vcpus) {
         return Err(Refusal::invalid("vCPUs", format!("must be 1 to {max}")));
+    }
+    if !(1..=Queues::MAX).contains(&template.queues.count(template.vcpus)) {
+        return Err(Refusal::invalid(
+            "queues",
+            format!("must be 1 to {}", Queues::MAX),
+        ));
     }
     if !limits::GUEST_MEMORY_BYTES.contains(&template.memory_bytes) {
         return Err(Refusal::invalid(

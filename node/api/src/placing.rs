@@ -10,7 +10,7 @@ use godwit_proto::cluster::{
     FeatureLevel, Guest, GuestOptions, GuestTemplate, NewGuest, Owner, Volume, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::device::Slots;
+use godwit_proto::device::{Queues, Slots};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{HugePages, Kernel};
 use godwit_proto::id::{GuestId, NodeId};
@@ -160,6 +160,11 @@ pub(super) fn new_guest(
             rng: request.rng,
             node_selector: labels(&node_selector),
             slots: Slots::default(),
+            queues: match request.queues {
+                Some(count) => Queues::requested(count),
+                None if state.feature_level() >= FeatureLevel::COMMITTED => Queues::PerVcpu,
+                None => Queues::default(),
+            },
         },
         failover: request.failover.into(),
     };

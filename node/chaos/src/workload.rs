@@ -446,6 +446,8 @@ impl Workload {
             }
             let level = target.api().cluster_status().wait()?.feature_level;
             let has_slots = level >= Some(FeatureLevel::COMMITTED.0);
+            // Two of three canaries write through a second queue, which needs the same level as slots.
+            guest.queues = (has_slots && !self.creations.is_multiple_of(3)).then_some(2);
             self.volumes.push(name.clone());
             target.api().create(&request).wait()?;
             guest.disks.push(NewDisk {

@@ -7,10 +7,12 @@ use std::str::FromStr;
 use clap::{Args, ValueEnum};
 use godwit_proto::api::LabelMap;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::device::Queues;
 use godwit_proto::guest::{
     BootSpec, DiskSpec, GuestSpec, HugePages, Kernel, MemorySpec, NetSpec, SerialSpec,
 };
 use godwit_proto::id::GuestId;
+use godwit_vmm::devices::virtio::is_multiqueue_tap;
 
 use godwit_image::disk_format;
 use godwit_system::size::Size;
@@ -44,6 +46,10 @@ pub(super) struct GuestArgs {
         value_name = "tap=NAME[,mac=MAC][,id=ID][,queues=N][,offload=off][,slot=N]"
     )]
     nets: Vec<NetArg>,
+    /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8. With auto, a NIC has one pair
+    /// unless its tap was created with multi_queue [default: auto]
+    #[arg(long, value_name = "N", value_parser = parse_queues)]
+    queues: Option<u16>,
     /// Number of vCPUs, 1 to 64
     #[arg(long, value_name = "N", default_value_t = 1)]
     cpus: u32,
@@ -123,6 +129,24 @@ impl GuestArgs {
         }
     }
 
+    /// Applies `--queues`, once `spec` has all of its devices. A NIC's own `queues=` takes precedence.
+    pub(super) fn assign_queues(&self, spec: &mut GuestSpec) {
+        let queues = self.queues.map_or(Queues::PerVcpu, Queues::requested);
+        let count = queues.count(spec.vcpus);
+        for disk in &mut spec.disks {
+            disk.set_queue_count(count);
+        }
+        for (net, arg) in spec.nets.iter_mut().zip(&self.nets) {
+            // A missing tap is created with one queue by default, because only then does the kernel keep a second VM off it.
+            if arg.queues.is_none()
+                && count > 1
+                && (queues != Queues::PerVcpu || is_multiqueue_tap(&net.tap))
+            {
+                net.queue_pairs = count;
+            }
+        }
+    }
+
     /// Applies the `slot=` options, once `spec` has all of its devices.
     pub(super) fn assign_slots(&self, spec: &mut GuestSpec) -> Result<(), CodedError> {
         let own = self.spec();
@@ -197,6 +221,7 @@ impl DiskArg {
             read_only: self.read_only,
             discard: self.discard,
             direct: self.direct,
+            queues: None,
         }
     }
 }
@@ -240,7 +265,7 @@ struct NetArg {
     tap: String,
     id: Option<String>,
     mac: Option<[u8; 6]>,
-    queues: u16,
+    queues: Option<u16>,
     offload: bool,
     slot: Option<u8>,
 }
@@ -251,7 +276,7 @@ impl NetArg {
             id: self.id.clone().unwrap_or_else(|| format!("net{index}")),
             tap: self.tap.clone(),
             mac: self.mac,
-            queue_pairs: self.queues,
+            queue_pairs: self.queues.unwrap_or(1),
             offload: self.offload,
         }
     }
@@ -265,7 +290,7 @@ impl FromStr for NetArg {
             tap: String::new(),
             id: None,
             mac: None,
-            queues: 1,
+            queues: None,
             offload: true,
             slot: None,
         };
@@ -276,7 +301,7 @@ impl FromStr for NetArg {
                 ("mac", mac) => net.mac = Some(parse_mac(mac)?),
                 ("queues", count) => {
                     let bad = |_| format!("{count:?} is not a valid queue count");
-                    net.queues = count.parse().map_err(bad)?;
+                    net.queues = Some(count.parse().map_err(bad)?);
                 }
                 ("offload", "on") => net.offload = true,
                 ("offload", "off") => net.offload = false,
@@ -298,6 +323,15 @@ impl FromStr for NetArg {
 pub(super) fn parse_slot(text: &str) -> Result<u8, String> {
     text.parse()
         .map_err(|_| format!("{text:?} is not a valid PCI slot; use 1 to 31"))
+}
+
+/// The value of `--queues`, for [`Queues::requested`].
+pub(super) fn parse_queues(text: &str) -> Result<u16, String> {
+    match text.parse() {
+        Ok(count @ 1..=Queues::MAX) => Ok(count),
+        _ if text == "auto" => Ok(0),
+        _ => Err(format!("use 1 to {}, or auto", Queues::MAX)),
+    }
 }
 
 fn parse_mac(text: &str) -> Result<[u8; 6], String> {
@@ -380,7 +414,37 @@ impl FromStr for Assignment {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        guest: GuestArgs,
+    }
+
+    #[test]
+    fn queues_follow_the_vcpus_unless_an_option_sets_them() {
+        for (options, disk, pairs) in [
+            ("--cpus 1", None, 1),
+            ("--cpus 4", Some(4), 1),
+            ("--cpus 64 --queues auto", Some(8), 1),
+            ("--cpus 4 --queues 1", None, 1),
+            ("--queues 16", Some(16), 16),
+        ] {
+            let text = format!("run --disk a --net tap=gw-missing --net tap=b,queues=3 {options}");
+            let args = Line::try_parse_from(text.split(' ')).unwrap().guest;
+            let mut spec = args.spec();
+            args.assign_queues(&mut spec);
+            assert_eq!(spec.disks[0].queues, disk, "{options}");
+            assert_eq!(spec.nets[0].queue_pairs, pairs, "{options}");
+            assert_eq!(spec.nets[1].queue_pairs, 3);
+        }
+        for text in ["0", "17", "many"] {
+            assert!(parse_queues(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn a_disk_is_a_path_and_options() {
@@ -409,7 +473,7 @@ mod tests {
         assert_eq!(net.mac, Some([0x52, 0x54, 0, 0x12, 0x34, 0x56]));
         assert_eq!(
             (net.tap.as_str(), net.queues, net.offload),
-            ("tap0", 2, false)
+            ("tap0", Some(2), false)
         );
         for text in [
             "",
@@ -424,12 +488,6 @@ mod tests {
 
     #[test]
     fn a_disk_is_looked_at_unless_it_is_said_to_be_raw() {
-        use clap::Parser;
-        #[derive(Parser)]
-        struct Line {
-            #[command(flatten)]
-            guest: GuestArgs,
-        }
         let dir = tempfile::tempdir().unwrap();
         let image = dir.path().join("image.qcow2");
         std::fs::write(&image, b"QFI\xfb").unwrap();

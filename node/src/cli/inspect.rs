@@ -70,7 +70,7 @@ fn spec_json(spec: &GuestSpec) -> Value {
         "console": spec.console.as_ref().map(end),
         "rng": spec.rng,
         "disks": spec.disks.iter().map(|disk| json!({
-            "id": disk.id, "path": disk.path, "read_only": disk.read_only,
+            "id": disk.id, "path": disk.path, "read_only": disk.read_only, "queues": disk.queue_count(),
         })).collect::<Vec<_>>(),
         "nets": spec.nets.iter().map(|net| json!({
             "id": net.id, "tap": net.tap, "queue_pairs": net.queue_pairs,

@@ -117,6 +117,7 @@ impl Run {
             .prepare(&mut spec, self.firmware.has_cdrom(), output)?;
         self.firmware.prepare(&mut spec, self.image.keep())?;
         super::run_uuid::assign(&mut spec, self.image.keep())?;
+        self.guest.assign_queues(&mut spec);
         self.guest.assign_slots(&mut spec)?;
         Ok((spec, disks))
     }

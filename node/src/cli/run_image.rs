@@ -250,6 +250,7 @@ pub(super) fn disk(id: &str, path: String, read_only: bool) -> DiskSpec {
         read_only,
         discard: !read_only,
         direct: false,
+        queues: None,
     }
 }
 

@@ -333,6 +333,12 @@ fn facts(guest: &Guest) -> String {
         .add("cmdline", boot.cmdline.as_deref().unwrap_or(""))
         .add("disks", disks.collect::<Vec<_>>().join("\n"))
         .add("networks", cards.collect::<Vec<_>>().join("\n"))
+        .add(
+            "queues",
+            guest
+                .queues
+                .map_or_else(String::new, |count| format!("{count} per disk and NIC")),
+        )
         .add("warning", port_conflicts(guest).unwrap_or_default())
         .add("failover", failover(guest))
         .add("protected", protection(guest))

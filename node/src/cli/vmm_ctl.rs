@@ -108,6 +108,7 @@ impl VmmCtl {
                 guest.check_disks()?;
                 let mut spec = guest.spec();
                 super::run_uuid::assign(&mut spec, None)?;
+                guest.assign_queues(&mut spec);
                 guest.assign_slots(&mut spec)?;
                 client.create(&spec)
             }

@@ -139,6 +139,7 @@ impl Lie {
                     read_only: false,
                     discard: false,
                     direct: false,
+                    queues: None,
                 };
                 spec.disks.push(disk);
                 offer.spec = spec.encode().unwrap();

@@ -111,7 +111,7 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
          ip addr add 10.66.0.1/24 dev br0
          ip link set br0 up
          for tap in gwa gwb; do
-             ip tuntap add $tap mode tap
+             ip tuntap add $tap mode tap multi_queue
              ip link set $tap master br0 up
          done",
     );

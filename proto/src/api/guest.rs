@@ -46,6 +46,11 @@ pub struct CreateGuest {
     /// The NICs. Those without a `slot` get the lowest free PCI slots after the disks are placed, in this order.
     #[serde(default)]
     pub networks: Vec<NewNetworkCard>,
+    /// The number of queues of each disk and queue pairs of each NIC: 1 to 16, or 0 for one per vCPU, up to 8. Defaults to 0.
+    /// Below feature level 3, the default and only possible value is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(range(max = crate::device::Queues::MAX)))]
+    pub queues: Option<u16>,
     /// Whether the VM has a virtio entropy device.
     #[serde(default = "yes")]
     pub rng: bool,
@@ -82,6 +87,7 @@ impl CreateGuest {
             firmware: None,
             disks: Vec::new(),
             networks: Vec::new(),
+            queues: None,
             rng: true,
             node_selector: LabelMap::new(),
             failover: Failover::default(),
@@ -241,6 +247,11 @@ pub struct SetSize {
     /// The new memory size, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
+    /// The new number of queues of each disk and queue pairs of each NIC: 1 to 16, or 0 for one per vCPU, up to 8. Any value
+    /// other than 1 requires feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(range(max = crate::device::Queues::MAX)))]
+    pub queues: Option<u16>,
     /// The VM revision that the client last read. The request is rejected if the VM has changed since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -337,6 +348,9 @@ pub struct Guest {
     pub disks: Vec<Disk>,
     /// The NICs.
     pub networks: Vec<NetworkCard>,
+    /// The number of queues of each disk and queue pairs of each NIC. Absent if it is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u16>,
     /// Whether the VM has a virtio entropy device.
     pub rng: bool,
     /// Labels that a node must have to run the VM.

@@ -14,7 +14,7 @@ use super::{
     ArchCapabilities, CpuFeatures, CpuLevel, LeaseProfile, NicFilter, ObservedState, RunIntent,
     Window,
 };
-use crate::device::Slots;
+use crate::device::{Queues, Slots};
 use crate::field::{self, Required};
 use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
@@ -180,6 +180,9 @@ pub struct GuestMachine {
     /// The template's PCI slots. The node assigns those of the devices that it adds.
     #[rkyv(with = Required<{ field::name("machine.devices") }, 3>)]
     pub slots: Slots,
+    /// The queues of each disk and NIC.
+    #[rkyv(with = Required<{ field::name("machine.queues") }, 3>)]
+    pub queues: Queues,
 }
 
 /// The processor that a guest sees.

@@ -6,7 +6,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{BootCpu, CpuLevel, GuestOptions, Labels, Meta, Ownership, PublishedPort};
 use crate::codes::CodedError;
-use crate::device::Slots;
+use crate::device::{Queues, Slots};
 use crate::field::{self, Required};
 use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
@@ -88,6 +88,9 @@ pub struct GuestTemplate {
     /// The PCI slots of the devices. Read them with [`GuestTemplate::devices`].
     #[rkyv(with = Required<{ field::name("vm.devices") }, 3>)]
     pub slots: Slots,
+    /// The queues of each disk and NIC.
+    #[rkyv(with = Required<{ field::name("vm.queues") }, 3>)]
+    pub queues: Queues,
 }
 
 /// The processor that a guest sees.

@@ -5,6 +5,8 @@
 //! [`GuestSpec::devices`] or [`GuestTemplate::devices`], which combine the two into a valid [`DeviceList`]. A device's
 //! backend, such as a file or a tap, is found by the device's ID.
 
+mod queues;
+
 use std::ops::Deref;
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -12,6 +14,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::api;
 use crate::cluster::GuestTemplate;
 use crate::guest::{DiskSpec, GuestSpec};
+
+pub use queues::Queues;
 
 /// The last slot of a PCI bus. Slot 0 is the host bridge.
 const LAST_SLOT: u8 = 31;

@@ -10,6 +10,7 @@ fn spec() -> GuestSpec {
         read_only,
         discard: false,
         direct: false,
+        queues: None,
     };
     GuestSpec {
         name: "web".into(),
@@ -181,4 +182,26 @@ fn a_huge_spec_is_rejected_before_its_lists_are_compared() {
     ]);
     spec.disks = vec![spec.disks[0].clone(); 300_000];
     assert!(matches!(spec.devices(), Err(DeviceError::TooMany { .. })));
+}
+
+#[test]
+fn older_releases_reject_a_vm_only_if_a_disk_has_several_queues() {
+    use crate::process::Request;
+    for (vcpus, count) in [(1, 1), (2, 2), (64, 8)] {
+        let mut spec = spec();
+        for disk in &mut spec.disks {
+            disk.set_queue_count(Queues::PerVcpu.count(vcpus));
+        }
+        assert_eq!(
+            spec.disks.iter().map(DiskSpec::queue_count).max(),
+            Some(count)
+        );
+        assert_eq!(GuestSpec::decode(&spec.encode().unwrap()).unwrap(), spec);
+        let version = spec.to_payload().unwrap().0;
+        assert_eq!(version & HAS_REQUIRED_FIELDS == 0, count == 1);
+        assert_eq!(
+            matches!(Request::create(spec), Request::Create(_)),
+            count == 1
+        );
+    }
 }

@@ -124,16 +124,16 @@ pub enum Request {
     /// for memory first, then [`Response::Snapshot`](super::Response::Snapshot). The client must make the files
     /// durable.
     SnapshotInto,
-    /// [`Request::Create`] for a VM whose PCI slots are not implied. A process of `0126b1b` or `249b1025` rejects this
-    /// request, whereas it would ignore the slots in the other.
+    /// [`Request::Create`] for a VM whose PCI slots are not implied, or that has a multiqueue disk. A process of `0126b1b`
+    /// or `249b1025` rejects this request, whereas it would ignore those fields in the other.
     CreateWithSlots(GuestSpec),
 }
 
 impl Request {
     /// The request that builds this VM, in the oldest form that preserves all of `spec`.
     #[must_use]
-    pub const fn create(spec: GuestSpec) -> Self {
-        match spec.slots.is_implied() {
+    pub fn create(spec: GuestSpec) -> Self {
+        match spec.slots.is_implied() && !spec.has_multiqueue_disk() {
             true => Self::Create(spec),
             false => Self::CreateWithSlots(spec),
         }

@@ -59,6 +59,7 @@ fn disk_spec() -> impl Strategy<Value = DiskSpec> {
             read_only,
             discard,
             direct,
+            queues: None,
         },
     )
 }

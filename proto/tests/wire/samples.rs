@@ -433,6 +433,7 @@ pub(crate) fn guest_spec() -> GuestSpec {
                 read_only: false,
                 discard: true,
                 direct: false,
+                queues: None,
             },
             DiskSpec {
                 id: "seed".into(),
@@ -440,6 +441,7 @@ pub(crate) fn guest_spec() -> GuestSpec {
                 read_only: true,
                 discard: false,
                 direct: true,
+                queues: None,
             },
         ],
         nets: vec![NetSpec {

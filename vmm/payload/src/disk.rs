@@ -8,6 +8,9 @@ use crate::virtio::{Device, Queue, Refused, take};
 const KIND: u16 = 2;
 const READ_ONLY: u64 = 1 << 5;
 const FLUSH: u64 = 1 << 9;
+const MULTIQUEUE: u64 = 1 << 12;
+/// Offset of `num_queues` in the configuration.
+const NUM_QUEUES: u64 = 34;
 const SECTOR: u64 = 512;
 
 /// Most requests in flight.
@@ -47,9 +50,14 @@ impl Disk {
         poll: bool,
     ) -> Result<Self, Refused> {
         let mut device = Device::open(&site.pci, KIND, nth)?;
-        let features = device.negotiate(READ_ONLY | FLUSH)?;
+        let features = device.negotiate(READ_ONLY | FLUSH | MULTIQUEUE)?;
         device.route(site.cpu)?;
-        let queue = device.queue(site.free, 0, 3, depth.min(MAX_DEPTH as u16), poll)?;
+        let most = depth.min(MAX_DEPTH as u16);
+        let mut queue = device.queue(site.free, 0, 3, most, poll)?;
+        // Queue 0 stays idle, so that tests detect a VMM that serves or restores only that one.
+        if features & MULTIQUEUE != 0 && device.config16(NUM_QUEUES) > 1 {
+            queue = device.queue(site.free, 1, 3, most, poll)?;
+        }
         let block = u64::from(block);
         let capacity = device.config64(0).saturating_mul(SECTOR);
         let used = if size == 0 {

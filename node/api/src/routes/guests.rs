@@ -15,6 +15,7 @@ use godwit_proto::cluster::{
     RunIntent,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::device::Queues;
 use godwit_proto::id::{GuestId, Revision};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -301,6 +302,7 @@ pub(in super::super) async fn set_size(
         update(state, &name, request.revision, |template| {
             template.vcpus = request.vcpus.unwrap_or(template.vcpus);
             template.memory_bytes = request.memory_bytes.unwrap_or(template.memory_bytes);
+            template.queues = request.queues.map_or(template.queues, Queues::requested);
             Ok(())
         })
     };

@@ -1,4 +1,4 @@
-//! The PCI slots of disks and NICs.
+//! The PCI slots and queues of disks and NICs.
 
 use godwit_proto::cluster::{Command, FeatureLevel, RaiseLevel};
 use serde_json::{Value, json};
@@ -72,4 +72,32 @@ async fn a_new_vm_gets_the_requested_slots_or_is_rejected() {
     }
     world.post("/v1/guests", good).await.ok();
     assert_eq!(slots(&world).await, json!([2, 30, null, 1]));
+}
+
+#[tokio::test]
+async fn queues_follow_the_vcpus_from_feature_level_3_unless_they_are_set() {
+    for (level, requested, created, resized) in [
+        (FeatureLevel::INITIAL, None, None, None),
+        (FeatureLevel::COMMITTED, None, Some(2), Some(8)),
+        (FeatureLevel::COMMITTED, Some(1), None, None),
+        (FeatureLevel::COMMITTED, Some(16), Some(16), Some(16)),
+    ] {
+        let world = world(level).await;
+        let queues = async || world.get("/v1/guests/web").await.ok()["queues"].as_u64();
+        let resize = async |body| {
+            world
+                .with_body("PUT", "/v1/guests/web/size", body, None)
+                .await
+        };
+        let new = json!({"name": "web", "start": false, "vcpus": 2, "queues": requested});
+        world.post("/v1/guests", new).await.ok();
+        assert_eq!(queues().await, created);
+        resize(r#"{"vcpus": 12}"#).await.ok();
+        assert_eq!(queues().await, resized);
+        if level >= FeatureLevel::COMMITTED {
+            resize(r#"{"queues": 17}"#).await.refused(400, 65);
+            resize(r#"{"queues": 0}"#).await.ok();
+            assert_eq!(queues().await, Some(8));
+        }
+    }
 }

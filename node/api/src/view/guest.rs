@@ -124,6 +124,7 @@ fn view(
         firmware: template.firmware.as_ref().map(ToString::to_string),
         disks: disks.collect(),
         networks: networks.collect(),
+        queues: Some(template.queues.count(template.vcpus)).filter(|count| *count > 1),
         rng: template.rng,
         node_selector: label_map(&template.node_selector),
     }

@@ -70,6 +70,7 @@ mod tests {
                 read_only: false,
                 discard: true,
                 direct: false,
+                queues: None,
             }],
             nets: Vec::new(),
             rng: false,

@@ -103,7 +103,7 @@ impl Described {
         let own = &self.spec;
         let disks = |spec: &GuestSpec| {
             let disks = spec.disks.iter();
-            let seen = disks.map(|disk| (disk.id.clone(), disk.read_only));
+            let seen = disks.map(|disk| (disk.id.clone(), disk.read_only, disk.queue_count()));
             seen.collect::<Vec<_>>()
         };
         let nets = |spec: &GuestSpec| {
@@ -175,6 +175,7 @@ mod tests {
                 read_only: true,
                 discard: true,
                 direct: false,
+                queues: None,
             }],
             nets: vec![NetSpec {
                 id: "lan".into(),
@@ -239,7 +240,7 @@ mod tests {
     #[test]
     fn a_guest_that_is_another_is_refused_by_what_differs() {
         type Change = fn(&mut GuestSpec);
-        let changes: [(&str, Change); 10] = [
+        let changes: [(&str, Change); 11] = [
             ("name", |spec| spec.name = "db".into()),
             ("vcpus", |spec| spec.vcpus = 3),
             ("memory", |spec| spec.memory.size_bytes = 1 << 20),
@@ -247,6 +248,7 @@ mod tests {
             ("initrd", |spec| spec.boot.initrd = Some("/secret".into())),
             ("disks", |spec| spec.disks[0].read_only = false),
             ("disks", |spec| spec.disks.push(spec.disks[0].clone())),
+            ("disks", |spec| spec.disks[0].queues = Some(2)),
             ("NICs", |spec| spec.nets[0].mac = None),
             ("PCI slots", |spec| {
                 spec.slots = spec.device_set().request(&[("lan", 9)]).unwrap();

@@ -8,6 +8,7 @@ pub(crate) mod disks;
 pub mod fault;
 mod fit;
 mod forecast_identities;
+mod older_target;
 mod ports;
 mod source;
 mod target;

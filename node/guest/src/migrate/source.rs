@@ -11,7 +11,7 @@ use godwit_migration::forecast::Forecast;
 use godwit_migration::options::Options;
 use godwit_migration::page::wire::MAX_PAGES;
 use godwit_migration::ports::{DirtyLog, GuestMemory};
-use godwit_migration::report::Receipt;
+use godwit_migration::report::{Outcome, Receipt};
 use godwit_migration::source::Request;
 use godwit_migration::transport::{Addresses, SourceLink, Token, Tuning};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -24,6 +24,7 @@ use godwit_vmm::memory::heap;
 use tokio::runtime::Runtime;
 
 use super::disks::{Disks, LogWithDisks, MemoryAndDisks};
+use super::older_target::explain_multiqueue;
 use super::ports::unit_pages;
 use super::threads::{Threads, processors};
 use super::{Arrived, ForecastIdentities, GuestPort, LogPort, MemoryPort, fault, fit, run_on};
@@ -63,6 +64,7 @@ pub fn move_guest(
     controls: Controls,
     known: &Mutex<ForecastIdentities>,
 ) -> Result<Receipt, CodedError> {
+    let is_multiqueue = guest.spec().has_multiqueue_disk();
     let replicated_bytes = leaver.mirrors.as_ref().map_or(0, Mirrors::migrated_bytes);
     let (runtime, plan) = Plan::of(guest, request, leaver, arrived, &controls.faults, known)?;
     let asked = Request {
@@ -82,6 +84,9 @@ pub fn move_guest(
         heap::keep_freed();
         let mut receipt =
             driver::migrate(link, reconnect, ports, offer, options, asked, controls).await;
+        if is_multiqueue && let Some(Outcome::Refused(reasons)) = &mut receipt.outcome {
+            explain_multiqueue(reasons);
+        }
         receipt.note_disks(disk_bytes);
         receipt.disk_bytes += replicated_bytes;
         fault::report_missed(&faults);
@@ -110,6 +115,7 @@ pub fn forecast(
         let text = "cannot forecast a local migration: it does not copy memory";
         return Err(CodedError::new(ErrorCode::Usage, text));
     }
+    let is_multiqueue = guest.spec().has_multiqueue_disk();
     // The memory that the target has kept of the guest is for the real move.
     let (runtime, plan) = Plan::of(guest, request, leaver, None, &controls.faults, known)?;
     runtime.block_on(async {
@@ -125,7 +131,12 @@ pub fn forecast(
         let forecast =
             driver::forecast(link, reconnect, ports, offer, options, watch, controls).await;
         fault::report_missed(&faults);
-        forecast.map_err(|reasons| one_of(&reasons))
+        forecast.map_err(|mut reasons| {
+            if is_multiqueue {
+                explain_multiqueue(&mut reasons);
+            }
+            one_of(&reasons)
+        })
     })
 }
 

@@ -14,7 +14,9 @@ use godwit_proto::cluster::{Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::Kernel;
 
-use super::super::guest_args::{Assignment, HugePagesArg, one_line, parse_slot, split_commas};
+use super::super::guest_args::{
+    Assignment, HugePagesArg, one_line, parse_queues, parse_slot, split_commas,
+};
 use super::super::replica_text::report_pending_protection;
 use super::super::session::Session;
 use super::super::waiting::Wait;
@@ -87,6 +89,9 @@ pub(super) struct Create {
     /// Forward a host port to the VM (NAT networks only); repeatable. Stored as a label
     #[arg(long = "publish", value_name = "PORT:GUEST-PORT[/udp]")]
     published: Vec<PublishArg>,
+    /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8 [default: auto; 1 below feature level 3]
+    #[arg(long, value_name = "N", value_parser = parse_queues)]
+    queues: Option<u16>,
     /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
@@ -206,6 +211,7 @@ impl Create {
             firmware: None,
             disks: self.disks.iter().map(|disk| disk.0.clone()).collect(),
             networks: self.nets.iter().map(|net| net.0.clone()).collect(),
+            queues: self.queues,
             rng: !self.no_rng,
             node_selector: map(&self.node_selector),
             failover: self.failover.0,

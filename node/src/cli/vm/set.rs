@@ -8,7 +8,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
 use super::super::find::Purpose;
-use super::super::guest_args::{Assignment, merged, split_commas};
+use super::super::guest_args::{Assignment, merged, parse_queues, split_commas};
 use super::super::replica_text::report_pending_protection;
 use super::super::session::Session;
 use super::Name;
@@ -19,7 +19,7 @@ use godwit_system::size::Size;
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
 
-/// Change a VM's labels, failover policy or grace period, or a stopped VM's vCPUs, memory or NIC filters
+/// Change a VM's labels, failover policy or grace period, or a stopped VM's vCPUs, memory, queues or NIC filters
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
@@ -30,6 +30,9 @@ pub(super) struct Set {
     /// Memory size, in bytes or with a K, M, G or T suffix; the VM must be stopped
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
+    /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8; the VM must be stopped
+    #[arg(long, value_name = "N", value_parser = parse_queues)]
+    queues: Option<u16>,
     /// Change a NIC's filters, as in net0,anti-spoofing=on,host-isolation=off; the VM must be stopped; repeatable
     #[arg(long = "nic", value_name = "ID,OPTION...", value_parser = parse_nic)]
     nics: Vec<SetNic>,
@@ -53,12 +56,11 @@ impl Set {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let changes_labels =
             !self.labels.is_empty() || !self.no_labels.is_empty() || self.stop_grace.is_some();
-        let changes_size = self.vcpus.is_some() || self.memory.is_some();
+        let changes_size = self.vcpus.is_some() || self.memory.is_some() || self.queues.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
         if !changes_size && !changes_policy && self.nics.is_empty() {
             let error = CodedError::new(ErrorCode::Usage, "no changes specified");
-            let fix =
-                "use --vcpus, --memory, --nic, --failover, --stop-grace, --label or --no-label";
+            let fix = "use --vcpus, --memory, --queues, --nic, --failover, --stop-grace, --label or --no-label";
             return Err(error.with_fix(fix));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
@@ -68,6 +70,7 @@ impl Set {
             let size = SetSize {
                 vcpus: self.vcpus,
                 memory_bytes: self.memory.map(|memory| memory.0),
+                queues: self.queues,
                 revision: None,
             };
             changed = session.change(session.client.set_guest_size(&guest, &size))?;

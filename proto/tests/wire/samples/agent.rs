@@ -149,6 +149,7 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
             rng: true,
             firmware: None,
             slots: Default::default(),
+            queues: Default::default(),
         },
     }
 }

@@ -178,6 +178,7 @@ fn template() -> GuestTemplate {
         node_selector: labels(),
         firmware: None,
         slots: Default::default(),
+        queues: Default::default(),
     }
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod mock;
 pub mod net;
 mod ring;
 pub(crate) mod rng;
+mod tap_probe;
 #[cfg(test)]
 mod testing;
 pub(crate) mod transport;
@@ -20,3 +21,4 @@ pub(crate) mod worker;
 pub(crate) use device::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
 };
+pub use tap_probe::is_multiqueue_tap;

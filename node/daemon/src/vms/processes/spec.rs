@@ -37,6 +37,7 @@ pub(super) fn spec(
             discard: true,
             // This host's page cache would not see what another host has written.
             direct: disk.shared,
+            queues: None,
         })
     });
     let disks: Vec<DiskSpec> = disks.collect::<Result<_, CodedError>>()?;
@@ -59,6 +60,13 @@ pub(super) fn spec(
         uuid: Some(launch.guest),
         fallback_firmware: firmware::fallback(),
     };
+    let queues = machine.queues.count(machine.vcpus);
+    for disk in &mut spec.disks {
+        disk.set_queue_count(queues);
+    }
+    for net in &mut spec.nets {
+        net.queue_pairs = queues;
+    }
     let slots = spec.device_set().keep(machine.slots.stored());
     spec.slots = slots.map_err(|error| CodedError::from_error(ErrorCode::ConfigInvalid, &error))?;
     Ok(spec)
@@ -201,6 +209,7 @@ mod tests {
             rng: true,
             firmware: None,
             slots: Default::default(),
+            queues: Default::default(),
         }
     }
 
@@ -236,6 +245,18 @@ mod tests {
         assert_eq!((first.id, first.mac), (next.id, next.mac));
         assert_eq!(first.mac, Some([0x52, 1, 2, 3, 4, 5]));
         assert_ne!(first.tap, next.tap);
+    }
+
+    #[test]
+    fn an_existing_vm_keeps_one_queue_and_a_new_one_has_one_per_vcpu() {
+        let dir = tempfile::tempdir().unwrap();
+        mark(dir.path());
+        let mut launch = launch(dir.path());
+        let old = spec(&launch, dir.path()).unwrap();
+        assert_eq!((old.disks[0].queues, old.nets[0].queue_pairs), (None, 1));
+        launch.machine.queues = godwit_proto::device::Queues::PerVcpu;
+        let new = spec(&launch, dir.path()).unwrap();
+        assert_eq!((new.disks[0].queues, new.nets[0].queue_pairs), (Some(2), 2));
     }
 
     #[test]

@@ -20,6 +20,7 @@ pub(super) fn records() -> Vec<Sample> {
         record("guest-with-fields", guest_with_fields()),
         record("guest-with-nic-filter", guest_with_nic_filter()),
         record("heartbeat-answer-with-nic-filter", answer_with_nic_filter()),
+        record("guest-with-queues", guest_with_queues()),
         record("guest-with-boot-cpu", guest_with_boot_cpu()),
         record("node-with-cpu-details", node_with_cpu_details()),
         record("node-witness", witness()),
@@ -161,6 +162,12 @@ fn guest_with_fields() -> Guest {
         }],
         image: Some("debian-13".into()),
     };
+    guest
+}
+
+fn guest_with_queues() -> Guest {
+    let mut guest = guest_with_fields();
+    guest.template.queues = godwit_proto::device::Queues::PerVcpu;
     guest
 }
 

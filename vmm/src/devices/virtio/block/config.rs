@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use virtio_bindings::bindings::virtio_blk::{
     VIRTIO_BLK_F_BLK_SIZE, VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH,
-    VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_TOPOLOGY, VIRTIO_BLK_F_WRITE_ZEROES,
+    VIRTIO_BLK_F_MQ, VIRTIO_BLK_F_RO, VIRTIO_BLK_F_SEG_MAX, VIRTIO_BLK_F_TOPOLOGY,
+    VIRTIO_BLK_F_WRITE_ZEROES,
 };
 
 use super::disk::Disk;
@@ -55,6 +56,8 @@ pub(crate) struct BlockConfig {
     pub is_leased: bool,
     /// Whether the guest sees it as a CD in a drive instead of a virtio disk.
     pub is_cdrom: bool,
+    /// The number of request queues, at least 1.
+    pub queues: u16,
 }
 
 #[cfg(test)]
@@ -69,6 +72,7 @@ impl BlockConfig {
             cache: CacheMode::Host,
             is_leased: false,
             is_cdrom: false,
+            queues: 1,
         }
     }
 }
@@ -82,6 +86,10 @@ pub(super) fn features(config: &BlockConfig) -> u64 {
         VIRTIO_BLK_F_FLUSH,
         VIRTIO_BLK_F_CONFIG_WCE,
     ];
+    // Releases without multiqueue cannot restore a disk whose driver has accepted the feature.
+    if config.queues > 1 {
+        bits.push(VIRTIO_BLK_F_MQ);
+    }
     if config.read_only {
         bits.push(VIRTIO_BLK_F_RO);
     } else {
@@ -100,7 +108,7 @@ const CONFIG_BYTES: usize = 60;
 
 /// `struct virtio_blk_config` (virtio 1.2, 5.2.4), little-endian. The device fills in `writeback`,
 /// since it can change.
-pub(super) fn config_space(disk: &Disk, discard: bool) -> [u8; CONFIG_BYTES] {
+pub(super) fn config_space(disk: &Disk, config: &BlockConfig) -> [u8; CONFIG_BYTES] {
     let mut space = [0; CONFIG_BYTES];
     let mut put = |offset: usize, bytes: &[u8]| {
         space[offset..offset + bytes.len()].copy_from_slice(bytes);
@@ -115,16 +123,16 @@ pub(super) fn config_space(disk: &Disk, discard: bool) -> [u8; CONFIG_BYTES] {
     put(24, &[(physical / block).ilog2() as u8, 0]);
     put(26, &((physical / block) as u16).to_le_bytes());
     put(28, &0u32.to_le_bytes());
-    put(34, &1u16.to_le_bytes());
+    put(34, &config.queues.to_le_bytes());
     if !disk.read_only() {
-        if discard {
+        if config.discard {
             put(36, &MAX_DISCARD_SECTORS.to_le_bytes());
             put(40, &MAX_DISCARD_RANGES.to_le_bytes());
             put(44, &(physical / SECTOR_BYTES as u32).to_le_bytes());
         }
         put(48, &MAX_WRITE_ZEROES_SECTORS.to_le_bytes());
         put(52, &MAX_WRITE_ZEROES_RANGES.to_le_bytes());
-        put(56, &[u8::from(discard)]);
+        put(56, &[u8::from(config.discard)]);
     }
     space
 }

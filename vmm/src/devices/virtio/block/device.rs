@@ -25,6 +25,7 @@ pub(crate) struct Block {
     shared: Shared,
     features: u64,
     config_space: [u8; 60],
+    queue_sizes: Vec<u16>,
     asynchronous: bool,
     worker: Option<Worker<BlockWorker>>,
 }
@@ -62,7 +63,8 @@ impl Block {
     fn over(disk: Disk, config: &BlockConfig) -> Self {
         Self {
             features: config::features(config),
-            config_space: config::config_space(&disk, config.discard),
+            config_space: config::config_space(&disk, config),
+            queue_sizes: vec![QUEUE_SIZE; config.queues.into()],
             shared: Shared {
                 id: config.id.clone(),
                 disk: Arc::new(disk),
@@ -156,7 +158,7 @@ impl VirtioDevice for Block {
     }
 
     fn queue_sizes(&self) -> &[u16] {
-        &[QUEUE_SIZE]
+        &self.queue_sizes
     }
 
     fn read_config(&self, offset: u64, data: &mut [u8]) {
@@ -177,21 +179,18 @@ impl VirtioDevice for Block {
         }
     }
 
-    fn activate(&mut self, mut activation: Activation) -> Result<(), ActivateError> {
-        let enabled: Vec<u16> = activation.queues.iter().map(|q| q.index).collect();
-        let queue = match (activation.queues.pop(), enabled.as_slice()) {
-            (Some(queue), [0]) => queue,
-            _ => {
-                return Err(ActivateError::Queues {
-                    device: DeviceType::Block,
-                    enabled,
-                    need: "queue 0",
-                });
-            }
-        };
+    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
+        // A driver may use any subset of the queues: firmware uses only the first.
+        if activation.queues.is_empty() {
+            return Err(ActivateError::Queues {
+                device: DeviceType::Block,
+                enabled: Vec::new(),
+                need: "at least one queue",
+            });
+        }
         let worker = BlockWorker::new(
             self.shared.clone(),
-            queue,
+            activation.queues,
             activation.memory,
             activation.interrupt,
             activation.features,
@@ -216,8 +215,7 @@ impl VirtioDevice for Block {
         let worker = self.worker.take();
         worker
             .map(|worker| worker.stop().finish())
-            .into_iter()
-            .collect()
+            .unwrap_or_default()
     }
 
     fn save(&self) -> Vec<u8> {

@@ -5,7 +5,8 @@
 //!                 \_ bad: status to the driver          \_ done: status, used ring, interrupt
 //! ```
 //!
-//! Guarantees to the driver: a flush is an `fdatasync`; without `VIRTIO_BLK_F_FLUSH`, or with the
+//! Guarantees to the driver: a flush is an `fdatasync`, which covers the completed writes of all
+//! queues; without `VIRTIO_BLK_F_FLUSH`, or with the
 //! write cache disabled, a write is on stable storage before it is completed. Requests that were
 //! completed before a pause are in the saved ring, because a pause waits for all requests in
 //! flight. A write for which the host has no space is not completed: the vCPUs stop, and it is
@@ -23,6 +24,7 @@ mod disk;
 mod engine;
 mod mirror;
 mod persist;
+mod queues;
 mod reader;
 mod request;
 mod space_wait;

@@ -7,15 +7,9 @@
 use std::io;
 use std::sync::Arc;
 
-use virtio_queue::{Queue, QueueT};
-use vm_memory::{Bytes, GuestAddress};
-
 use super::counters::{BlockCounters, add};
+use super::queues::{Origin, Queues};
 use crate::fence::{Fence, Stall};
-use crate::memory::GuestMemory;
-
-/// Offset of the ring in `struct virtq_avail`, bytes (virtio 1.2, 2.7.6).
-const RING: u64 = 4;
 
 /// Whether an error means that the host's file system is full, or a quota is used up.
 pub(super) fn is_full(error: &io::Error) -> bool {
@@ -28,8 +22,8 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 /// A disk's wait for free space. Dropping it lets the vCPUs run again.
 #[derive(Debug)]
 pub(super) struct SpaceWait {
-    /// Requests that failed and are not back in the ring yet: sequence number and head.
-    failed: Vec<(u64, u16)>,
+    /// Requests that failed and are not back in the ring yet.
+    failed: Vec<Origin>,
     counters: Arc<BlockCounters>,
     _stall: Stall,
 }
@@ -44,9 +38,9 @@ impl SpaceWait {
         }
     }
 
-    /// Postpones a request. `sequence` is its position in the order in which requests were taken.
-    pub(super) fn postpone(&mut self, sequence: u64, head: u16) {
-        self.failed.push((sequence, head));
+    /// Postpones a request.
+    pub(super) fn postpone(&mut self, origin: Origin) {
+        self.failed.push(origin);
     }
 
     /// Whether requests have to be [requeued](Self::requeue) before the next one is taken.
@@ -56,34 +50,11 @@ impl SpaceWait {
 
     /// Puts the failed requests back. No request may be in flight.
     ///
-    /// With io_uring a later request may have succeeded, so the failed ones are not always the last
-    /// that were taken, and their heads are written to the last slots. The driver cannot be using
-    /// those slots: it has at most as many requests outstanding as the ring has entries.
-    ///
     /// # Errors
-    /// The ring is not in guest memory.
-    pub(super) fn requeue(&mut self, queue: &mut Queue, memory: &GuestMemory) -> io::Result<()> {
-        requeue(&mut self.failed, queue, memory)
+    /// A ring is not in guest memory.
+    pub(super) fn requeue(&mut self, queues: &mut Queues) -> io::Result<()> {
+        queues.requeue(&mut self.failed)
     }
-}
-
-/// Puts requests back, each given by its sequence number and head. See [`SpaceWait::requeue`].
-pub(super) fn requeue(
-    requests: &mut Vec<(u64, u16)>,
-    queue: &mut Queue,
-    memory: &GuestMemory,
-) -> io::Result<()> {
-    requests.sort_unstable();
-    while let Some((_, head)) = requests.pop() {
-        let index = queue.next_avail().wrapping_sub(1);
-        let offset = RING + u64::from(index % queue.size()) * 2;
-        let slot = GuestAddress(queue.avail_ring().saturating_add(offset));
-        memory
-            .write_obj(head.to_le(), slot)
-            .map_err(io::Error::other)?;
-        queue.set_next_avail(index);
-    }
-    Ok(())
 }
 
 impl Drop for SpaceWait {

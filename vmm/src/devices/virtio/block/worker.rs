@@ -1,7 +1,7 @@
-//! The worker of a disk: takes requests off the ring in batches and completes them.
+//! The worker of a disk: takes requests off its queues in batches and completes them.
 //!
 //! ```text
-//! kick ---> take (until the ring is empty or the engine full) ---> submit --+
+//! kick ---> take (until no queue has any or the engine is full) -> submit --+
 //! ring fd -> answer what is finished <--------------------------------------+
 //!                 \-> one interrupt per batch, if the driver wants one (EVENT_IDX)
 //! ```
@@ -18,18 +18,18 @@ use std::time::{Duration, Instant};
 use virtio_bindings::bindings::virtio_blk::{
     VIRTIO_BLK_F_CONFIG_WCE, VIRTIO_BLK_F_DISCARD, VIRTIO_BLK_F_FLUSH, VIRTIO_BLK_F_WRITE_ZEROES,
 };
-use virtio_queue::QueueT;
 use vm_memory::{Bytes, GuestAddress};
 
-use super::config::ID_BYTES;
+use super::config::{ID_BYTES, QUEUE_SIZE};
 use super::content::Written;
 use super::counters::{BlockCounters, add};
 use super::disk::Disk;
 use super::engine::{Engine, Progress};
+use super::queues::{Origin, Queues};
 use super::request::{Action, Limits, Request, Status};
 use super::space_wait::{SpaceWait, is_full};
 use crate::devices::virtio::chain::{self, Chain, ChainError};
-use crate::devices::virtio::used::UsedChains;
+use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
 use crate::fence::{self, Fence};
@@ -39,10 +39,10 @@ const KICK: u64 = 0;
 const FINISHED: u64 = 1;
 const MIRRORED: u64 = 2;
 /// After this many bytes the driver gets an interrupt before the end of the batch, so that it works
-/// on the first requests of a large batch while the last are copied. A lower value would cost more
-/// in interrupts than it gains: copying 256 KiB takes no longer than some guests need for one
-/// interrupt.
-const SIGNAL_BYTES: u64 = 4 << 20;
+/// on the first requests of a large batch while the last are copied. A driver with no more than
+/// this in flight leaves the worker idle while it refills the queue. A much lower value would cost more
+/// in interrupts than it gains: copying 256 KiB takes no longer than some guests need for one.
+const SIGNAL_BYTES: u64 = 2 << 20;
 
 /// After this many requests in a row that come one at a time, the worker expects the next ones to do
 /// so too.
@@ -65,9 +65,7 @@ enum Kind {
 /// A request that the engine is processing.
 #[derive(Debug)]
 pub(super) struct Pending {
-    /// Its position in the order in which requests were taken.
-    sequence: u64,
-    head: u16,
+    origin: Origin,
     status: GuestAddress,
     kind: Kind,
     offset: u64,
@@ -93,10 +91,11 @@ pub(super) struct Shared {
     pub(super) mirror: Option<Arc<dyn super::DiskMirror>>,
 }
 
-/// Serves the single ring of a disk.
+/// Serves all queues of a disk. They share one thread and one engine, so that the mirror, a bounce buffer and a wait for
+/// space see a single order of requests, and a pause waits for at most [`QUEUE_SIZE`] of them.
 pub(super) struct BlockWorker {
     shared: Shared,
-    queue: ActiveQueue,
+    queues: Queues,
     memory: GuestMemory,
     interrupt: Arc<dyn VirtioInterrupt>,
     engine: Engine<Pending>,
@@ -105,14 +104,11 @@ pub(super) struct BlockWorker {
     always_durable: bool,
     cache_is_optional: bool,
     chain: Chain,
-    used: UsedChains,
     unsignalled_bytes: u64,
     /// Counts down to 0 while requests come one at a time.
     crowd: u32,
     /// Number of requests taken since the worker woke up.
     taken: u32,
-    /// The sequence number of the last request.
-    sequence: u64,
     /// Present from a request that found no space until its retry is completed.
     space_wait: Option<SpaceWait>,
     /// Requests that wait for the mirror. A pause puts them back into the ring.
@@ -120,17 +116,18 @@ pub(super) struct BlockWorker {
 }
 
 impl BlockWorker {
-    /// A worker for `queue`; `features` are the negotiated ones.
+    /// A worker for `queues`, at least one; `features` are the negotiated ones.
     pub(super) fn new(
         shared: Shared,
-        queue: ActiveQueue,
+        queues: Vec<ActiveQueue>,
         memory: GuestMemory,
         interrupt: Arc<dyn VirtioInterrupt>,
         features: u64,
         asynchronous: bool,
     ) -> Self {
         let has = |bit: u32| features & (1 << bit) != 0;
-        let depth = queue.queue.size();
+        let queues = Queues::new(queues, memory.clone());
+        let depth = queues.capacity().min(QUEUE_SIZE.into()) as u16;
         Self {
             engine: Engine::new(shared.disk.clone(), memory.clone(), depth, asynchronous),
             limits: Limits {
@@ -142,26 +139,24 @@ impl BlockWorker {
             always_durable: !has(VIRTIO_BLK_F_FLUSH),
             cache_is_optional: has(VIRTIO_BLK_F_CONFIG_WCE),
             shared,
-            queue,
+            queues,
             memory,
             interrupt,
             chain: Chain::default(),
-            used: UsedChains::default(),
             unsignalled_bytes: 0,
             crowd: LONELY_REQUESTS,
             taken: 0,
-            sequence: 0,
             space_wait: None,
             held: Vec::new(),
         }
     }
 
-    /// Completes all requests in flight and returns the queue. Requests that wait for space stay in it.
-    pub(super) fn finish(mut self) -> ActiveQueue {
+    /// Completes all requests in flight and returns the queues. Requests that wait for space stay in them.
+    pub(super) fn finish(mut self) -> Vec<ActiveQueue> {
         if let Err(error) = self.settle().and_then(|()| self.requeue_held()) {
             tracing::error!(disk = self.shared.id, %error, "cannot requeue requests that are waiting for free space");
         }
-        self.queue
+        self.queues.into_active()
     }
 
     /// Waits for all requests in flight, and requeues those that found no space.
@@ -180,7 +175,7 @@ impl BlockWorker {
         }
         self.signal();
         match &mut self.space_wait {
-            Some(wait) => wait.requeue(&mut self.queue.queue, &self.memory),
+            Some(wait) => wait.requeue(&mut self.queues),
             None => Ok(()),
         }
     }
@@ -205,31 +200,36 @@ impl BlockWorker {
     fn serve(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
         self.answer_finished()?;
         self.taken = 0;
-        let mut budget = usize::from(self.queue.queue.size());
+        let mut budget = QUEUE_SIZE;
+        let mut last_queue = None;
         loop {
-            self.queue.queue.disable_notification(&self.memory)?;
-            while !self.lacks_space()
+            while budget > 0
+                && !self.lacks_space()
                 && self.shared.fence.wait_open(|| poller.stop_requested())
                 && self.has_room()
             {
-                if budget == 0 {
-                    poller.again(KICK);
+                let Some(origin) = self.queues.pop(&mut self.chain)? else {
                     break;
-                }
-                if !self.chain.pop(&mut self.queue.queue, &self.memory)? {
-                    break;
+                };
+                // One queue's interrupt must not wait for another queue's batch.
+                if last_queue
+                    .replace(origin.queue)
+                    .is_some_and(|last| last != origin.queue)
+                {
+                    self.signal();
                 }
                 budget -= 1;
                 self.taken += 1;
-                self.begin(poller)?;
+                self.begin(origin, poller)?;
             }
             if let Err(error) = self.engine.submit() {
                 tracing::warn!(disk = self.shared.id, %error, "the kernel is not accepting disk I/O");
                 std::thread::sleep(Duration::from_millis(1));
             }
             self.answer_finished()?;
-            // No event announces a request that the kernel rejected or completed only in part.
-            if self.engine.has_queued() {
+            // No event announces a request that the kernel rejected or completed only in part, or one
+            // that is left in a queue.
+            if budget == 0 || self.engine.has_queued() {
                 poller.again(KICK);
             }
             if self.lacks_space() {
@@ -240,7 +240,7 @@ impl BlockWorker {
             if budget == 0
                 || poller.stop_requested()
                 || !self.has_room()
-                || !self.queue.queue.enable_notification(&self.memory)?
+                || !self.queues.enable_notifications()?
             {
                 return Ok(());
             }
@@ -248,12 +248,10 @@ impl BlockWorker {
     }
 
     /// Starts the request in `self.chain`.
-    fn begin(&mut self, poller: &Poller) -> Result<(), ServeError> {
+    fn begin(&mut self, origin: Origin, poller: &Poller) -> Result<(), ServeError> {
         let request = Request::parse(&mut self.chain, &self.memory, &self.limits)?;
-        self.sequence += 1;
         let mut pending = Pending {
-            sequence: self.sequence,
-            head: self.chain.head,
+            origin,
             status: request.status,
             kind: Kind::Identify,
             offset: 0,
@@ -337,11 +335,7 @@ impl BlockWorker {
     /// is in progress disproves it, and only [`LONELY_REQUESTS`] single requests in a row restore
     /// the assumption.
     fn alone(&mut self) -> bool {
-        let queue = &self.queue.queue;
-        let more = queue
-            .avail_idx(&self.memory, Ordering::Relaxed)
-            .is_ok_and(|index| index.0 != queue.next_avail());
-        if more || self.engine.in_flight() > 0 || self.taken > 1 {
+        if self.engine.in_flight() > 0 || self.taken > 1 || self.queues.has_requests() {
             self.crowd = LONELY_REQUESTS;
             return false;
         }
@@ -424,7 +418,7 @@ impl BlockWorker {
             );
             SpaceWait::begin(&shared.fence, shared.counters.clone())
         });
-        wait.postpone(pending.sequence, pending.head);
+        wait.postpone(pending.origin);
     }
 
     fn log_failure(&self, pending: &Pending, error: &io::Error, full: bool) {
@@ -454,8 +448,8 @@ impl BlockWorker {
             .write_obj(status as u8, pending.status)
             .map_err(io::Error::other)?;
         let len = written.saturating_add(1);
-        self.used
-            .add(&mut self.queue.queue, &self.memory, pending.head, len)
+        self.queues
+            .complete(pending.origin, len)
             .map_err(io::Error::other)?;
         self.unsignalled_bytes += pending.bytes;
         if self.unsignalled_bytes >= SIGNAL_BYTES {
@@ -467,11 +461,10 @@ impl BlockWorker {
     /// Raises an interrupt for the requests completed since the last one, if the driver wants it.
     fn signal(&mut self) {
         self.unsignalled_bytes = 0;
-        if !self.used.wants_interrupt(&self.queue.queue, &self.memory) {
-            return;
-        }
-        if let Err(error) = self.interrupt.used(self.queue.index) {
-            tracing::error!(disk = self.shared.id, %error, "cannot raise a disk interrupt");
+        for index in self.queues.take_interrupts() {
+            if let Err(error) = self.interrupt.used(index) {
+                tracing::error!(disk = self.shared.id, %error, "cannot raise a disk interrupt");
+            }
         }
     }
 }
@@ -481,6 +474,8 @@ impl BlockWorker {
 enum ServeError {
     #[error(transparent)]
     Chain(#[from] ChainError),
+    #[error(transparent)]
+    Queue(#[from] RingError),
     #[error("ring: {0}")]
     Ring(#[from] virtio_queue::Error),
     #[error("guest memory: {0}")]
@@ -497,7 +492,8 @@ impl AsRawFd for Fd {
 
 impl Handler for BlockWorker {
     fn sources(&self) -> Vec<Source> {
-        let mut sources = vec![Source::kick(&self.queue.kick, KICK)];
+        let kicks = self.queues.kicks();
+        let mut sources: Vec<_> = kicks.map(|kick| Source::kick(kick, KICK)).collect();
         if let Some(fd) = self.engine.completion_fd() {
             sources.push(Source::readable(&Fd(fd), FINISHED));
         }
@@ -525,6 +521,8 @@ impl Handler for BlockWorker {
 
 #[cfg(test)]
 mod tests {
+    use virtio_queue::QueueT;
+
     use super::*;
     use crate::devices::virtio::block::config::BlockConfig;
     use crate::devices::virtio::testing::{Recorder, TestRing, writable};
@@ -544,9 +542,12 @@ mod tests {
             written: Arc::default(),
         };
         let memory = GuestMemory::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
-        let queue = TestRing::new(&memory, 0, 16).active(0, false);
+        let queues = vec![
+            TestRing::new(&memory, 0, 16).active(0, false),
+            TestRing::new(&memory, 0x4000, 16).active(1, false),
+        ];
         let interrupt = Arc::new(Recorder::default());
-        let worker = BlockWorker::new(shared, queue, memory.clone(), interrupt, features, false);
+        let worker = BlockWorker::new(shared, queues, memory.clone(), interrupt, features, false);
         (worker, memory)
     }
 
@@ -567,8 +568,7 @@ mod tests {
             let pending = Pending {
                 ticket: None,
                 bypass: None,
-                sequence: 0,
-                head: 0,
+                origin: Origin::default(),
                 status,
                 kind,
                 offset: 0,
@@ -580,7 +580,7 @@ mod tests {
             assert_eq!(counters.io_errors(), io_errors);
             assert_eq!(counters.no_space(), no_space);
         }
-        assert_eq!(worker.finish().queue.next_used(), 5);
+        assert_eq!(worker.finish()[0].queue.next_used(), 5);
     }
 
     #[test]
@@ -588,18 +588,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut worker, memory) = worker(&dir, 0);
         let (fence, counters) = (worker.shared.fence.clone(), worker.shared.counters.clone());
-        let mut ring = TestRing::new(&memory, 0, 16);
+        let mut ring = TestRing::new(&memory, 0x4000, 16);
         let heads: Vec<u16> = (0..5).map(|_| ring.post(&[writable(0x8000, 1)])).collect();
-        for _ in 0..4 {
-            assert!(worker.chain.pop(&mut worker.queue.queue, &memory).unwrap());
-        }
+        let origins = [(); 4].map(|()| worker.queues.pop(&mut worker.chain).unwrap().unwrap());
         // As with io_uring: out of order, and some of them succeed.
         for (index, errno) in [(2, libc::EDQUOT), (1, 0), (0, libc::ENOSPC), (3, 0)] {
             let pending = Pending {
                 ticket: None,
                 bypass: None,
-                sequence: index as u64,
-                head: heads[index],
+                origin: origins[index],
                 status: GuestAddress(0x8000),
                 kind: Kind::Write,
                 offset: 0,
@@ -614,7 +611,7 @@ mod tests {
         }
         assert_eq!((counters.io_errors(), counters.space_waits()), (0, 1));
 
-        let mut queue = worker.finish().queue;
+        let mut queue = worker.finish().remove(1).queue;
         assert!(!fence.is_stalled());
         assert_eq!(counters.space_waits_ended(), 1);
         assert_eq!(queue.next_used(), 2);

@@ -36,6 +36,7 @@ fn cdrom(path: &Path) -> Cdrom {
         cache: CacheMode::Host,
         is_leased: false,
         is_cdrom: true,
+        queues: 1,
     };
     Cdrom::new(Block::open(&config, &OpenedFiles::default()).unwrap())
 }

@@ -16,6 +16,7 @@ fn config(path: &Path) -> BlockConfig {
         cache: CacheMode::Host,
         is_leased: false,
         is_cdrom: false,
+        queues: 1,
     }
 }
 

@@ -183,6 +183,7 @@ fn a_direct_disk_must_consist_of_whole_blocks() {
         cache: CacheMode::Direct,
         is_leased: false,
         is_cdrom: false,
+        queues: 1,
     };
     assert!(matches!(
         Block::open(&config, &OpenedFiles::default()),

@@ -120,3 +120,27 @@ fn a_flush_waits_for_the_replicas_but_reads_and_a_pause_do_not() {
         assert_eq!(rig.ring.wait_used().0, head, "{mode:?}");
     }
 }
+
+#[test]
+fn flushes_that_wait_for_the_replicas_return_to_their_own_queues() {
+    let (mut rig, remote) = mirrored(MODE);
+    let mut rings = rig.use_queues(&[0, 1, 3]);
+    rig.header(HEADER, VIRTIO_BLK_T_FLUSH, 0);
+    for (count, ring) in rings.iter_mut().enumerate() {
+        for _ in 0..count {
+            ring.post(&[readable(HEADER, 16), writable(STATUS, 1)]);
+        }
+        ring.kick();
+    }
+    eventually("three flushes", || remote.tickets.load(SeqCst) == 3);
+    let queues = rig.device.quiesce();
+    assert!(queues.iter().all(|active| active.queue.next_avail() == 0));
+    rig.activate(queues);
+    eventually("they are repeated", || remote.tickets.load(SeqCst) == 6);
+    assert!(rings.iter().all(|ring| ring.used_index() == 0));
+    remote.flushed.store(6, SeqCst);
+    rustix::io::write(&remote.event, &1u64.to_ne_bytes()).unwrap();
+    eventually("one event completes all", || {
+        rings.iter().map(TestRing::used_index).eq(0..3)
+    });
+}

@@ -21,6 +21,7 @@ use crate::opened::OpenedFiles;
 mod chains;
 mod life;
 mod mirrored;
+mod multiqueue;
 mod random;
 mod requests;
 
@@ -101,6 +102,7 @@ impl Rig {
             cache: mode.cache,
             is_leased: false,
             is_cdrom: false,
+            queues: 1,
         };
         change(&mut config);
         let memory = GuestMemory::from_ranges(&[

@@ -5,9 +5,7 @@
 use std::io;
 use std::sync::Arc;
 
-use virtio_queue::QueueT;
-
-use super::super::{DiskMirror, space_wait};
+use super::super::DiskMirror;
 use super::{Action, BlockWorker, Kind, Pending, Progress, chain};
 
 /// The ticket of a request that this worker will not complete.
@@ -16,7 +14,7 @@ const NEVER: Option<u64> = Some(u64::MAX);
 impl BlockWorker {
     /// Whether another request can be taken. A driver that reuses descriptors cannot make the held ones grow.
     pub(super) fn has_room(&self) -> bool {
-        self.engine.has_room() && self.held.len() < usize::from(self.queue.queue.size())
+        self.engine.has_room() && self.held.len() < self.queues.capacity()
     }
 
     /// The mirror, if the request has to go through it.
@@ -145,11 +143,7 @@ impl BlockWorker {
     }
 
     pub(super) fn requeue_held(&mut self) -> io::Result<()> {
-        let mut held = self
-            .held
-            .drain(..)
-            .map(|pending| (pending.sequence, pending.head))
-            .collect();
-        space_wait::requeue(&mut held, &mut self.queue.queue, &self.memory)
+        let mut held = self.held.drain(..).map(|pending| pending.origin).collect();
+        self.queues.requeue(&mut held)
     }
 }
