@@ -1,4 +1,4 @@
-//! The PCI slots and queues of disks and NICs.
+//! Hardware that depends on the feature level: PCI slots, queues and huge pages.
 
 use godwit_proto::cluster::{Command, FeatureLevel, RaiseLevel};
 use serde_json::{Value, json};
@@ -99,5 +99,18 @@ async fn queues_follow_the_vcpus_from_feature_level_3_unless_they_are_set() {
             resize(r#"{"queues": 0}"#).await.ok();
             assert_eq!(queues().await, Some(8));
         }
+    }
+}
+
+#[tokio::test]
+async fn huge_pages_are_the_default_only_when_no_older_daemon_can_run_the_vm() {
+    for (level, kind) in [
+        (FeatureLevel::INITIAL, "none"),
+        (FeatureLevel::COMMITTED, "transparent"),
+    ] {
+        let world = world(level).await;
+        let new = json!({"name": "web", "start": false});
+        world.post("/v1/guests", new).await.ok();
+        assert_eq!(world.get("/v1/guests/web").await.ok()["huge_pages"], kind);
     }
 }
