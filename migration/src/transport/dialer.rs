@@ -137,7 +137,11 @@ impl Dialer {
     ) -> Result<SourceLink, TransportError> {
         let (tuning, bound) = (&self.caller.tuning, Arc::default());
         tuning.check_addresses(to)?;
-        let probes = self.probe(to);
+        // After a failure a vCPU may be waiting, so this is no time to try the path again.
+        let probes = match purpose {
+            Purpose::Open => self.probe(to),
+            Purpose::Resume => Vec::new(),
+        };
         let Reached {
             mut called,
             unreached,

@@ -280,15 +280,17 @@ impl Controller for Shallow {
         if let Some((large, _)) = self.large.take() {
             large.disable("large packets do not arrive");
             // Their loss says nothing about congestion.
-            self.cubic = cubic_for_large(Instant::now(), new_mtu);
+            self.cubic = Cubic::new(Arc::default(), Instant::now(), new_mtu);
         }
         self.mtu = new_mtu.into();
         self.cubic.on_mtu_update(new_mtu);
     }
 
     fn window(&self) -> u64 {
-        let least = self.large.as_ref().map_or(0, |_| large::MIN_WINDOW);
-        self.cubic.window().min(self.limit()).max(least)
+        let window = self.cubic.window().min(self.limit());
+        self.large
+            .as_ref()
+            .map_or(window, |(_, path)| path.window(window))
     }
 
     fn metrics(&self) -> ControllerMetrics {

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 const HEADER_BYTES: usize = 13;
 const LONG_HEADER: u8 = 0xc0;
 const MAGIC: [u8; 4] = *b"GWF1";
-/// The most incomplete packets of a socket. Another one replaces the oldest.
+/// The most incomplete packets of a socket. Another one replaces the oldest of its sender, or else of all.
 const MAX_INCOMPLETE: usize = 8;
 
 /// Replaces `out` by the fragments of `packet`. All but the last have `datagram_bytes`, which is at least 1,200.
@@ -96,7 +96,10 @@ impl Reassembly {
             .iter()
             .position(|packet| packet.key == key)
             .unwrap_or_else(|| {
-                self.0.truncate(MAX_INCOMPLETE - 1);
+                if self.0.len() == MAX_INCOMPLETE {
+                    let own = self.0.iter().rposition(|packet| packet.key.0 == from);
+                    self.0.remove(own.unwrap_or(MAX_INCOMPLETE - 1));
+                }
                 let bytes = Vec::with_capacity(fragment.length);
                 self.0.push_front(Incomplete {
                     key,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::PACKET_BYTES;
+use super::{MIN_WINDOW, PACKET_BYTES};
 
 /// One lost fragment wastes a whole packet. A path may lose this many bytes at once, and one in [`LOSS_SHARE`] over time.
 const LOSS_ALLOWANCE: u64 = 32 * PACKET_BYTES as u64;
@@ -16,12 +16,20 @@ const IGNORED_PACKETS: u32 = 8;
 const JUDGED_PACKETS: u32 = 128;
 const SLOW: Duration = Duration::from_millis(4);
 
+/// Packets are sent one at a time until this many have taken less than [`VERY_SLOW`]: on a very slow path, several would delay the
+/// keep-alives of the other connections for too long. The path is rejected if [`MAX_FAILURES`] are late or lost before that.
+const TRIAL_PACKETS: u32 = 2;
+const VERY_SLOW: Duration = Duration::from_millis(35);
+const MAX_FAILURES: u32 = 3;
+
 /// What acknowledgements and losses have shown about a path.
 #[derive(Clone, Debug, Default)]
 pub(in crate::transport) struct Suitability {
     excess_loss: u64,
     packets: u32,
     is_fast: bool,
+    passed: u32,
+    failed: u32,
 }
 
 impl Suitability {
@@ -29,13 +37,30 @@ impl Suitability {
     pub(in crate::transport) fn acknowledged(&mut self, bytes: u64, delay: Duration) {
         self.excess_loss = self.excess_loss.saturating_sub(bytes / LOSS_SHARE);
         if bytes > u64::from(PACKET_BYTES / 2) {
+            self.record_trial(delay < VERY_SLOW);
             self.packets = self.packets.saturating_add(1);
             self.is_fast |= self.packets > IGNORED_PACKETS && delay < SLOW;
         }
     }
 
     pub(in crate::transport) fn lost(&mut self, bytes: u64) {
+        self.record_trial(false);
         self.excess_loss += bytes.min(LOSS_EVENT);
+    }
+
+    fn record_trial(&mut self, passed: bool) {
+        if self.passed < TRIAL_PACKETS {
+            self.passed += u32::from(passed);
+            self.failed = self.failed.saturating_add((!passed).into());
+        }
+    }
+
+    /// The congestion window, if congestion control alone would allow `window` bytes.
+    pub(in crate::transport) fn window(&self, window: u64) -> u64 {
+        match self.passed < TRIAL_PACKETS {
+            true => u64::from(PACKET_BYTES) * 3 / 2,
+            false => window.max(MIN_WINDOW),
+        }
     }
 
     /// Why the path is unsuitable, if it is.
@@ -43,7 +68,8 @@ impl Suitability {
         if self.excess_loss > LOSS_ALLOWANCE {
             return Some("the path loses packets");
         }
-        (!self.is_fast && self.packets >= JUDGED_PACKETS).then_some("the path is slow")
+        (self.failed >= MAX_FAILURES || !self.is_fast && self.packets >= JUDGED_PACKETS)
+            .then_some("the path is slow")
     }
 }
 
@@ -67,6 +93,18 @@ mod tests {
     #[test]
     fn rare_loss_and_a_busy_target_are_tolerated() {
         assert_eq!(judge(100, |packet| if packet == 50 { 1 } else { 30 }), None);
+    }
+
+    #[test]
+    fn a_very_slow_path_gets_three_packets_one_at_a_time() {
+        let mut path = Suitability::default();
+        for _ in 0..3 {
+            assert!(
+                path.objection().is_none() && path.window(1 << 20) < 2 * u64::from(PACKET_BYTES)
+            );
+            path.acknowledged(PACKET_BYTES.into(), Duration::from_millis(50));
+        }
+        assert_eq!(path.objection(), Some("the path is slow"));
     }
 
     #[test]

@@ -84,7 +84,7 @@ async fn large_packets_are_used_only_if_both_ends_support_them() {
 
 #[tokio::test]
 async fn large_packets_cross_a_router_with_a_smaller_mtu() {
-    let stats = through(|_, _| true, 100_000).await;
+    let stats = through(|_, _| true, 20_000).await;
     assert_eq!(stats.large_packet_connections, 1, "{stats:?}");
 }
 
