@@ -37,7 +37,7 @@ const WELL: i32 = 42;
 /// Runs each trial of the test `name` in a process of its own, which is confined first; returns their exit statuses.
 fn confined(name: &str, processor: Processor, trials: &[&dyn Fn()]) -> Vec<ExitStatus> {
     alone(name, trials.len(), |number| {
-        confine_process(processor).unwrap();
+        confine_process(processor, false).unwrap();
         trials[number]();
     })
 }
@@ -160,6 +160,16 @@ fn what_guests_do_not_need_is_not_there_and_the_rest_is() {
     assert_eq!(ended[0].code(), Some(WELL));
 }
 
+#[test]
+fn tcp_can_be_allowed() {
+    let ended = alone("tcp_can_be_allowed", 1, |_| {
+        confine_process(Processor::Kvm, true).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    });
+    assert_eq!(ended[0].code(), Some(WELL));
+}
+
 fn look_around() {
     assert_absent(Command::new("true").spawn());
     assert_absent(TcpListener::bind("127.0.0.1:0"));
@@ -223,7 +233,7 @@ fn what_the_limits_cost() {
     let ended = alone("what_the_limits_cost", 1, |_| {
         measure("without limits");
         let began = Instant::now();
-        confine_process(Processor::Kvm).unwrap();
+        confine_process(Processor::Kvm, false).unwrap();
         eprintln!("confine_process: {:?}", began.elapsed());
         measure("in a confined process");
         let vcpu = || {

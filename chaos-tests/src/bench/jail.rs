@@ -66,6 +66,7 @@ impl Guest {
         let mut spec = spec(&dir);
         change(&mut spec);
         let program = GuestProgram {
+            allows_tcp: false,
             path: bench.godwit.clone(),
             processor: ProcessorChoice::Auto,
             jail: in_jail,

@@ -22,6 +22,7 @@ pub(super) struct CheckJail {
 impl CheckJail {
     pub(super) fn execute(&self) -> ExitCode {
         let missing = jail::enter(&Room {
+            allows_tcp: false,
             at: self.at.clone(),
             user: Some(self.user),
             processor: Processor::Kvm,

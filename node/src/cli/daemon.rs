@@ -49,6 +49,9 @@ pub(super) struct Daemon {
     /// Start VM processes without a jail, to check whether the jail is causing a problem
     #[arg(long)]
     no_jail: bool,
+    /// Let new VM processes use TCP, which migrations with `--transport tcp` require. This weakens their jail
+    #[arg(long)]
+    allow_tcp_migration: bool,
     /// Log level: off, error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log: LevelFilter,
@@ -106,6 +109,7 @@ impl Daemon {
                     path: std::env::current_exe().map_err(failed)?,
                     processor: self.processor.choice(),
                     jail: !self.no_jail,
+                    allows_tcp: self.allow_tcp_migration,
                 },
             };
             godwit_daemon::run(options, stop).await

@@ -24,6 +24,7 @@ impl LookAtDisk {
         let disk = io::stdin().as_fd().try_clone_to_owned().map(File::from);
         // What the jail lacks here is told by `godwit node show`.
         let _ = jail::enter(&Room {
+            allows_tcp: false,
             at: std::env::temp_dir(),
             user: None,
             processor: Processor::Kvm,

@@ -66,6 +66,7 @@ impl ReplicaServer {
         let socket = Socket::bind(&self.dir.join(control::SOCKET))?;
         if self.user.is_some() {
             for missing in jail::enter(&Room {
+                allows_tcp: false,
                 at: self.dir.clone(),
                 user: self.user,
                 processor: Processor::Kvm,

@@ -233,6 +233,7 @@ impl ForegroundArgs {
         // A missing processor is reported when the guest is built.
         let found = Hypervisor::open(self.processor());
         Room {
+            allows_tcp: false,
             at: std::env::temp_dir(),
             user: None,
             processor: found.map_or(Processor::Kvm, |found| found.processor()),

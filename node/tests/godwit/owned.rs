@@ -128,6 +128,7 @@ fn awaiting_described(
     change(&mut spec);
     let moves = Vec::new();
     let program = GuestProgram {
+        allows_tcp: false,
         path: GODWIT.into(),
         processor: ProcessorChoice::Auto,
         jail: true,

@@ -61,10 +61,10 @@ static CONFINED: OnceLock<Confined> = OnceLock::new();
 ///
 /// # Errors
 /// [`ConfineError`]. Some limits may be in force already.
-pub fn confine_process(processor: Processor) -> Result<(), ConfineError> {
+pub fn confine_process(processor: Processor, allows_tcp: bool) -> Result<(), ConfineError> {
     // The filter forbids mounting.
     crate::memory::backing::prepare_for_jail();
-    apply_filter_all_threads(&process::filter(processor))?;
+    apply_filter_all_threads(&process::filter(processor, allows_tcp))?;
     let rings = rings::Maker::start().map_err(ConfineError::Rings)?;
     apply_filter(&rings::filter_for_others())?;
     // After a second call, the threads of the first stay in use.

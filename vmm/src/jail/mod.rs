@@ -38,6 +38,8 @@ pub struct Room {
     pub processor: Processor,
     /// Sockets that the process may connect to, and their names in the root.
     pub sockets: Vec<(PathBuf, String)>,
+    /// Whether the process may use TCP, for migrations.
+    pub allows_tcp: bool,
 }
 
 /// A part of the jail.
@@ -140,10 +142,10 @@ pub fn enter(room: &Room) -> Vec<Missing> {
     };
     note(Part::User, user);
     note(Part::Capabilities, rights::drop_all());
-    note(Part::Landlock, landlock::restrict());
+    note(Part::Landlock, landlock::restrict(room.allows_tcp));
     note(
         Part::Calls,
-        calls::confine_process(room.processor).map_err(io::Error::other),
+        calls::confine_process(room.processor, room.allows_tcp).map_err(io::Error::other),
     );
     missing
 }

@@ -76,6 +76,15 @@ impl Assignment {
             local_disks: BTreeMap::new(),
         }
     }
+
+    /// Sets whether the jail, if any, allows TCP.
+    #[must_use]
+    pub fn with_tcp(mut self, allowed: bool) -> Self {
+        if let Some(jail) = &mut self.jail {
+            jail.allows_tcp = allowed;
+        }
+        self
+    }
 }
 
 /// The jail of a guest process.
@@ -86,6 +95,9 @@ pub struct Jail {
     /// The sockets of the processes that keep memory which the guest left on this host, and their names in the
     /// jail.
     left: Vec<(PathBuf, String)>,
+    /// Whether the process may use TCP.
+    #[serde(default)]
+    allows_tcp: bool,
 }
 
 impl Jail {
@@ -102,6 +114,7 @@ impl Jail {
         Self {
             user: FIRST_USER + number % USERS,
             left: left.collect(),
+            allows_tcp: false,
         }
     }
 
@@ -113,6 +126,7 @@ impl Jail {
             at: at.into(),
             user: Some(self.user),
             sockets: self.left,
+            allows_tcp: self.allows_tcp,
         }
     }
 }

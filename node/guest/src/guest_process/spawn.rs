@@ -91,6 +91,8 @@ pub struct GuestProgram {
     pub processor: ProcessorChoice,
     /// Whether the processes enter a jail.
     pub jail: bool,
+    /// Whether the jail allows TCP, for migrations.
+    pub allows_tcp: bool,
 }
 
 impl GuestProgram {

@@ -19,6 +19,7 @@ fn jailed(dir: &Path) -> (GuestProcess, Client) {
     let dir = dir.join("jailed");
     std::fs::create_dir(&dir).unwrap();
     let program = GuestProgram {
+        allows_tcp: false,
         path: GODWIT.into(),
         processor: ProcessorChoice::Auto,
         jail: true,

@@ -167,7 +167,7 @@ const NAMESPACES: [i32; 7] = [
     CLONE_NEWUTS,
 ];
 
-pub(super) fn filter(processor: Processor) -> BpfProgram {
+pub(super) fn filter(processor: Processor, allows_tcp: bool) -> BpfProgram {
     let calls = Calls::of(&[
         FILES,
         MEMORY,
@@ -178,6 +178,7 @@ pub(super) fn filter(processor: Processor) -> BpfProgram {
         RINGS,
     ]);
     let calls = sockets(threads(calls.never(NEVER)));
+    let calls = if allows_tcp { tcp(calls) } else { calls };
     match processor {
         Processor::Kvm => no_code(calls),
         // The software processor generates code.
@@ -213,6 +214,19 @@ fn threads(calls: Calls) -> Calls {
         .when(SYS_prctl, own(PR_GET_NAME))
         .when(SYS_prctl, own(PR_SET_NO_NEW_PRIVS))
         .when(SYS_prctl, vec![is(0, PR_SET_VMA)])
+}
+
+/// Protocol 0 excludes SCTP and MPTCP.
+fn tcp(calls: Calls) -> Calls {
+    [AF_INET, AF_INET6]
+        .into_iter()
+        .fold(calls, |calls, family| {
+            let stream = has(1, 0xf, libc::SOCK_STREAM.cast_unsigned());
+            calls.when(
+                SYS_socket,
+                vec![is(0, family.cast_unsigned()), stream, is(2, 0)],
+            )
+        })
 }
 
 /// Unix sockets, and UDP.

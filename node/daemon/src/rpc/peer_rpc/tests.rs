@@ -92,6 +92,7 @@ impl TestNode {
         );
         let storage = Arc::new(storage.unwrap());
         let program = GuestProgram {
+            allows_tcp: false,
             path: "godwit".into(),
             processor: Default::default(),
             jail: false,

@@ -84,6 +84,7 @@ impl Guests {
             mtus: net::mtus(&launch.machine.nets),
             disks_arrive: true,
             ..Assignment::new(launch.guest, described, None, self.program.jail)
+                .with_tcp(self.program.allows_tcp)
         };
         let spawned = self.program.spawn(dir, &assignment, &[]);
         let spawned = spawned.map_err(|error| error.coded())?;

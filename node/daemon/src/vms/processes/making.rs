@@ -78,6 +78,7 @@ impl GuestSupervisor {
             marks_handover: true,
             local_disks,
             ..Assignment::new(launch.guest, described, lease, self.program.jail)
+                .with_tcp(self.program.allows_tcp)
         };
         let end_file: OsString = self.dir.join(end::FILE).into();
         let spawned = self

@@ -579,6 +579,7 @@ mod tests {
         let address = IpAddr::from([127, 0, 0, 1]);
         let node = NodeId::from_bytes([9; 16]);
         let program = GuestProgram {
+            allows_tcp: false,
             path: "godwit".into(),
             processor: ProcessorChoice::Auto,
             jail: true,
