@@ -9,9 +9,16 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn numbers(text: &str) -> impl Iterator<Item = &str> {
+fn leading_number(text: &str) -> Option<u32> {
+    text.split(|c: char| !c.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
+}
+
+fn numbers(text: &str) -> impl Iterator<Item = u32> {
     text.match_indices("MIG-")
-        .filter_map(|(at, _)| text.get(at + 4..at + 6))
+        .filter_map(|(at, _)| leading_number(&text[at + 4..]))
 }
 
 fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
@@ -29,11 +36,11 @@ fn sources(dir: &Path, found: &mut Vec<PathBuf>) {
 fn every_rule_that_code_cites_is_in_the_specification_and_none_is_there_twice() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let spec = fs::read_to_string(root.join("../docs/spec/migration-protocol.md")).unwrap();
-    let rules: Vec<&str> = spec
+    let rules: Vec<u32> = spec
         .lines()
-        .filter_map(|line| line.strip_prefix("- **MIG-")?.get(..2))
+        .filter_map(|line| leading_number(line.strip_prefix("- **MIG-")?))
         .collect();
-    let unique: BTreeSet<&str> = rules.iter().copied().collect();
+    let unique: BTreeSet<u32> = rules.iter().copied().collect();
     assert_eq!(
         rules.len(),
         unique.len(),
@@ -46,7 +53,7 @@ fn every_rule_that_code_cites_is_in_the_specification_and_none_is_there_twice() 
     for file in files {
         for number in numbers(&fs::read_to_string(&file).unwrap()) {
             assert!(
-                unique.contains(number),
+                unique.contains(&number),
                 "{} cites MIG-{number}",
                 file.display()
             );

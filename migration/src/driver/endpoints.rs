@@ -13,12 +13,17 @@ pub(super) struct Endpoints {
     sent: Vec<EndpointReport>,
     /// Each unreachable address once, with the first error.
     unreached: Vec<Unreached>,
+    /// The warning that a link could not use TCP.
+    tcp_fallback: Option<String>,
 }
 
 impl Endpoints {
     /// Takes note of a new link.
     pub(super) fn begin(&mut self, peer: &Peer) {
         self.missed(peer.unreached());
+        if let Some(reason) = peer.tcp_fallback() {
+            self.tcp_fallback = Some(format!("used QUIC instead of TCP: {reason}"));
+        }
     }
 
     /// Adds the traffic of a link that is no longer used.
@@ -32,6 +37,7 @@ impl Endpoints {
             self.end(peer);
         }
         receipt.endpoints.append(&mut self.sent);
+        receipt.warnings.extend(self.tcp_fallback.take());
         let warnings = self.unreached.drain(..);
         receipt.warnings.extend(warnings.map(|missing| {
             let Unreached { address, why } = missing;

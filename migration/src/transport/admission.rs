@@ -15,7 +15,8 @@
 //! |---|---|
 //! | 1 | bulk streams granted |
 //! | 1 | bulk connections granted |
-//! | 2 | zero |
+//! | 1 | bit 0: the source may ask for [TCP](super::tcp); older sources ignore this byte |
+//! | 1 | zero |
 //! | 4 | the target's window for each stream, in bytes, little-endian |
 //!
 //! The proof is an HMAC-SHA-256 under the token's secret. It covers the TLS exporter of this very
@@ -133,20 +134,31 @@ pub(super) struct Answer {
     pub(super) bulk_streams: u8,
     pub(super) bulk_connections: u8,
     pub(super) stream_window_bytes: u32,
+    pub(super) supports_tcp: bool,
 }
 
 impl Answer {
     pub(super) fn encode(self) -> [u8; ANSWER_BYTES] {
         let [a, b, c, d] = self.stream_window_bytes.to_le_bytes();
-        [self.bulk_streams, self.bulk_connections, 0, 0, a, b, c, d]
+        [
+            self.bulk_streams,
+            self.bulk_connections,
+            self.supports_tcp.into(),
+            0,
+            a,
+            b,
+            c,
+            d,
+        ]
     }
 
     pub(super) const fn decode(bytes: [u8; ANSWER_BYTES]) -> Self {
-        let [bulk_streams, bulk_connections, _, _, a, b, c, d] = bytes;
+        let [bulk_streams, bulk_connections, flags, _, a, b, c, d] = bytes;
         Self {
             bulk_streams,
             bulk_connections,
             stream_window_bytes: u32::from_le_bytes([a, b, c, d]),
+            supports_tcp: flags & 1 != 0,
         }
     }
 }
@@ -296,6 +308,7 @@ mod tests {
             bulk_streams: 4,
             bulk_connections: 2,
             stream_window_bytes: 0x0102_0304,
+            supports_tcp: false,
         };
         assert_eq!(answer.encode(), [4, 2, 0, 0, 4, 3, 2, 1]);
     }
@@ -306,6 +319,7 @@ mod tests {
             bulk_streams: 3,
             bulk_connections: 1,
             stream_window_bytes: 8 << 20,
+            supports_tcp: true,
         };
         assert_eq!(Answer::decode(answer.encode()), answer);
     }

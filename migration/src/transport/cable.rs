@@ -36,7 +36,7 @@ impl Cable {
         };
     }
 
-    fn is_cut(&self) -> bool {
+    pub(super) fn is_cut(&self) -> bool {
         let state = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state {
             State::Whole => false,

@@ -87,6 +87,8 @@ pub struct Tuning {
     /// Bulk connections use large packets (MIG-99) if the round trip is at most this long: returning to ordinary ones takes several.
     /// With `None`, this side neither sends nor accepts them.
     pub large_packets_within: Option<Duration>,
+    /// Whether a source asks to send bulk streams over TCP (MIG-100).
+    pub request_tcp: bool,
     /// The number of bulk streams, 1 to 16.
     pub bulk_streams: u8,
     /// The number of connections for bulk alone, 0 to 8. If a target has several addresses, there
@@ -126,6 +128,7 @@ impl Default for Tuning {
             // Jumbo frames: 9,000 bytes less the headers of IPv6 and UDP.
             mtu_limit: 8952,
             large_packets_within: Some(Duration::from_millis(30)),
+            request_tcp: false,
             bulk_streams: 4,
             bulk_connections: 1,
             // Four streams fill 10 Gb/s at a round trip of 6 ms; larger windows would only hold
@@ -246,14 +249,7 @@ impl Tuning {
         carries: &Carries,
         bound: &Arc<QueueBound>,
     ) -> Result<quinn::ClientConfig, TransportError> {
-        let mut tls = rustls::ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])?
-            .dangerous()
-            .with_custom_certificate_verifier(pin)
-            .with_client_auth_cert(identity.chain(), identity.key().into())?;
-        tls.alpn_protocols = vec![self.protocol.to_vec()];
-        // A resumed session would skip the check of the certificates.
-        tls.resumption = rustls::client::Resumption::disabled();
+        let tls = client_tls(identity, pin, self.protocol)?;
         let crypto = QuicClientConfig::try_from(tls).expect("AES-128 is among the cipher suites");
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         // The source opens all streams.
@@ -286,12 +282,7 @@ impl Tuning {
         &self,
         identity: &Identity,
     ) -> Result<quinn::ServerConfig, TransportError> {
-        let mut tls = rustls::ServerConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(Arc::new(AnySource::new(provider())))
-            .with_single_cert(identity.chain(), identity.key().into())?;
-        tls.alpn_protocols = vec![self.protocol.to_vec()];
-        tls.send_tls13_tickets = 0;
+        let tls = server_tls(identity, self.protocol)?;
         let crypto = QuicServerConfig::try_from(tls).expect("AES-128 is among the cipher suites");
         let mut config = quinn::ServerConfig::with_crypto(Arc::new(crypto));
         let mut transport = self.transport(FRAMED_STREAMS, self.bulk_streams)?;
@@ -328,6 +319,35 @@ impl Tuning {
             .max_idle_timeout(Some(idle));
         Ok(config)
     }
+}
+
+pub(super) fn client_tls(
+    identity: &Identity,
+    pin: Arc<PinnedTarget>,
+    protocol: &[u8],
+) -> Result<rustls::ClientConfig, rustls::Error> {
+    let mut tls = rustls::ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .dangerous()
+        .with_custom_certificate_verifier(pin)
+        .with_client_auth_cert(identity.chain(), identity.key().into())?;
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    // A resumed session would skip the check of the certificates.
+    tls.resumption = rustls::client::Resumption::disabled();
+    Ok(tls)
+}
+
+pub(super) fn server_tls(
+    identity: &Identity,
+    protocol: &[u8],
+) -> Result<rustls::ServerConfig, rustls::Error> {
+    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&TLS13])?
+        .with_client_cert_verifier(Arc::new(AnySource::new(provider())))
+        .with_single_cert(identity.chain(), identity.key().into())?;
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    tls.send_tls13_tickets = 0;
+    Ok(tls)
 }
 
 fn cubic_for_messages() -> Arc<CubicConfig> {

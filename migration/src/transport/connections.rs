@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use quinn::{Connection, ConnectionError, Endpoint};
 use tokio::runtime::Handle;
 
+use super::bulk::ByteCount;
 use super::bulk_loop::BulkLoop;
 use super::call::Unreached;
 use super::cap::Cap;
@@ -26,6 +27,10 @@ pub(super) struct Shared {
     pub(super) bound: Arc<QueueBound>,
     /// Addresses of the peer that could not be reached.
     pub(super) unreached: Vec<Unreached>,
+    /// The bytes sent over TCP in place of each connection.
+    pub(super) tcp_sent: Vec<ByteCount>,
+    /// Why the link does not use TCP although it was requested.
+    pub(super) tcp_fallback: OnceLock<String>,
     /// The reason why the first connection ended; this side then closed the others.
     first_end: Arc<OnceLock<ConnectionError>>,
 }
@@ -50,6 +55,8 @@ impl Shared {
             }
         }
         Self {
+            tcp_sent: connections.iter().map(|_| ByteCount::default()).collect(),
+            tcp_fallback: OnceLock::new(),
             connections,
             loops,
             endpoints,

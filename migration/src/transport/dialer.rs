@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use godwit_proto::frame::Limits;
@@ -25,6 +25,7 @@ use super::large::{LargePackets, Probe};
 use super::link::{Link, Peer, SourceLink};
 use super::stream::StreamKind;
 use super::tag::TagKey;
+use super::tcp;
 use super::token::Token;
 
 /// How long the other addresses may take to answer after the first one, when a cut link is made again:
@@ -37,6 +38,8 @@ pub struct Dialer {
     token: Token,
     caller: Caller,
     versions: VersionRange,
+    /// Why TCP was unavailable. Later links do not try it again, because a vCPU may wait for them.
+    tcp_fallback: OnceLock<String>,
 }
 
 /// A connection that the target admitted, with the stream of the admission.
@@ -81,6 +84,7 @@ impl Dialer {
             },
             token,
             versions,
+            tcp_fallback: OnceLock::new(),
         })
     }
 
@@ -257,14 +261,44 @@ impl Dialer {
             max_payload_bytes: tuning.max_frame_bytes,
         };
         let first = &shared.connections[0];
-        let fault = open_bidi(first, StreamKind::Fault).await?;
+        if tuning.request_tcp && !answer.supports_tcp {
+            let _ = self
+                .tcp_fallback
+                .set("the target's version does not support TCP; upgrade it".into());
+        }
+        let tries_tcp = tuning.request_tcp && self.tcp_fallback.get().is_none();
+        let kind = if tries_tcp {
+            StreamKind::FaultAfterTcp
+        } else {
+            StreamKind::Fault
+        };
+        let mut fault = open_bidi(first, kind).await?;
+        let mut writers = Vec::new().into_iter();
+        if tries_tcp {
+            let connected =
+                tcp::connect(&mut fault, answer.bulk_streams, &shared, &self.caller).await;
+            match connected.map_err(|_| tcp::interrupted(&shared))? {
+                Ok(all) => writers = all.into_iter(),
+                Err(reason) => drop(self.tcp_fallback.set(reason)),
+            }
+        }
+        if let Some(reason) = self.tcp_fallback.get() {
+            tracing::warn!(reason, "cannot send pages over TCP; using QUIC");
+            let _ = shared.tcp_fallback.set(reason.clone());
+        }
         let mut bulk = Vec::with_capacity(answer.bulk_streams.into());
         for index in 0..answer.bulk_streams {
             let over = shared.carrying(index.into());
             let opened = shared.connections[over].open_uni().await;
             let opened = opened.map_err(TransportError::lost)?;
             let stream = label(opened, StreamKind::Bulk(index)).await?;
-            bulk.push(BulkSender::new(stream, over, stall_limit, &shared));
+            bulk.push(BulkSender::new(
+                stream,
+                writers.next(),
+                over,
+                stall_limit,
+                &shared,
+            ));
         }
         Ok(Link {
             control: Framed::new(Phase::Control, control, limits, stall_limit, &shared),

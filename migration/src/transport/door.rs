@@ -149,6 +149,7 @@ impl Door {
             bulk_streams: ask.bulk_streams.min(self.tuning.bulk_streams),
             bulk_connections: ask.bulk_connections.min(self.connections),
             stream_window_bytes: self.tuning.stream_window_bytes,
+            supports_tcp: true,
         };
         prioritise(&send, StreamKind::Admission)?;
         // The window has room for eight bytes, so this does not wait.

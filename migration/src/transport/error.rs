@@ -250,6 +250,9 @@ pub enum TransportError {
     /// TLS cannot be set up.
     #[error("cannot set up TLS")]
     Tls(#[from] rustls::Error),
+    /// A TCP connection failed, which ends the link.
+    #[error("a TCP connection for pages failed")]
+    Tcp(#[source] io::Error),
     /// Any other end of a connection.
     #[error("connection failed")]
     Connection(#[source] ConnectionError),
@@ -311,9 +314,11 @@ impl TransportError {
     #[must_use]
     pub const fn code(&self) -> ErrorCode {
         match self {
-            Self::DeadPeer | Self::Closed { .. } | Self::ClosedHere | Self::Connection(_) => {
-                ErrorCode::LinkLost
-            }
+            Self::DeadPeer
+            | Self::Closed { .. }
+            | Self::ClosedHere
+            | Self::Connection(_)
+            | Self::Tcp(_) => ErrorCode::LinkLost,
             _ => ErrorCode::PeerProtocol,
         }
     }

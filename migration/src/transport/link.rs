@@ -58,7 +58,7 @@ pub struct LinkStats {
     pub mtu: u16,
     /// The most bytes that may be in flight.
     pub congestion_window_bytes: u64,
-    /// UDP payload sent, in bytes, including TLS, QUIC and retransmissions.
+    /// UDP and TCP payload sent, in bytes, including TLS, QUIC and retransmissions.
     pub sent_bytes: u64,
     /// UDP payload received, in bytes.
     pub received_bytes: u64,
@@ -94,7 +94,7 @@ impl Peer {
                 sum.mtu = stats.path.current_mtu;
             }
             sum.congestion_window_bytes += stats.path.cwnd;
-            sum.sent_bytes += stats.udp_tx.bytes;
+            sum.sent_bytes += stats.udp_tx.bytes + self.shared.tcp_sent[index].bytes();
             sum.received_bytes += stats.udp_rx.bytes;
             sum.lost_packets += stats.path.lost_packets;
             sum.large_packet_connections +=
@@ -104,13 +104,16 @@ impl Peer {
         sum
     }
 
-    /// UDP payload sent to each of the peer's addresses that the link uses, in bytes, in the order in which it uses
+    /// UDP and TCP payload sent to each of the peer's addresses that the link uses, in bytes, in the order in which it uses
     /// them.
     #[must_use]
     pub fn sent_by_address(&self) -> Vec<(SocketAddr, u64)> {
         let mut all: Vec<(SocketAddr, u64)> = Vec::new();
-        for connection in &self.shared.connections {
-            let (address, sent) = (connection.remote_address(), connection.stats().udp_tx.bytes);
+        for (connection, tcp) in self.shared.connections.iter().zip(&self.shared.tcp_sent) {
+            let (address, sent) = (
+                connection.remote_address(),
+                connection.stats().udp_tx.bytes + tcp.bytes(),
+            );
             match all.iter_mut().find(|(of, _)| *of == address) {
                 Some((_, sum)) => *sum += sent,
                 None => all.push((address, sent)),
@@ -123,6 +126,12 @@ impl Peer {
     #[must_use]
     pub fn unreached(&self) -> &[Unreached] {
         &self.shared.unreached
+    }
+
+    /// Why bulk streams use QUIC although this side requested TCP.
+    #[must_use]
+    pub fn tcp_fallback(&self) -> Option<&str> {
+        self.shared.tcp_fallback.get().map(String::as_str)
     }
 
     /// Sets the highest rate of bulk data, in bytes per second; `None` removes the cap.

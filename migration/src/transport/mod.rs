@@ -21,6 +21,8 @@
 //! reached also has the connection for messages (MIG-90 to MIG-96). Each connection for bulk has a thread of its own at both
 //! ends, its *loop* (MIG-97); the work on its pages belongs there too, see [`BulkSender::runtime`].
 //!
+//! On request, the bulk streams use TLS over TCP instead, on the same loops (MIG-100).
+//!
 //! Invariants:
 //! - Bulk delays neither faults nor control: each stream has a window of its own, and the window of
 //!   a connection is as large as those of its streams together, on both sides. Bulk data that is
@@ -93,6 +95,7 @@ mod socket;
 mod stall;
 mod stream;
 mod tag;
+mod tcp;
 mod token;
 mod verify;
 pub use addresses::{Addresses, AddressesError};

@@ -27,6 +27,7 @@ use super::link::{Link, Peer, TargetLink};
 use super::port::Port;
 use super::stream::StreamKind;
 use super::tag::TagKey;
+use super::tcp;
 use super::token::Token;
 
 /// The most admitted connections that wait to be accepted.
@@ -53,6 +54,7 @@ pub struct Receiver {
     addresses: Addresses,
     token: Token,
     door: Arc<Door>,
+    tcp_config: Arc<rustls::ServerConfig>,
     admitted: mpsc::Receiver<Admitted>,
     acceptors: JoinSet<()>,
     versions: VersionRange,
@@ -116,6 +118,7 @@ impl Receiver {
             addresses,
             token,
             door,
+            tcp_config: tcp::server_config(&identity)?,
             admitted,
             acceptors,
             versions,
@@ -253,16 +256,32 @@ impl Receiver {
             versions: self.versions,
             max_payload_bytes: tuning.max_frame_bytes,
         };
-        let (send, mut receive) = shared.connections[0]
+        let (mut send, mut receive) = shared.connections[0]
             .accept_bi()
             .await
             .map_err(TransportError::lost)?;
-        if kind(&mut receive).await? != StreamKind::Fault {
-            let what = "second stream is not a fault stream";
-            return Err(TransportError::Protocol { what });
-        }
+        let readers = match kind(&mut receive).await? {
+            StreamKind::Fault => Vec::new(),
+            StreamKind::FaultAfterTcp => tcp::accept(
+                (&mut send, &mut receive),
+                answer.bulk_streams,
+                &shared,
+                tuning,
+                &self.tcp_config,
+                source,
+            )
+            .await
+            .map_err(|_| tcp::interrupted(&shared))?,
+            _ => {
+                let what = "second stream is not a fault stream";
+                return Err(TransportError::Protocol { what });
+            }
+        };
         prioritise(&send, StreamKind::Fault)?;
-        let bulk = bulk_streams(&shared, answer.bulk_streams).await?;
+        let mut bulk = bulk_streams(&shared, answer.bulk_streams).await?;
+        for (stream, reader) in bulk.iter_mut().zip(readers) {
+            stream.tcp = Some(Box::new(reader));
+        }
         let limit = tuning.stall_limit;
         Ok(Link {
             control: Framed::new(Phase::Control, control, limits, limit, &shared),

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | 0x00 | admission; on connection 0 also control, afterwards |
 //! | 0x01 | faults |
+//! | 0x02 | faults, after the negotiation of [TCP](super::tcp) |
 //! | 0x40 + i | bulk stream i |
 
 /// The kind of a stream.
@@ -11,6 +12,7 @@
 pub(super) enum StreamKind {
     Admission,
     Fault,
+    FaultAfterTcp,
     Bulk(u8),
 }
 
@@ -21,7 +23,7 @@ impl StreamKind {
     /// QUIC sends data of a higher priority first.
     pub(super) const fn priority(self) -> i32 {
         match self {
-            Self::Fault => 2,
+            Self::Fault | Self::FaultAfterTcp => 2,
             Self::Admission => 1,
             Self::Bulk(_) => 0,
         }
@@ -31,6 +33,7 @@ impl StreamKind {
         match self {
             Self::Admission => 0,
             Self::Fault => 1,
+            Self::FaultAfterTcp => 2,
             Self::Bulk(index) => BULK + index,
         }
     }
@@ -39,6 +42,7 @@ impl StreamKind {
         match byte {
             0 => Some(Self::Admission),
             1 => Some(Self::Fault),
+            2 => Some(Self::FaultAfterTcp),
             BULK..BULK_END => Some(Self::Bulk(byte - BULK)),
             _ => None,
         }
@@ -56,6 +60,6 @@ mod tests {
             assert_eq!(kind.byte(), byte);
             Some(kind)
         });
-        assert_eq!(known.count(), 2 + 16);
+        assert_eq!(known.count(), 3 + 16);
     }
 }

@@ -14,6 +14,7 @@ use super::*;
 mod endpoints;
 mod large;
 mod loops;
+mod tcp;
 
 const LOOPBACK: &str = "127.0.0.1:0";
 /// Generous: no test takes this long unless it hangs.
@@ -30,7 +31,10 @@ fn dialer(receiver: &Receiver, tuning: Tuning) -> Dialer {
     Dialer::new(token, tuning, VERSIONS).unwrap()
 }
 
-async fn link_with(source: Tuning, target: Tuning) -> (SourceLink, TargetLink, Receiver, Dialer) {
+pub(super) async fn link_with(
+    source: Tuning,
+    target: Tuning,
+) -> (SourceLink, TargetLink, Receiver, Dialer) {
     let mut receiver = receiver(target);
     let dialer = dialer(&receiver, source);
     let address = receiver.address();

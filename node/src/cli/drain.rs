@@ -16,6 +16,7 @@ use super::drain_volumes;
 use super::find::Purpose;
 use super::session::{LOOK_EVERY, Session};
 use super::table::Table;
+use super::terms::TransportArg;
 use super::text::names;
 use super::waiting::{Wait, tell_on_interrupt};
 use godwit_system::size::{Size, bytes};
@@ -76,6 +77,9 @@ pub(super) struct Drain {
     /// Do not yield CPU time to VMs; the drain completes sooner on busy nodes, but slows their VMs
     #[arg(long, conflicts_with = "what")]
     urgent: bool,
+    /// Protocol for memory pages; tcp falls back to quic with a warning if it is unavailable [default: quic]
+    #[arg(long, value_name = "PROTOCOL", conflicts_with = "what")]
+    transport: Option<TransportArg>,
     /// How long the node retains the memory of migrated VMs, so that `godwit node restore` transfers only changed pages.
     /// The memory is released earlier if the node runs low. VMs with local disks are not retained
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
@@ -136,6 +140,7 @@ impl Drain {
                 bandwidth_cap: self.bandwidth.map(|size| size.0),
                 retain_ms: (self.retain > 0).then_some(self.retain * 1000),
                 urgent: session.urgency(self.urgent)?,
+                transport: session.transport(self.transport.and_then(TransportArg::requested))?,
                 ..Terms::default()
             },
         };
@@ -158,8 +163,8 @@ impl Drain {
                         return Err(CodedError::new(ErrorCode::InUse, text).with_fix(fix));
                     }
                     session.output.say(&text);
-                    if request.terms.urgent {
-                        session.output.say("--urgent does not change a drain in progress; use --abort, then drain again");
+                    if request.terms.urgent || request.terms.transport.is_some() {
+                        session.output.say("--urgent and --transport do not change a drain in progress; use --abort, then drain again");
                     }
                     session.client.show::<Operation>(&operation).raw().wait()?
                 }

@@ -14,6 +14,7 @@ use godwit_peers::identity::{ClientIdentity, KnownNodes};
 use godwit_proto::api::{Resource, Written};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::migrate::Transport;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -199,6 +200,20 @@ impl Session {
             self.output
                 .say("ignoring --urgent: it requires feature level 3; upgrade all nodes to use it");
             return Ok(false);
+        }
+        Ok(requested)
+    }
+
+    /// The transport to request for a migration. Older daemons would reject the option.
+    pub(super) fn transport(
+        &self,
+        requested: Option<Transport>,
+    ) -> Result<Option<Transport>, CodedError> {
+        if requested.is_some() && self.feature_level()? < FeatureLevel::COMMITTED {
+            self.output.say(
+                "ignoring --transport: it requires feature level 3; upgrade all nodes to use it",
+            );
+            return Ok(None);
         }
         Ok(requested)
     }

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Arg, Args, ValueEnum};
-use godwit_proto::migrate::{self, Compression, Mode, TimeoutAction};
+use godwit_proto::migrate::{self, Compression, Mode, TimeoutAction, Transport};
 
 use godwit_system::size::Size;
 
@@ -60,6 +60,26 @@ pub(super) struct Terms {
     /// Do not yield CPU time to VMs on either host; the migration completes sooner on busy hosts, but slows their VMs
     #[arg(long)]
     urgent: bool,
+    /// Protocol for memory pages; tcp falls back to quic with a warning if it is unavailable [default: quic]
+    #[arg(long, value_name = "PROTOCOL")]
+    transport: Option<TransportArg>,
+}
+
+/// The protocol for memory pages.
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub(super) enum TransportArg {
+    Quic,
+    Tcp,
+}
+
+impl TransportArg {
+    /// Omits the default, so that older daemons accept it.
+    pub(super) const fn requested(self) -> Option<Transport> {
+        match self {
+            Self::Quic => None,
+            Self::Tcp => Some(Transport::Tcp),
+        }
+    }
 }
 
 /// The mode of a migration.
@@ -152,6 +172,7 @@ impl Terms {
             recovery_window_ms: ms(self.recovery_window),
             retain_ms: ms(self.retain),
             urgent: self.urgent,
+            transport: self.transport.and_then(TransportArg::requested),
         }
     }
 

@@ -23,6 +23,7 @@ mod migrate_local;
 mod migrate_modes;
 mod migrate_processors;
 mod migrate_return;
+mod migrate_tcp;
 mod migrate_throttle;
 mod moving;
 mod not_running;

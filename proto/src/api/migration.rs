@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{Failure, Named, Time};
-use crate::migrate::Terms;
+use crate::migrate::{Terms, Transport};
 
 /// A migration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -62,6 +62,9 @@ pub struct Migration {
     /// Whether the migration is urgent. `terms` omits this, because older clients reject unknown options.
     #[serde(default)]
     pub urgent: bool,
+    /// The requested transport, unless it is the default. `terms` omits this too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transport: Option<Transport>,
 }
 
 /// The reason for a migration: `"asked"`, `"rebalance"` or `{"drain": {"operation": "..."}}`.

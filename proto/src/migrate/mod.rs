@@ -31,7 +31,7 @@ pub use from_target::{Accept, FromTarget, ResumeTimes};
 pub use offer::{DigestMode, Mode, Offer, OfferedDevice, Retained};
 pub use terms::{
     Compression, LEVELS, MAX_ASKED_STREAMS, MAX_DOWNTIME_LIMIT_MS, MAX_THROTTLE, MAX_TIMEOUT_MS,
-    MIN_BANDWIDTH_CAP, MIN_TIMEOUT_MS, Terms, TimeoutAction,
+    MIN_BANDWIDTH_CAP, MIN_TIMEOUT_MS, Terms, TimeoutAction, Transport,
 };
 
 pub use crate::message::MessageError;

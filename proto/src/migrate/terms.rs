@@ -89,6 +89,36 @@ pub struct Terms {
     #[serde(skip_serializing_if = "is_false")]
     #[rkyv(with = Required<{ field::name("terms.urgent") }, 3>)]
     pub urgent: bool,
+    /// The protocol that carries memory pages; QUIC by default. A cluster below feature level 3 ignores it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[rkyv(with = Required<{ field::name("terms.transport") }, 3>)]
+    pub transport: Option<Transport>,
+}
+
+/// The protocol that carries memory pages. Control messages and post-copy page faults always use QUIC.
+#[derive(
+    Archive,
+    rkyv::Serialize,
+    rkyv::Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+#[cfg_attr(
+    feature = "schema",
+    derive(schemars::JsonSchema),
+    schemars(rename = "MigrationTransport")
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum Transport {
+    /// QUIC.
+    Quic,
+    /// TLS 1.3 over TCP. If it is unavailable, the migration uses QUIC and reports a warning.
+    Tcp,
 }
 
 /// The action to take if a VM has not switched over when the timeout expires.

@@ -112,13 +112,17 @@ impl GodwitProcess {
         if let Some(how) = asked.compression {
             command.args(["--compression", how]);
         }
+        if let Some(transport) = asked.transport {
+            command.args(["--transport", transport]);
+        }
         if asked.retain {
             command.args(["--retain", RETAIN_SECONDS]);
         }
         let mut program = Program::start("godwit migrate", &mut command)?;
         let (took, line) = program.line("{", asked.patience)?;
         let receipt: Value = serde_json::from_str(&line).unwrap_or_default();
-        if receipt["outcome"]["result"] != "completed" {
+        let fell_back = receipt["warnings"].to_string().contains("instead of TCP");
+        if receipt["outcome"]["result"] != "completed" || fell_back {
             let key = "a completed migration".to_owned();
             return Err(BenchError::Report { line, key });
         }

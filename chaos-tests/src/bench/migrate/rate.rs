@@ -10,7 +10,7 @@ use super::corpus::Kind;
 use super::link::{Link, Speed};
 use super::qemu::{Channels, Tuning};
 use super::results::{Results, movers};
-use super::trip::{Asked, once};
+use super::trip::{Asked, Mover, once};
 use super::{heartbeat, tls};
 
 const CONTENT_MIB: u64 = 768;
@@ -49,6 +49,11 @@ fn measure(
     let gib = CONTENT_MIB as f64 / 1024.0;
     let (mut rates, mut copy_rates) = (Results::of_speed(), Samples::new());
     let mut costs: [(Results, Samples); 2] = Default::default();
+    let (mut tcp_rates, mut tcp_costs) = (Samples::new(), [Samples::new(), Samples::new()]);
+    let over_tcp = Asked {
+        transport: Some("tcp"),
+        ..Asked::without_downtime()
+    };
     for _ in 0..bench.runs() {
         for mover in movers(bench, tunings, &CONNECTIONS) {
             let trip = once(bench, &link, &guest, mover, &Asked::without_downtime())?;
@@ -56,6 +61,11 @@ fn measure(
             for ((cost, _), seconds) in costs.iter_mut().zip(trip.processor_seconds) {
                 cost.push(mover, seconds / gib);
             }
+        }
+        let trip = once(bench, &link, &guest, Mover::Godwit, &over_tcp)?;
+        tcp_rates.push(rate(trip.total));
+        for (cost, seconds) in tcp_costs.iter_mut().zip(trip.processor_seconds) {
+            cost.push(seconds / gib);
         }
         let copied = tls::copy(&link, &bytes)?;
         copy_rates.push(rate(copied.total));
@@ -72,6 +82,12 @@ fn measure(
             Row::new(&what, "s/GiB", &cost.godwit, Aim::AtMostOfPeer(1.2)).beside(COPY, copy),
         );
         rows.extend(cost.rows(&what, "s/GiB", [Aim::Nothing; 2]));
+    }
+    let what = format!("{what}, --transport tcp");
+    rows.push(Row::new(&what, "MB/s", &tcp_rates, Aim::Nothing).beside("QUIC", &rates.godwit));
+    for ((end, tcp), (quic, _)) in ["source", "target"].into_iter().zip(&tcp_costs).zip(&costs) {
+        let what = format!("{what}, {end} CPU time");
+        rows.push(Row::new(&what, "s/GiB", tcp, Aim::Nothing).beside("QUIC", &quic.godwit));
     }
     Ok(rows)
 }

@@ -81,6 +81,8 @@ pub(super) struct Asked {
     pub(super) loops: Option<u16>,
     /// Godwit's `--compression`, if not its default.
     pub(super) compression: Option<&'static str>,
+    /// Godwit's `--transport`, if not its default.
+    pub(super) transport: Option<&'static str>,
     /// The memory that the target will take for the guest's content.
     pub(super) content_bytes: u64,
     /// How long the guest is left alone before the move, to show its usual speed.
@@ -100,6 +102,7 @@ impl Default for Asked {
             downtime_limit_ms: None,
             loops: None,
             compression: None,
+            transport: None,
             content_bytes: 0,
             calm: Duration::ZERO,
             patience: Duration::from_secs(60),

@@ -27,7 +27,7 @@ fn socket() -> Arc<UdpSocket> {
 type Filter = fn(usize, &[u8]) -> bool;
 
 /// Relays single datagrams, as a router with an MTU of 1,500 bytes would.
-async fn relay(outer: Arc<UdpSocket>, target: SocketAddr, passes: Filter) {
+pub(super) async fn relay(outer: Arc<UdpSocket>, target: SocketAddr, passes: Filter) {
     let (mut flows, mut replies) = (HashMap::new(), JoinSet::new());
     let mut buffer = vec![0; 1 << 16];
     for number in 0..1_000_000 {

@@ -215,7 +215,7 @@ struct BytesByKind {
 struct Endpoint {
     /// The address and port.
     address: String,
-    /// Bytes of UDP payload.
+    /// Bytes of UDP and TCP payload.
     sent_bytes: u64,
 }
 

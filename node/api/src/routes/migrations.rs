@@ -11,7 +11,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
-use godwit_proto::migrate::Terms;
+use godwit_proto::migrate::{Terms, Transport};
 use schemars::JsonSchema;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -45,10 +45,14 @@ pub(super) fn check_terms(terms: &Terms) -> Result<(), CodedError> {
     Options::from(terms).check_for_user()
 }
 
-/// Drops urgency while older nodes cannot store it. It is only a preference, and must not prevent a drain during an upgrade.
+/// Drops urgency and transport while older nodes cannot store them. They are only preferences, and
+/// must not prevent a drain during an upgrade.
 pub(super) fn supported_terms(state: &State, terms: &Terms) -> Terms {
     Terms {
         urgent: terms.urgent && state.feature_level() >= FeatureLevel::COMMITTED,
+        transport: terms.transport.filter(|&transport| {
+            transport != Transport::Quic && state.feature_level() >= FeatureLevel::COMMITTED
+        }),
         ..terms.clone()
     }
 }

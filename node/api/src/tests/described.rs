@@ -172,6 +172,7 @@ fn all_terms_of_a_migration_are_in_the_document() {
         recovery_window_ms: Some(1000),
         retain_ms: Some(1),
         urgent: true,
+        transport: Some(godwit_proto::migrate::Transport::Tcp),
     };
     let terms = serde_json::to_value(terms).unwrap();
     let schemas = &DOCUMENT["components"]["schemas"];

@@ -37,9 +37,11 @@ pub(in super::super) fn migration(state: &State, migration: &Migration) -> api::
         successor: migration.successor.get(),
         terms: godwit_proto::migrate::Terms {
             urgent: false,
+            transport: None,
             ..migration.terms.clone()
         },
         urgent: migration.terms.urgent,
+        transport: migration.terms.transport,
         reason: match &migration.reason {
             MigrationReason::Asked => api::Reason::Asked,
             MigrationReason::Rebalance => api::Reason::Rebalance,

@@ -16,7 +16,7 @@ use godwit_migration::source::Request;
 use godwit_migration::transport::{Addresses, SourceLink, Token, Tuning};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
-use godwit_proto::migrate::{DigestMode, Mode, Offer};
+use godwit_proto::migrate::{DigestMode, Mode, Offer, Transport};
 use godwit_proto::process::MigrateRequest;
 use godwit_proto::record::Record;
 use godwit_vmm::guest::Guest;
@@ -226,6 +226,7 @@ impl Plan {
             bulk_connections: Tuning::connections_for(processors()).min(options.streams as u8),
             bandwidth_cap: options.bandwidth_cap,
             cable: faults.cable(),
+            request_tcp: request.terms.transport == Some(Transport::Tcp),
             threads: Some(threads.clone()),
             ..Tuning::default()
         };

@@ -36,6 +36,7 @@ pub(super) fn terms() -> Terms {
         recovery_window_ms: Some(60_000),
         retain_ms: Some(120_000),
         urgent: false,
+        transport: None,
     }
 }
 

@@ -32,6 +32,11 @@ pub(super) fn records() -> Vec<Sample> {
                 ..migration(MigrationPhase::Prepared, MigrationReason::Asked)
             },
         ),
+        record("migration-tcp", {
+            let mut migration = migration(MigrationPhase::Prepared, MigrationReason::Asked);
+            migration.terms.transport = Some(godwit_proto::migrate::Transport::Tcp);
+            migration
+        }),
         record("migration-urgent", {
             let mut migration = migration(MigrationPhase::Prepared, MigrationReason::Asked);
             migration.terms.urgent = true;

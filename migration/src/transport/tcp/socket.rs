@@ -1,0 +1,144 @@
+//! A TCP connection that ends with its link, and ends the link if it fails.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quinn::Connection;
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use crate::transport::connections::Shared;
+use crate::transport::{Cable, CloseCode, PATIENCE, TransportError, Tuning};
+
+/// The most bytes that wait in the kernel to be sent: one write.
+const UNSENT_BYTES: u32 = super::writer::WRITE_BYTES as u32;
+/// How long QUIC has to deliver the peer's reason, which a TCP reset may overtake.
+const REASON_WAIT: Duration = Duration::from_millis(250);
+const CABLE_POLL: Duration = Duration::from_millis(10);
+
+#[derive(Debug)]
+pub(super) struct Socket {
+    stream: TcpStream,
+    /// The QUIC connection on the same loop.
+    quic: Connection,
+    /// All QUIC connections. Holding [`Shared`] instead would keep a dropped link open.
+    link: Vec<Connection>,
+    cable: Option<Cable>,
+}
+
+impl Socket {
+    /// Moves `stream` to the loop of the bulk stream `index`.
+    pub(super) fn new(
+        stream: TcpStream,
+        index: usize,
+        shared: &Shared,
+        tuning: &Tuning,
+    ) -> io::Result<Arc<Self>> {
+        let options = SockRef::from(&stream);
+        options.set_tcp_notsent_lowat(UNSENT_BYTES)?;
+        // Covers data that gets stuck after its write has returned.
+        options.set_tcp_user_timeout(Some(tuning.stall_limit * PATIENCE))?;
+        // The pages of an ended link must not compete with those of its successor.
+        options.set_linger(Some(Duration::ZERO))?;
+        let over = shared.carrying(index);
+        let _entered = shared.runtime_of(over).enter();
+        Ok(Arc::new(Self {
+            stream: TcpStream::from_std(stream.into_std()?)?,
+            quic: shared.connections[over].clone(),
+            link: shared.connections.clone(),
+            cable: tuning.cable.clone(),
+        }))
+    }
+
+    /// Keeps the connection open as long as the link, and notices its failure even while it is idle.
+    pub(super) fn watch(self: &Arc<Self>) {
+        let socket = Arc::clone(self);
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = socket.quic.closed() => {}
+                _ = socket.stream.ready(Interest::ERROR) => {
+                    let error = socket.stream.take_error().ok().flatten();
+                    socket.fail(error.unwrap_or_else(|| io::ErrorKind::ConnectionReset.into())).await;
+                }
+            }
+        });
+    }
+
+    /// Repeats the non-blocking `call` until it succeeds or the link ends.
+    pub(super) async fn io<T>(
+        &self,
+        interest: Interest,
+        mut call: impl FnMut(&socket2::Socket) -> io::Result<T>,
+    ) -> Result<T, TransportError> {
+        let called = async {
+            self.cable_intact().await;
+            self.stream
+                .async_io(interest, || call(&SockRef::from(&self.stream)))
+                .await
+        };
+        let result = tokio::select! {
+            biased;
+            reason = self.quic.closed() => return Err(TransportError::lost(reason)),
+            result = called => result,
+        };
+        match result {
+            Ok(value) => Ok(value),
+            Err(error) => Err(self.fail(error).await),
+        }
+    }
+
+    /// Ends the link, unless it has ended for a reason of its own.
+    pub(super) async fn fail(&self, error: io::Error) -> TransportError {
+        if let Ok(reason) = timeout(REASON_WAIT, self.quic.closed()).await {
+            return TransportError::lost(reason);
+        }
+        tracing::warn!(%error, "a TCP connection for pages failed");
+        let text = format!("a TCP connection for pages failed: {error}");
+        for connection in &self.link {
+            connection.close(CloseCode::Internal.varint(), text.as_bytes());
+        }
+        TransportError::Tcp(error)
+    }
+
+    /// Waits while the cable is cut and the link is up.
+    pub(super) async fn cable_intact(&self) {
+        while self.cable.as_ref().is_some_and(Cable::is_cut) && self.quic.close_reason().is_none() {
+            sleep(CABLE_POLL).await;
+        }
+    }
+
+    pub(super) fn check_link(&self) -> Result<(), TransportError> {
+        self.quic
+            .close_reason()
+            .map_or(Ok(()), |reason| Err(TransportError::lost(reason)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::tests::link_with;
+
+    #[tokio::test]
+    async fn a_truncated_connection_ends_the_link() {
+        let tuning = Tuning {
+            request_tcp: true,
+            handshake_limit: Duration::from_secs(30),
+            ..Tuning::default()
+        };
+        let (source, mut target, ..) = link_with(tuning.clone(), tuning).await;
+        let stream = &target.bulk[0].tcp.as_ref().unwrap().socket.stream;
+        SockRef::from(stream)
+            .shutdown(std::net::Shutdown::Read)
+            .unwrap();
+        let error = target.bulk[0].read(&mut [0]).await.unwrap_err();
+        assert!(matches!(error, TransportError::Tcp(_)), "{error:?}");
+        let ended = timeout(Duration::from_secs(30), source.peer.ended())
+            .await
+            .unwrap();
+        assert!(ended.to_string().contains("TCP"), "{ended}");
+    }
+}

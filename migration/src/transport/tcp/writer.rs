@@ -1,0 +1,79 @@
+//! The source's end of a connection.
+//!
+//! It uses the buffered API of rustls, which copies plaintext once, encrypts it in place and passes all records to one
+//! `writev`. The unbuffered API would copy each record again.
+
+use std::io::{IoSlice, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rustls::ClientConnection;
+use tokio::io::Interest;
+use tokio::time::timeout;
+
+use super::socket::Socket;
+use crate::transport::{ByteCount, Phase, StallDetector, TransportError};
+
+/// The most bytes of one system call: a batch of 256 KiB with its headers.
+pub(super) const WRITE_BYTES: usize = 272 << 10;
+
+#[derive(Debug)]
+pub(in crate::transport) struct Writer {
+    pub(super) socket: Arc<Socket>,
+    pub(super) tls: ClientConnection,
+    /// Shared by the streams of one loop.
+    pub(super) sent: ByteCount,
+    pub(super) stall_limit: Duration,
+}
+
+impl Writer {
+    /// Returns when the kernel has all of `parts`.
+    pub(in crate::transport) async fn write(
+        &mut self,
+        parts: &[Bytes],
+        written: &ByteCount,
+    ) -> Result<(), TransportError> {
+        let parts = parts.iter().filter(|part| !part.is_empty());
+        let mut slices: Vec<_> = parts.map(|part| IoSlice::new(part)).collect();
+        let mut rest = &mut slices[..];
+        while !rest.is_empty() {
+            let taken = self
+                .tls
+                .writer()
+                .write_vectored(rest)
+                .map_err(TransportError::Tcp)?;
+            if !self.tls.wants_write() {
+                return Err(TransportError::Broken { phase: Phase::Bulk });
+            }
+            IoSlice::advance_slices(&mut rest, taken);
+            written.add(taken);
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    pub(in crate::transport) async fn finish(&mut self) -> Result<(), TransportError> {
+        self.tls.send_close_notify();
+        self.flush().await
+    }
+
+    async fn flush(&mut self) -> Result<(), TransportError> {
+        let mut detector = StallDetector::new(Instant::now(), self.stall_limit, self.sent.bytes());
+        while self.tls.wants_write() {
+            let send = self.socket.io(Interest::WRITABLE, |mut socket| {
+                self.tls.write_tls(&mut socket)
+            });
+            if let Ok(sent) = timeout(detector.interval(), send).await {
+                self.sent.add(sent?);
+            }
+            detector
+                .observe(Instant::now(), self.sent.bytes())
+                .map_err(|stall| TransportError::Stalled {
+                    phase: Phase::Bulk,
+                    waited: stall.waited,
+                })?;
+        }
+        Ok(())
+    }
+}
