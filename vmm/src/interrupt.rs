@@ -57,6 +57,11 @@ pub(crate) trait MsiVector: Send + Sync {
     /// # Errors
     /// [`InterruptError::Kernel`] when the eventfd cannot be written.
     fn trigger(&self) -> Result<(), InterruptError>;
+    /// The non-blocking eventfd that raises the interrupt, if there is one. A signal that it gets while the vector is
+    /// disabled is delivered when the vector is enabled, unless it has been read.
+    fn irqfd(&self) -> Option<&EventFd> {
+        None
+    }
 }
 
 /// Hands out message-signalled interrupts.

@@ -22,13 +22,14 @@ const STRESS_NG: &str = include_str!("../../nested/stress-ng.sh");
 const GUEST_INIT: &str = include_str!("../../nested/guest-init.sh");
 
 /// What the host needs: its own devices, KVM, and links for guests, which may be slow.
-const HOST_MODULES: [&str; 9] = [
+const HOST_MODULES: [&str; 10] = [
     "virtio_pci",
     "virtio_blk",
     "virtio_console",
     "virtio_rng",
     "kvm_amd",
     "tun",
+    "vhost_net",
     "bridge",
     "veth",
     "sch_tbf",

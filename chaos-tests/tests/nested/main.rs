@@ -67,6 +67,7 @@ const STEPS: [(&str, Step, u32); 5] = [
 ];
 /// A step of the host alone.
 const CLOCKS: &str = "has clocks that go on together";
+const VHOST: &str = "passes the vhost-net tests";
 /// What `godwit` says of a guest that the emulator may have put elsewhere.
 const CRASHED: &str = "triple fault";
 /// Where the host has the unit tests of the VMM.
@@ -133,8 +134,11 @@ fn run_guests_with(cpus: u32) {
                 spec.content.programs.push(Carried { from, to });
             };
             carry(godwit_binary(), GODWIT);
-            if steps.iter().any(|step| step.0 == CLOCKS) {
+            if steps.iter().any(|step| [CLOCKS, VHOST].contains(&step.0)) {
                 carry(vmm_tests(), VMM_TESTS);
+                if let Some(ip) = own_tests::installed("ip") {
+                    carry(ip, "/usr/sbin/ip");
+                }
             }
         }
     }
@@ -205,6 +209,7 @@ fn chosen_steps(cpus: u32) -> VecDeque<(&'static str, Step)> {
         let usual = usual.map(|(name, step, _)| (*name, *step));
         // The host's clocks are no matter of a guest's processors.
         let clocks = cpus == 1 && place() == Place::Emulated;
+        let vhost = clocks.then_some((VHOST, passes_vhost_tests as Step));
         let clocks = clocks.then_some((CLOCKS, has_clocks_that_go_on_together as Step));
         // In the usual run guests with one processor move by half of the modes, and those with two by the others.
         let share =
@@ -214,6 +219,7 @@ fn chosen_steps(cpus: u32) -> VecDeque<(&'static str, Step)> {
         let loaded = loaded.map(|(_, step)| step);
         let steps: Vec<_> = clocks
             .into_iter()
+            .chain(vhost)
             .chain(usual)
             .chain(loaded.copied())
             .collect();
@@ -262,6 +268,19 @@ fn has_clocks_that_go_on_together(host: &Host, vmm: Vmm, _cpus: u32) -> StepResu
     let said = host.check(&format!("{VMM_TESTS} --nocapture kvm::tsc"), STEP)?;
     let done = said.contains("test result: ok") && !said.contains("SKIPPED");
     ensure(done, || format!("not all of them ran: {said}"))
+}
+
+/// The machine that runs this test may lack `/dev/vhost-net`.
+fn passes_vhost_tests(host: &Host, vmm: Vmm, _cpus: u32) -> StepResult {
+    if vmm != Vmm::Godwit {
+        return Ok(());
+    }
+    let output = host.check(
+        &format!("PATH=/usr/sbin:$PATH {VMM_TESTS} --nocapture vhost"),
+        STEP,
+    )?;
+    let done = output.contains("test result: ok") && !output.contains("SKIPPED");
+    ensure(done, || format!("not all of them ran: {output}"))
 }
 
 fn does_io(host: &Host, vmm: Vmm, cpus: u32) -> StepResult {

@@ -128,7 +128,7 @@ fn names(tests: &Path, filter: &str) -> Vec<String> {
 }
 
 /// Where this machine has the program `name`.
-fn installed(name: &str) -> Option<PathBuf> {
+pub(super) fn installed(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let mut places = std::env::split_paths(&path).map(|place| place.join(name));
     places.find(|place| place.is_file())

@@ -5,6 +5,7 @@ use godwit_proto::guest::GuestSpec;
 use crate::boot;
 use crate::config::{GuestConfig, KernelConfig};
 use crate::devices::virtio::block::Block;
+use crate::devices::virtio::net::VhostFiles;
 use crate::opened::OpenedFiles;
 
 /// Opens the disks, the kernel and the initrd of the guest of `spec` for
@@ -31,6 +32,9 @@ pub fn open_files(spec: &GuestSpec) -> OpenedFiles {
     }
     for disk in config.disks.iter().chain(&config.variables) {
         files.add(&disk.path, Block::open_file(disk));
+    }
+    for net in &config.nets {
+        VhostFiles::open_in_advance(net, &files);
     }
     files
 }

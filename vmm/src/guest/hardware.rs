@@ -32,7 +32,7 @@ use crate::devices::virtio::block::{
 use crate::devices::virtio::cdrom::Cdrom;
 use crate::devices::virtio::console::Console;
 use crate::devices::virtio::input::{Tablet, TabletHandle};
-use crate::devices::virtio::net::{Announcer, Net, NetConfig, NetHandle};
+use crate::devices::virtio::net::{Announcer, Net, NetConfig, NetHandle, VhostFiles};
 use crate::devices::virtio::rng::Rng;
 use crate::devices::virtio::transport::VirtioPciDevice;
 use crate::fence::Fence;
@@ -521,11 +521,17 @@ fn add_devices(
                     mtu: access.mtus.get(id).copied(),
                     ..net.expect("each listed NIC has a backend").clone()
                 };
-                let nic = match &mut taps {
+                let mut nic = match &mut taps {
                     Taps::Named => Net::open(&net)?,
                     Taps::Made(taps) => Net::plugged(&net, take(taps, id))?,
                     Taps::Inherited(taps) => Net::adopt(&net, take(taps, id))?,
                 };
+                // The emulator must see writes to code. It has no irqfds, so its NICs never switch.
+                let vhost = VhostFiles::open(&net, access.files)
+                    .and_then(|files| nic.enable_vhost(files, ram.untracked_writers()));
+                if let Err(error) = vhost {
+                    tracing::debug!(net = id, %error, "vhost-net is unavailable");
+                }
                 counters.nets.push((id.clone(), nic.handle()));
                 Box::new(nic)
             }

@@ -229,6 +229,10 @@ impl MsiVector for Message {
         Ok(())
     }
 
+    fn irqfd(&self) -> Option<&EventFd> {
+        Some(&self.event)
+    }
+
     fn disable(&self) -> Result<(), InterruptError> {
         let mut attached = self.attached();
         if *attached {

@@ -15,6 +15,7 @@ mod power_on;
 mod tsc;
 mod vcpu;
 mod vcpu_attr;
+pub(crate) mod vhost_ioctl;
 mod vm;
 
 use std::path::Path;

@@ -86,6 +86,18 @@ fn set_interface(file: &File, name: &str, multi_queue: bool, more: libc::c_int) 
     checked(unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) })
 }
 
+/// The current name of the tap that `queue` belongs to.
+///
+/// # Errors
+/// The kernel's error.
+pub(crate) fn name(queue: BorrowedFd<'_>) -> io::Result<String> {
+    let mut request = request(0);
+    // SAFETY: TUNGETIFF writes one `ifreq`, which lives until the call has returned.
+    checked(unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, &raw mut request) })?;
+    let name = request.ifr_name.iter().take_while(|byte| **byte != 0);
+    Ok(name.map(|byte| char::from(*byte as u8)).collect())
+}
+
 /// Sets the length of the header before each frame, bytes.
 ///
 /// # Errors

@@ -19,6 +19,7 @@ use vm_memory::GuestMemoryBackend;
 
 use super::GuestRam;
 use super::layout::PAGE_SIZE;
+use super::untracked::{Suspension, SuspensionSlot};
 use crate::kvm::{DirtyRing, KvmError, MemorySlot};
 use crate::processor::{ProcessorError, Vm};
 
@@ -36,6 +37,7 @@ pub struct DirtyLog {
     vm: Arc<Vm>,
     ram: Arc<GuestRam>,
     rings: Mutex<Rings>,
+    suspension: SuspensionSlot,
 }
 
 /// The vCPUs' rings, and the pages that were harvested from them already because a ring was full.
@@ -59,7 +61,14 @@ impl DirtyLog {
             vm,
             ram,
             rings: Mutex::new(rings),
+            suspension: SuspensionSlot::default(),
         }
+    }
+
+    /// Suspends vhost-net, as [`DirtyLog::start`] does. A migration that never starts the log would otherwise stop
+    /// vhost-net during its downtime.
+    pub fn prepare(&self) -> Suspension {
+        self.ram.untracked_writers().suspend()
     }
 
     /// Starts logging. The guest may be running.
@@ -67,6 +76,7 @@ impl DirtyLog {
     /// # Errors
     /// [`ProcessorError::Kvm`].
     pub fn start(&self) -> Result<(), ProcessorError> {
+        self.suspension.begin(self.ram.untracked_writers());
         for (region, slot) in self.ram.memory().iter().zip(self.ram.slots()) {
             self.vm
                 .take_device_log(slot, || region.get_mmap().bitmap().take());
@@ -80,6 +90,7 @@ impl DirtyLog {
     /// # Errors
     /// [`ProcessorError::Kvm`].
     pub fn stop(&self) -> Result<(), ProcessorError> {
+        self.suspension.end();
         self.ram.set_logging(&self.vm, false)
     }
 

@@ -18,6 +18,7 @@ use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 use super::layout::PAGE_SIZE;
 use super::ram::leave_out_of_dumps;
 use super::{GuestRam, HugePages};
+use super::untracked::SuspensionSlot;
 
 /// Why memory cannot have missing pages.
 #[derive(Debug, thiserror::Error)]
@@ -112,6 +113,7 @@ impl HoleGuard {
 pub(super) struct MissingMemory {
     uffd: Uffd,
     ram: Arc<GuestRam>,
+    suspension: SuspensionSlot,
 }
 
 impl MissingMemory {
@@ -161,6 +163,8 @@ impl MissingMemory {
     }
 
     fn over(uffd: Uffd, ram: Arc<GuestRam>) -> Result<Self, MissingError> {
+        let suspension = SuspensionSlot::default();
+        suspension.begin(ram.untracked_writers());
         for slot in ram.slots() {
             uffd.register_with_mode(
                 slot.host_address as *mut libc::c_void,
@@ -172,7 +176,11 @@ impl MissingMemory {
                 source,
             })?;
         }
-        Ok(Self { uffd, ram })
+        Ok(Self {
+            uffd,
+            ram,
+            suspension,
+        })
     }
 
     pub(super) fn ram(&self) -> &Arc<GuestRam> {
@@ -275,6 +283,7 @@ impl MissingMemory {
                 tracing::warn!(%error, "cannot unregister guest memory from userfaultfd");
             }
         }
+        self.suspension.end();
     }
 }
 

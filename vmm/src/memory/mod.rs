@@ -17,6 +17,7 @@ pub(crate) mod missing;
 pub mod post_copy;
 pub mod ram;
 mod shrinking_set;
+pub mod untracked;
 
 pub use dirty::DirtyLog;
 pub(crate) use dirty_devices::BitmapParts;

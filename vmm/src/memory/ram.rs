@@ -22,6 +22,7 @@ use vm_memory::{
 
 use super::layout::{FIRMWARE_START, PAGE_SIZE, Platform, VARIABLES_BYTES};
 use super::{GuestMemory, backing};
+use super::untracked::UntrackedWriters;
 use crate::kvm::MemorySlot;
 use crate::processor::{ProcessorError, Vm};
 
@@ -127,6 +128,7 @@ pub struct GuestRam {
     huge_pages: HugePages,
     bytes: u64,
     platform: Platform,
+    untracked_writers: Arc<UntrackedWriters>,
     /// Held while the memory file is written. The kernel lets one thread write to a file at a time, and the
     /// others would spin; they write to the mapping instead.
     filling: Mutex<()>,
@@ -217,6 +219,7 @@ impl GuestRam {
             huge_pages,
             bytes,
             platform,
+            untracked_writers: Arc::default(),
             filling: Mutex::default(),
         };
         ram.init_huge_pages();
@@ -226,6 +229,11 @@ impl GuestRam {
     /// The machine whose RAM it is.
     pub(crate) const fn platform(&self) -> Platform {
         self.platform
+    }
+
+    /// The writers that bypass the dirty log.
+    pub(crate) fn untracked_writers(&self) -> &Arc<UntrackedWriters> {
+        &self.untracked_writers
     }
 
     /// The memory, as devices and the loader see it.

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_vmm::devices::virtio::net::VHOST_VARIABLE;
 use godwit_vmm::jail;
 use godwit_vmm::processor::ProcessorChoice;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -26,9 +27,14 @@ const START_STEP: Duration = Duration::from_millis(1);
 /// The names of the socket and the log in the directory of the process.
 const SOCKET: &str = "guest.sock";
 const LOG: &str = "guest.log";
-/// The variables of this process's environment that a process in a jail keeps: the loader and the
-/// Rust runtime read them.
-const KEPT: [&str; 3] = ["LD_LIBRARY_PATH", "LD_PRELOAD", "RUST_BACKTRACE"];
+/// The variables of this process's environment that a process in a jail keeps: the loader, the
+/// Rust runtime and the VMM read them.
+const KEPT: [&str; 4] = [
+    "LD_LIBRARY_PATH",
+    "LD_PRELOAD",
+    "RUST_BACKTRACE",
+    VHOST_VARIABLE,
+];
 
 /// Why there is no guest process.
 #[derive(Debug, thiserror::Error)]

@@ -9,6 +9,7 @@ use godwit_proto::process::MandateState;
 use godwit_vmm::guest::Guest;
 use godwit_vmm::memory::post_copy::{Arrival, PostCopy};
 use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
+use godwit_vmm::memory::untracked::Suspension;
 
 use super::disks::Disks;
 use crate::guest_process::mandate::Holder;
@@ -68,34 +69,41 @@ fn offset(page: u64) -> Result<u64, PortError> {
 }
 
 /// The log of pages that a guest has written.
-pub struct LogPort(Arc<DirtyLog>);
+pub struct LogPort {
+    log: Arc<DirtyLog>,
+    /// Keeps stopping vhost-net out of the downtime, in every migration mode.
+    _suspension: Suspension,
+}
 
 impl LogPort {
     /// The log of `guest`.
     pub fn new(guest: &Guest) -> Self {
-        Self(guest.dirty_log().clone())
+        Self {
+            log: guest.dirty_log().clone(),
+            _suspension: guest.dirty_log().prepare(),
+        }
     }
 }
 
 impl ports::DirtyLog for LogPort {
     fn start(&self) -> Result<(), PortError> {
-        Ok(self.0.start()?)
+        Ok(self.log.start()?)
     }
 
     fn collect(&self, pages: &mut PageSet) -> Result<(), PortError> {
-        Ok(self.0.collect(pages)?)
+        Ok(self.log.collect(pages)?)
     }
 
     fn arm(&self, pages: &PageSet) -> Result<(), PortError> {
-        Ok(self.0.arm(pages)?)
+        Ok(self.log.arm(pages)?)
     }
 
     fn written_by_vcpu(&self) -> Option<Vec<u64>> {
-        self.0.written_by_vcpu()
+        self.log.written_by_vcpu()
     }
 
     fn stop(&self) -> Result<(), PortError> {
-        Ok(self.0.stop()?)
+        Ok(self.log.stop()?)
     }
 }
 

@@ -10,8 +10,10 @@
 //! *open* it is delivered. Pending interrupts are delivered when the vector opens, so none is lost
 //! in any order of masking and raising. Raising on an open vector takes no lock.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use vmm_sys_util::eventfd::EventFd;
 
 use crate::interrupt::{InterruptError, MsiController, MsiMessage, MsiVector};
 
@@ -48,6 +50,8 @@ pub(crate) struct Vector {
     line: Arc<dyn MsiVector>,
     /// Even while the gate is open, odd otherwise; incremented with every change of the gate.
     epoch: AtomicU32,
+    /// Whether [`Vector::irqfd`] was ever called. Other vectors save the system call that reads it.
+    is_shared: AtomicBool,
     slow: Mutex<Slow>,
 }
 
@@ -56,6 +60,7 @@ impl Vector {
         Self {
             line,
             epoch: AtomicU32::new(1),
+            is_shared: AtomicBool::new(false),
             slow: Mutex::new(Slow {
                 gate: Gate::Off,
                 pending: false,
@@ -86,11 +91,28 @@ impl Vector {
         Ok(())
     }
 
+    /// The eventfd with which the kernel raises this vector. While the vector is masked, its counter is the pending bit.
+    pub(crate) fn irqfd(&self) -> Option<&EventFd> {
+        self.is_shared.store(true, Ordering::Release);
+        self.line.irqfd()
+    }
+
+    /// Moves an interrupt that the kernel raised on a closed gate to the pending bit, or drops it if MSI-X is off.
+    fn collect(&self, slow: &mut Slow) {
+        if self.is_shared.load(Ordering::Acquire)
+            && !matches!(slow.gate, Gate::Open(_))
+            && self.line.irqfd().is_some_and(|irqfd| irqfd.read().is_ok())
+        {
+            slow.pending |= slow.gate == Gate::Masked;
+        }
+    }
+
     fn set_gate(&self, gate: Gate) -> Result<(), InterruptError> {
         let mut slow = self.slow();
         if slow.gate == gate {
             return Ok(());
         }
+        self.collect(&mut slow);
         if matches!(slow.gate, Gate::Open(_)) {
             self.epoch.fetch_add(1, Ordering::SeqCst);
         }
@@ -128,7 +150,9 @@ impl Vector {
     }
 
     fn pending(&self) -> bool {
-        self.slow().pending
+        let mut slow = self.slow();
+        self.collect(&mut slow);
+        slow.pending
     }
 
     fn set_pending(&self, pending: bool) {
@@ -381,6 +405,39 @@ mod tests {
         let mut word = [0; 8];
         msix.read_pending(0, &mut word);
         u64::from_le_bytes(word)
+    }
+
+    struct IrqfdLine(EventFd);
+
+    impl MsiVector for IrqfdLine {
+        fn enable(&self, _: MsiMessage) -> Result<(), InterruptError> {
+            Ok(())
+        }
+        fn disable(&self) -> Result<(), InterruptError> {
+            Ok(())
+        }
+        fn trigger(&self) -> Result<(), InterruptError> {
+            self.0.write(1).unwrap();
+            Ok(())
+        }
+        fn irqfd(&self) -> Option<&EventFd> {
+            Some(&self.0)
+        }
+    }
+
+    #[test]
+    fn an_interrupt_of_vhost_is_pending_while_masked_and_dropped_while_off() {
+        let line = IrqfdLine(EventFd::new(libc::EFD_NONBLOCK).unwrap());
+        let vector = Vector::new(Arc::new(line));
+        let irqfd = vector.irqfd().unwrap();
+        irqfd.write(1).unwrap();
+        vector.set_gate(Gate::Masked).unwrap();
+        assert!(!vector.pending());
+        irqfd.write(1).unwrap();
+        assert!(vector.pending());
+        vector.set_gate(Gate::Open(MsiMessage::default())).unwrap();
+        assert!(!vector.pending());
+        assert_eq!(irqfd.read().unwrap(), 1);
     }
 
     #[test]

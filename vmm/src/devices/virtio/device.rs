@@ -72,6 +72,11 @@ pub(crate) trait VirtioInterrupt: Send + Sync {
     /// # Errors
     /// [`InterruptError`] when the interrupt cannot be raised.
     fn used(&self, queue: u16) -> Result<(), InterruptError>;
+    /// The eventfd with which the kernel can do what [`VirtioInterrupt::used`] does, until
+    /// [`VirtioDevice::irqfds_changed`]. `None` without KVM or without an MSI-X vector.
+    fn irqfd(&self, _queue: u16) -> Option<&EventFd> {
+        None
+    }
     /// Announces a change of the device configuration.
     ///
     /// # Errors
@@ -122,6 +127,8 @@ pub(crate) trait VirtioDevice: Send {
     /// # Errors
     /// [`ActivateError`]; the device is then idle.
     fn activate(&mut self, activation: Activation) -> Result<(), ActivateError>;
+    /// Called while active, when [`VirtioInterrupt::irqfd`] may have a different result.
+    fn irqfds_changed(&self) {}
     /// Tells the workers to stop without waiting for them, so that the workers of all devices stop
     /// at the same time. [`VirtioDevice::quiesce`] always follows; it may also be called on its own.
     fn request_quiesce(&self) {}

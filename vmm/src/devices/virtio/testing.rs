@@ -2,7 +2,7 @@
 //! them to test a [`VirtioDevice`](super::VirtioDevice) without a transport.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use virtio_queue::{Queue, QueueT};
@@ -33,6 +33,7 @@ pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     used: AtomicU32,
+    irqfd: OnceLock<EventFd>,
     config: AtomicU32,
     reset: Mutex<Option<String>>,
 }
@@ -54,6 +55,12 @@ impl VirtioInterrupt for Recorder {
     fn used(&self, _queue: u16) -> Result<(), InterruptError> {
         self.used.fetch_add(1, Ordering::SeqCst);
         Ok(())
+    }
+    fn irqfd(&self, _queue: u16) -> Option<&EventFd> {
+        Some(
+            self.irqfd
+                .get_or_init(|| EventFd::new(EFD_NONBLOCK).unwrap()),
+        )
     }
     fn config_changed(&self) -> Result<(), InterruptError> {
         self.config.fetch_add(1, Ordering::SeqCst);

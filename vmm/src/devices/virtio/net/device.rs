@@ -6,23 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use godwit_proto::state::net::NetState;
-use virtio_bindings::bindings::virtio_net::{
-    VIRTIO_NET_F_MQ, VIRTIO_NET_F_MRG_RXBUF, VIRTIO_NET_F_STATUS,
-};
+use virtio_bindings::bindings::virtio_net::{VIRTIO_NET_F_MQ, VIRTIO_NET_F_STATUS};
 
 use super::bridged;
 use super::config::{self, CONTROL_QUEUE_SIZE, NetConfig, QUEUE_SIZE, STATUS_ANNOUNCE, has};
 use super::control::{ControlWorker, switch_queues};
+use super::data_path::DataPath;
 use super::persist;
-use super::rx::RxWorker;
 use super::shared::{Driver, NetHandle, Shared};
 use super::tap::{NetError, TapQueue};
-use super::tx::TxWorker;
+use super::vhost::{SwitchThread, VhostFiles};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
 };
 use crate::memory::GuestMemory;
+use crate::memory::untracked::{UntrackedWriter, UntrackedWriters};
 
 /// A virtio network card. Idle until a driver activates it.
 pub(crate) struct Net {
@@ -37,13 +36,7 @@ pub(crate) struct Net {
     restored_pairs: Option<u16>,
     /// Whether the tap's queues are still enabled as the restored card left them.
     adopted: bool,
-    workers: Workers,
-}
-
-#[derive(Default)]
-struct Workers {
-    rx: Vec<Worker<RxWorker>>,
-    tx: Vec<Worker<TxWorker>>,
+    switch_thread: Option<SwitchThread>,
     control: Option<Worker<ControlWorker>>,
 }
 
@@ -82,10 +75,9 @@ impl Net {
     pub(crate) fn adopt(config: &NetConfig, queues: Vec<File>) -> Result<Self, NetError> {
         check_mac(config)?;
         let taps = TapQueue::adopt_all(config, queues)?;
-        Ok(Self {
-            adopted: true,
-            ..Self::with_taps(config, taps)
-        })
+        let mut net = Self::with_taps(config, taps);
+        net.adopted = true;
+        Ok(net)
     }
 
     /// Creates a card with open queues, of which only the first is enabled.
@@ -103,8 +95,23 @@ impl Net {
             taps,
             restored_pairs: None,
             adopted: false,
-            workers: Workers::default(),
+            switch_thread: None,
+            control: None,
         }
+    }
+
+    /// Lets the NIC use vhost-net whenever `writers` allows it.
+    ///
+    /// # Errors
+    /// When a thread cannot be started. The NIC then works without vhost-net.
+    pub(crate) fn enable_vhost(
+        &mut self,
+        files: VhostFiles,
+        writers: &Arc<UntrackedWriters>,
+    ) -> io::Result<()> {
+        let (id, switch) = (&self.shared.id, self.shared.switch.clone());
+        self.switch_thread = Some(SwitchThread::spawn(id, switch, files, writers.clone())?);
+        Ok(())
     }
 
     /// The card's handle for counters, link state and announcements, usable from any thread.
@@ -136,23 +143,15 @@ impl Net {
     fn spawn(&mut self, roles: Roles, common: &Common) -> io::Result<()> {
         let id = &self.shared.id;
         let max_pairs = roles.pairs.len() as u16;
-        for (index, ((rx, tx), tap)) in roles.pairs.into_iter().zip(&self.taps).enumerate() {
-            let memory = || common.memory.clone();
-            let interrupt = || common.interrupt.clone();
-            let rx = RxWorker::new(
-                self.shared.clone(),
-                tap.clone(),
-                rx,
-                memory(),
-                interrupt(),
-                has(common.features, VIRTIO_NET_F_MRG_RXBUF),
-            );
-            let tx = TxWorker::new(self.shared.clone(), tap.clone(), tx, memory(), interrupt());
-            let rx = Worker::spawn(&format!("rx{index}-{id}"), rx)?;
-            self.workers.rx.push(rx);
-            let tx = Worker::spawn(&format!("tx{index}-{id}"), tx)?;
-            self.workers.tx.push(tx);
-        }
+        self.shared.switch.activate(DataPath {
+            shared: self.shared.clone(),
+            taps: self.taps.clone(),
+            memory: common.memory.clone(),
+            features: common.features,
+            interrupt: common.interrupt.clone(),
+            pairs: roles.pairs,
+            workers: Vec::new(),
+        })?;
         if let Some(queue) = roles.control {
             let control = ControlWorker {
                 shared: self.shared.clone(),
@@ -167,9 +166,15 @@ impl Net {
                 },
                 can_announce: config::can_announce(common.features),
             };
-            self.workers.control = Some(Worker::spawn(&format!("ctl-{id}"), control)?);
+            self.control = Some(Worker::spawn(&format!("ctl-{id}"), control)?);
         }
         Ok(())
+    }
+}
+
+impl Drop for Net {
+    fn drop(&mut self) {
+        self.shared.switch.quiesce();
     }
 }
 
@@ -189,7 +194,7 @@ struct Common {
 
 /// The enabled queues by their purpose (5.1.2).
 struct Roles {
-    pairs: Vec<(ActiveQueue, ActiveQueue)>,
+    pairs: Vec<[ActiveQueue; 2]>,
     control: Option<ActiveQueue>,
 }
 
@@ -219,7 +224,7 @@ impl Roles {
             } else {
                 match rx.take() {
                     None => rx = Some(queue),
-                    Some(rx) => roles.pairs.push((rx, queue)),
+                    Some(rx) => roles.pairs.push([rx, queue]),
                 }
             }
         }
@@ -282,28 +287,27 @@ impl VirtioDevice for Net {
         };
         self.shared.first_frame.reset();
         if let Err(source) = self.spawn(roles, &common) {
-            self.workers = Workers::default();
+            self.shared.switch.quiesce();
             return Err(failed(source));
         }
         self.shared.set_driver(Some(driver));
         Ok(())
     }
 
+    fn irqfds_changed(&self) {
+        self.shared.switch.suspend();
+    }
+
     fn request_quiesce(&self) {
-        self.workers.rx.iter().for_each(Worker::request_stop);
-        self.workers.tx.iter().for_each(Worker::request_stop);
-        self.workers.control.iter().for_each(Worker::request_stop);
+        self.shared.switch.request_quiesce();
+        self.control.iter().for_each(Worker::request_stop);
     }
 
     fn quiesce(&mut self) -> Vec<ActiveQueue> {
         self.shared.set_driver(None);
         self.request_quiesce();
-        let workers = std::mem::take(&mut self.workers);
-        let rx = workers.rx.into_iter().map(|w| w.stop().finish());
-        let tx = workers.tx.into_iter().map(|w| w.stop().finish());
-        let control = workers.control.into_iter().map(|w| w.stop().queue);
-        let mut queues: Vec<ActiveQueue> = rx.chain(tx).chain(control).collect();
-        queues.sort_by_key(|q| q.index);
+        let mut queues = self.shared.switch.quiesce();
+        queues.extend(self.control.take().map(|worker| worker.stop().queue));
         queues
     }
 

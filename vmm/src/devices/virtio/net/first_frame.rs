@@ -20,15 +20,17 @@ impl FirstFrame {
         self.seen.store(false, Ordering::Release);
     }
 
-    /// Records that a frame of the guest was sent.
-    pub(super) fn sent(&self) {
-        if !self.seen.load(Ordering::Acquire) {
+    /// Records that a frame of the guest was sent. Returns whether it was the first.
+    pub(super) fn sent(&self) -> bool {
+        let is_first = !self.seen.load(Ordering::Acquire);
+        if is_first {
             self.at
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .get_or_insert_with(Instant::now);
             self.seen.store(true, Ordering::Release);
         }
+        is_first
     }
 
     /// The time of the first frame.

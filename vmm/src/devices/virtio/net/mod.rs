@@ -9,7 +9,8 @@
 //!
 //! Frames are transferred between the tap and guest memory without a copy. Checksums and
 //! segmentation are left to the host's network stack, which reads the header before each frame as
-//! `struct virtio_net_hdr`.
+//! `struct virtio_net_hdr`. Where the host has vhost-net, the kernel replaces the receive and transmit
+//! threads outside of migrations.
 //!
 //! Its threads never spin: while the guest has no receive buffers, the receive thread does not wait
 //! for the tap. The kernel then queues frames and finally drops them, as a network does. The card
@@ -20,6 +21,7 @@ mod bridged;
 mod config;
 mod control;
 mod counters;
+mod data_path;
 mod device;
 mod first_frame;
 mod persist;
@@ -27,6 +29,7 @@ mod rx;
 mod shared;
 mod tap;
 mod tx;
+mod vhost;
 
 #[cfg(test)]
 mod tests;
@@ -37,3 +40,5 @@ pub use config::{ETHERNET_MTU, MAX_QUEUE_PAIRS, NetConfig};
 pub(crate) use device::Net;
 pub(crate) use shared::NetHandle;
 pub(crate) use tap::NetError;
+pub use vhost::VHOST_VARIABLE;
+pub(crate) use vhost::VhostFiles;

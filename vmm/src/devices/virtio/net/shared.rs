@@ -11,6 +11,7 @@ use super::config::{NetConfig, STATUS_ANNOUNCE, STATUS_LINK_UP};
 use super::counters::{NetCounters, add};
 use super::first_frame::FirstFrame;
 use super::tap::TapQueue;
+use super::vhost::Switch;
 use crate::devices::virtio::VirtioInterrupt;
 
 /// The driver of an active card.
@@ -32,6 +33,8 @@ pub(super) struct Shared {
     pub(super) counters: NetCounters,
     /// The guest's first frame since the card became active.
     pub(super) first_frame: FirstFrame,
+    /// Refers back to this while the NIC is active, so the NIC quiesces it when it is dropped.
+    pub(super) switch: Arc<Switch>,
     driver: Mutex<Option<Driver>>,
     mac: Option<[u8; 6]>,
     /// The tap's queues, of which the first is always enabled. The references are weak, because
@@ -150,6 +153,7 @@ impl NetHandle {
 
     /// The card's statistics.
     pub(crate) fn counters(&self) -> &NetCounters {
+        self.shared.switch.update_counters();
         &self.shared.counters
     }
 

@@ -4,7 +4,9 @@
 mod announce;
 mod bridged;
 mod pairs;
+mod segmentation;
 mod taps;
+mod vhost;
 
 use std::fs::File;
 use std::io;

@@ -103,7 +103,9 @@ impl TxWorker {
         let sent = (is_frame && self.shared.link_up()).then(|| self.write());
         let counters = &self.shared.counters;
         if let Some(Ok(())) = sent {
-            self.shared.first_frame.sent();
+            if self.shared.first_frame.sent() {
+                self.shared.switch.wake();
+            }
             add(&counters.tx_packets, 1);
             add(&counters.tx_bytes, len - HEADER_BYTES as u64);
         } else {

@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
 
+use vmm_sys_util::eventfd::EventFd;
+
 use crate::devices::pci::Vector;
 use crate::devices::virtio::{DeviceType, VirtioInterrupt};
 use crate::interrupt::InterruptError;
@@ -96,6 +98,13 @@ impl VirtioInterrupt for Interrupt {
             Some(vector) => self.raise(vector, ISR_QUEUE),
             None => Ok(()),
         }
+    }
+
+    fn irqfd(&self, queue: u16) -> Option<&EventFd> {
+        let vector = self.queue_vectors.get(usize::from(queue))?;
+        let vector = usize::from(vector.load(Ordering::Acquire));
+        let is_enabled = self.msix_enabled.load(Ordering::Acquire);
+        self.vectors.get(vector).filter(|_| is_enabled)?.irqfd()
     }
 
     fn config_changed(&self) -> Result<(), InterruptError> {

@@ -150,6 +150,7 @@ impl VirtioPciDevice {
                 .msix_enabled
                 .store(control & MSIX_ENABLE != 0, Ordering::Release);
             state.msix.set_control(control);
+            state.irqfds_changed();
         }
         state.reconcile();
     }
@@ -273,6 +274,12 @@ impl State {
         }
     }
 
+    fn irqfds_changed(&self) {
+        if self.active {
+            self.device.irqfds_changed();
+        }
+    }
+
     fn start(&mut self) {
         let interrupt = self.registers.interrupt.clone();
         let queues = match self.build_queues() {
@@ -375,6 +382,7 @@ impl State {
         match offset - at {
             bar::COMMON => match self.registers.write(at, data, &self.memory) {
                 Effect::None => {}
+                Effect::QueueVector => self.irqfds_changed(),
                 Effect::Status => self.reconcile(),
                 Effect::Reset => self.reset_device(),
             },

@@ -50,6 +50,8 @@ pub(super) enum Effect {
     Status,
     /// The driver resets the device: stop it, then call [`Registers::reset`].
     Reset,
+    /// A queue may have another MSI-X vector.
+    QueueVector,
 }
 
 /// The registers, except those that workers access too; these are in [`Interrupt`].
@@ -156,7 +158,12 @@ impl Registers {
         };
         match *data {
             [byte] if offset == DEVICE_STATUS => return self.write_status(byte),
-            [a, b] => self.write_word(offset, u16::from_le_bytes([a, b]), memory),
+            [a, b] => {
+                self.write_word(offset, u16::from_le_bytes([a, b]), memory);
+                if offset == QUEUE_VECTOR {
+                    return Effect::QueueVector;
+                }
+            }
             [a, b, c, d] => self.write_dword(offset, u32::from_le_bytes([a, b, c, d])),
             [a, b, c, d, e, f, g, h]
                 if matches!(offset, QUEUE_DESC | QUEUE_DRIVER | QUEUE_DEVICE) =>

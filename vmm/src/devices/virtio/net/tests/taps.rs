@@ -28,16 +28,37 @@ fn a_tap_that_is_taken_or_of_another_kind_is_refused_and_let_go_with_the_card() 
 const HOST: [u8; 4] = [10, 99, 0, 1];
 const GUEST: [u8; 4] = [10, 99, 0, 2];
 
+pub(super) const HOST_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+
+/// Sets up the host's end of `gw0` so that it sends nothing by itself.
+pub(super) fn configure_host() {
+    // The file is missing on a host without IPv6.
+    let _ = std::fs::write("/proc/sys/net/ipv6/conf/gw0/disable_ipv6", "1");
+    for command in [
+        "link set gw0 address 02:00:00:00:00:01 up",
+        "addr add 10.99.0.1/24 dev gw0",
+        "neigh add 10.99.0.2 lladdr 02:00:00:00:00:07 dev gw0",
+    ] {
+        assert!(ip(&command.split(' ').collect::<Vec<_>>()), "{command}");
+    }
+}
+
 /// An Ethernet frame with a UDP datagram; checksums left zero, which UDP over IPv4 allows.
-fn udp_frame(to: [u8; 6], payload: &[u8], port: u16) -> Vec<u8> {
+pub(super) fn udp_frame(to: [u8; 6], payload: &[u8], port: u16) -> Vec<u8> {
+    let header = [7, port, 8 + payload.len() as u16, 0].map(u16::to_be_bytes);
+    ip_frame(to, 17, &[header.as_flattened(), payload].concat())
+}
+
+/// An Ethernet frame with an IPv4 packet from the guest to the host.
+pub(super) fn ip_frame(to: [u8; 6], protocol: u8, payload: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     frame.extend(to);
     frame.extend(MAC);
     frame.extend([8, 0]);
-    let total = (28 + payload.len()) as u16;
+    let total = (20 + payload.len()) as u16;
     let mut header = vec![0x45, 0];
     header.extend(total.to_be_bytes());
-    header.extend([0, 0, 0, 0, 64, 17, 0, 0]);
+    header.extend([0, 0, 0, 0, 64, protocol, 0, 0]);
     header.extend(GUEST);
     header.extend(HOST);
     let sum: u32 = header
@@ -47,10 +68,6 @@ fn udp_frame(to: [u8; 6], payload: &[u8], port: u16) -> Vec<u8> {
     let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
     header[10..12].copy_from_slice(&sum.to_be_bytes());
     frame.extend(header);
-    frame.extend(7u16.to_be_bytes());
-    frame.extend(port.to_be_bytes());
-    frame.extend((8 + payload.len() as u16).to_be_bytes());
-    frame.extend([0, 0]);
     frame.extend(payload);
     frame
 }

@@ -1,0 +1,62 @@
+//! The owner of an active NIC's receive and transmit queues: its worker threads, or vhost-net.
+
+use std::io;
+use std::sync::Arc;
+
+use virtio_bindings::bindings::virtio_net::VIRTIO_NET_F_MRG_RXBUF;
+
+use super::config::has;
+use super::rx::RxWorker;
+use super::shared::Shared;
+use super::tap::TapQueue;
+use super::tx::TxWorker;
+use crate::devices::virtio::worker::Worker;
+use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
+use crate::memory::GuestMemory;
+
+/// The queue pairs of one activation.
+pub(crate) struct DataPath {
+    pub(super) shared: Arc<Shared>,
+    pub(super) taps: Vec<Arc<TapQueue>>,
+    pub(super) memory: GuestMemory,
+    pub(super) features: u64,
+    pub(super) interrupt: Arc<dyn VirtioInterrupt>,
+    /// The receive and transmit queue of each pair. Empty while the workers have them.
+    pub(super) pairs: Vec<[ActiveQueue; 2]>,
+    pub(super) workers: Vec<(Worker<RxWorker>, Worker<TxWorker>)>,
+}
+
+impl DataPath {
+    /// Hands `pairs` to worker threads. After an error, the NIC needs a reset.
+    pub(super) fn start_workers(&mut self) -> io::Result<()> {
+        let id = &self.shared.id;
+        let mergeable = has(self.features, VIRTIO_NET_F_MRG_RXBUF);
+        for (index, ([rx, tx], tap)) in self.pairs.drain(..).zip(&self.taps).enumerate() {
+            let shared = || self.shared.clone();
+            let memory = || self.memory.clone();
+            let interrupt = || self.interrupt.clone();
+            let rx = RxWorker::new(shared(), tap.clone(), rx, memory(), interrupt(), mergeable);
+            let tx = TxWorker::new(shared(), tap.clone(), tx, memory(), interrupt());
+            let rx = Worker::spawn(&format!("rx{index}-{id}"), rx)?;
+            let tx = Worker::spawn(&format!("tx{index}-{id}"), tx)?;
+            self.workers.push((rx, tx));
+        }
+        Ok(())
+    }
+
+    /// Tells the workers to stop, without waiting for them.
+    pub(super) fn request_stop(&self) {
+        for (rx, tx) in &self.workers {
+            rx.request_stop();
+            tx.request_stop();
+        }
+    }
+
+    /// Stops the workers, and moves their queues to `pairs`.
+    pub(super) fn stop_workers(&mut self) {
+        self.request_stop();
+        for (rx, tx) in self.workers.drain(..) {
+            self.pairs.push([rx.stop().finish(), tx.stop().finish()]);
+        }
+    }
+}
