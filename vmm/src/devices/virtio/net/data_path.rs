@@ -36,7 +36,7 @@ impl DataPath {
             let memory = || self.memory.clone();
             let interrupt = || self.interrupt.clone();
             let rx = RxWorker::new(shared(), tap.clone(), rx, memory(), interrupt(), mergeable);
-            let tx = TxWorker::new(shared(), tap.clone(), tx, memory(), interrupt());
+            let tx = TxWorker::new(shared(), tap.clone(), tx, memory(), interrupt())?;
             let rx = Worker::spawn(&format!("rx{index}-{id}"), rx)?;
             let tx = Worker::spawn(&format!("tx{index}-{id}"), tx)?;
             self.workers.push((rx, tx));

@@ -17,6 +17,7 @@
 //! does not filter: the bridge of the tap decides which frames a guest may send.
 
 mod announce;
+mod batching;
 mod bridged;
 mod config;
 mod control;

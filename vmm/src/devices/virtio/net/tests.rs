@@ -371,6 +371,26 @@ fn frames_leave_the_guest_as_they_are() {
 }
 
 #[test]
+fn a_stream_keeps_flowing_when_the_driver_obeys_notification_suppression() {
+    let (mut rig, far) = Rig::stand_in(MERGEABLE);
+    for seed in 0..1000 {
+        let sent = packet(&[seed as u8; 1000]);
+        rig.memory.write_slice(&sent, GuestAddress(SEND)).unwrap();
+        rig.tx.post(&[readable(SEND, sent.len() as u32)]);
+        let used_flags = GuestAddress(TX + 0x2000);
+        if rig
+            .memory
+            .load::<u16>(used_flags, Ordering::SeqCst)
+            .unwrap()
+            == 0
+        {
+            rig.tx.kick();
+        }
+        assert!(received(&far) == sent);
+    }
+}
+
+#[test]
 fn what_is_no_frame_is_dropped_and_counted() {
     let (mut rig, far) = Rig::stand_in(MERGEABLE);
     for len in [1, 11, 12, 25, 12 + MAX_FRAME_BYTES + 1] {

@@ -4,9 +4,12 @@ use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::time::Instant;
 
 use virtio_queue::QueueT;
+use vmm_sys_util::timerfd::TimerFd;
 
+use super::batching::Batching;
 use super::config::{HEADER_BYTES, MAX_FRAME_BYTES};
 use super::counters::add;
 use super::shared::Shared;
@@ -19,6 +22,7 @@ use crate::memory::GuestMemory;
 use crate::memory::iovec::GuestIo;
 
 const KICK: u64 = 0;
+const TIMER: u64 = 1;
 /// Length of an Ethernet header, bytes; anything shorter is not a frame.
 const MIN_FRAME_BYTES: usize = 14;
 /// After this many bytes the driver gets an interrupt, so that it refills the ring while the rest
@@ -35,6 +39,9 @@ pub(super) struct TxWorker {
     chain: Chain,
     used: UsedChains,
     unsignalled_bytes: u64,
+    batching: Batching,
+    /// Ends a pause between two batches.
+    timer: TimerFd,
 }
 
 impl TxWorker {
@@ -44,8 +51,8 @@ impl TxWorker {
         queue: ActiveQueue,
         memory: GuestMemory,
         interrupt: Arc<dyn VirtioInterrupt>,
-    ) -> Self {
-        Self {
+    ) -> io::Result<Self> {
+        Ok(Self {
             shared,
             tap,
             queue,
@@ -54,7 +61,9 @@ impl TxWorker {
             chain: Chain::default(),
             used: UsedChains::default(),
             unsignalled_bytes: 0,
-        }
+            batching: Batching::default(),
+            timer: TimerFd::new()?,
+        })
     }
 
     /// Returns the queue. No frame is in flight between calls.
@@ -66,7 +75,9 @@ impl TxWorker {
         let mut budget = usize::from(self.queue.queue.size());
         loop {
             self.queue.queue.disable_notification(self.io.memory())?;
+            let (start, mut bytes) = (Instant::now(), 0);
             while self.chain_available(poller, &mut budget)? {
+                bytes += chain::total_len(&self.chain.readable);
                 self.send()?;
             }
             if poller.stop_requested() {
@@ -74,6 +85,12 @@ impl TxWorker {
             }
             if budget == 0 {
                 poller.again(KICK);
+                return Ok(());
+            }
+            // Notifications stay disabled during a pause.
+            if let Some(pause) = self.batching.after_batch(bytes, start, Instant::now())
+                && self.timer.reset(pause, None).is_ok()
+            {
                 return Ok(());
             }
             if !self.queue.queue.enable_notification(self.io.memory())? {
@@ -158,7 +175,10 @@ enum TxError {
 
 impl Handler for TxWorker {
     fn sources(&self) -> Vec<Source> {
-        vec![Source::kick(&self.queue.kick, KICK)]
+        vec![
+            Source::kick(&self.queue.kick, KICK),
+            Source::readable_edge(&self.timer, TIMER),
+        ]
     }
 
     fn handle(&mut self, _token: u64, poller: &mut Poller) -> ControlFlow<()> {
