@@ -85,6 +85,8 @@ pub struct GuestSpec {
     pub memory_mib: u64,
     /// What it does.
     pub work: Work,
+    /// Whether the VMM that starts it may use vhost-net.
+    pub vhost: bool,
 }
 
 impl GuestSpec {
@@ -97,6 +99,7 @@ impl GuestSpec {
             cpus,
             memory_mib: 256,
             work,
+            vhost: true,
         }
     }
 
@@ -375,7 +378,7 @@ fn last_words(process: &mut Process<'_>) -> String {
 
 fn godwit_run(spec: &GuestSpec) -> String {
     format!(
-        "{GODWIT} run --kernel {GUEST_KERNEL} --initrd {initrd} \
+        "{env}{GODWIT} run --kernel {GUEST_KERNEL} --initrd {initrd} \
          --cmdline \"{cmdline}\" --disk {disk} --net tap={tap} \
          --cpus {cpus} --memory {memory}M --socket {socket}",
         initrd = spec.initrd(),
@@ -385,6 +388,11 @@ fn godwit_run(spec: &GuestSpec) -> String {
         cpus = spec.cpus,
         memory = spec.memory_mib,
         socket = spec.socket_after(0),
+        env = if spec.vhost {
+            ""
+        } else {
+            "env GODWIT_VHOST_NET=0 "
+        },
     )
 }
 
@@ -395,7 +403,7 @@ fn qemu_run(spec: &GuestSpec) -> String {
          -append \"{cmdline}\" -serial stdio \
          -chardev pipe,id=monitor,path={monitor} -mon chardev=monitor \
          -drive if=none,id=disk,format=raw,file={disk} -device virtio-blk-pci,drive=disk \
-         -netdev tap,id=net,ifname={tap},script=no,downscript=no \
+         -netdev tap,id=net,ifname={tap},script=no,downscript=no,vhost={vhost} \
          -device virtio-net-pci,netdev=net,romfile= -device virtio-rng-pci",
         initrd = spec.initrd(),
         cmdline = spec.kernel_cmdline(),
@@ -404,6 +412,7 @@ fn qemu_run(spec: &GuestSpec) -> String {
         cpus = spec.cpus,
         memory = spec.memory_mib,
         monitor = spec.monitor(),
+        vhost = if spec.vhost { "on" } else { "off" },
     )
 }
 

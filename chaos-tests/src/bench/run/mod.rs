@@ -9,6 +9,7 @@ mod net;
 mod pause;
 mod snapshot;
 mod start;
+mod tcp_send;
 
 use super::{Bench, BenchError, Document, Row, image};
 
@@ -28,6 +29,7 @@ const PARTS: [Part; 10] = [
     ("virtio-blk write", block::writes),
     ("virtio-net", net::measure),
     ("nested Linux", nested::measure),
+    ("TCP send", tcp_send::measure),
     ("instructions on KVM", instructions::measure),
 ];
 

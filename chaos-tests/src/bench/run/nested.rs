@@ -15,17 +15,17 @@ const BOOT: Duration = Duration::from_secs(90);
 const SHELL: Duration = Duration::from_secs(1);
 const COMMAND: Duration = Duration::from_secs(60);
 
-struct Case {
-    name: &'static str,
-    unit: &'static str,
-    aim: Aim,
+pub(super) struct Case {
+    pub(super) name: &'static str,
+    pub(super) unit: &'static str,
+    pub(super) aim: Aim,
     /// Run in the guest; `NET` stands for its network.
-    command: &'static str,
-    outcome: Outcome,
+    pub(super) command: &'static str,
+    pub(super) outcome: Outcome,
 }
 
 /// How a command tells its result.
-enum Outcome {
+pub(super) enum Outcome {
     /// It does this much, in the case's unit; the time is measured.
     Amount(f64),
     /// As the average of `ping`.
@@ -33,7 +33,7 @@ enum Outcome {
 }
 
 const FASTER: Aim = Aim::AtLeastOfPeer(1.0);
-const CASES: [Case; 7] = [
+const CASES: [Case; 6] = [
     Case {
         name: "nested Linux: virtio-blk write, 1 MiB direct",
         unit: "MiB/s",
@@ -70,13 +70,6 @@ const CASES: [Case; 7] = [
         outcome: Outcome::Ping,
     },
     Case {
-        name: "nested Linux: virtio-net TCP send",
-        unit: "MiB/s",
-        aim: FASTER,
-        command: "dd if=/dev/zero bs=64k count=128 | nc -w 30 NET.1 7001",
-        outcome: Outcome::Amount(8.0),
-    },
-    Case {
         name: "nested Linux: virtio-net TCP receive",
         unit: "MiB/s",
         aim: FASTER,
@@ -86,13 +79,25 @@ const CASES: [Case; 7] = [
 ];
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    match boot_host(bench)? {
+        Some(host) => compare(bench, &host),
+        None => Ok(skipped(&CASES)),
+    }
+}
+
+pub(super) fn skipped(cases: &[Case]) -> Vec<Row> {
+    eprintln!("bench: SKIPPED nested Linux: its dependencies are unavailable on this host");
+    let empty = Samples::new();
+    let row = |case: &Case| {
+        Row::new(case.name, case.unit, &empty, case.aim).note("skipped: no nested host")
+    };
+    cases.iter().map(row).collect()
+}
+
+/// Boots an emulated host with both VMMs, if its dependencies are available.
+pub(super) fn boot_host(bench: &Bench) -> Result<Option<Host>, BenchError> {
     let Some(assets) = bench.peer.as_ref().and_then(|peer| peer.assets()) else {
-        eprintln!("bench: SKIPPED nested Linux: its dependencies are unavailable on this host");
-        let empty = Samples::new();
-        let row = |case: &Case| {
-            Row::new(case.name, case.unit, &empty, case.aim).note("skipped: no nested host")
-        };
-        return Ok(CASES.iter().map(row).collect());
+        return Ok(None);
     };
     let mut spec = HostSpec::new("bench");
     spec.content.qemu = true;
@@ -100,15 +105,18 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         from: bench.godwit.clone(),
         to: vmm::GODWIT.to_owned(),
     });
-    let host = Host::boot(assets, &spec)?;
-    compare(bench, &host)
+    Ok(Some(Host::boot(assets, &spec)?))
 }
 
 fn compare(bench: &Bench, host: &Host) -> Result<Vec<Row>, BenchError> {
     // Among them one that takes what is sent to it (and answers with its checksum).
     vmm::start_peer_services(host)?;
-    let mut godwit = Linux::boot(host, Vmm::Godwit, 1)?;
-    let mut qemu = Linux::boot(host, Vmm::Qemu, 2)?;
+    let mut godwit = Linux::boot(host, Vmm::Godwit, 1, true)?;
+    let mut qemu = Linux::boot(host, Vmm::Qemu, 2, true)?;
+    for linux in [&mut godwit, &mut qemu] {
+        // Blocks that were never written cost both VMMs the same once and nothing later.
+        linux.ask("dd if=/dev/zero of=/dev/vda bs=1M oflag=direct")?;
+    }
     let mut samples = [const { [const { Samples::new() }; 2] }; CASES.len()];
     rounds(bench.repeats(2, 7), LIMIT, || {
         for (case, samples) in CASES.iter().zip(&mut samples) {
@@ -124,16 +132,22 @@ fn compare(bench: &Bench, host: &Host) -> Result<Vec<Row>, BenchError> {
 }
 
 /// A guest with a shell on its console.
-struct Linux<'host> {
+pub(super) struct Linux<'host> {
     guest: Guest<'host>,
     net: String,
     commands: u32,
 }
 
 impl<'host> Linux<'host> {
-    fn boot(host: &'host Host, vmm: Vmm, index: u8) -> Result<Self, BenchError> {
-        let mut spec = GuestSpec::new(&format!("bench-{vmm}"), 1, Work::Shell);
+    pub(super) fn boot(
+        host: &'host Host,
+        vmm: Vmm,
+        index: u8,
+        vhost: bool,
+    ) -> Result<Self, BenchError> {
+        let mut spec = GuestSpec::new(&format!("bench-{vmm}-{index}"), 1, Work::Shell);
         spec.index = index;
+        spec.vhost = vhost;
         vmm::prepare(host, &spec)?;
         let mut guest = vmm.start(host, &spec)?;
         guest.console.await_line("L2-SHELL", BOOT)?;
@@ -146,15 +160,13 @@ impl<'host> Linux<'host> {
             commands: 0,
         };
         linux.ask("ip addr add NET.2/24 dev eth0; ip link set eth0 up")?;
-        // Blocks that were never written cost both VMMs the same once and nothing later.
-        linux.ask("dd if=/dev/zero of=/dev/vda bs=1M oflag=direct")?;
         Ok(linux)
     }
 
-    fn run(&mut self, case: &Case) -> Result<f64, BenchError> {
+    pub(super) fn run(&mut self, case: &Case) -> Result<f64, BenchError> {
         let uptime = "cut -d' ' -f1 /proc/uptime";
         let command = case.command;
-        let timed = format!("t=$({uptime}); {command}; echo $t $({uptime})");
+        let timed = format!("t=$({uptime}); {command} && echo $t $({uptime})");
         let (answer, value) = match case.outcome {
             Outcome::Amount(amount) => {
                 let answer = self.ask(&timed)?;
