@@ -22,7 +22,7 @@ use crate::PageSet;
 use crate::fault::Faults;
 use crate::forecast::Forecast;
 use crate::options::{self, Options};
-use crate::page::{Compression, DEFAULT_COPIES_BYTES, DigestTable, SentPages};
+use crate::page::{CodecChooser, Compression, DEFAULT_COPIES_BYTES, DigestTable, SentPages};
 use crate::ports::{DirtyLog, GuestMemory, Pausable, PortError, Threads};
 use crate::report::{Outcome, Progress, Receipt};
 use crate::source::{Command, Event, Request, RoundKind, Source, Step};
@@ -208,7 +208,7 @@ struct Driver {
     copied: Option<PageSet>,
     /// Finds the pages to copy or sample, once the dirty log is started.
     first_pages: fn(&dyn GuestMemory) -> PageSet,
-    compression: Compression,
+    codec: CodecChooser,
     reconnect: Reconnect,
     sender: mpsc::UnboundedSender<Happening>,
     inbox: mpsc::UnboundedReceiver<Happening>,
@@ -252,11 +252,11 @@ impl Driver {
             sent,
             copied: (offer.digests == DigestMode::Switch).then(|| PageSet::empty(offer.pages)),
             first_pages: |memory| memory.populated(),
-            compression: match options.compression {
+            codec: CodecChooser::new(match options.compression {
                 options::Compression::Auto => Compression::Auto,
                 options::Compression::Off => Compression::Off,
                 options::Compression::Level(level) => Compression::Level(level),
-            },
+            }),
             shares: Shares::even(guest.vcpus),
             guest,
             reconnect,
@@ -368,7 +368,7 @@ impl Driver {
         let control = link.control.receiver;
         self.live = Some(Live {
             control: link.control.sender,
-            rounds: Rounds::start(link.bulk, memory, &self.sent, self.compression),
+            rounds: Rounds::start(link.bulk, memory, &self.sent, &self.codec),
             faults: FaultStream::new(link.fault.sender, &self.sent),
             requests: Some(link.fault.receiver),
             peer: link.peer,

@@ -30,7 +30,7 @@ pub(super) const MIN_MTU: u16 = 1200;
 const MAX_MTU: u16 = 65_507;
 /// The same over IPv6.
 const MAX_UDP_PAYLOAD: u16 = 65_527;
-/// How long the target may delay the acknowledgement of a large packet. QUIC's 25 ms would look like a long queue.
+/// Large packets are acknowledged at once. Declaring a short delay makes QUIC notice sooner that they do not arrive.
 const LARGE_ACK_DELAY: Duration = Duration::from_millis(2);
 /// How long a connection stays at the smallest MTU after a black hole, as when large packets are disabled.
 const BLACK_HOLE_COOLDOWN: Duration = Duration::from_millis(250);
@@ -259,7 +259,8 @@ impl Tuning {
             (Carries::Bulk(large), Congestion::Shallow) => {
                 if large.is_some() {
                     let mut acks = quinn::AckFrequencyConfig::default();
-                    acks.max_ack_delay(Some(LARGE_ACK_DELAY));
+                    acks.max_ack_delay(Some(LARGE_ACK_DELAY))
+                        .ack_eliciting_threshold(0u32.into());
                     transport
                         .initial_mtu(large::PACKET_BYTES)
                         .ack_frequency_config(Some(acks));

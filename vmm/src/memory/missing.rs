@@ -17,8 +17,8 @@ use vmm_sys_util::ioctl::ioctl_with_mut_ref;
 
 use super::layout::PAGE_SIZE;
 use super::ram::leave_out_of_dumps;
-use super::{GuestRam, HugePages};
 use super::untracked::SuspensionSlot;
+use super::{GuestRam, HugePages};
 
 /// Why memory cannot have missing pages.
 #[derive(Debug, thiserror::Error)]

@@ -21,8 +21,8 @@ use vm_memory::{
 };
 
 use super::layout::{FIRMWARE_START, PAGE_SIZE, Platform, VARIABLES_BYTES};
-use super::{GuestMemory, backing};
 use super::untracked::UntrackedWriters;
+use super::{GuestMemory, backing};
 use crate::kvm::MemorySlot;
 use crate::processor::{ProcessorError, Vm};
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use godwit_proto::migrate::VERSIONS;
 
 use super::*;
-use crate::page::{BatchReader, DigestSeed, DigestTable, PAGE_VERSIONS, PageDecoder};
+use crate::page::{BatchReader, Compression, DigestSeed, DigestTable, PAGE_VERSIONS, PageDecoder};
 use crate::ports::PortError;
 use crate::transport::{BulkReceiver, ByteCount, Dialer, Invitation, Receiver, Tuning};
 
@@ -49,7 +49,7 @@ fn digests() -> Arc<DigestTable> {
 async fn apply(
     (stream, mut bulk): (usize, BulkReceiver),
     memory: Arc<Memory>,
-    applied: mpsc::UnboundedSender<usize>,
+    applied: mpsc::Sender<usize>,
 ) {
     let mut batches = BatchReader::new(PAGE_VERSIONS.newest(), PAGES);
     let (mut decoder, mut buffer) = (PageDecoder::new(digests()), vec![0; 1 << 16]);
@@ -57,7 +57,7 @@ async fn apply(
         let mut input = &buffer[..read];
         while let Some(batch) = batches.next(&mut input).unwrap() {
             decoder.apply(&batch, &*memory).unwrap();
-            applied.send(stream).unwrap();
+            applied.send(stream).await.unwrap();
         }
     }
 }
@@ -81,16 +81,22 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
     let content: Vec<u8> = (0..PAGES as usize * PAGE_BYTES).map(byte).collect();
     let here: Arc<dyn GuestMemory> = Arc::new(Memory(Mutex::new(content.clone())));
     let there = Arc::new(Memory(Mutex::new(vec![1; content.len()])));
-    let (applied, mut arrivals) = mpsc::unbounded_channel();
+    // Bounded, so that the round cannot run ahead of the test.
+    let (applied, mut arrivals) = mpsc::channel(1);
     let mut readers = JoinSet::new();
     for stream in target.unwrap().bulk.into_iter().enumerate() {
         readers.spawn(apply(stream, there.clone(), applied.clone()));
     }
     let sent = Arc::new(SentPages::new(digests(), 0));
-    let rounds = Rounds::start(source.unwrap().bulk, &here, &sent, Compression::Off);
+    let rounds = Rounds::start(
+        source.unwrap().bulk,
+        &here,
+        &sent,
+        &CodecChooser::new(Compression::Off),
+    );
     let set = |count| *rounds.loops.deciding() = LoopCount::new(count, count);
     set(1);
-    let round = tokio::spawn(rounds.send(1, PageSet::full(PAGES), None));
+    let mut round = tokio::spawn(rounds.send(1, PageSet::full(PAGES), None));
     let mut batches = vec![0; 6];
     let mut arrive = async |batches: &mut Vec<u64>| {
         let next = tokio::time::timeout(PATIENCE, arrivals.recv()).await;
@@ -103,7 +109,12 @@ async fn loops_that_join_and_leave_a_round_send_each_page_once_and_count_their_b
         arrive(&mut batches).await;
     }
     set(1);
-    let round = round.await.unwrap().unwrap();
+    let round = loop {
+        tokio::select! {
+        sent = &mut round => break sent.unwrap().unwrap(),
+        () = arrive(&mut batches) => {}
+        }
+    };
     while batches.iter().sum::<u64>() < round.batches.iter().sum() {
         arrive(&mut batches).await;
     }
@@ -159,7 +170,12 @@ async fn a_connection_gets_its_thread_while_no_page_has_to_be_sent() {
         Arc::new(SentPages::new(known, 0)),
     );
     let memory: Arc<dyn GuestMemory> = watchful.clone();
-    let rounds = Rounds::start(source.unwrap().bulk, &memory, &sent, Compression::Auto);
+    let rounds = Rounds::start(
+        source.unwrap().bulk,
+        &memory,
+        &sent,
+        &CodecChooser::new(Compression::Auto),
+    );
     let round = rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
     assert_eq!(round.pages, 0);
     assert!(watchful.other_has_run.load(Ordering::Relaxed));
@@ -218,7 +234,10 @@ async fn pages_are_held_for_a_burst_only_until_memory_is_empty() {
         before_share: Mutex::default(),
     });
     let (memory, sent): (Arc<dyn GuestMemory>, _) = (sparse.clone(), SentPages::new(digests(), 0));
-    let rounds = Rounds::start(bulk, &memory, &Arc::new(sent), Compression::Auto);
+    let mut codec = CodecChooser::new(Compression::Auto);
+    // Two slow writes end the fast start.
+    (0..2).for_each(|_| codec.observe_write(1 << 20, 1 << 20, PATIENCE));
+    let rounds = Rounds::start(bulk, &memory, &Arc::new(sent), &codec);
     rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
     let written = sparse.before_share.lock().unwrap().clone();
     let share = written[1];

@@ -21,8 +21,8 @@ pub(super) use suitability::Suitability;
 
 /// The size of a large packet. With the headers of its fragments it fits one batch of the kernel (GSO).
 pub(super) const PACKET_BYTES: u16 = 64_000;
-/// The smallest congestion window: the target acknowledges every second packet, and a third keeps the link busy meanwhile.
-pub(super) const MIN_WINDOW: u64 = 3 * PACKET_BYTES as u64 + 1;
+/// The smallest congestion window: a second packet keeps the link busy while the first is acknowledged.
+pub(super) const MIN_WINDOW: u64 = 5 * PACKET_BYTES as u64 / 2;
 
 /// The use of large packets by one connection, shared by its socket and its congestion controller.
 #[derive(Debug)]

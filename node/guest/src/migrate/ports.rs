@@ -8,8 +8,8 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::process::MandateState;
 use godwit_vmm::guest::Guest;
 use godwit_vmm::memory::post_copy::{Arrival, PostCopy};
-use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
 use godwit_vmm::memory::untracked::Suspension;
+use godwit_vmm::memory::{DirtyLog, GuestRam, HugePages};
 
 use super::disks::Disks;
 use crate::guest_process::mandate::Holder;
