@@ -8,9 +8,11 @@ use std::time::{Duration, Instant};
 
 /// Batches per measurement.
 const WINDOW: u32 = 16;
-/// The pause, as a multiple of the time to send a batch. This adapts it to the host's speed.
-const PAUSE_FACTOR: u32 = 8;
-const MAX_PAUSE: Duration = Duration::from_millis(2);
+/// The pause, as a multiple of the shortest time to send a batch. This adapts it to the host's speed, but not to
+/// preemptions of the worker.
+const PAUSE_FACTOR: u32 = 16;
+/// Only emulated hosts are slow enough to reach this.
+const MAX_PAUSE: Duration = Duration::from_millis(10);
 /// Smaller batches are acknowledgements or requests, and larger ones gain nothing.
 const STREAM_BYTES: std::ops::Range<u64> = 512..32 << 10;
 /// The throughput with pauses must be this many times higher.
@@ -35,7 +37,7 @@ struct Window {
     start: Option<Instant>,
     batches: u32,
     bytes: u64,
-    busy: Duration,
+    shortest: Option<Duration>,
 }
 
 struct Trial {
@@ -59,7 +61,8 @@ impl Batching {
         let elapsed = end - *self.window.start.get_or_insert(start);
         self.window.batches += 1;
         self.window.bytes += bytes;
-        self.window.busy += end - start;
+        let shortest = self.window.shortest.get_or_insert(Duration::MAX);
+        *shortest = (end - start).min(*shortest);
         if self.window.batches == WINDOW {
             let window = std::mem::take(&mut self.window);
             self.evaluate(&window, elapsed);
@@ -83,7 +86,7 @@ impl Batching {
             }
             None if self.wait > 0 => self.wait -= 1,
             None => {
-                let pause = (window.busy * PAUSE_FACTOR / WINDOW).min(MAX_PAUSE);
+                let pause = (window.shortest.unwrap_or_default() * PAUSE_FACTOR).min(MAX_PAUSE);
                 let is_stream = STREAM_BYTES.contains(&(window.bytes / u64::from(WINDOW)));
                 // This also rules out a pause of zero, which would disarm the timer.
                 let is_dense = elapsed / WINDOW < pause;
