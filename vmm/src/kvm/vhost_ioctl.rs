@@ -10,17 +10,17 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 use super::tap_ioctl::checked;
 use crate::memory::GuestMemory;
 
-const SET_FEATURES: u32 = 0x4008_af00;
-const SET_OWNER: u32 = 0xaf01;
-const SET_MEM_TABLE: u32 = 0x4008_af03;
-const SET_VRING_NUM: u32 = 0x4008_af10;
-const SET_VRING_ADDR: u32 = 0x4028_af11;
-const SET_VRING_BASE: u32 = 0x4008_af12;
-const GET_VRING_BASE: u32 = 0xc008_af12;
-const SET_VRING_KICK: u32 = 0x4008_af20;
-const SET_VRING_CALL: u32 = 0x4008_af21;
-const SET_VRING_ERR: u32 = 0x4008_af22;
-const NET_SET_BACKEND: u32 = 0x4008_af30;
+const SET_FEATURES: libc::Ioctl = 0x4008_af00;
+const SET_OWNER: libc::Ioctl = 0xaf01;
+const SET_MEM_TABLE: libc::Ioctl = 0x4008_af03;
+const SET_VRING_NUM: libc::Ioctl = 0x4008_af10;
+const SET_VRING_ADDR: libc::Ioctl = 0x4028_af11;
+const SET_VRING_BASE: libc::Ioctl = 0x4008_af12;
+const GET_VRING_BASE: libc::Ioctl = 0xc008_af12_u32 as libc::Ioctl;
+const SET_VRING_KICK: libc::Ioctl = 0x4008_af20;
+const SET_VRING_CALL: libc::Ioctl = 0x4008_af21;
+const SET_VRING_ERR: libc::Ioctl = 0x4008_af22;
+const NET_SET_BACKEND: libc::Ioctl = 0x4008_af30;
 /// `VHOST_FILE_UNBIND`.
 const UNBIND: RawFd = -1;
 
@@ -122,7 +122,7 @@ impl VhostNet {
     }
 
     /// Makes a request with a `struct vhost_vring_state` or `vhost_vring_file`, and returns its value afterwards.
-    fn set(&self, request: u32, ring: u8, value: i32) -> io::Result<i32> {
+    fn set(&self, request: libc::Ioctl, ring: u8, value: i32) -> io::Result<i32> {
         let mut argument = [ring.into(), value];
         // SAFETY: this module passes only requests that access at most these two integers, which are not addresses.
         unsafe { self.ioctl(request, &mut argument) }?;
@@ -131,11 +131,11 @@ impl VhostNet {
 
     /// # Safety
     /// `argument` must be as long as `request` expects, and addresses in it must be of ranges in `self.memory`.
-    unsafe fn ioctl<T>(&self, request: u32, argument: &mut [T]) -> io::Result<()> {
+    unsafe fn ioctl<T>(&self, request: libc::Ioctl, argument: &mut [T]) -> io::Result<()> {
         let file = self.file.as_raw_fd();
         // SAFETY: the caller guarantees the argument. Guest memory stays mapped until `drop` has stopped the rings, and
         // no Rust reference points into it.
-        checked(unsafe { libc::ioctl(file, request as _, argument.as_mut_ptr()) })
+        checked(unsafe { libc::ioctl(file, request, argument.as_mut_ptr()) })
     }
 }
 
