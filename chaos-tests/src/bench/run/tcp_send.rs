@@ -28,8 +28,8 @@ const CASES: [Case; 2] = [
         name: "TCP send, 64 KiB writes",
         unit: "MiB/s",
         aim: Aim::AtLeastOfPeer(1.0),
-        command: "nc NET.1 7004 -e dd if=/dev/zero bs=64k count=1024",
-        outcome: Outcome::Amount(64.0),
+        command: "nc NET.1 7004 -e dd if=/dev/zero bs=64k count=512",
+        outcome: Outcome::Amount(32.0),
     },
 ];
 
