@@ -199,6 +199,12 @@ impl Dialer {
         }
         let cap = Cap::new(tuning.bandwidth_cap);
         let shared = Shared::new(connections, endpoints, cap, bound).without(unreached);
+        if purpose == Purpose::Resume && tuning.request_tcp {
+            // TCP may be what failed, as on a path that passes its handshake but no data. Retrying it could lose the VM.
+            let _ = self
+                .tcp_fallback
+                .set("the connection was lost and restored".into());
+        }
         self.streams(Arc::new(shared), control, answer).await
     }
 

@@ -151,7 +151,7 @@ impl AsyncUdpSocket for Fragmenting {
         let segments = self.inner.max_transmit_segments();
         match &self.large {
             Some(large) if segments == 1 => {
-                large.disable("the interface has no segmentation offload")
+                large.disable("the interface has no segmentation offload");
             }
             Some(large) if large.is_enabled() => return 1,
             _ => {}

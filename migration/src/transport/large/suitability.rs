@@ -83,7 +83,7 @@ mod tests {
             match packet % loses_one_in {
                 0 => path.lost(PACKET_BYTES.into()),
                 _ => {
-                    path.acknowledged(PACKET_BYTES.into(), Duration::from_millis(delay_ms(packet)))
+                    path.acknowledged(PACKET_BYTES.into(), Duration::from_millis(delay_ms(packet)));
                 }
             }
             path.objection()

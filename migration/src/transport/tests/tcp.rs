@@ -13,23 +13,26 @@ fn tcp() -> Tuning {
 }
 
 #[tokio::test]
-async fn first_and_resumed_links_use_tcp_to_every_address() {
+async fn a_link_uses_tcp_to_every_address_unless_it_is_resumed() {
     let addresses = ["127.0.0.1:0", "127.0.0.2:0"].map(|text| text.parse().unwrap());
     let addresses = Addresses::new(addresses.to_vec()).unwrap();
     let mut receiver = Receiver::bind(addresses, Invitation::default(), tcp(), VERSIONS).unwrap();
     let (dialer, to) = (dialer(&receiver, tcp()), receiver.addresses().clone());
-    let first = tokio::join!(dialer.open(to.clone()), receiver.accept(PATIENCE));
-    // The second link must use another port.
+    // One address must use another port.
     let _occupied = TcpListener::bind(receiver.address()).await;
+    let first = tokio::join!(dialer.open(to.clone()), receiver.accept(PATIENCE));
     let second = tokio::join!(dialer.resume(to), receiver.accept_resumed(PATIENCE));
-    for (source, target) in [first, second] {
+    for ((source, target), uses_tcp) in [(first, true), (second, false)] {
         let (mut source, mut target) = (source.unwrap(), target.unwrap());
-        assert_eq!(source.peer.tcp_fallback(), None);
+        assert_eq!(source.peer.tcp_fallback().is_none(), uses_tcp);
         round_trip(&mut target.fault, &mut source.fault, b"page").await;
         let (peer, _) = transfer(source, target, 1_000_003).await;
         let sent = peer.sent_by_address();
         assert!(sent[0].1 > 2_000_000 && sent[1].1 > 2_000_000, "{sent:?}");
-        assert!(peer.shared.connections[1].stats().udp_tx.bytes < 1_000_000);
+        assert_eq!(
+            peer.shared.connections[1].stats().udp_tx.bytes < 1_000_000,
+            uses_tcp
+        );
     }
 }
 
