@@ -19,7 +19,7 @@ const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 10] = [
+const PARTS: [Part; 11] = [
     ("start", start::measure),
     ("idle memory and wakeups", memory::measure),
     (pause::NAME, pause::measure),

@@ -311,6 +311,11 @@ impl VirtioDevice for Net {
         queues
     }
 
+    fn reset(&mut self) {
+        // The next driver may fill only the first receive queue.
+        self.restored_pairs = Some(1);
+    }
+
     fn save(&self) -> Vec<u8> {
         let active = self.shared.active_pairs.load(Ordering::Relaxed);
         persist::save(&NetState {

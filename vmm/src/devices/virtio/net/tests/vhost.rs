@@ -83,10 +83,10 @@ impl VhostRig {
     fn receive_is_logged(&mut self) -> bool {
         let memory = self.rig.memory.clone();
         let region = vm_memory::GuestMemoryBackend::iter(&memory).next().unwrap();
-        region.get_mmap().bitmap().reset();
+        region.get_mmap().bitmap().take();
         let address = buffer(u64::from(self.rig.rx.used_index() % 256));
         self.receive(0..1);
-        region.get_mmap().bitmap().is_addr_set(address as usize)
+        region.get_mmap().bitmap().take_page(address as usize)
     }
 }
 

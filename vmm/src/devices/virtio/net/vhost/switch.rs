@@ -121,7 +121,11 @@ fn reconcile(
     let is_broken = ring_error.read().is_ok();
     let (backend, path) = (state.backend.as_mut()?, state.path.as_mut()?);
     if is_broken {
-        // The workers diagnose the ring, and ask the driver for a reset.
+        // The workers continue behind the chain that the kernel rejected.
+        tracing::warn!(
+            net = path.shared.id,
+            "vhost-net rejected a descriptor of the guest; using worker threads"
+        );
         backend.stop(path);
         state.not_before = None;
     }
