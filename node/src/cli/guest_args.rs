@@ -47,7 +47,7 @@ pub(super) struct GuestArgs {
     )]
     nets: Vec<NetArg>,
     /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8. With auto, a NIC has one pair
-    /// unless its tap was created with multi_queue [default: auto]
+    /// unless its tap was created with multi_queue [default: 1]
     #[arg(long, value_name = "N", value_parser = parse_queues)]
     queues: Option<u16>,
     /// Number of vCPUs, 1 to 64
@@ -131,7 +131,8 @@ impl GuestArgs {
 
     /// Applies `--queues`, once `spec` has all of its devices. A NIC's own `queues=` takes precedence.
     pub(super) fn assign_queues(&self, spec: &mut GuestSpec) {
-        let queues = self.queues.map_or(Queues::PerVcpu, Queues::requested);
+        // The command line is all that defines a standalone VM, so the same one must keep giving the same devices.
+        let queues = self.queues.map_or(Queues::default(), Queues::requested);
         let count = queues.count(spec.vcpus);
         for disk in &mut spec.disks {
             disk.set_queue_count(count);
@@ -425,10 +426,10 @@ mod tests {
     }
 
     #[test]
-    fn queues_follow_the_vcpus_unless_an_option_sets_them() {
+    fn a_standalone_vm_has_one_queue_unless_an_option_sets_more() {
         for (options, disk, pairs) in [
-            ("--cpus 1", None, 1),
-            ("--cpus 4", Some(4), 1),
+            ("--cpus 4", None, 1),
+            ("--cpus 4 --queues auto", Some(4), 1),
             ("--cpus 64 --queues auto", Some(8), 1),
             ("--cpus 4 --queues 1", None, 1),
             ("--queues 16", Some(16), 16),

@@ -130,6 +130,8 @@ fn disk_network_and_memory_are_right_while_memory_follows() {
             "64M",
             "--cpus",
             "4",
+            "--queues",
+            "auto",
             "--disk",
             "disk",
             "--net",
