@@ -59,6 +59,9 @@ const COMPARED_BYTES: u64 = 1 << 20;
 /// The factor by which another codec must be better to be chosen.
 const MIN_GAIN: f64 = 1.05;
 
+/// A level above the usual one saves a few percent, and must be this many times faster than the link needs: a busy CPU at either
+/// end makes the link look slower than it is.
+const HEADROOM: f64 = 2.0;
 /// The factor by which raw pages must be faster on a narrow link, instead of content that shrinks below this ratio.
 const NARROW_RAW_GAIN: f64 = 1.5;
 const WORTHWHILE_RATIO: f64 = 0.8;
@@ -220,6 +223,10 @@ impl CodecChooser {
     /// because the link was busy with earlier bytes meanwhile. `waited` says whether the write had
     /// to wait for the link.
     pub fn observe_link(&mut self, bytes: u64, took: Duration, waited: bool) {
+        if self.fast_start.sends_raw() && !self.fast_start.link_is_fast() {
+            // So far QUIC's buffer took the pages, which says nothing about the link.
+            return;
+        }
         let is_raw = self.current == Codec::Raw;
         self.link.observe(bytes, took, waited, is_raw);
         self.decide();
@@ -227,7 +234,11 @@ impl CodecChooser {
 
     /// Records one write for the [`FastStart`], which must react sooner than the estimate of the link.
     pub(crate) fn observe_write(&mut self, guest_bytes: u64, wire_bytes: u64, waited: Duration) {
+        let was_raw = self.fast_start.sends_raw();
         self.fast_start.observe(guest_bytes, wire_bytes, waited);
+        if was_raw && !self.fast_start.sends_raw() {
+            self.link.ignore_next_write();
+        }
         self.decide();
     }
 
@@ -300,7 +311,13 @@ impl CodecChooser {
 
     /// The level in use, unless another is better by [`MIN_GAIN`].
     fn best_level(&self) -> i8 {
-        let speed = |level| self.predicted_bytes_per_second(Codec::Zstd(level));
+        let speed = |level| {
+            let predicted = self.predicted_bytes_per_second(Codec::Zstd(level));
+            let higher = index_of(level).filter(|_| level > USUAL_LEVEL);
+            higher.map_or(predicted, |at| {
+                predicted.min(of_loop(LEVELS[at].1 * self.speed.at(at)) / HEADROOM)
+            })
+        };
         let mut best = match self.current {
             Codec::Zstd(level) => (level, speed(level) * MIN_GAIN),
             Codec::Raw => (USUAL_LEVEL, 0.0),
@@ -538,7 +555,7 @@ mod tests {
 
     #[test]
     fn a_burst_and_no_raw_page_tells_a_narrow_link_from_a_fast_one() {
-        for (link, is_raw) in [(120e6, false), (200e6, true)] {
+        for (link, is_raw) in [(120e6, false), (140e6, false), (200e6, true)] {
             let mut chooser = CodecChooser::new(Compression::Auto);
             chooser.allow_bursts(true);
             let (mut bursts, mut raw) = (0, 0);

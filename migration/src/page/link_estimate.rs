@@ -30,11 +30,13 @@ const SLOW_LINK: f64 = 200e6;
 /// show.
 const NARROW_LINK: f64 = 130e6;
 
+/// How fast a narrow link can look over a single write, because its last packets are acknowledged together.
+const NARROW_WRITE: f64 = 1.35 * NARROW_LINK;
 /// A link that took writes faster than this, bytes per second, is not narrow, however few bytes compressing leaves for it.
 /// Buffers make a narrow one look up to twice as fast as it is.
 const WIDE_WRITES: f64 = 3.0 * NARROW_LINK;
 
-/// A wide link is narrow again when this many writes of raw pages in a row were slower than [`NARROW_LINK`].
+/// A wide link is narrow again when this many writes of raw pages in a row were slower than [`NARROW_WRITE`].
 const NARROW_WRITES: u32 = 3;
 
 /// The rate of all streams together is known once a round has sent this much: little beside it waits in
@@ -160,7 +162,7 @@ impl LinkEstimate {
         if waited && self.rate > WIDE_WRITES {
             self.until_narrow = NARROW_WRITES;
         } else if is_raw && self.until_narrow > 0 {
-            self.until_narrow = match waited && speed < NARROW_LINK {
+            self.until_narrow = match waited && speed < NARROW_WRITE {
                 true => self.until_narrow - 1,
                 false => NARROW_WRITES,
             };
@@ -195,13 +197,18 @@ impl LinkEstimate {
         }
     }
 
+    /// The next write began with raw pages and an empty buffer, and so would make any link look wide.
+    pub(super) fn ignore_next_write(&mut self) {
+        self.behind_burst = 1;
+    }
+
     /// Records that a burst arrived at this rate, bytes per second. No buffer is in that figure.
     pub(super) fn observe_burst(&mut self, rate: f64) {
         self.until_known = 0;
         self.behind_burst = BEHIND_BURST;
         self.burst_patience = (self.burst_patience * BURST_BACKOFF).min(MAX_DISTRUST);
         self.until_burst = self.burst_patience;
-        if rate > NARROW_LINK {
+        if rate > NARROW_WRITE {
             // The target was decompressing meanwhile. Raw pages show how much faster the link is.
             (self.rate, self.is_assumed) = (rate.max(ASSUMED_LINK), true);
             self.until_narrow = NARROW_WRITES;

@@ -237,6 +237,7 @@ async fn pages_are_held_for_a_burst_only_until_memory_is_empty() {
     let mut codec = CodecChooser::new(Compression::Auto);
     // Two slow writes end the fast start.
     (0..2).for_each(|_| codec.observe_write(1 << 20, 1 << 20, PATIENCE));
+    codec.observe_link(2 << 20, PATIENCE, true);
     let rounds = Rounds::start(bulk, &memory, &Arc::new(sent), &codec);
     rounds.send(1, PageSet::full(PAGES), None).await.unwrap();
     let written = sparse.before_share.lock().unwrap().clone();
