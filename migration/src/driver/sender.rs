@@ -211,20 +211,21 @@ impl Sender {
         }
         .into_iter();
         while let Some(piece) = pieces.next() {
+            let started = Instant::now();
             let work = self.send_piece(&piece, pieces.len() == 0).await?;
             if self.burst.is_none() {
                 self.loops.observe(&work);
-                self.encoder.codec_mut().observe_write(
-                    work.guest_bytes,
-                    work.wire_bytes,
-                    work.waited,
-                );
             }
             all.add(&work);
             // Also when nothing is to be sent: the connection must show that it lives.
             if work.wire_bytes > 0 || pieces.len() == 0 {
                 yield_now().await;
             }
+            // Not only the write's wait: the link may also have caught up while the connection had the thread.
+            let sending = started.elapsed().saturating_sub(work.encoding);
+            self.encoder
+                .codec_mut()
+                .observe_write(work.guest_bytes, work.wire_bytes, sending);
         }
         if self.burst.is_some() {
             return Ok(all);

@@ -12,7 +12,7 @@ const LEAD_BYTES: u64 = 512 << 10;
 /// About the guest bytes a second of a thread that compresses.
 const COMPRESSING_RATE: f64 = 400e6;
 /// How long the link may fall behind that rate: at first, and at most, however far ahead it has been.
-const FIRST_CREDIT: Duration = Duration::from_millis(8);
+const FIRST_CREDIT: Duration = Duration::from_millis(10);
 const MAX_CREDIT: Duration = Duration::from_millis(200);
 /// This much credit cannot come from QUIC's buffer alone.
 const CONFIRMED: Duration = Duration::from_millis(24);
@@ -45,6 +45,7 @@ impl FastStart {
         *self = match *self {
             Self::Pending(left) if left > guest_bytes => Self::Pending(left - guest_bytes),
             Self::Pending(_) => Self::Raw(FIRST_CREDIT),
+            Self::Raw(_) if guest_bytes == 0 => return,
             Self::Raw(credit) => {
                 let saved = Duration::from_secs_f64(wire_bytes as f64 / COMPRESSING_RATE);
                 (credit + saved)
@@ -76,7 +77,7 @@ mod tests {
     #[test]
     fn a_slow_link_gets_few_raw_blocks() {
         assert_eq!(raw_blocks(&mut FastStart::new(), 1.25e6), 1);
-        assert_eq!(raw_blocks(&mut FastStart::new(), 125e6), 6);
+        assert_eq!(raw_blocks(&mut FastStart::new(), 125e6), 7);
     }
 
     #[test]
