@@ -389,9 +389,9 @@ fn godwit_run(spec: &GuestSpec) -> String {
         memory = spec.memory_mib,
         socket = spec.socket_after(0),
         env = if spec.vhost {
-            ""
+            "env GODWIT_VHOST_NET=1 "
         } else {
-            "env GODWIT_VHOST_NET=0 "
+            ""
         },
     )
 }

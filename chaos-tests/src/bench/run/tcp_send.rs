@@ -62,7 +62,7 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
 }
 
 fn rows((case, samples): (&Case, &[Samples; 4])) -> [Row; 2] {
-    let [godwit, qemu_vhost, workers, qemu] = samples;
+    let [vhost, qemu_vhost, godwit, qemu] = samples;
     let (mut best, mut other) = (
         ("QEMU with vhost", qemu_vhost),
         ("QEMU without vhost", qemu),
@@ -71,11 +71,11 @@ fn rows((case, samples): (&Case, &[Samples; 4])) -> [Row; 2] {
         std::mem::swap(&mut best, &mut other);
     }
     let note = format!("{}: {:.1}", other.0, other.1.median().unwrap_or_default());
-    let without = format!("{}, without vhost", case.name);
+    let with = format!("{}, with vhost", case.name);
     [
         Row::new(case.name, case.unit, godwit, case.aim)
             .beside(best.0, best.1)
             .note(note),
-        Row::new(without, case.unit, workers, case.aim).beside("QEMU without vhost", qemu),
+        Row::new(with, case.unit, vhost, Aim::Nothing).beside("QEMU with vhost", qemu_vhost),
     ]
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::super::NetConfig;
 use crate::opened::OpenedFiles;
 
-/// The environment variable that disables vhost-net when it is `0`.
+/// The environment variable that enables vhost-net when it is `1`.
 pub const VHOST_VARIABLE: &str = "GODWIT_VHOST_NET";
 const DEVICE: &str = "/dev/vhost-net";
 /// Unlike sysfs, it always shows this thread's network namespace, and can be opened before the tap exists.
@@ -26,8 +26,8 @@ impl VhostFiles {
     /// # Errors
     /// When vhost-net is disabled, missing or not accessible.
     pub(crate) fn open(config: &NetConfig, opened: &OpenedFiles) -> io::Result<Self> {
-        if std::env::var_os(VHOST_VARIABLE).is_some_and(|value| value == "0") {
-            return Err(io::Error::other(format!("{VHOST_VARIABLE} is 0")));
+        if !cfg!(test) && std::env::var_os(VHOST_VARIABLE).is_none_or(|value| value != "1") {
+            return Err(io::Error::other(format!("{VHOST_VARIABLE} is not 1")));
         }
         let open = |path, index| {
             let found = opened.find(&key(path, config, index));
