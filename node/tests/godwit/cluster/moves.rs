@@ -113,6 +113,11 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
     let epoch = cluster.epoch("web");
     let target = (at + 1) % 3;
+    // Filling memory would count as the guest's usual writes.
+    cluster.until("the guest has filled its memory", |cluster| {
+        let log = cluster.serial_log(&cluster.ask(0, &["vm", "show", "web"]).document)?;
+        log.contains("check id=").then_some(())
+    });
     // Any node may be asked, and any may be the target.
     for ask in 0..3 {
         let said = cluster.done(ask, &["vm", "forecast", "web", "--target", NAMES[target]]);
