@@ -225,6 +225,13 @@ impl Driver {
     async fn take(&mut self, happening: Happening, machine: &mut Target, now: Duration) {
         let event = match happening {
             Happening::Event(event) => event,
+            Happening::Batches(applied) => {
+                for event in applied {
+                    self.carry_out(machine.handle(event, now)).await;
+                }
+                return;
+            }
+
             Happening::FromLink(number, _) | Happening::Closed(number)
                 if number != self.number || self.live.is_none() =>
             {

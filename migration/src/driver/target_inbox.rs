@@ -21,12 +21,15 @@ const DOOR_PAUSE: Duration = Duration::from_millis(100);
 
 /// In the middle of a round the driver hears of batches when this many have been applied, or with the first after this time.
 /// Waking its thread for each would take a tenth of the processor time of a move.
-const HELD_BATCHES: usize = MAX_HEARD / 2;
+const HELD_BATCHES: usize = 128;
 const HELD_FOR: Duration = Duration::from_millis(20);
 
 /// Something that the driver has to handle.
 pub(super) enum Happening {
     Event(Event),
+    /// Applied batches in one message. The driver's thread preempts the sender, and would otherwise wake for each.
+    Batches(Vec<Event>),
+
     /// An event on the link of this number; ignored if that link has been replaced.
     FromLink(u64, Event),
     /// [`Command::Prepare`] is done; the destination is where the guest's pages go.
@@ -148,8 +151,8 @@ impl Events {
     }
 
     fn release(&self, batches: Drain<'_, Event>) {
-        for applied in batches {
-            self.tell(Happening::Event(applied));
+        if batches.len() > 0 {
+            self.tell(Happening::Batches(batches.collect()));
         }
     }
 
