@@ -149,7 +149,7 @@ mod tests {
         assert!(batch.len() <= 65_400 && batch.len().div_ceil(1200) <= 64);
         assert_eq!(
             batch[1200..1213],
-            *b"\xc1GWF1\x01\x02\x03\x04\xa3\x04\x00\xfa"
+            *b"\xc1GWF1\x01\x02\x03\x04\xa3\x04\x30\xf2"
         );
     }
 

@@ -19,8 +19,9 @@ pub(super) use probe::Probe;
 pub(super) use socket::Fragmenting;
 pub(super) use suitability::Suitability;
 
-/// The size of a large packet. With the headers of its fragments it fits one batch of the kernel (GSO).
-pub(super) const PACKET_BYTES: u16 = 64_000;
+/// The size of a large packet. With the headers of its fragments it fits one batch of the kernel (GSO). With their UDP, IP and
+/// Ethernet headers it is still below 64 KiB, a common burst size of traffic shapers, which segment larger batches in software.
+pub(super) const PACKET_BYTES: u16 = 62_000;
 /// The smallest congestion window: a second packet keeps the link busy while the first is acknowledged.
 pub(super) const MIN_WINDOW: u64 = 5 * PACKET_BYTES as u64 / 2;
 
