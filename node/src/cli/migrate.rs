@@ -253,7 +253,7 @@ pub(super) fn summary(receipt: &Value) -> String {
 }
 
 /// The receipt's warnings.
-fn warnings(receipt: &Value) -> impl Iterator<Item = &str> {
+pub(super) fn warnings(receipt: &Value) -> impl Iterator<Item = &str> {
     let warnings = receipt.get("warnings").and_then(Value::as_array);
     warnings.into_iter().flatten().filter_map(Value::as_str)
 }

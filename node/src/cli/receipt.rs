@@ -3,7 +3,7 @@
 use godwit_proto::api::DiskCopy;
 use serde_json::Value;
 
-use super::migrate::{line, number, summary, text};
+use super::migrate::{line, number, summary, text, warnings};
 use super::replica_text::disk_copy;
 use super::table::Facts;
 use godwit_system::size::bytes;
@@ -74,7 +74,8 @@ pub(super) fn receipt(receipt: &Value) -> String {
                 percent => format!("up to {percent} %"),
             },
         )
-        .add("phases", phases.collect::<Vec<_>>().join("\n"));
+        .add("phases", phases.collect::<Vec<_>>().join("\n"))
+        .add("warnings", warnings(receipt).collect::<Vec<_>>().join("\n"));
     facts.to_string()
 }
 
@@ -103,13 +104,14 @@ mod tests {
         let text = receipt(&json!({
             "outcome": {"result": "completed"}, "total_ms": 361.1, "rounds_total": 3, "mode": "hybrid",
             "blackout": {"total_ms": 6.22, "pause_ms": 1.0}, "bytes": {"zero": 1024, "raw": 2048},
-            "phases": [{"phase": "copying", "began_ms": 1.5}],
+            "phases": [{"phase": "copying", "began_ms": 1.5}], "warnings": ["used QUIC instead of TCP"],
         }));
         for part in [
             "completed in 361.1 ms",
             "6.22 ms: pause 1.00",
             "raw 2 KiB, zero 1 KiB",
             "copying at 1.5 ms",
+            "used QUIC instead of TCP",
         ] {
             assert!(text.contains(part), "{part}: {text}");
         }
