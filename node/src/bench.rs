@@ -69,7 +69,7 @@ impl Workload {
             vcpus: self.vcpus,
             memory: MemorySpec {
                 size_bytes: self.memory_bytes,
-                huge_pages: HugePages::None,
+                huge_pages: HugePages::Transparent,
             },
             cpu_profile: "host".into(),
             boot: BootSpec {
