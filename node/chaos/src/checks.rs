@@ -45,11 +45,25 @@ impl Workload {
                 && self.is_ours(&migration.guest.name)
                 && !self.earlier_migrations.contains(&migration.id)
             {
+                if migration.transport.is_some() && !self.downtimes_ms.contains_key(&migration.id) {
+                    self.note_warnings(target, &migration);
+                }
                 self.downtimes_ms.insert(migration.id, downtime);
                 self.migrated.insert(migration.guest.name);
             }
         }
         Ok(Some(elapsed))
+    }
+
+    /// Shows a fallback from TCP to QUIC. It is not a violation, because a fault may have caused it.
+    fn note_warnings(&self, target: &impl Target, migration: &Migration) {
+        let report = target.api().migration_report(&migration.id).wait();
+        let report = report.unwrap_or_default();
+        for warning in report["warnings"].as_array().into_iter().flatten() {
+            let text = warning.as_str().unwrap_or_default();
+            self.journal
+                .note(&format!("migration {}: {text}", migration.name));
+        }
     }
 
     /// Reboots every canary with a disk, which then verifies what is really in the volume's file.

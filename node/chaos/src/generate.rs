@@ -34,6 +34,11 @@ impl Seed {
             version: VERSION,
         }
     }
+
+    /// Whether some migrations and drains use TCP or are urgent.
+    pub(crate) const fn varies_transfer(self) -> bool {
+        self.version > UNREPLICATED
+    }
 }
 
 impl fmt::Display for Seed {
@@ -63,6 +68,8 @@ impl FromStr for Seed {
 /// An endless scenario for a throwaway cluster: rounds of operations and faults, with a check after each.
 pub(crate) struct Generator {
     random: Random,
+    /// Chooses `transport` and `urgent`. It is separate, so that these options do not change the other choices.
+    transfers: Option<Random>,
     nodes: usize,
     has_replicas: bool,
     /// The kind of each VM's disk.
@@ -101,6 +108,7 @@ impl Generator {
         };
         Self {
             random: Random::new(seed.number),
+            transfers: seed.varies_transfer().then(|| Random::new(!seed.number)),
             nodes,
             has_replicas,
             disks: disks.into_iter().cycle().take(vms).collect(),
@@ -110,7 +118,17 @@ impl Generator {
     }
 
     fn push(&mut self, line: &str) {
-        self.lines.push_back(format!("try {line}"));
+        let mut step = format!("try {line}");
+        if let Some(random) = &mut self.transfers
+            && (line.starts_with("migrate ") || line.starts_with("drain "))
+        {
+            for option in [" transport=tcp", " urgent=yes"] {
+                if random.one_in(3) {
+                    step += option;
+                }
+            }
+        }
+        self.lines.push_back(step);
     }
 
     fn node(&mut self) -> String {
@@ -361,6 +379,23 @@ mod tests {
             let step = format!("try {name} ");
             assert!(text.contains(&step), "{name}");
             assert_eq!(only_loss.contains(&step), kind == FaultKind::Loss);
+        }
+    }
+
+    #[test]
+    fn some_migrations_and_drains_use_tcp_or_are_urgent() {
+        let steps: Vec<_> = Generator::new(Seed::new(7), 3, 3, Vec::new())
+            .take(2000)
+            .collect();
+        for verb in ["migrate ", "drain "] {
+            let all = || steps.iter().filter(|step| step.text.starts_with(verb));
+            for wanted in [false, true] {
+                assert!(all().any(|step| step.uses_tcp() == wanted), "{verb}");
+                assert!(
+                    all().any(|step| step.text.contains("urgent=yes") == wanted),
+                    "{verb}"
+                );
+            }
         }
     }
 

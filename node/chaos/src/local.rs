@@ -65,6 +65,14 @@ impl Plan {
         matches!(self, Self::Scenario(scenario) if scenario.steps.iter().any(is_rbd))
     }
 
+    /// Plans without TCP migrations keep the default jail.
+    fn needs_tcp(&self) -> bool {
+        match self {
+            Self::Random { seed, .. } => seed.varies_transfer(),
+            Self::Scenario(scenario) => scenario.steps.iter().any(Step::uses_tcp),
+        }
+    }
+
     /// The numbers of nodes and VMs.
     fn size(&self) -> (usize, usize) {
         match self {
@@ -91,8 +99,12 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     }
     preflight::check(&options.dir, nodes, vms)?;
     let journal = Arc::new(Journal::new(options.attended));
+    let mut daemon_options = vec!["--processor".into(), options.processor.clone()];
+    if plan.needs_tcp() {
+        daemon_options.push("--allow-tcp-migration".into());
+    }
     let lab = Lab::new(godwit_lab::Options {
-        daemon_options: vec!["--processor".into(), options.processor.clone()],
+        daemon_options,
         place: Place::Below(options.dir.clone()),
         faults: true,
         interruptible: true,

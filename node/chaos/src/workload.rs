@@ -263,12 +263,16 @@ impl Workload {
                     Ok(migration.phase.name().into())
                 })
             }
-            Operation::Drain(node) => {
+            Operation::Drain(node, transfer) => {
                 let name = self.resolve(target, node)?;
                 let node: Node = target.api().show(&name).wait()?;
                 if !matches!(node.scheduling, Scheduling::Draining { .. }) {
                     let request = StartDrain {
-                        terms: self.terms(),
+                        terms: Terms {
+                            transport: transfer.transport,
+                            urgent: transfer.urgent,
+                            ..self.terms()
+                        },
                         ..StartDrain::default()
                     };
                     target.api().drain_node(&name, &request).wait()?;
@@ -491,6 +495,8 @@ impl Workload {
             downtime_limit_ms: how.downtime_limit.map(millis),
             timeout_ms: how.timeout.map(millis),
             timeout_action: how.timeout.map(|_| TimeoutAction::Cancel),
+            transport: how.transfer.transport,
+            urgent: how.transfer.urgent,
             ..self.terms()
         };
         self.migrations.remove(vm);

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use godwit_proto::api::ReplicationState;
-use godwit_proto::migrate::Mode;
+use godwit_proto::migrate::{Mode, Transport};
 
 pub use parse::{ParseError, parse_duration};
 
@@ -77,7 +77,7 @@ pub(crate) enum Operation {
     Delete(String),
     Migrate(Migrate),
     Cancel(String),
-    Drain(NodeRef),
+    Drain(NodeRef, Transfer),
     Restore(NodeRef),
     SetReplicas {
         vm: String,
@@ -105,8 +105,28 @@ pub(crate) struct Migrate {
     pub(crate) bandwidth: Option<u64>,
     pub(crate) downtime_limit: Option<Duration>,
     pub(crate) timeout: Option<Duration>,
+    pub(crate) transfer: Transfer,
     /// The step returns when the migration has come this far.
     pub(crate) until: Stage,
+}
+
+/// The options that `migrate` and `drain` share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Transfer {
+    /// `None` is QUIC.
+    pub(crate) transport: Option<Transport>,
+    pub(crate) urgent: bool,
+}
+
+impl Step {
+    pub(crate) fn uses_tcp(&self) -> bool {
+        match &self.action {
+            Action::Operation(
+                Operation::Migrate(Migrate { transfer, .. }) | Operation::Drain(_, transfer),
+            ) => transfer.transport == Some(Transport::Tcp),
+            _ => false,
+        }
+    }
 }
 
 /// The steps of a migration that faults can be aimed at, in order.

@@ -8,12 +8,12 @@ use std::time::Duration;
 use godwit_lab::links::Link;
 use godwit_proto::api::ReplicationState;
 use godwit_proto::cluster::Replication;
-use godwit_proto::migrate::Mode;
+use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
 use super::{
     Action, DiskKind, Fault, FaultKind, Migrate, NODE_NAMES, NodeRef, Operation, Scenario, Stage,
-    Step, VERSION,
+    Step, Transfer, VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
@@ -194,6 +194,17 @@ impl<'a> Arguments<'a> {
         self.options.remove(key).map(parse).transpose()
     }
 
+    fn transfer(&mut self) -> Result<Transfer, String> {
+        let transports = [("quic", None), ("tcp", Some(Transport::Tcp))];
+        let transport = self.option("transport", |name| choice("transport", name, &transports))?;
+        let answers = [("yes", true), ("no", false)];
+        let urgent = self.option("urgent", |name| choice("value", name, &answers))?;
+        Ok(Transfer {
+            transport: transport.flatten(),
+            urgent: urgent.unwrap_or(false),
+        })
+    }
+
     fn finish(self) -> Result<(), String> {
         match self.subject.or(self.options.into_keys().next()) {
             Some(word) => Err(format!("`{}` does not accept {word:?}", self.verb)),
@@ -277,7 +288,7 @@ impl Known<'_> {
             "stop" => Operation::Stop(self.vm(args.subject("a VM")?)?),
             "delete" => Operation::Delete(self.vm(args.subject("a VM")?)?),
             "cancel" => Operation::Cancel(self.vm(args.subject("a VM")?)?),
-            "drain" => Operation::Drain(self.node(args.subject("a node")?)?),
+            "drain" => Operation::Drain(self.node(args.subject("a node")?)?, args.transfer()?),
             "restore" => Operation::Restore(self.node(args.subject("a node")?)?),
             "set-replicas" => Operation::SetReplicas {
                 vm: self.vm(args.subject("a VM")?)?,
@@ -292,6 +303,7 @@ impl Known<'_> {
                 bandwidth: args.option("bandwidth", size)?,
                 downtime_limit: args.option("downtime-limit", parse_duration)?,
                 timeout: args.option("timeout", parse_duration)?,
+                transfer: args.transfer()?,
                 until: (args.option("until", |name| choice("step", name, &Stage::NAMES))?)
                     .unwrap_or(Stage::Finished),
             }),
@@ -439,6 +451,8 @@ mod tests {
             ("kill-node a percent=3", "does not accept \"percent\""),
             ("loss a percent=101", "from 1 to 100"),
             ("migrate web until=lunch", "unknown step \"lunch\""),
+            ("migrate web transport=udp", "use one of quic, tcp"),
+            ("drain a urgent=1", "use one of yes, no"),
             ("wait -1s", "invalid duration"),
             ("wait 1e30h", "invalid duration"),
             ("create a/b", "invalid name"),
