@@ -14,6 +14,7 @@ const BOOT: Duration = Duration::from_secs(90);
 /// For a shell to start, and to empty the console's input for the last time.
 const SHELL: Duration = Duration::from_secs(1);
 const COMMAND: Duration = Duration::from_secs(60);
+const REST_OF_LINE: Duration = Duration::from_secs(5);
 
 pub(super) struct Case {
     pub(super) name: &'static str,
@@ -79,7 +80,7 @@ const CASES: [Case; 6] = [
 ];
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    match boot_host(bench)? {
+    match boot_host(bench, 2)? {
         Some(host) => compare(bench, &host),
         None => Ok(skipped(&CASES)),
     }
@@ -95,11 +96,12 @@ pub(super) fn skipped(cases: &[Case]) -> Vec<Row> {
 }
 
 /// Boots an emulated host with both VMMs, if its dependencies are available.
-pub(super) fn boot_host(bench: &Bench) -> Result<Option<Host>, BenchError> {
+pub(super) fn boot_host(bench: &Bench, cpus: u32) -> Result<Option<Host>, BenchError> {
     let Some(assets) = bench.peer.as_ref().and_then(|peer| peer.assets()) else {
         return Ok(None);
     };
     let mut spec = HostSpec::new("bench");
+    spec.cpus = cpus;
     spec.content.qemu = true;
     spec.content.programs.push(Carried {
         from: bench.godwit.clone(),
@@ -133,6 +135,7 @@ fn compare(bench: &Bench, host: &Host) -> Result<Vec<Row>, BenchError> {
 
 /// A guest with a shell on its console.
 pub(super) struct Linux<'host> {
+    host: &'host Host,
     guest: Guest<'host>,
     net: String,
     commands: u32,
@@ -150,11 +153,12 @@ impl<'host> Linux<'host> {
         spec.vhost = vhost;
         vmm::prepare(host, &spec)?;
         let mut guest = vmm.start(host, &spec)?;
-        guest.console.await_line("L2-SHELL", BOOT)?;
+        await_line(host, &mut guest, "L2-SHELL", BOOT)?;
         // A shell that edits lines forgets what is typed while it sets up the console for that.
         guest.console.type_text("sh | cat\n")?;
         std::thread::sleep(host.scaled(SHELL));
         let mut linux = Self {
+            host,
             guest,
             net: format!("10.77.{index}"),
             commands: 0,
@@ -196,10 +200,27 @@ impl<'host> Linux<'host> {
             self.commands
         );
         self.guest.console.type_text(&typed)?;
-        let line = self.guest.console.await_line(&mark, COMMAND)?;
+        let line = await_line(self.host, &mut self.guest, &mark, COMMAND)?;
         let answer = line.split_once(&mark).map_or("", |(_, answer)| answer);
         Ok(answer.trim().to_owned())
     }
+}
+
+/// Waits for the first line with `text`. Each poll from outside starts several processes in the host, which takes much
+/// of an emulated CPU from the guest, so the host does the waiting.
+fn await_line(
+    host: &Host,
+    guest: &mut Guest<'_>,
+    text: &str,
+    limit: Duration,
+) -> Result<String, nested::HostError> {
+    let folder = guest.console.folder();
+    let wait = format!(
+        "until grep -q {text} {folder}/output || test -e {folder}/status; do sleep 0.5; done"
+    );
+    // After a timeout, the console reports the error with its diagnostics.
+    host.run(&wait, limit)?;
+    guest.console.await_line(text, REST_OF_LINE)
 }
 
 /// The seconds between two readings of the guest's clock, which ticks a hundred times a second.

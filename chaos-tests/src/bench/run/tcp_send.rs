@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use super::super::{Aim, Bench, BenchError, Row, Samples, rounds};
+use super::super::{Aim, Bench, BenchError, Row, Samples};
 use super::nested::{Case, Linux, Outcome, boot_host, skipped};
-use crate::nested::{Vmm, vmm};
+use crate::nested::{Host, Vmm, vmm};
 
-const LIMIT: Duration = Duration::from_secs(160);
+/// With more, QEMU's emulation of SVM crashes the host (see [`crate::nested::host`]). The guest, the VMM and the
+/// receiver share this CPU, so the results compare CPU time per byte.
+const HOST_CPUS: u32 = 1;
+const MAX_REBOOTS: u32 = 2;
 const SETUP: Duration = Duration::from_secs(20);
 /// Each VMM, and whether it may use vhost-net.
 const SETUPS: [(Vmm, bool); 4] = [
@@ -21,8 +24,8 @@ const CASES: [Case; 2] = [
         unit: "MiB/s",
         aim: Aim::AtLeastOfPeer(1.0),
         // busybox's nc copies its input in pieces of 1 KiB.
-        command: "dd if=/dev/zero bs=64k count=64 | nc -w 30 NET.1 7001",
-        outcome: Outcome::Amount(4.0),
+        command: "dd if=/dev/zero bs=64k count=32 | nc -w 30 NET.1 7001",
+        outcome: Outcome::Amount(2.0),
     },
     Case {
         name: "TCP send, 64 KiB writes",
@@ -33,32 +36,68 @@ const CASES: [Case; 2] = [
     },
 ];
 
+/// The samples of each case and setup.
+type Results = [[Samples; SETUPS.len()]; CASES.len()];
+
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let Some(host) = boot_host(bench)? else {
-        return Ok(skipped(&CASES));
+    let mut results: Results = [const { [const { Samples::new() }; SETUPS.len()] }; CASES.len()];
+    let mut remaining = bench.runs();
+    let mut reboots = 0;
+    while remaining > 0 {
+        let Some(host) = boot_host(bench, HOST_CPUS)? else {
+            return Ok(skipped(&CASES));
+        };
+        match run_rounds(&host, &mut remaining, &mut results) {
+            Err(BenchError::Nested(error)) if error.is_host_lost() && reboots < MAX_REBOOTS => {
+                reboots += 1;
+                eprintln!(
+                    "bench: {error}; reboot {reboots} of {MAX_REBOOTS}, {remaining} runs left"
+                );
+            }
+            result => result?,
+        }
+    }
+    let noted = |row: Row| match reboots {
+        0 => row,
+        _ => row.note(format!("reboots after the emulated host failed: {reboots}")),
     };
-    vmm::start_peer_services(&host)?;
+    Ok(CASES
+        .iter()
+        .zip(&results)
+        .flat_map(rows)
+        .map(noted)
+        .collect())
+}
+
+/// Records only complete rounds, so that all setups have equally many samples from each host.
+fn run_rounds(host: &Host, remaining: &mut usize, results: &mut Results) -> Result<(), BenchError> {
+    // A panic ends QEMU, which is noticed at once.
+    host.check("echo 1 >/proc/sys/kernel/panic_on_oops", SETUP)?;
+    vmm::start_peer_services(host)?;
     host.check(
         "background sink 'nc -ll -p 7004 -e dd of=/dev/null bs=1M'",
         SETUP,
     )?;
     let mut guests = Vec::new();
     for (index, (vmm, vhost)) in (1..).zip(SETUPS) {
-        let mut guest = Linux::boot(&host, vmm, index, vhost)?;
+        let mut guest = Linux::boot(host, vmm, index, vhost)?;
         // The emulator translates code on first use.
         guest.run(&CASES[0])?;
         guests.push(guest);
     }
-    let mut samples = [const { [const { Samples::new() }; SETUPS.len()] }; CASES.len()];
-    rounds(bench.repeats(2, 7), LIMIT, || {
-        for (case, samples) in CASES.iter().zip(&mut samples) {
-            for (guest, samples) in guests.iter_mut().zip(samples) {
-                samples.push(guest.run(case)?);
+    while *remaining > 0 {
+        let mut round = Vec::new();
+        for case in &CASES {
+            for guest in &mut guests {
+                round.push(guest.run(case)?);
             }
         }
-        Ok(())
-    })?;
-    Ok(CASES.iter().zip(&samples).flat_map(rows).collect())
+        for (samples, value) in results.iter_mut().flatten().zip(round) {
+            samples.push(value);
+        }
+        *remaining -= 1;
+    }
+    Ok(())
 }
 
 fn rows((case, samples): (&Case, &[Samples; 4])) -> [Row; 2] {
