@@ -26,6 +26,7 @@
 mod examples;
 mod load;
 mod own_tests;
+mod vhost;
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -220,6 +221,7 @@ fn chosen_steps(cpus: u32) -> VecDeque<(&'static str, Step)> {
         let steps: Vec<_> = clocks
             .into_iter()
             .chain(vhost)
+            .chain((cpus == 1).then_some(vhost::STEP))
             .chain(usual)
             .chain(loaded.copied())
             .collect();
