@@ -43,7 +43,7 @@ use godwit_proto::migrate::Offer;
 use crate::page::DigestSeed;
 use crate::ports::StorageError;
 
-/// The most messages and batches of a peer that wait for the machine. Beyond that, QUIC's flow control
+/// The most messages and groups of batches of a peer that wait for the machine. Beyond that, QUIC's flow control
 /// holds the peer back.
 const MAX_HEARD: usize = 64;
 
