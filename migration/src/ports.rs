@@ -40,6 +40,14 @@ pub trait GuestMemory: Send + Sync {
     /// # Errors
     /// When the pages are not in memory, or memory is exhausted.
     fn write(&self, first: u64, bytes: &[u8]) -> Result<(), PortError>;
+    /// As [`GuestMemory::write`] for consecutive `parts` of whole pages. Worth overriding where several short writes cost
+    /// less than joining them.
+    ///
+    /// # Errors
+    /// As [`GuestMemory::write`].
+    fn write_parts(&self, first: u64, parts: &[&[u8]]) -> Result<(), PortError> {
+        self.write(first, &parts.concat())
+    }
     /// Fills `count` pages from `first` on with zeros. Allocates nothing where they have never been
     /// touched.
     ///

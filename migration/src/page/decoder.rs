@@ -11,6 +11,7 @@ use godwit_proto::codes::ErrorCode;
 use super::block::BlockDecompressor;
 use super::delta::{self, DeltaError};
 use super::digest::DigestTable;
+use super::payload;
 use super::reader::Batch;
 use super::stats::{KindStats, PageStats};
 use super::varint;
@@ -164,14 +165,16 @@ impl PageDecoder {
         memory: &dyn GuestMemory,
     ) -> Result<(), ApplyError> {
         let pages = batch.header.pages;
-        let bytes = match batch.header.kind {
-            BatchKind::Zeros | BatchKind::Raw => batch.payload,
+        let parts = match batch.header.kind {
+            BatchKind::Zeros | BatchKind::Raw => batch.payload.parts(),
             BatchKind::Zstd => {
                 // `BatchReader` lets no more than `MAX_BLOCK_PAGES` pages through.
                 block.resize(pages as usize * PAGE_BYTES, 0);
-                let done = self.decompressor.decompress(batch.payload, block);
+                let done = self
+                    .decompressor
+                    .decompress(batch.payload.contiguous(), block);
                 done.map_err(|source| ApplyError::Zstd { pages, source })?;
-                block
+                vec![&block[..]]
             }
             BatchKind::Delta => {
                 block.resize(pages as usize * PAGE_BYTES, 0);
@@ -184,24 +187,28 @@ impl PageDecoder {
                     })
                 })?;
                 apply_deltas(batch, block)?;
-                block
+                vec![&block[..]]
             }
         };
         let mut digests = std::mem::take(&mut self.page_digests);
         digests.clear();
         let seed = self.digests.seed();
-        digests.extend(bytes.chunks_exact(PAGE_BYTES).map(|page| seed.digest(page)));
+        let all = parts.iter().flat_map(|part| part.chunks_exact(PAGE_BYTES));
+        digests.extend(all.map(|page| seed.digest(page)));
         let checked = self.check(batch, &digests);
         self.page_digests = digests;
         checked?;
-        let mut rest = bytes;
+        let mut from = 0;
         for &(first, count) in batch.runs {
             // If the write fails half way, the content of these pages is unknown.
             self.digests.forget(first, count);
-            let (now, later) = rest.split_at(count as usize * PAGE_BYTES);
-            let refused = memory_error("write", (first, count));
-            memory.write(first, now).map_err(refused)?;
-            rest = later;
+            let to = from + count as usize * PAGE_BYTES;
+            let written = match payload::slice(&parts, from..to)[..] {
+                [whole] => memory.write(first, whole),
+                ref several => memory.write_parts(first, several),
+            };
+            written.map_err(memory_error("write", (first, count)))?;
+            from = to;
         }
         for (page, &digest) in pages_of(batch.runs).zip(&self.page_digests) {
             self.digests.note(page, digest);
@@ -221,7 +228,7 @@ impl PageDecoder {
 
 /// Applies the deltas of a batch to `block`, which holds the old pages.
 fn apply_deltas(batch: &Batch<'_>, block: &mut [u8]) -> Result<(), ApplyError> {
-    let mut payload = batch.payload;
+    let mut payload = batch.payload.contiguous();
     let pages = batch.header.pages;
     for (page, bytes) in pages_of(batch.runs).zip(block.chunks_exact_mut(PAGE_BYTES)) {
         let length = varint::take(&mut payload).and_then(|length| usize::try_from(length).ok());

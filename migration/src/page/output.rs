@@ -53,7 +53,7 @@ impl BlockPool {
     pub(super) fn take(self: &Arc<Self>) -> Block {
         let free = self.free().pop();
         Block {
-            bytes: free.unwrap_or_else(|| vec![0; MAX_BLOCK_PAGES * PAGE_BYTES].into()),
+            bytes: free.unwrap_or_else(|| vec![0; (MAX_BLOCK_PAGES + 1) * PAGE_BYTES].into()),
             length: 0,
             pool: self.clone(),
         }
@@ -76,13 +76,20 @@ impl Block {
     /// The first `length` bytes, to be filled; only they belong to the block.
     pub(super) fn fill(&mut self, length: usize) -> &mut [u8] {
         self.length = length;
-        &mut self.bytes[..length]
+        let start = self.start();
+        &mut self.bytes[start..][..length]
+    }
+
+    /// The first page boundary in the buffer. AMD Zen 3 copies six times slower if the destination is a few bytes further
+    /// into its page than the source, which is where the allocator puts large buffers.
+    fn start(&self) -> usize {
+        self.bytes.as_ptr().addr().wrapping_neg() % PAGE_BYTES
     }
 }
 
 impl AsRef<[u8]> for Block {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes[..self.length]
+        &self.bytes[self.start()..][..self.length]
     }
 }
 

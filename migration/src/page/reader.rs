@@ -5,6 +5,9 @@
 //! then up to 20 KiB of list and 256 KiB of payload. After an error it returns the same error for
 //! ever.
 
+use bytes::{Buf, BufMut};
+
+use super::payload::Payload;
 use super::wire::{self, BatchHeader, BatchKind, HEADER_BYTES, MAX_PAGES, Run, WireError};
 
 /// A complete batch. Its lengths, order and pages are checked; its content is not.
@@ -15,7 +18,7 @@ pub struct Batch<'a> {
     /// The pages, rising and within the guest's memory.
     pub runs: &'a [Run],
     pub(crate) list: &'a [u8],
-    pub(crate) payload: &'a [u8],
+    pub(crate) payload: &'a Payload,
 }
 
 impl Batch<'_> {
@@ -34,7 +37,9 @@ pub struct BatchReader {
     sequence: u64,
     round: u32,
     header: Option<BatchHeader>,
+    /// The header while it is incomplete, then the list.
     buffer: Vec<u8>,
+    payload: Payload,
     runs: Vec<Run>,
     taken: bool,
     failed: Option<WireError>,
@@ -51,6 +56,7 @@ impl BatchReader {
             round: 0,
             header: None,
             buffer: Vec::new(),
+            payload: Payload::default(),
             runs: Vec::new(),
             taken: false,
             failed: None,
@@ -58,11 +64,12 @@ impl BatchReader {
     }
 
     /// Takes bytes from the front of `input` up to the end of a batch, and returns that batch;
-    /// `None` when `input` is empty and the batch is not complete.
+    /// `None` when `input` is empty and the batch is not complete. Raw pages are not copied out of
+    /// [`Bytes`](bytes::Bytes).
     ///
     /// # Errors
     /// When the bytes are not a valid batch; the stream is then unusable.
-    pub fn next<'a>(&'a mut self, input: &mut &[u8]) -> Result<Option<Batch<'a>>, WireError> {
+    pub fn next<'a>(&'a mut self, input: &mut impl Buf) -> Result<Option<Batch<'a>>, WireError> {
         if let Some(failed) = &self.failed {
             return Err(failed.clone());
         }
@@ -70,17 +77,16 @@ impl BatchReader {
             Ok(None) => Ok(None),
             Ok(Some(header)) => {
                 self.taken = true;
-                let (list, payload) = self.buffer.split_at(header.list_bytes.into());
-                let runs = &self.runs;
                 Ok(Some(Batch {
                     header,
-                    runs,
-                    list,
-                    payload,
+                    runs: &self.runs,
+                    list: &self.buffer,
+                    payload: &self.payload,
                 }))
             }
             Err(error) => {
                 (self.buffer, self.runs) = (Vec::new(), Vec::new());
+                self.payload = Payload::default();
                 self.failed = Some(error.clone());
                 Err(error)
             }
@@ -101,48 +107,53 @@ impl BatchReader {
         }
     }
 
-    /// Bytes that the buffered batch takes, at most about 300 KiB.
+    /// Bytes that the buffered batch takes, at most about 300 KiB. That excludes the rest of the caller's buffers, of
+    /// which it keeps up to 21 alive.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.buffer.capacity() + self.runs.capacity() * size_of::<Run>()
+        self.buffer.capacity()
+            + self.payload.memory_bytes()
+            + self.runs.capacity() * size_of::<Run>()
     }
 
-    fn fill(&mut self, input: &mut &[u8]) -> Result<Option<BatchHeader>, WireError> {
+    fn fill(&mut self, input: &mut impl Buf) -> Result<Option<BatchHeader>, WireError> {
         if std::mem::take(&mut self.taken) {
             self.header = None;
             self.buffer.clear();
+            self.payload.clear();
         }
         if self.header.is_none() {
-            self.take(input);
+            self.buffer.put(input.take(self.missing()));
             let Ok(bytes) = self.buffer[..].try_into() else {
                 return Ok(None);
             };
             self.header = Some(self.read_header(bytes)?);
             self.buffer.clear();
         }
-        self.take(input);
-        let Some(header) = self.header.filter(|_| self.missing() == 0) else {
+        let Some(header) = self.header else {
             return Ok(None);
         };
-        let list = &self.buffer[..header.list_bytes.into()];
-        wire::read_list(list, &header, self.guest_pages, &mut self.runs)?;
+        let list_left = usize::from(header.list_bytes) - self.buffer.len();
+        self.buffer.put(input.take(list_left));
+        let payload_left = header.payload_bytes as usize - self.payload.len();
+        match header.kind {
+            BatchKind::Raw => self.payload.take_pages(input, payload_left),
+            _ => self.payload.copy_from(input, payload_left),
+        }
+        if self.missing() > 0 {
+            return Ok(None);
+        }
+        wire::read_list(&self.buffer, &header, self.guest_pages, &mut self.runs)?;
         self.sequence += 1;
         self.round = header.round;
         Ok(Some(header))
-    }
-
-    /// Moves bytes from `input` into the buffer, as many as the header or the body still needs.
-    fn take(&mut self, input: &mut &[u8]) {
-        let (now, later) = input.split_at(self.missing().min(input.len()));
-        self.buffer.extend_from_slice(now);
-        *input = later;
     }
 
     fn missing(&self) -> usize {
         let whole = self
             .header
             .map_or(HEADER_BYTES, |header| header.body_bytes());
-        whole - self.buffer.len()
+        whole - self.buffer.len() - self.payload.len()
     }
 
     fn read_header(&self, bytes: &[u8; HEADER_BYTES]) -> Result<BatchHeader, WireError> {

@@ -72,8 +72,12 @@ fn what_is_written_is_golden_but_for_the_frames() {
         let (mut input, mut others) = (bytes, Vec::new());
         while let Some(batch) = reader.next(&mut input).unwrap() {
             let zstd = batch.header.kind == BatchKind::Zstd;
-            let payload = if zstd { &[][..] } else { batch.payload };
-            others.push((batch.header.kind, batch.list.to_vec(), payload.to_vec()));
+            let payload = if zstd {
+                Vec::new()
+            } else {
+                batch.payload.parts().concat()
+            };
+            others.push((batch.header.kind, batch.list.to_vec(), payload));
         }
         others
     };

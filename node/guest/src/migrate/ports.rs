@@ -51,6 +51,18 @@ impl ports::GuestMemory for MemoryPort {
         }
     }
 
+    fn write_parts(&self, mut first: u64, parts: &[&[u8]]) -> Result<(), PortError> {
+        // Small pages are allocated by a system call or a page fault for each write.
+        if self.0.huge_pages() == HugePages::None {
+            return self.write(first, &parts.concat());
+        }
+        for part in parts {
+            self.write(first, part)?;
+            first += part.len() as u64 / PAGE;
+        }
+        Ok(())
+    }
+
     fn write_zeros(&self, first: u64, count: u64) -> Result<(), PortError> {
         Ok(self.0.zero(offset(first)?, offset(count)?)?)
     }
