@@ -14,9 +14,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::timeout;
 
-use super::reader::{Reader, Session};
+use super::reader::Reader;
+use super::records::Records;
 use super::socket::Socket;
-use super::{ALPN, Binding, binding, setup_limit};
+use super::{ALPN, Binding, binding, handshake, setup_limit};
 use crate::transport::config::server_tls;
 use crate::transport::connections::Shared;
 use crate::transport::{Fingerprint, Identity, Tuning};
@@ -27,7 +28,10 @@ const MAX_PENDING: usize = 64;
 pub(in crate::transport) fn server_config(
     identity: &Identity,
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    server_tls(identity, ALPN).map(Arc::new)
+    let mut tls = server_tls(identity, ALPN)?;
+    // For `Records`.
+    tls.enable_secret_extraction = true;
+    Ok(Arc::new(tls))
 }
 
 /// A reader for each stream, or none if the link is to use QUIC. An error is that of the fault stream.
@@ -52,9 +56,9 @@ pub(in crate::transport) async fn accept(
         let bindings: io::Result<Vec<_>> =
             (0..streams).map(|index| binding(shared, index)).collect();
         let mut readers = Vec::new();
-        for (index, (stream, session)) in admit(listeners, &bindings?, config, source).await? {
+        for (index, (stream, records)) in admit(listeners, &bindings?, config, source).await? {
             let socket = Socket::new(stream, index, shared, tuning)?;
-            readers.push(Reader { socket, session });
+            readers.push(Reader::new(socket, records));
         }
         Ok(readers)
     };
@@ -111,9 +115,9 @@ async fn admit(
     bindings: &[Binding],
     config: &Arc<ServerConfig>,
     source: Fingerprint,
-) -> io::Result<BTreeMap<usize, (TcpStream, Session)>> {
+) -> io::Result<BTreeMap<usize, (TcpStream, Records)>> {
     let mut admitted = BTreeMap::new();
-    let mut handshakes = JoinSet::<io::Result<(TcpStream, (Session, Binding))>>::new();
+    let mut handshakes = JoinSet::<io::Result<(TcpStream, (Records, Binding))>>::new();
     let mut pending = VecDeque::<AbortHandle>::new();
     while admitted.len() < bindings.len() {
         let incoming = poll_fn(|cx| {
@@ -126,10 +130,10 @@ async fn admit(
         let (mut stream, _) = tokio::select! {
             biased;
             Some(done) = handshakes.join_next() => {
-                if let Ok(Ok((stream, (session, claimed)))) = done
+                if let Ok(Ok((stream, (records, claimed)))) = done
                     && let Some(index) = bindings.iter().position(|binding| *binding == claimed)
                 {
-                    admitted.entry(index).or_insert((stream, session));
+                    admitted.entry(index).or_insert((stream, records));
                 }
                 continue;
             }
@@ -144,7 +148,7 @@ async fn admit(
         let config = Arc::clone(config);
         pending.push_back(handshakes.spawn(async move {
             stream.set_nodelay(true)?;
-            let accepted = Session::accept(&mut stream, config, source).await?;
+            let accepted = handshake::accept(&mut stream, config, source).await?;
             Ok((stream, accepted))
         }));
         // Lets handshakes advance during a burst of connections.
@@ -155,7 +159,7 @@ async fn admit(
 
 #[cfg(test)]
 mod tests {
-    use super::super::connect::handshake;
+    use super::super::connect;
     use super::*;
     use crate::transport::config::{client_tls, provider};
     use crate::transport::verify::PinnedTarget;
@@ -167,7 +171,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let connect = |own: &Identity, expected: &Identity, binding| {
             let pin = Arc::new(PinnedTarget::new(provider(), expected.fingerprint()));
-            handshake(
+            connect::handshake(
                 address,
                 Arc::new(client_tls(own, pin, ALPN).unwrap()),
                 binding,

@@ -14,7 +14,9 @@
 
 mod accept;
 mod connect;
+mod handshake;
 mod reader;
+mod records;
 mod socket;
 mod writer;
 

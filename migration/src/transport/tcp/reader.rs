@@ -1,111 +1,33 @@
-//! The target's end of a connection. It uses the unbuffered API of rustls, because the other reads 4 KiB at a time.
+//! The target's end of a connection.
 
-use std::io::{self, Read};
-use std::ops::Range;
+use std::io;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes, BytesMut};
-use rustls::ServerConfig;
-use rustls::server::UnbufferedServerConnection;
-use rustls::unbuffered::ConnectionState;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
-use tokio::net::TcpStream;
+use bytes::{Bytes, BytesMut};
 
-use super::Binding;
+use super::records::{Record, Records};
 use super::socket::Socket;
-use crate::transport::{Fingerprint, TransportError};
+use crate::transport::TransportError;
 
-/// The sizes of a read and of the plaintext that is passed on at once. Both fit an L2 cache beside a batch.
-const READ_BYTES: usize = 128 << 10;
-const CHUNK_BYTES: usize = 32 << 10;
-/// The buffer size in each direction for a peer that is not yet authenticated.
-const HANDSHAKE_BYTES: usize = 8 << 10;
-
-/// A TLS session and its buffers.
-pub(super) struct Session {
-    tls: UnbufferedServerConnection,
-    incoming: Vec<u8>,
-    unprocessed: Range<usize>,
-    plaintext: BytesMut,
-    closed: bool,
-}
-
-impl Session {
-    /// Authenticates the peer as `source`, and reads the binding that it claims.
-    pub(super) async fn accept(
-        stream: &mut TcpStream,
-        config: Arc<ServerConfig>,
-        source: Fingerprint,
-    ) -> io::Result<(Self, Binding)> {
-        let mut session = Self {
-            tls: UnbufferedServerConnection::new(config).map_err(io::Error::other)?,
-            incoming: vec![0; HANDSHAKE_BYTES],
-            unprocessed: 0..0,
-            plaintext: BytesMut::new(),
-            closed: false,
-        };
-        let (mut binding, mut reply) = (Binding::default(), vec![0; HANDSHAKE_BYTES]);
-        while session.plaintext.len() < binding.len() {
-            session.unprocessed.end += nonzero(stream.read(session.free_space()).await?)?;
-            let length = session.process(&mut reply)?;
-            stream.write_all(&reply[..length]).await?;
-        }
-        let certificate = session.tls.peer_certificates().and_then(<[_]>::first);
-        if certificate.map(|der| Fingerprint::of(der)) != Some(source) {
-            return Err(io::Error::other("the certificate is not the source's"));
-        }
-        session.plaintext.copy_to_slice(&mut binding);
-        session.incoming.resize(READ_BYTES, 0);
-        Ok((session, binding))
-    }
-
-    fn free_space(&mut self) -> &mut [u8] {
-        self.incoming.copy_within(self.unprocessed.clone(), 0);
-        self.unprocessed = 0..self.unprocessed.len();
-        &mut self.incoming[self.unprocessed.end..]
-    }
-
-    /// Decrypts about one chunk, and returns the length of the handshake messages that it put in `reply`.
-    fn process(&mut self, reply: &mut [u8]) -> io::Result<usize> {
-        let (mut length, mut needs_input) = (0, false);
-        while !needs_input && !self.closed && self.plaintext.len() < CHUNK_BYTES {
-            let status = self
-                .tls
-                .process_tls_records(&mut self.incoming[self.unprocessed.clone()]);
-            self.unprocessed.start += status.discard;
-            match status.state.map_err(io::Error::other)? {
-                ConnectionState::ReadTraffic(mut traffic) => {
-                    while let Some(record) = traffic.next_record() {
-                        let record = record.map_err(io::Error::other)?;
-                        self.unprocessed.start += record.discard;
-                        self.plaintext.extend_from_slice(record.payload);
-                    }
-                }
-                ConnectionState::EncodeTlsData(mut data) => {
-                    length += data
-                        .encode(&mut reply[length..])
-                        .map_err(io::Error::other)?;
-                }
-                ConnectionState::TransmitTlsData(data) => data.done(),
-                ConnectionState::PeerClosed | ConnectionState::Closed => self.closed = true,
-                _ => needs_input = true,
-            }
-        }
-        Ok(length)
-    }
-}
-
-/// Only TLS can end a stream in order: anyone on the path can end a TCP connection.
-fn nonzero(read: usize) -> io::Result<usize> {
-    match read {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(read),
-    }
-}
+/// The size of a receive buffer. It fits an L2 cache beside the previous one, which an incomplete batch may still hold.
+const BUFFER_BYTES: usize = 256 << 10;
+/// A buffer with less free space than this is replaced.
+const MIN_READ_BYTES: usize = 32 << 10;
 
 pub(in crate::transport) struct Reader {
     pub(super) socket: Arc<Socket>,
-    pub(super) session: Session,
+    records: Records,
+    ciphertext: BytesMut,
+    /// The unread part of the last record.
+    plaintext: Bytes,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Open,
+    Ended,
+    Failed,
 }
 
 impl std::fmt::Debug for Reader {
@@ -115,35 +37,61 @@ impl std::fmt::Debug for Reader {
 }
 
 impl Reader {
-    /// Up to `limit` bytes, or `None` at the end of the stream. Dropping the future loses nothing.
+    pub(super) fn new(socket: Arc<Socket>, records: Records) -> Self {
+        Self {
+            socket,
+            records,
+            ciphertext: BytesMut::new(),
+            plaintext: Bytes::new(),
+            state: State::Open,
+        }
+    }
+
+    /// Fills `chunks` with the data that has arrived, up to `limit` bytes each. Returns how many, or 0 at the end of the
+    /// stream. Dropping the future loses nothing.
     pub(in crate::transport) async fn read(
         &mut self,
+        chunks: &mut [Bytes],
         limit: usize,
-    ) -> Result<Option<Bytes>, TransportError> {
-        let Self { socket, session } = self;
+    ) -> Result<usize, TransportError> {
+        assert!(!chunks.is_empty() && limit > 0, "a read takes some bytes");
         loop {
-            socket.cable_intact().await;
-            socket.check_link()?;
-            if session.plaintext.is_empty() {
-                // Reuses the allocation if the previous chunk has been dropped.
-                session.plaintext.reserve(2 * CHUNK_BYTES);
-                // The source reads nothing after the handshake, so a reply to a key update is discarded.
-                if let Err(error) = session.process(&mut [0; 64]) {
-                    return Err(socket.fail(error).await);
+            self.socket.cable_intact().await;
+            self.socket.check_link()?;
+            match self.decrypt(chunks, limit) {
+                Ok(0) if self.state == State::Open => {}
+                Ok(count) => return Ok(count),
+                Err(error) => {
+                    self.state = State::Failed;
+                    return Err(self.socket.fail(error).await);
                 }
             }
-            if !session.plaintext.is_empty() {
-                let length = limit.min(session.plaintext.len());
-                return Ok(Some(session.plaintext.split_to(length).freeze()));
+            if self.ciphertext.capacity() - self.ciphertext.len() < MIN_READ_BYTES {
+                let mut fresh = BytesMut::with_capacity(BUFFER_BYTES);
+                fresh.extend_from_slice(&self.ciphertext);
+                self.ciphertext = fresh;
             }
-            if session.closed {
-                return Ok(None);
-            }
-            let free = session.free_space();
-            let read = socket
-                .io(Interest::READABLE, |mut socket| nonzero(socket.read(free)?))
-                .await?;
-            session.unprocessed.end += read;
+            self.socket.read(&mut self.ciphertext).await?;
         }
+    }
+
+    fn decrypt(&mut self, chunks: &mut [Bytes], limit: usize) -> io::Result<usize> {
+        if self.state == State::Failed {
+            return Err(io::Error::other("an earlier TLS record was invalid"));
+        }
+        let mut count = 0;
+        while count < chunks.len() && self.state == State::Open {
+            if !self.plaintext.is_empty() {
+                chunks[count] = self.plaintext.split_to(limit.min(self.plaintext.len()));
+                count += 1;
+                continue;
+            }
+            match self.records.next(&mut self.ciphertext)? {
+                Some(Record::Data(data)) => self.plaintext = data,
+                Some(Record::End) => self.state = State::Ended,
+                None => break,
+            }
+        }
+        Ok(count)
     }
 }

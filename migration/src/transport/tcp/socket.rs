@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::BytesMut;
 use quinn::Connection;
 use socket2::SockRef;
 use tokio::io::Interest;
@@ -67,17 +68,27 @@ impl Socket {
         });
     }
 
+    /// Appends at least one byte to `buffer`, within its capacity. Dropping the future loses nothing.
+    pub(super) async fn read(&self, buffer: &mut BytesMut) -> Result<(), TransportError> {
+        self.io(Interest::READABLE, |stream| {
+            match stream.try_read_buf(buffer)? {
+                // Only TLS can end a stream in order: anyone on the path can end a TCP connection.
+                0 => Err(io::ErrorKind::UnexpectedEof.into()),
+                _ => Ok(()),
+            }
+        })
+        .await
+    }
+
     /// Repeats the non-blocking `call` until it succeeds or the link ends.
     pub(super) async fn io<T>(
         &self,
         interest: Interest,
-        mut call: impl FnMut(&socket2::Socket) -> io::Result<T>,
+        mut call: impl FnMut(&TcpStream) -> io::Result<T>,
     ) -> Result<T, TransportError> {
         let called = async {
             self.cable_intact().await;
-            self.stream
-                .async_io(interest, || call(&SockRef::from(&self.stream)))
-                .await
+            self.stream.async_io(interest, || call(&self.stream)).await
         };
         let result = tokio::select! {
             biased;

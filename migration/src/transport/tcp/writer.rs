@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustls::ClientConnection;
+use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::time::timeout;
 
@@ -61,8 +62,8 @@ impl Writer {
     async fn flush(&mut self) -> Result<(), TransportError> {
         let mut detector = StallDetector::new(Instant::now(), self.stall_limit, self.sent.bytes());
         while self.tls.wants_write() {
-            let send = self.socket.io(Interest::WRITABLE, |mut socket| {
-                self.tls.write_tls(&mut socket)
+            let send = self.socket.io(Interest::WRITABLE, |stream| {
+                self.tls.write_tls(&mut &*SockRef::from(stream))
             });
             if let Ok(sent) = timeout(detector.interval(), send).await {
                 self.sent.add(sent?);
