@@ -1,6 +1,6 @@
 //! The task that encodes and sends pages on the loop of one connection, at the source.
 //!
-//! It works in pieces of one block, and lets QUIC send each before it reads the next: the block is still in the processor's
+//! It works in small pieces, and lets QUIC send each before it reads the next: the piece is still in the CPU
 //! cache when it is encrypted, and the link does not run dry while much is compressed. The connection's streams take turns,
 //! because each has a window of its own.
 
@@ -22,13 +22,16 @@ use super::rounds::{Job, Loops};
 use super::untouched::HOLE_PAGES;
 use super::worker_scaling::Work;
 use crate::page::wire::MAX_BLOCK_PAGES;
-use crate::page::{PageEncoder, PageStats, Run, SentPages};
+use crate::page::{Codec, PageEncoder, PageStats, Run, SentPages};
 use crate::ports::{GuestMemory, PAGE_BYTES};
 use crate::report::BytesByKind;
-use crate::transport::BulkSender;
+use crate::transport::{BulkSender, TransportError};
 
 /// The most pages that are encoded at a time.
 const PIECE_PAGES: u64 = MAX_BLOCK_PAGES as u64;
+/// The same for raw pages on a fast link. Each piece ends with a short packet, which costs almost as much as a full one: this
+/// many pages fill 17 large packets, where single blocks need 20.
+const RAW_PIECE_PAGES: u64 = 4 * PIECE_PAGES;
 
 /// The bytes after which the next stream has its turn: half of a stream's window by default.
 const TURN_BYTES: u64 = 1 << 20;
@@ -131,7 +134,7 @@ impl Sender {
         let before = self.encoder.stats();
         // The target gave these pages up, or a batch was lost with its link (MIG-76).
         self.sent.digests().forget(run.first, run.count);
-        self.send(&[(run.first, run.count)]).await?;
+        self.send(&[(run.first, run.count)], PIECE_PAGES).await?;
         Ok(bytes_by_kind(&self.encoder.stats().since(&before)))
     }
 
@@ -149,7 +152,8 @@ impl Sender {
             if self.encoder.codec_mut().wants_burst() && self.loops.allow_burst(self.rank, job) {
                 self.burst.get_or_insert_default();
             }
-            let work = self.send(&runs).await?;
+            let piece_pages = self.piece_pages();
+            let work = self.send(&runs, piece_pages).await?;
             let is_sparse = self.burst.is_some() && work.wire_bytes < SPARSE_BYTES;
             if is_sparse || self.held_bytes() >= BURST_BYTES {
                 self.send_burst().await?;
@@ -180,7 +184,7 @@ impl Sender {
             return Ok(());
         };
         let (written, waited) = with_wait(self.streams[0].bulk.write_unbuffered(parts)).await;
-        let arrived = written.map_err(|error| super::coded(error.code(), &error))?;
+        let arrived = written.map_err(|error| write_failed(&error))?;
         self.loops.resume();
         if bytes >= BURST_BYTES {
             let rate = arrived as f64 / waited.max(FILLED).as_secs_f64();
@@ -197,7 +201,7 @@ impl Sender {
     }
 
     /// Encodes pages and gives them to the link.
-    async fn send(&mut self, runs: &[Run]) -> Result<Work, CodedError> {
+    async fn send(&mut self, runs: &[Run], piece_pages: u64) -> Result<Work, CodedError> {
         let begin = Instant::now();
         let mut all = Work::default();
         let mut pieces = match runs {
@@ -207,7 +211,7 @@ impl Sender {
             {
                 vec![runs.to_vec()]
             }
-            _ => pieces(runs),
+            _ => pieces(runs, piece_pages),
         }
         .into_iter();
         while let Some(piece) = pieces.next() {
@@ -241,6 +245,14 @@ impl Sender {
         Ok(all)
     }
 
+    fn piece_pages(&mut self) -> u64 {
+        let codec = self.encoder.codec_mut();
+        match codec.current() == Codec::Raw && !codec.link_is_slow() {
+            true => RAW_PIECE_PAGES,
+            false => PIECE_PAGES,
+        }
+    }
+
     async fn send_piece(&mut self, runs: &[Run], is_last: bool) -> Result<Work, CodedError> {
         if self.sent_in_turn >= TURN_BYTES && self.burst.is_none() {
             self.streams.rotate_left(1);
@@ -267,7 +279,7 @@ impl Sender {
             held.append(&mut parts);
         }
         let (written, waited) = with_wait(stream.bulk.write_parts(parts)).await;
-        written.map_err(|error| super::coded(error.code(), &error))?;
+        written.map_err(|error| write_failed(&error))?;
         self.sent_in_turn += wire_bytes;
         Ok(Work {
             guest_bytes: (content_pages(&encoder.stats()) - before) * PAGE_BYTES as u64,
@@ -279,16 +291,28 @@ impl Sender {
     }
 }
 
-/// Cuts `runs` into pieces of at most [`PIECE_PAGES`].
-fn pieces(runs: &[Run]) -> Vec<Vec<Run>> {
+fn write_failed(error: &TransportError) -> CodedError {
+    let coded = super::coded(error.code(), error);
+    match error {
+        TransportError::Stalled { .. } => coded.with_fix(
+            "check the load on the target, and that no firewall drops large packets or, with --transport tcp, TCP; then \
+             retry the migration",
+        ),
+        _ => coded,
+    }
+}
+
+/// Cuts `runs` into pieces of at most `piece_pages`. No run is longer than a block, because the encoder reads all of a run
+/// that has a touched page, and reading allocates the others.
+fn pieces(runs: &[Run], piece_pages: u64) -> Vec<Vec<Run>> {
     let (mut pieces, mut room): (Vec<Vec<Run>>, _) = (Vec::new(), 0);
     for &(mut first, mut count) in runs {
         while count > 0 {
             if room == 0 {
                 pieces.push(Vec::new());
-                room = PIECE_PAGES;
+                room = piece_pages;
             }
-            let now = count.min(room);
+            let now = count.min(room).min(PIECE_PAGES);
             let last = pieces.len() - 1;
             pieces[last].push((first, now));
             (first, count, room) = (first + now, count - now, room - now);
@@ -338,11 +362,22 @@ mod tests {
     #[test]
     fn pieces_are_full_blocks_of_all_pages_in_their_order() {
         assert_eq!(
-            pieces(&[(3, 1), (10, 130), (500, 2)]),
+            pieces(&[(3, 1), (10, 130), (500, 2)], PIECE_PAGES),
             [
                 vec![(3, 1), (10, 63)],
                 vec![(73, 64)],
                 vec![(137, 3), (500, 2)]
+            ]
+        );
+    }
+
+    #[test]
+    fn the_runs_of_a_large_piece_are_single_blocks() {
+        assert_eq!(
+            pieces(&[(0, 300)], RAW_PIECE_PAGES),
+            [
+                vec![(0, 64), (64, 64), (128, 64), (192, 64)],
+                vec![(256, 44)]
             ]
         );
     }
