@@ -246,6 +246,7 @@ impl Peers {
             let (response, _) = exchanged
                 .await
                 .map_err(|error: WireError| failed(chain(&error), false))?;
+            wire::discard(receive);
             Ok(response)
         };
         let asked = timeout(within, asking).await;

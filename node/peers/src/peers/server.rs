@@ -266,6 +266,7 @@ async fn answer(
     };
     match reply {
         Reply::Response(response) => {
+            wire::discard(receive);
             wire::send_response(&mut send, &response).await?;
             let _ = send.finish();
         }

@@ -1,5 +1,6 @@
 //! Sends and receives messages, each as one frame on a QUIC stream.
 
+use futures_util::FutureExt;
 use godwit_proto::frame::{Frame, FrameDecoder, Limits};
 use godwit_proto::peer::{LIMITS, PeerRequest, PeerResponse, VERSIONS};
 use quinn::{RecvStream, SendStream};
@@ -56,6 +57,12 @@ async fn receive(stream: &mut RecvStream, limits: Limits) -> Result<(Frame, Vec<
             };
         }
     }
+}
+
+/// Drops a stream whose message has been received. Its end usually arrives with the message. Unless that is read, QUIC asks
+/// the peer to stop sending, and the packets and timers for that wake both nodes at every heartbeat.
+pub(super) fn discard(mut stream: RecvStream) {
+    let _ = stream.read_chunk(1, true).now_or_never();
 }
 
 /// Lets messages go before what is sent on this stream: raw bytes may be many, and leases depend on heartbeats.
