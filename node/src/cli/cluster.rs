@@ -20,6 +20,7 @@ use super::cluster_status::Status;
 use super::daemon::DATA_DIR;
 use super::guest_args::Assignment;
 use super::output::Output;
+use super::roll::Roll;
 use super::token;
 use godwit_daemon::config::{DataDir, NewCluster, NodeConfig};
 use godwit_peers::identity::{Authority, Credentials, IssuedTokens, JoinToken, KeyPair};
@@ -27,7 +28,7 @@ use godwit_peers::peers;
 use godwit_system::address;
 use godwit_system::shell;
 
-/// Create a cluster, add nodes, and show cluster status
+/// Create a cluster, add and maintain nodes, and show cluster status
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
     Status(Status),
@@ -39,6 +40,7 @@ pub(super) enum Cluster {
     Client(Client),
     Leave(Leave),
     Renumber(Renumber),
+    Roll(Roll),
 }
 
 impl Cluster {
@@ -47,6 +49,7 @@ impl Cluster {
             Self::Status(status) => return status.execute(),
             Self::Settings(settings) => return settings.execute(),
             Self::Leave(leave) => return leave.execute(),
+            Self::Roll(roll) => return roll.execute(),
             Self::Init(init) => init.run(),
             Self::Token(token) => token.run(),
             Self::Join(join) => join.run(),

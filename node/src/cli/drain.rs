@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_client::{Call, Client};
+use godwit_client::{Call, Client, Document};
 use godwit_proto::api::{
-    DrainEffect, DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, ReturnState,
-    Scheduling, StartDrain, StartRestore, Survival, Written,
+    DrainEffect, DrainPlan, DrainStep, Node, NodeState, Operation, OperationState, Restore,
+    ReturnState, Scheduling, StartDrain, StartRestore, Survival, Written,
 };
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -177,7 +177,12 @@ impl Drain {
         match self.detach {
             true => session.done(&changed, &format!("node {name} is being drained")),
             false => {
-                self.follow(session, name)?;
+                let how = format!(
+                    "follow it with `godwit node drain {name}`, or add --abort to abort it"
+                );
+                let words = tell_on_interrupt(session.output, how);
+                follow(session, name, self.wait, self.timeout)?;
+                drop(words);
                 let line = match warn_before_stop(session, name) {
                     false => format!("node {name} is empty"),
                     true => format!("no VMs are running on node {name}"),
@@ -186,68 +191,72 @@ impl Drain {
             }
         }
     }
+}
 
-    fn follow(&self, session: &mut Session, name: &str) -> Result<(), CodedError> {
-        let how = format!("follow it with `godwit node drain {name}`, or add --abort to abort it");
-        let _words = tell_on_interrupt(session.output, how);
-        let begun = Instant::now();
-        let (mut told, mut moved_at) = (String::new(), begun);
-        let mut followed: Option<String> = None;
-        loop {
-            let mut now: Node = session.poll(&session.client.show(name), || {})?;
-            let Scheduling::Draining { operation } = &now.scheduling else {
-                let drain =
-                    followed.map(|id| session.poll(&session.client.show::<Operation>(&id), || {}));
-                let is_done = drain
-                    .transpose()?
-                    .is_none_or(|drain| drain.state == OperationState::Done);
-                if is_done && now.guests == 0 && now.serves == 0 {
-                    return Ok(());
-                }
-                let message = format!("node {name} is no longer being drained");
-                return Err(CodedError::new(ErrorCode::Cancelled, message)
-                    .with_fix("see `godwit event watch` for the user who ended the drain"));
-            };
-            let operation: Operation = session.poll(&session.client.show(operation), || {})?;
-            followed = Some(operation.id.clone());
-            if operation.ended.is_some() {
-                continue;
+/// Reports the progress of a drain until the node is empty. Unless it is to `wait`, it gives up when only blocked VMs remain.
+pub(super) fn follow(
+    session: &Session,
+    name: &str,
+    wait: bool,
+    timeout: Option<u64>,
+) -> Result<(), CodedError> {
+    let begun = Instant::now();
+    let (mut told, mut moved_at) = (String::new(), begun);
+    let mut followed: Option<String> = None;
+    loop {
+        let mut now: Node = session.poll(&session.client.show(name), || {})?;
+        let Scheduling::Draining { operation } = &now.scheduling else {
+            let drain =
+                followed.map(|id| session.poll(&session.client.show::<Operation>(&id), || {}));
+            let is_done = drain
+                .transpose()?
+                .is_none_or(|drain| drain.state == OperationState::Done);
+            if is_done && now.guests == 0 && now.serves == 0 {
+                return Ok(());
             }
-            // Only the operation counts stopped VMs.
-            let running = now.guests;
-            let left = operation.guests_total.zip(operation.guests_moved);
-            now.guests = left
-                .map_or(0, |(total, moved)| total.saturating_sub(moved))
-                .max(now.guests);
-            let standing = left_of(&now, Some(&operation));
-            if standing != told {
-                session.output.say(&standing);
-                told = standing;
-            }
-            let paused = operation.state == OperationState::Paused;
-            let all_held = operation.blockers.len() as u64 >= now.guests && now.guests > 0
-                || drain_volumes::are_all_blocked(&operation, now.guests);
-            if !all_held && !paused {
-                moved_at = Instant::now();
-            }
-            let no_place = ErrorCode::Unschedulable.exit_code();
-            let volumes = operation.volume_blockers.iter().map(|one| &one.failure);
-            let mut failures = operation
-                .blockers
-                .iter()
-                .map(|one| &one.failure)
-                .chain(volumes);
-            let patience = match failures.all(|failure| failure.code == no_place) {
-                true => STANDSTILL_WITHOUT_PLACE,
-                false => STANDSTILL,
-            };
-            // First, so that a short --timeout has its exit code also when the answers were slow.
-            time_is_up(begun, self.timeout, &format!("node {name} is not empty"))?;
-            if !self.wait && moved_at.elapsed() >= patience {
-                return Err(held_up(name, &now, running, &operation));
-            }
-            std::thread::sleep(LOOK_EVERY);
+            let message = format!("node {name} is no longer being drained");
+            return Err(CodedError::new(ErrorCode::Cancelled, message)
+                .with_fix("see `godwit event watch` for the user who ended the drain"));
+        };
+        let operation: Operation = session.poll(&session.client.show(operation), || {})?;
+        followed = Some(operation.id.clone());
+        if operation.ended.is_some() {
+            continue;
         }
+        // Only the operation counts stopped VMs.
+        let running = now.guests;
+        let left = operation.guests_total.zip(operation.guests_moved);
+        now.guests = left
+            .map_or(0, |(total, moved)| total.saturating_sub(moved))
+            .max(now.guests);
+        let standing = left_of(&now, Some(&operation));
+        if standing != told {
+            session.output.say(&standing);
+            told = standing;
+        }
+        let paused = operation.state == OperationState::Paused;
+        let all_held = operation.blockers.len() as u64 >= now.guests && now.guests > 0
+            || drain_volumes::are_all_blocked(&operation, now.guests);
+        if !all_held && !paused {
+            moved_at = Instant::now();
+        }
+        let no_place = ErrorCode::Unschedulable.exit_code();
+        let volumes = operation.volume_blockers.iter().map(|one| &one.failure);
+        let mut failures = operation
+            .blockers
+            .iter()
+            .map(|one| &one.failure)
+            .chain(volumes);
+        let patience = match failures.all(|failure| failure.code == no_place) {
+            true => STANDSTILL_WITHOUT_PLACE,
+            false => STANDSTILL,
+        };
+        // First, so that a short --timeout has its exit code also when the answers were slow.
+        time_is_up(begun, timeout, &format!("node {name} is not empty"))?;
+        if !wait && moved_at.elapsed() >= patience {
+            return Err(held_up(name, &now, running, &operation));
+        }
+        std::thread::sleep(LOOK_EVERY);
     }
 }
 
@@ -505,41 +514,61 @@ impl BringBack {
              cordon {name}`"
         );
         let _words = tell_on_interrupt(session.output, how);
-        let begun = Instant::now();
-        let (mut told, mut moved_at) = (String::new(), begun);
-        loop {
-            let now = session.poll(&session.client.restore_status(name).document(), || {})?;
-            let count = |state| now.guests.iter().filter(|one| one.state == state).count();
-            let home = count(ReturnState::Home);
-            let called = now.guests.len() - count(ReturnState::Elsewhere);
-            let standing = format!("VMs back on node {name}: {home} of {called}");
-            if standing != told {
-                session.output.say(&standing);
-                told = standing;
-                moved_at = Instant::now();
-            }
-            let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
-            if is_over && home == called {
-                return session.done(&now, &format!("VMs migrated back to node {name}: {home}"));
-            }
-            if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
-                let text = format!(
-                    "{} of {called} VMs cannot migrate back to node {name}",
-                    called - home
-                );
-                let mut error = CodedError::new(ErrorCode::Unschedulable, text);
-                let held = now.guests.iter().filter_map(|one| one.failure.clone());
-                error.causes = held
-                    .map(|failure| CodedError::from(failure).to_string())
-                    .collect();
-                return Err(
-                    error.with_fix("resolve the blockers; the VMs then migrate back automatically")
-                );
-            }
-            let how_far = || format!("not all VMs are back on node {name}");
-            self.wait.check(begun, how_far)?;
-            std::thread::sleep(LOOK_EVERY);
+        let status = follow_restore(session, name, self.wait.timeout())?;
+        let home = status
+            .guests
+            .iter()
+            .filter(|one| one.state == ReturnState::Home);
+        session.done(
+            &status,
+            &format!("VMs migrated back to node {name}: {}", home.count()),
+        )
+    }
+}
+
+/// Reports the progress of a restore until all VMs are back.
+pub(super) fn follow_restore(
+    session: &Session,
+    name: &str,
+    timeout: Option<u64>,
+) -> Result<Document<Restore>, CodedError> {
+    let begun = Instant::now();
+    let (mut told, mut moved_at) = (String::new(), begun);
+    loop {
+        let now = session.poll(&session.client.restore_status(name).document(), || {})?;
+        let count = |state| now.guests.iter().filter(|one| one.state == state).count();
+        let home = count(ReturnState::Home);
+        let called = now.guests.len() - count(ReturnState::Elsewhere);
+        let standing = format!("VMs back on node {name}: {home} of {called}");
+        if standing != told {
+            session.output.say(&standing);
+            told = standing;
+            moved_at = Instant::now();
         }
+        let is_over = !now.guests.iter().any(|one| one.state.is_under_way());
+        if is_over && home == called {
+            return Ok(now);
+        }
+        if is_over && moved_at.elapsed() >= STANDSTILL_WITHOUT_PLACE {
+            let text = format!(
+                "{} of {called} VMs cannot migrate back to node {name}",
+                called - home
+            );
+            let mut error = CodedError::new(ErrorCode::Unschedulable, text);
+            let held = now.guests.iter().filter_map(|one| one.failure.clone());
+            error.causes = held
+                .map(|failure| CodedError::from(failure).to_string())
+                .collect();
+            return Err(
+                error.with_fix("resolve the blockers; the VMs then migrate back automatically")
+            );
+        }
+        time_is_up(
+            begun,
+            timeout,
+            &format!("not all VMs are back on node {name}"),
+        )?;
+        std::thread::sleep(LOOK_EVERY);
     }
 }
 

@@ -54,6 +54,7 @@ mod replica_text;
 mod replicas;
 mod resource;
 mod restore;
+mod roll;
 mod rule;
 mod run;
 mod run_firmware;

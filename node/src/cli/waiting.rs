@@ -42,6 +42,10 @@ impl Wait {
         self.detach.is_detached()
     }
 
+    pub(super) fn timeout(self) -> Option<u64> {
+        self.timeout
+    }
+
     /// The time that the user gives, or the `usual` one.
     pub(super) fn limit(self, usual: Duration) -> Duration {
         self.timeout.map_or(usual, Duration::from_secs)

@@ -39,6 +39,7 @@ mod released;
 mod remote;
 mod replica_drains;
 mod replicas;
+mod roll;
 mod room;
 mod self_test;
 mod service;

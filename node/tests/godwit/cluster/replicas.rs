@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     /// Waits until the VM on `node` has flushed another write, and returns that.
-    fn await_flush(&self, node: usize) -> u64 {
+    pub(super) fn await_flush(&self, node: usize) -> u64 {
         let durable = |cluster: &Self| {
             let line = cluster.last_line(node, "blk ")?;
             assert_eq!(

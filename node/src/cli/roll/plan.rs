@@ -1,0 +1,165 @@
+//! The order of a roll, and what would hold it up now.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use godwit_client::Client;
+use godwit_proto::api::{ClusterStatus, Guest, Named, Node};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde::Serialize;
+
+use super::super::table::Table;
+use super::super::text::names;
+use super::Unit;
+use super::checks::Snapshot;
+use super::command::Commands;
+use super::progress::Step;
+
+#[derive(Debug, Serialize)]
+pub(super) struct Plan {
+    pub(super) batches: Vec<Batch>,
+    commands: Commands,
+}
+
+/// Nodes that are maintained concurrently.
+#[derive(Debug, Serialize)]
+pub(super) struct Batch {
+    pub(super) nodes: Vec<Named>,
+    vms: u64,
+    /// Whether a roll that is resumed stopped at these nodes.
+    started: bool,
+    blockers: Vec<String>,
+}
+
+impl Plan {
+    pub(super) fn new(
+        client: &Client,
+        nodes: &[Node],
+        unit: Unit,
+        commands: &Commands,
+        force: bool,
+    ) -> Result<Self, CodedError> {
+        let cluster = Snapshot::fetch(client)?;
+        let mut batches = Vec::new();
+        for members in order(nodes, unit, &cluster.status) {
+            let named = members.iter().map(|node| Named {
+                id: node.id.clone(),
+                name: node.name.clone(),
+            });
+            let mut batch = Batch {
+                nodes: named.collect(),
+                vms: members.iter().map(|node| node.guests).sum(),
+                started: members.iter().any(|node| Step::of(node) != Step::Pending),
+                blockers: Vec::new(),
+            };
+            if !batch.started {
+                batch.blockers = blockers(client, &cluster, &batch.nodes, force)?;
+            }
+            batches.push(batch);
+        }
+        Ok(Self {
+            batches,
+            commands: commands.clone(),
+        })
+    }
+
+    pub(super) fn check(&self) -> Result<(), CodedError> {
+        let Some(blocked) = self.batches.iter().find(|batch| !batch.blockers.is_empty()) else {
+            return Ok(());
+        };
+        let text = format!("cannot maintain {}", names(&blocked.nodes, ", "));
+        let mut error = CodedError::new(ErrorCode::WrongState, text);
+        error.causes.clone_from(&blocked.blockers);
+        Err(error.with_fix("resolve the blockers; nothing was changed"))
+    }
+}
+
+/// Why `batch` cannot be drained and stopped now.
+pub(super) fn blockers(
+    client: &Client,
+    cluster: &Snapshot,
+    batch: &[Named],
+    force: bool,
+) -> Result<Vec<String>, CodedError> {
+    let mut reasons = cluster.against_draining(batch, force);
+    for node in batch {
+        let drain = client.plan_drain(&node.id).wait()?;
+        // Stopped VMs stay on their node.
+        let running = client.list::<Guest>().on_node(Some(&node.id)).wait()?.items;
+        for blocked in drain.blocked {
+            if running.iter().any(|vm| vm.id == blocked.guest.id) {
+                let error = CodedError::from(blocked.failure);
+                reasons.push(format!("{} cannot migrate: {error}", blocked.guest.name));
+            }
+        }
+        let rejected = drain.refused.filter(|_| !force);
+        reasons.extend(rejected.map(|failure| CodedError::from(failure).to_string()));
+    }
+    Ok(reasons)
+}
+
+/// Started nodes come first. The leader comes late, so that there is one election, and the node that serves this command
+/// last, because its reboot may end the command.
+fn order<'a>(nodes: &'a [Node], unit: Unit, status: &ClusterStatus) -> Vec<Vec<&'a Node>> {
+    let mut batches = BTreeMap::<_, Vec<&Node>>::new();
+    for node in nodes {
+        let shares_domain = unit == Unit::FailureDomain && !node.failure_domain.is_empty();
+        let key = match Step::of(node) {
+            Step::Pending if shares_domain => Some((&*node.failure_domain, "")),
+            Step::Pending => Some(("", &*node.name)),
+            _ => None,
+        };
+        batches.entry(key).or_default().push(node);
+    }
+    let mut batches: Vec<_> = batches.into_iter().collect();
+    batches.sort_by_key(|(key, batch)| {
+        let has = |other: &Named| batch.iter().any(|node| node.id == other.id);
+        (
+            key.is_some(),
+            has(&status.node),
+            status.leader.as_ref().is_some_and(has),
+        )
+    });
+    batches.into_iter().map(|(_, batch)| batch).collect()
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut table = Table::new(&["ORDER", "NODES", "VMS", "STATUS"]);
+        for (number, batch) in (1..).zip(&self.batches) {
+            let status = match &batch.blockers[..] {
+                [] if batch.started => "started".into(),
+                [] => "ready".into(),
+                blockers => format!("blocked: {}", blockers.join("; ")),
+            };
+            let nodes = names(&batch.nodes, ", ");
+            table.row(vec![
+                format!("{number}"),
+                nodes,
+                batch.vms.to_string(),
+                status,
+            ]);
+        }
+        writeln!(f, "{table}\nfor each node: drain, then")?;
+        if self.commands.0.is_empty() {
+            writeln!(f, "  wait for the operator")?;
+        } else if !self.commands.0.iter().any(|command| command.reboots) {
+            writeln!(
+                f,
+                "  (expects no reboot; use --reboots last if the last command causes one)"
+            )?;
+        }
+        for command in &self.commands.0 {
+            let reboot = if command.reboots {
+                "    (waits for a reboot)"
+            } else {
+                ""
+            };
+            writeln!(f, "  {}{reboot}", command.text)?;
+        }
+        write!(
+            f,
+            "then wait for the node and its replicas, and migrate its VMs back"
+        )
+    }
+}

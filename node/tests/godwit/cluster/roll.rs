@@ -1,0 +1,287 @@
+//! Rolling maintenance of real nodes. The commands leave requests in a directory, on which the test acts.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_client::EventFilter;
+
+use super::volume_safety::WRITES;
+use super::{CHECKS_MEMORY, Cluster, NAMES};
+use crate::support::{GODWIT, PATIENCE};
+
+/// A roll that is killed if the test fails.
+struct Roll(Child);
+
+impl Drop for Roll {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Cluster {
+    fn start_roll(&self, dir: &Path, options: &[&str]) -> Roll {
+        let mut command = Command::new(GODWIT);
+        command
+            .args(["cluster", "roll", "--settle", "0"])
+            .args(options);
+        command
+            .env("GODWIT_SOCKET", self.socket(0))
+            .current_dir(dir);
+        Roll(
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::null())
+                .spawn()
+                .unwrap(),
+        )
+    }
+
+    fn roll_label(&self, node: &str) -> Option<String> {
+        let node = self.done(0, &["node", "show", node]);
+        let label = node["labels"]["godwit.roll"].as_str()?;
+        Some(label.split_once('.').unwrap().1.into())
+    }
+
+    fn failed_roll(&self, options: &[&str], code: i32) -> String {
+        self.refused(
+            0,
+            &[&["cluster", "roll", "--settle", "0"], options].concat(),
+            code,
+        )
+    }
+}
+
+#[test]
+fn a_roll_reboots_every_node_and_restarts_no_vm() {
+    let mut cluster = Cluster::with_default_pool(3);
+    cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
+    cluster.await_in_sync(0, 2);
+    // No VM writes to this one.
+    cluster.done(
+        0,
+        &[
+            "volume",
+            "create",
+            "w",
+            "--size",
+            "4M",
+            "--node",
+            "b",
+            "--replicas",
+            "2",
+        ],
+    );
+    cluster.until("w is in sync", |cluster| {
+        (cluster.done(0, &["volume", "show", "w"])["replication"]["state"] == "in-sync")
+            .then_some(())
+    });
+    for name in ["b", "c"] {
+        cluster.create_with(
+            0,
+            &format!("on-{name}"),
+            "never",
+            CHECKS_MEMORY,
+            &["--node", name],
+        );
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let commands = [
+        "--run",
+        "echo {node} >>patched",
+        "--run",
+        "touch {node} && exit 255 # reboot",
+    ];
+    let mut roll = cluster.start_roll(dir.path(), &commands);
+
+    let mut rebooted = String::new();
+    for _ in 0..3 {
+        let requested = |_: &Cluster| {
+            (0..3).find(|&node| fs::remove_file(dir.path().join(NAMES[node])).is_ok())
+        };
+        let node = cluster.until("a reboot is requested", requested);
+        let other = (node + 1) % 3;
+        // A real host is still up when `reboot` returns.
+        thread::sleep(Duration::from_secs(1));
+        assert_eq!(
+            cluster.done(other, &["node", "show", NAMES[node]])["guests"],
+            0
+        );
+        assert_eq!(
+            cluster.done(other, &["volume", "show", "v"])["replication"]["state"],
+            "in-sync"
+        );
+        cluster.lab.kill_node(node);
+        cluster.until("the node is lost", |cluster| {
+            (cluster.done(other, &["node", "show", NAMES[node]])["state"] == "lost").then_some(())
+        });
+        cluster.start(node);
+        rebooted += &format!("{}\n", NAMES[node]);
+    }
+    let status = cluster.until("the roll ends", |_| roll.0.try_wait().unwrap());
+    assert!(status.success());
+
+    assert_eq!(
+        fs::read_to_string(dir.path().join("patched")).unwrap(),
+        rebooted
+    );
+    assert!(rebooted.ends_with("a\n"), "{rebooted}");
+    for (node, vm) in ["g", "on-b", "on-c"].into_iter().enumerate() {
+        assert_eq!(cluster.runs_on(0, vm), Some(node));
+        let events = cluster
+            .lab
+            .api(0)
+            .events(EventFilter {
+                object: Some(&format!("guest/{vm}")),
+                ..EventFilter::default()
+            })
+            .raw()
+            .wait()
+            .unwrap();
+        let starts = events["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|event| event["event"] == "started");
+        assert_eq!(starts.count(), 1, "{events:#}");
+        assert_eq!(cluster.roll_label(NAMES[node]), None);
+    }
+    cluster.await_flush(0);
+}
+
+#[test]
+fn a_roll_stops_at_a_failure_and_resumes_there() {
+    let cluster = Cluster::with_long_leases(3);
+    cluster.create_with(0, "g", "never", CHECKS_MEMORY, &["--node", "b"]);
+    let dir = tempfile::tempdir().unwrap();
+    let log = dir.path().join("log");
+    let first = format!("echo {{node}} >>{}", log.display());
+    let failed =
+        |options: &[&str], code| cluster.failed_roll(&[&["--run", &first], options].concat(), code);
+
+    let error = failed(&["--run", "exit 3", "--node", "a", "--node", "b"], 1);
+    assert!(
+        error.contains("node b stays drained") && error.contains("--resume"),
+        "{error}"
+    );
+    assert_ne!(cluster.runs_on(0, "g").unwrap(), 1);
+    assert_eq!(cluster.roll_label("a").unwrap(), "pending");
+    assert!(failed(&[], 66).contains("another roll"));
+
+    // The output is read to its end, so this also waits for the descendants of the command.
+    let began = Instant::now();
+    let error = failed(
+        &["--run", "sleep 600 | cat", "--resume", "--timeout", "6"],
+        44,
+    );
+    assert!(
+        error.contains("was killed") && began.elapsed() < PATIENCE,
+        "{error}"
+    );
+    let error = failed(&["--run", "true reboot", "--resume", "--timeout", "6"], 44);
+    assert!(error.contains("node b did not reboot"), "{error}");
+
+    cluster.done(
+        1,
+        &[
+            "cluster", "roll", "--settle", "0", "--run", &first, "--run", "true", "--resume",
+        ],
+    );
+    assert_eq!(fs::read_to_string(&log).unwrap(), "b\na\n");
+    assert_eq!(cluster.runs_on(0, "g"), Some(1));
+    assert!(failed(&["--resume"], 24).contains("no roll"));
+}
+
+#[test]
+fn a_roll_waits_for_the_operator_and_for_a_node_that_is_down() {
+    let mut cluster = Cluster::with_long_leases(3);
+    let dir = tempfile::tempdir().unwrap();
+    let mut first = cluster.start_roll(dir.path(), &["--node", "b"]);
+    cluster.until("b is drained", |cluster| {
+        let node = cluster.done(0, &["node", "show", "b"]);
+        node["scheduling"]["cordoned"]["reason"]
+            .as_str()
+            .filter(|reason| !reason.contains("rolling"))
+            .map(drop)
+    });
+
+    // A second operator takes over, and the first can no longer proceed.
+    assert!(
+        cluster
+            .failed_roll(&["--resume"], 43)
+            .contains("waiting for the operator")
+    );
+    let _ = std::io::Write::write_all(first.0.stdin.as_mut().unwrap(), b"\ndone\n");
+    let status = cluster.until("the first roll ends", |_| first.0.try_wait().unwrap());
+    assert_eq!(status.code(), Some(62));
+
+    cluster.lab.kill_node(1);
+    cluster.until("b is lost", |cluster| {
+        (cluster.done(0, &["node", "show", "b"])["state"] == "lost").then_some(())
+    });
+    let error = cluster.failed_roll(&["--resume", "--run", "true", "--timeout", "6"], 44);
+    assert!(error.contains("node b is not back"), "{error}");
+
+    cluster.done(0, &["cluster", "roll", "--abort"]);
+    let error = cluster.failed_roll(&["--node", "c", "--run", "true"], 24);
+    assert!(error.contains("would lose its quorum"), "{error}");
+    assert_eq!(
+        cluster.done(0, &["node", "show", "c"])["scheduling"],
+        "enabled"
+    );
+    assert_eq!(
+        ["b", "c"].map(|node| cluster.roll_label(node)),
+        [None, None]
+    );
+}
+
+#[test]
+fn a_failure_domain_is_maintained_together_unless_the_quorum_needs_it() {
+    let mut cluster = Cluster::with_long_leases(5);
+    let set_domain = |cluster: &mut Cluster, node: usize| {
+        cluster.kill(node);
+        let file = cluster.nodes[node].dir.join("config.json");
+        let mut config: serde_json::Value =
+            serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        config["failure_domain"] = "rack".into();
+        fs::write(file, config.to_string()).unwrap();
+        cluster.start(node);
+        cluster.until("the node reports its domain", |cluster| {
+            (cluster.done(0, &["node", "show", NAMES[node]])["failure_domain"] == "rack")
+                .then_some(())
+        });
+    };
+    set_domain(&mut cluster, 3);
+    set_domain(&mut cluster, 4);
+    cluster.create_with(0, "g", "never", CHECKS_MEMORY, &["--node", "d"]);
+    let dir = tempfile::tempdir().unwrap();
+    // Succeeds only if both commands run concurrently.
+    let meet = "touch {node}; until test -e d -a -e e; do sleep 0.1; done";
+    let by = ["--by", "failure-domain"];
+    let mut roll = cluster.start_roll(
+        dir.path(),
+        &[&by[..], &["--node", "d", "--node", "e", "--run", meet]].concat(),
+    );
+    assert!(
+        cluster
+            .until("the roll ends", |_| roll.0.try_wait().unwrap())
+            .success()
+    );
+    assert_eq!(cluster.runs_on(0, "g"), Some(3));
+
+    set_domain(&mut cluster, 2);
+    cluster.until("five nodes vote", |cluster| {
+        (cluster.done(0, &["cluster", "status"])["voters"]
+            .as_array()?
+            .len()
+            == 5)
+            .then_some(())
+    });
+    let error = cluster.failed_roll(&by, 24);
+    assert!(error.contains("2 of 5 voters would remain"), "{error}");
+}
