@@ -1,6 +1,7 @@
 //! Subject `run`: one guest, from its start to its devices.
 
 mod block;
+mod cpu_split;
 mod instructions;
 mod lazy;
 mod memory;

@@ -167,6 +167,11 @@ impl<'host> Linux<'host> {
         Ok(linux)
     }
 
+    /// The process ID of its VMM in the host.
+    pub(super) fn pid(&self) -> Result<String, nested::HostError> {
+        self.guest.console.pid()
+    }
+
     pub(super) fn run(&mut self, case: &Case) -> Result<f64, BenchError> {
         let uptime = "cut -d' ' -f1 /proc/uptime";
         let command = case.command;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::super::{Aim, Bench, BenchError, Row, Samples};
+use super::cpu_split::CpuSplit;
 use super::nested::{Case, Linux, Outcome, boot_host, skipped};
 use crate::nested::{Host, Vmm, vmm};
 
@@ -36,11 +37,17 @@ const CASES: [Case; 2] = [
     },
 ];
 
-/// The samples of each case and setup.
-type Results = [[Samples; SETUPS.len()]; CASES.len()];
+/// What was measured of one case in one setup.
+#[derive(Default)]
+struct Measured {
+    rates: Samples,
+    cpu: CpuSplit,
+}
+
+type Results = [[Measured; SETUPS.len()]; CASES.len()];
 
 pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
-    let mut results: Results = [const { [const { Samples::new() }; SETUPS.len()] }; CASES.len()];
+    let mut results = Results::default();
     let mut remaining = bench.runs();
     let mut reboots = 0;
     while remaining > 0 {
@@ -83,25 +90,45 @@ fn run_rounds(host: &Host, remaining: &mut usize, results: &mut Results) -> Resu
         let mut guest = Linux::boot(host, vmm, index, vhost)?;
         // The emulator translates code on first use.
         guest.run(&CASES[0])?;
-        guests.push(guest);
+        let pid = guest.pid()?;
+        // An idle guest's timer interrupts take much of the emulated CPU, so each runs only in its turn.
+        host.check(&format!("kill -STOP {pid}"), SETUP)?;
+        guests.push((guest, pid));
     }
     while *remaining > 0 {
         let mut round = Vec::new();
         for case in &CASES {
-            for guest in &mut guests {
-                round.push(guest.run(case)?);
+            for (guest, pid) in &mut guests {
+                host.check(&format!("kill -CONT {pid}"), SETUP)?;
+                let before = CpuSplit::read(host, pid)?;
+                let rate = guest.run(case)?;
+                host.check(&format!("kill -STOP {pid}"), SETUP)?;
+                round.push((rate, before, CpuSplit::read(host, pid)?));
             }
         }
-        for (samples, value) in results.iter_mut().flatten().zip(round) {
-            samples.push(value);
+        for (measured, (rate, before, after)) in results.iter_mut().flatten().zip(round) {
+            measured.rates.push(rate);
+            measured.cpu.add(before, after);
         }
         *remaining -= 1;
+        eprintln!("bench:   {remaining} runs left");
     }
     Ok(())
 }
 
-fn rows((case, samples): (&Case, &[Samples; 4])) -> [Row; 2] {
-    let [vhost, qemu_vhost, godwit, qemu] = samples;
+fn rows((case, measured): (&Case, &[Measured; 4])) -> [Row; 2] {
+    let [vhost, qemu_vhost, godwit, qemu] = measured.each_ref().map(|one| &one.rates);
+    let Outcome::Amount(mib) = case.outcome else {
+        unreachable!("every case sends an amount");
+    };
+    let cpu = SETUPS.iter().zip(measured).map(|((vmm, vhost), one)| {
+        let with = if *vhost { " with vhost" } else { "" };
+        format!(
+            "{vmm}{with}: {}",
+            one.cpu.per_mib(mib * one.rates.count() as f64)
+        )
+    });
+    let cpu = cpu.collect::<Vec<_>>().join("; ");
     let (mut best, mut other) = (
         ("QEMU with vhost", qemu_vhost),
         ("QEMU without vhost", qemu),
@@ -109,12 +136,13 @@ fn rows((case, samples): (&Case, &[Samples; 4])) -> [Row; 2] {
     if best.1.median() < other.1.median() {
         std::mem::swap(&mut best, &mut other);
     }
-    let note = format!("{}: {:.1}", other.0, other.1.median().unwrap_or_default());
+    let note = format!("{}: {:.2}", other.0, other.1.median().unwrap_or_default());
     let with = format!("{}, with vhost", case.name);
     [
         Row::new(case.name, case.unit, godwit, case.aim)
             .beside(best.0, best.1)
-            .note(note),
+            .note(note)
+            .note(cpu),
         Row::new(with, case.unit, vhost, Aim::Nothing).beside("QEMU with vhost", qemu_vhost),
     ]
 }
