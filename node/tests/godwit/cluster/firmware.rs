@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
+use super::networks::has_network;
 use super::{Cluster, NAMES};
 use crate::reach::{in_own_namespaces, shell};
 
@@ -76,6 +77,10 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     let at = cluster.runs_on(0, "web").unwrap();
     cluster.until("its firmware runs", |cluster| {
         cluster.last_line(at, "firmware runs")
+    });
+    // Nodes set up the default network when its first VM is created.
+    cluster.until("the target has the network", |cluster| {
+        has_network(cluster, 1 - at, "default").then_some(())
     });
     cluster.done(0, &["vm", "migrate", "web", "--target", NAMES[1 - at]]);
     assert_eq!(cluster.runs_on(0, "web"), Some(1 - at));

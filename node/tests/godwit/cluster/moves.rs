@@ -108,7 +108,8 @@ fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
 #[test]
 fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     let cluster = Cluster::of(3);
-    let writes_little = "heartbeat=20 check=8M,rate:100";
+    // Even if all of it is dirty, it fits the downtime limit at the link speed of a busy test machine.
+    let writes_little = "heartbeat=20 check=512K,rate:100";
     cluster.create_with(0, "web", "never", writes_little, &[]);
     let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
     let epoch = cluster.epoch("web");
