@@ -15,6 +15,7 @@ use godwit_proto::state::vcpu::VcpuState;
 
 use super::error::GuestError;
 use super::event::{Signal, Signals};
+use super::io_limits::Limiters;
 use super::power_on::PowerOn;
 use super::{Attachments, InheritedResources, Screen, TapQueues};
 use crate::boot::{self, BootRegisters, KernelSource};
@@ -72,6 +73,7 @@ pub(super) struct Hardware {
     pub(super) dirty_log: Arc<DirtyLog>,
     pub(super) ram: Arc<GuestRam>,
     pub(super) vm: Arc<Vm>,
+    pub(super) limiters: Limiters,
     counters: Counters,
     power_on: Mutex<PowerOn>,
     config: GuestConfig,
@@ -175,6 +177,7 @@ impl Hardware {
         let fence = Arc::<Fence>::default();
         let report = signals.clone();
         fence.kick_with(move || report.send(Signal::Stalled));
+        let limiters = Limiters::default();
         let access = Access {
             claiming,
             fence: fence.clone(),
@@ -182,6 +185,7 @@ impl Hardware {
             has_lease: attachments.has_lease,
             mtus: &attachments.mtus,
             mirrors: &attachments.mirrors,
+            limiters: &limiters,
         };
         let mut counters = add_devices(
             &config,
@@ -251,6 +255,7 @@ impl Hardware {
             dirty_log,
             ram,
             vm,
+            limiters,
             counters,
             power_on: Mutex::new(power_on),
             config,
@@ -367,6 +372,7 @@ impl Hardware {
                 counter("no_space", c.no_space()),
                 counter(DeviceStats::SPACE_WAITS, c.space_waits()),
                 counter(DeviceStats::SPACE_WAITS_ENDED, c.space_waits_ended()),
+                counter("throttled", c.throttled()),
             ],
         });
         let nets = self.counters.nets.iter().map(|(id, handle)| {
@@ -377,9 +383,11 @@ impl Hardware {
                     counter("rx_packets", c.rx_packets()),
                     counter("rx_bytes", c.rx_bytes()),
                     counter("rx_dropped", c.rx_dropped()),
+                    counter("rx_throttled", c.rx_throttled()),
                     counter("tx_packets", c.tx_packets()),
                     counter("tx_bytes", c.tx_bytes()),
                     counter("tx_dropped", c.tx_dropped()),
+                    counter("tx_throttled", c.tx_throttled()),
                 ],
             }
         });
@@ -478,6 +486,7 @@ struct Access<'a> {
     has_lease: bool,
     mtus: &'a BTreeMap<String, u16>,
     mirrors: &'a BTreeMap<String, Arc<dyn super::DiskMirror>>,
+    limiters: &'a Limiters,
 }
 
 /// Builds each device of the list and puts it in its slot.
@@ -504,6 +513,7 @@ fn add_devices(
                 let disk = disk.expect("each listed disk has a backend");
                 let mut block = open_disk(disk, access)?;
                 block.fence_by(access.fence.clone());
+                block.limit_by(&access.limiters.disk);
                 counters.disks.push(DiskHandle {
                     id: id.clone(),
                     counters: Some(block.counters()),
@@ -526,6 +536,7 @@ fn add_devices(
                     Taps::Made(taps) => Net::plugged(&net, take(taps, id))?,
                     Taps::Inherited(taps) => Net::adopt(&net, take(taps, id))?,
                 };
+                nic.limit_by(&access.limiters.receive, &access.limiters.transmit);
                 // The emulator must see writes to code. It has no irqfds, so its NICs never switch.
                 let vhost = VhostFiles::open(&net, access.files)
                     .and_then(|files| nic.enable_vhost(files, ram.untracked_writers()));

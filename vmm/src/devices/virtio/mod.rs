@@ -9,11 +9,13 @@ pub(crate) mod input;
 #[cfg(test)]
 pub(crate) mod mock;
 pub mod net;
+pub(crate) mod rate_limiter;
 mod ring;
 pub(crate) mod rng;
 mod tap_probe;
 #[cfg(test)]
 mod testing;
+mod token_bucket;
 pub(crate) mod transport;
 pub(crate) mod used;
 pub(crate) mod worker;

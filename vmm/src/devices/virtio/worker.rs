@@ -17,6 +17,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
 
 use vmm_sys_util::epoll::{ControlOperation, Epoll, EpollEvent, EventSet};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
@@ -94,6 +95,8 @@ pub(crate) struct Poller {
     sources: Vec<Source>,
     stop: Arc<AtomicBool>,
     again: Vec<u64>,
+    /// The deadlines of [`Poller::again_after`], at most one per token.
+    timers: Vec<(u64, Instant)>,
 }
 
 impl Poller {
@@ -112,6 +115,7 @@ impl Poller {
             sources,
             stop,
             again: Vec::new(),
+            timers: Vec::new(),
         })
     }
 
@@ -126,6 +130,13 @@ impl Poller {
         if !self.again.contains(&token) {
             self.again.push(token);
         }
+    }
+
+    /// Calls the handler with `token` once more after `delay`, rounded up to milliseconds. Replaces an earlier delay
+    /// for that token. Stopping the worker does not wait for it.
+    pub(crate) fn again_after(&mut self, token: u64, delay: Duration) {
+        self.timers.retain(|(other, _)| *other != token);
+        self.timers.push((token, Instant::now() + delay));
     }
 
     /// Stops waiting for the source `token` until [`Poller::unpause`].
@@ -165,6 +176,7 @@ impl Poller {
         let _ = self.pause(token);
         self.sources.retain(|source| source.token != token);
         self.again.retain(|again| *again != token);
+        self.timers.retain(|(other, _)| *other != token);
     }
 
     fn modify(&mut self, token: u64, wait: bool) -> io::Result<()> {
@@ -187,12 +199,29 @@ impl Poller {
         }
     }
 
+    /// Moves expired timers to `again`. Returns the epoll timeout for the others, and reads no clock if there are none.
+    fn expire_timers(&mut self) -> i32 {
+        if self.timers.is_empty() {
+            return -1;
+        }
+        let now = Instant::now();
+        while let Some(index) = self.timers.iter().position(|(_, at)| *at <= now) {
+            let (token, _) = self.timers.swap_remove(index);
+            self.again(token);
+        }
+        let next = self.timers.iter().map(|(_, at)| *at - now).min();
+        next.map_or(-1, |wait| {
+            i32::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX)
+        })
+    }
+
     /// Runs `handler` until the worker is stopped or the handler breaks.
     fn run(&mut self, handler: &mut impl Handler) -> io::Result<()> {
         let mut ready = [EpollEvent::default(); BATCH];
         loop {
+            let next_timer_ms = self.expire_timers();
             let again = std::mem::take(&mut self.again);
-            let timeout = if again.is_empty() { -1 } else { 0 };
+            let timeout = if again.is_empty() { next_timer_ms } else { 0 };
             let count = match self.epoll.wait(timeout, &mut ready) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
                 other => other?,
@@ -283,7 +312,6 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
     use std::sync::mpsc::{Receiver, Sender, channel};
-    use std::time::Duration;
 
     const PATIENCE: Duration = Duration::from_secs(10);
 

@@ -17,6 +17,7 @@ pub(crate) struct BlockCounters {
     pub(super) no_space: AtomicU64,
     pub(super) space_waits: AtomicU64,
     pub(super) space_waits_ended: AtomicU64,
+    pub(super) throttled: AtomicU64,
 }
 
 macro_rules! readers {
@@ -53,6 +54,8 @@ readers! {
     space_waits,
     /// How many of those waits have ended.
     space_waits_ended,
+    /// How often the disk reached a rate limit.
+    throttled,
 }
 
 /// Adds to a counter.

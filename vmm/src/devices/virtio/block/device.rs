@@ -12,6 +12,7 @@ use super::disk::{self, Disk, DiskError};
 use super::persist;
 use super::reader::DiskReader;
 use super::worker::{BlockWorker, Shared};
+use crate::devices::virtio::rate_limiter::{Account, RateLimiter};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
@@ -73,6 +74,7 @@ impl Block {
                 write_cache: Arc::new(AtomicBool::new(true)),
                 written: Arc::default(),
                 mirror: None,
+                account: Account::default(),
             },
             asynchronous: true,
             worker: None,
@@ -108,6 +110,11 @@ impl Block {
     /// Starts no request while `fence` is closed.
     pub(crate) fn fence_by(&mut self, fence: Arc<Fence>) {
         self.shared.fence = fence;
+    }
+
+    /// Counts the disk's requests against `limiter` from its next activation on.
+    pub(crate) fn limit_by(&mut self, limiter: &Arc<RateLimiter>) {
+        self.shared.account = limiter.open_account();
     }
 
     /// Makes the disk use plain system calls instead of io_uring from its next activation on.

@@ -1,6 +1,7 @@
 //! Reads a disk for a device of another kind that shows it to the guest.
 
 use std::io;
+use std::time::Duration;
 
 use super::counters::add;
 use super::engine::{Engine, Progress};
@@ -28,6 +29,18 @@ impl DiskReader {
     /// Waits until a request may be started and returns true, or returns false as soon as `give_up` does.
     pub(crate) fn may_start(&self, give_up: impl Fn() -> bool) -> bool {
         self.shared.fence.wait_open(give_up)
+    }
+
+    /// How long the rate limits delay the next request; `None` if it may be taken.
+    pub(crate) fn delay(&mut self) -> Option<Duration> {
+        self.shared.account.delay()
+    }
+
+    /// Counts a request that transferred `bytes` against the rate limits.
+    pub(crate) fn charge(&self, bytes: u64) {
+        if self.shared.account.charge(bytes) {
+            add(&self.shared.counters.throttled, 1);
+        }
     }
 
     /// Counts a request that was refused without being tried.

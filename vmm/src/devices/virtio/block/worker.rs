@@ -29,6 +29,7 @@ use super::queues::{Origin, Queues};
 use super::request::{Action, Limits, Request, Status};
 use super::space_wait::{SpaceWait, is_full};
 use crate::devices::virtio::chain::{self, Chain, ChainError};
+use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::ring::RingError;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
@@ -89,6 +90,7 @@ pub(super) struct Shared {
     /// What was written, while a move wants to know.
     pub(super) written: Arc<Written>,
     pub(super) mirror: Option<Arc<dyn super::DiskMirror>>,
+    pub(super) account: Account,
 }
 
 /// Serves all queues of a disk. They share one thread and one engine, so that the mirror, a bounce buffer and a wait for
@@ -203,11 +205,22 @@ impl BlockWorker {
         let mut budget = QUEUE_SIZE;
         let mut last_queue = None;
         loop {
+            let mut is_throttled = false;
             while budget > 0
                 && !self.lacks_space()
                 && self.shared.fence.wait_open(|| poller.stop_requested())
                 && self.has_room()
             {
+                // A retry for lack of space is paid for already, and the vCPUs are stalled until it completes.
+                if self.space_wait.is_none()
+                    && let Some(delay) = self.shared.account.delay()
+                {
+                    is_throttled = self.queues.has_requests();
+                    if is_throttled {
+                        poller.again_after(KICK, delay);
+                    }
+                    break;
+                }
                 let Some(origin) = self.queues.pop(&mut self.chain)? else {
                     break;
                 };
@@ -238,6 +251,7 @@ impl BlockWorker {
             // While the engine is full, notifications stay disabled: finished requests wake the
             // worker.
             if budget == 0
+                || is_throttled
                 || poller.stop_requested()
                 || !self.has_room()
                 || !self.queues.enable_notifications()?
@@ -250,6 +264,7 @@ impl BlockWorker {
     /// Starts the request in `self.chain`.
     fn begin(&mut self, origin: Origin, poller: &Poller) -> Result<(), ServeError> {
         let request = Request::parse(&mut self.chain, &self.memory, &self.limits)?;
+        self.charge(&request);
         let mut pending = Pending {
             origin,
             status: request.status,
@@ -329,6 +344,18 @@ impl BlockWorker {
             self.conclude_or_hold(pending, result)?;
         }
         Ok(())
+    }
+
+    /// Counts the request in `self.chain` against the rate limits, unless it is a retry.
+    fn charge(&self, request: &Request) {
+        let bytes = match request.action {
+            Ok(Action::Read { .. }) => chain::total_len(&self.chain.writable),
+            Ok(Action::Write { .. }) => chain::total_len(&self.chain.readable),
+            _ => 0,
+        };
+        if self.space_wait.is_none() && self.shared.account.charge(bytes) {
+            add(&self.shared.counters.throttled, 1);
+        }
     }
 
     /// Whether the driver seems to send one request at a time. A request that arrives while another
@@ -534,6 +561,7 @@ mod tests {
         let disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
         let shared = Shared {
             mirror: None,
+            account: Account::default(),
             id: "vda".into(),
             disk: Arc::new(disk),
             counters: Arc::default(),

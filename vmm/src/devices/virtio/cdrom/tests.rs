@@ -1,6 +1,8 @@
 //! Tests of the drive behind its transport.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use vm_memory::{Bytes, GuestAddress};
 
@@ -8,6 +10,7 @@ use super::Cdrom;
 use crate::devices::virtio::VirtioDevice;
 use crate::devices::virtio::block::{Block, BlockConfig, CacheMode};
 use crate::devices::virtio::mock::{BUFFERS, Driver, EVENT_IDX, Machine, Ring, VERSION_1};
+use crate::devices::virtio::rate_limiter::RateLimiter;
 use crate::opened::OpenedFiles;
 
 const COMMAND: u64 = BUFFERS;
@@ -28,6 +31,10 @@ fn content() -> Vec<u8> {
 }
 
 fn cdrom(path: &Path) -> Cdrom {
+    Cdrom::new(block(path))
+}
+
+fn block(path: &Path) -> Block {
     let config = BlockConfig {
         id: "cdrom0".into(),
         path: path.into(),
@@ -38,7 +45,7 @@ fn cdrom(path: &Path) -> Cdrom {
         is_cdrom: true,
         queues: 1,
     };
-    Cdrom::new(Block::open(&config, &OpenedFiles::default()).unwrap())
+    Block::open(&config, &OpenedFiles::default()).unwrap()
 }
 
 /// A folder with the CD, and a machine with the drive.
@@ -352,4 +359,24 @@ fn a_record_of_another_cd_is_refused_and_changes_nothing() {
         assert!(cdrom.restore(&bad).is_err());
         assert_eq!(cdrom.save(), before);
     }
+}
+
+#[test]
+fn a_disk_rate_limit_slows_down_reads() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, content()).unwrap();
+    let (mut block, limiter) = (block(file.path()), Arc::<RateLimiter>::default());
+    block.limit_by(&limiter);
+    let machine = Machine::with_device(Box::new(Cdrom::new(block)));
+    let driver = machine.driver(1);
+    let mut rings = driver.start(VERSION_1 | EVENT_IDX, 3, 16);
+    let start = Instant::now();
+    limiter.set(20 * 2048, 0);
+    for _ in 0..8 {
+        let read_first_sector = [0x28, 0, 0, 0, 0, 0, 0, 0, 1];
+        let found = send(&driver, &mut rings[2], DRIVE, &read_first_sector, 2048);
+        assert_eq!(found.data, content()[..2048]);
+    }
+    // The burst covers 2 reads, and the last one is not repaid yet.
+    assert!(start.elapsed() >= Duration::from_millis(250));
 }

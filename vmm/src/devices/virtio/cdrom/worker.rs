@@ -92,10 +92,14 @@ impl CdromWorker {
         (queues.chain([self.requests.active]).collect(), self.drive)
     }
 
-    /// Carries out the commands on the ring; returns whether none is left.
-    fn serve(&mut self, poller: &mut Poller) -> Result<bool, RingError> {
+    /// Carries out the commands on the ring; returns whether none is left. Otherwise `token` is handled again.
+    fn serve(&mut self, token: u64, poller: &mut Poller) -> Result<bool, RingError> {
         for _ in 0..self.requests.size() {
             if !self.disk.may_start(|| poller.stop_requested()) {
+                return Ok(false);
+            }
+            if let Some(delay) = self.disk.delay() {
+                poller.again_after(token, delay);
                 return Ok(false);
             }
             if !self.requests.pop(&mut self.chain, &self.memory)? {
@@ -105,7 +109,7 @@ impl CdromWorker {
             self.requests
                 .give_back(&self.chain, &self.memory, written)?;
         }
-        poller.again(REQUESTS);
+        poller.again(token);
         Ok(false)
     }
 
@@ -141,6 +145,7 @@ impl CdromWorker {
                 ..Outcome::default()
             },
         };
+        self.disk.charge(outcome.written);
         let sense = outcome.sense.map(Sense::to_bytes);
         let mut bytes = [0; RESPONSE_HEAD + 18];
         if let Some(sense) = sense {
@@ -202,9 +207,8 @@ impl CdromWorker {
 
     /// Answers task management functions, which must find no earlier command unanswered, and questions for events.
     fn serve_control(&mut self, poller: &mut Poller) -> Result<(), RingError> {
-        let is_done = self.serve(poller)?;
+        let is_done = self.serve(CONTROL, poller)?;
         let Some(control) = self.control.as_mut().filter(|_| is_done) else {
-            poller.again(CONTROL);
             return Ok(());
         };
         for _ in 0..control.size() {
@@ -248,7 +252,7 @@ impl Handler for CdromWorker {
     fn handle(&mut self, token: u64, poller: &mut Poller) -> ControlFlow<()> {
         let served = match token {
             CONTROL => self.serve_control(poller),
-            _ => self.serve(poller).map(drop),
+            _ => self.serve(REQUESTS, poller).map(drop),
         };
         for ring in self.control.iter_mut().chain([&mut self.requests]) {
             ring.signal(&self.memory, &*self.interrupt);

@@ -14,6 +14,8 @@ pub(crate) struct NetCounters {
     pub(super) tx_packets: AtomicU64,
     pub(super) tx_bytes: AtomicU64,
     pub(super) tx_dropped: AtomicU64,
+    pub(super) rx_throttled: AtomicU64,
+    pub(super) tx_throttled: AtomicU64,
     /// Frames with which the card itself announced the guest.
     pub(super) announced: AtomicU64,
 }
@@ -43,6 +45,10 @@ readers! {
     tx_bytes,
     /// Frames that the tap refused, that were invalid, or that were sent while the link was down.
     tx_dropped,
+    /// How often receiving reached the rate limit.
+    rx_throttled,
+    /// How often sending reached the rate limit.
+    tx_throttled,
 }
 
 /// Adds to a counter.

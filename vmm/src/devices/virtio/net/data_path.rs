@@ -10,6 +10,7 @@ use super::rx::RxWorker;
 use super::shared::Shared;
 use super::tap::TapQueue;
 use super::tx::TxWorker;
+use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
 use crate::memory::GuestMemory;
@@ -18,6 +19,8 @@ use crate::memory::GuestMemory;
 pub(crate) struct DataPath {
     pub(super) shared: Arc<Shared>,
     pub(super) taps: Vec<Arc<TapQueue>>,
+    /// The receive and transmit account for each of `taps`.
+    pub(super) accounts: Vec<[Account; 2]>,
     pub(super) memory: GuestMemory,
     pub(super) features: u64,
     pub(super) interrupt: Arc<dyn VirtioInterrupt>,
@@ -35,13 +38,27 @@ impl DataPath {
             let shared = || self.shared.clone();
             let memory = || self.memory.clone();
             let interrupt = || self.interrupt.clone();
-            let rx = RxWorker::new(shared(), tap.clone(), rx, memory(), interrupt(), mergeable);
-            let tx = TxWorker::new(shared(), tap.clone(), tx, memory(), interrupt())?;
+            let [rx_account, tx_account] = self.accounts[index].clone();
+            let rx = RxWorker::new(
+                shared(),
+                tap.clone(),
+                rx,
+                memory(),
+                interrupt(),
+                mergeable,
+                rx_account,
+            );
+            let tx = TxWorker::new(shared(), tap.clone(), tx, memory(), interrupt(), tx_account)?;
             let rx = Worker::spawn(&format!("rx{index}-{id}"), rx)?;
             let tx = Worker::spawn(&format!("tx{index}-{id}"), tx)?;
             self.workers.push((rx, tx));
         }
         Ok(())
+    }
+
+    /// Whether a rate limit is set, which only the workers can enforce.
+    pub(super) fn is_limited(&self) -> bool {
+        self.accounts.iter().flatten().any(Account::is_limited)
     }
 
     /// Tells the workers to stop, without waiting for them.

@@ -16,6 +16,7 @@ use super::persist;
 use super::shared::{Driver, NetHandle, Shared};
 use super::tap::{NetError, TapQueue};
 use super::vhost::{SwitchThread, VhostFiles};
+use crate::devices::virtio::rate_limiter::{Account, RateLimiter};
 use crate::devices::virtio::worker::Worker;
 use crate::devices::virtio::{
     ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice, VirtioInterrupt,
@@ -32,6 +33,8 @@ pub(crate) struct Net {
     features: u64,
     queue_sizes: Vec<u16>,
     taps: Vec<Arc<TapQueue>>,
+    /// The receive and transmit account for each of `taps`.
+    accounts: Vec<[Account; 2]>,
     /// Number of queue pairs in use in a restored state, until the card is activated.
     restored_pairs: Option<u16>,
     /// Whether the tap's queues are still enabled as the restored card left them.
@@ -92,6 +95,7 @@ impl Net {
             mtu: config.told_mtu(),
             features: config::features(config),
             queue_sizes,
+            accounts: vec![Default::default(); taps.len()],
             taps,
             restored_pairs: None,
             adopted: false,
@@ -112,6 +116,13 @@ impl Net {
         let (id, switch) = (&self.shared.id, self.shared.switch.clone());
         self.switch_thread = Some(SwitchThread::spawn(id, switch, files, writers.clone())?);
         Ok(())
+    }
+
+    /// Counts the NIC's frames against these limiters from its next activation on. Call
+    /// [`NetHandle::limit_changed`] after changing them.
+    pub(crate) fn limit_by(&mut self, receive: &Arc<RateLimiter>, transmit: &Arc<RateLimiter>) {
+        self.accounts
+            .fill_with(|| [receive.open_account(), transmit.open_account()]);
     }
 
     /// The card's handle for counters, link state and announcements, usable from any thread.
@@ -146,6 +157,7 @@ impl Net {
         self.shared.switch.activate(DataPath {
             shared: self.shared.clone(),
             taps: self.taps.clone(),
+            accounts: self.accounts.clone(),
             memory: common.memory.clone(),
             features: common.features,
             interrupt: common.interrupt.clone(),

@@ -19,6 +19,7 @@ use super::counters::add;
 use super::shared::Shared;
 use super::tap::TapQueue;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
+use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
@@ -82,8 +83,11 @@ pub(super) struct RxWorker {
     partial: Option<Partial>,
     given: Vec<(u16, u32)>,
     used: UsedChains,
+    account: Account,
     unsignalled_bytes: usize,
     starved: bool,
+    /// Whether the tap is paused because of the rate limit.
+    is_throttled: bool,
 }
 
 /// The result of trying to deliver one frame.
@@ -104,6 +108,7 @@ impl RxWorker {
         memory: GuestMemory,
         interrupt: Arc<dyn VirtioInterrupt>,
         mergeable: bool,
+        account: Account,
     ) -> Self {
         Self {
             shared,
@@ -122,8 +127,10 @@ impl RxWorker {
             partial: None,
             given: Vec::new(),
             used: UsedChains::default(),
+            account,
             unsignalled_bytes: 0,
             starved: false,
+            is_throttled: false,
         }
     }
 
@@ -140,7 +147,7 @@ impl RxWorker {
 
     fn serve(&mut self, poller: &mut Poller) -> Result<(), RxError> {
         for _ in 0..FRAMES_PER_CALL {
-            if poller.stop_requested() {
+            if poller.stop_requested() || self.throttle(poller)? {
                 return Ok(());
             }
             match self.step()? {
@@ -171,6 +178,25 @@ impl RxWorker {
         Ok(())
     }
 
+    /// Returns whether the next frame has to stay in the tap, and schedules the next attempt if so.
+    fn throttle(&mut self, poller: &mut Poller) -> io::Result<bool> {
+        // A partial frame has left the tap and is paid for. A pause would drop it, so it must not wait.
+        if self.partial.is_some() {
+            return Ok(false);
+        }
+        let delay = self.account.delay();
+        match (self.is_throttled, delay) {
+            (false, Some(_)) => poller.pause(TAP)?,
+            (true, None) => poller.unpause(TAP)?,
+            _ => {}
+        }
+        if let Some(delay) = delay {
+            poller.again_after(TAP, delay);
+        }
+        self.is_throttled = delay.is_some();
+        Ok(self.is_throttled)
+    }
+
     fn step(&mut self) -> Result<Step, RxError> {
         if let Some(partial) = self.partial {
             self.refill(partial.len)?;
@@ -197,6 +223,9 @@ impl RxWorker {
             Ok(len) => len,
             Err(error) => return tap_answer(&error, &self.shared.id),
         };
+        if self.account.charge(len.saturating_sub(HEADER_BYTES) as u64) {
+            add(&self.shared.counters.rx_throttled, 1);
+        }
         self.expect_after(len);
         if len <= HEADER_BYTES || !self.shared.link_up() {
             add(&self.shared.counters.rx_dropped, 1);

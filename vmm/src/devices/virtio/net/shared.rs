@@ -157,6 +157,11 @@ impl NetHandle {
         &self.shared.counters
     }
 
+    /// Makes the NIC leave vhost-net if a rate limit was set, or return to it if the limit was lifted. Does not block.
+    pub(crate) fn limit_changed(&self) {
+        self.shared.switch.wake();
+    }
+
     /// Sets the link up or down. While it is down, frames in both directions are dropped.
     #[cfg(test)]
     pub(crate) fn set_link_up(&self, up: bool) {

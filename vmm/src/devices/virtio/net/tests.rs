@@ -4,6 +4,7 @@
 mod announce;
 mod bridged;
 mod pairs;
+mod rate_limit;
 mod segmentation;
 mod taps;
 mod vhost;

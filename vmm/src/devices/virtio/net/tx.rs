@@ -15,6 +15,7 @@ use super::counters::add;
 use super::shared::Shared;
 use super::tap::TapQueue;
 use crate::devices::virtio::chain::{self, Chain, ChainError};
+use crate::devices::virtio::rate_limiter::Account;
 use crate::devices::virtio::used::UsedChains;
 use crate::devices::virtio::worker::{Handler, Poller, Source};
 use crate::devices::virtio::{ActiveQueue, VirtioInterrupt};
@@ -38,6 +39,7 @@ pub(super) struct TxWorker {
     interrupt: Arc<dyn VirtioInterrupt>,
     chain: Chain,
     used: UsedChains,
+    account: Account,
     unsignalled_bytes: u64,
     batching: Batching,
     /// Ends a pause between two batches.
@@ -51,6 +53,7 @@ impl TxWorker {
         queue: ActiveQueue,
         memory: GuestMemory,
         interrupt: Arc<dyn VirtioInterrupt>,
+        account: Account,
     ) -> io::Result<Self> {
         Ok(Self {
             shared,
@@ -60,6 +63,7 @@ impl TxWorker {
             interrupt,
             chain: Chain::default(),
             used: UsedChains::default(),
+            account,
             unsignalled_bytes: 0,
             batching: Batching::default(),
             timer: TimerFd::new()?,
@@ -76,7 +80,15 @@ impl TxWorker {
         loop {
             self.queue.queue.disable_notification(self.io.memory())?;
             let (start, mut bytes) = (Instant::now(), 0);
-            while self.chain_available(poller, &mut budget)? {
+            loop {
+                // Notifications stay disabled, because the timer brings the worker back.
+                if let Some(delay) = self.account.delay() {
+                    poller.again_after(KICK, delay);
+                    return Ok(());
+                }
+                if !self.chain_available(poller, &mut budget)? {
+                    break;
+                }
                 bytes += chain::total_len(&self.chain.readable);
                 self.send()?;
             }
@@ -125,6 +137,9 @@ impl TxWorker {
             }
             add(&counters.tx_packets, 1);
             add(&counters.tx_bytes, len - HEADER_BYTES as u64);
+            if self.account.charge(len - HEADER_BYTES as u64) {
+                add(&counters.tx_throttled, 1);
+            }
         } else {
             add(&counters.tx_dropped, 1);
         }

@@ -23,6 +23,7 @@ mod life;
 mod mirrored;
 mod multiqueue;
 mod random;
+mod rate_limit;
 mod requests;
 
 const RING: u64 = 0x10_0000;

@@ -3,12 +3,14 @@
 use super::taps::{HOST_MAC, configure_host, udp_frame};
 use super::*;
 use crate::devices::virtio::VirtioInterrupt;
+use crate::devices::virtio::rate_limiter::RateLimiter;
 use crate::memory::untracked::UntrackedWriters;
 use crate::opened::OpenedFiles;
 
 pub(super) struct VhostRig {
     pub(super) rig: Rig,
     writers: Arc<UntrackedWriters>,
+    limiter: Arc<RateLimiter>,
     socket: UdpSocket,
 }
 
@@ -35,6 +37,8 @@ impl VhostRig {
         let mut device = Net::open(&tap_config("gw0", 1)).unwrap();
         let writers = Arc::default();
         device.enable_vhost(files, &writers).unwrap();
+        let limiter = Arc::default();
+        device.limit_by(&limiter, &limiter);
         configure_host();
         let socket = UdpSocket::bind("10.99.0.1:9").unwrap();
         socket.connect("10.99.0.2:7").unwrap();
@@ -44,6 +48,7 @@ impl VhostRig {
         Self {
             rig,
             writers,
+            limiter,
             socket,
         }
     }
@@ -135,6 +140,24 @@ fn writes_are_logged_during_a_suspension() {
         assert!(nic.receive_is_logged());
         nic.assert_stays_off();
         drop(suspension);
+        nic.await_vhost();
+    });
+}
+
+#[test]
+fn the_workers_serve_the_nic_while_a_rate_limit_is_set() {
+    in_private_network(|| {
+        let Some(mut nic) = VhostRig::start() else {
+            return;
+        };
+        nic.limiter.set(1 << 20, 0);
+        nic.rig.device.handle().limit_changed();
+        eventually("vhost-net stops", || !nic.uses_vhost());
+        nic.send(1);
+        nic.receive(0..5);
+        nic.assert_stays_off();
+        nic.limiter.set(0, 0);
+        nic.rig.device.handle().limit_changed();
         nic.await_vhost();
     });
 }

@@ -129,11 +129,17 @@ fn reconcile(
         backend.stop(path);
         state.not_before = None;
     }
+    let is_limited = path.is_limited();
+    if is_limited {
+        backend.stop(path);
+    }
     if backend.is_running {
         return None;
     }
-    let is_ready =
-        writers.are_allowed() && path.shared.first_frame.at().is_some() && Backend::supports(path);
+    let is_ready = !is_limited
+        && writers.are_allowed()
+        && path.shared.first_frame.at().is_some()
+        && Backend::supports(path);
     let start = state.not_before.filter(|_| is_ready);
     let wait = start.map(|start| start.saturating_duration_since(Instant::now()));
     if wait == Some(Duration::ZERO) {
