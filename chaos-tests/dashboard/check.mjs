@@ -144,6 +144,164 @@ async function auditSlowMove(page) {
   await audit(page, 'a canceled migration');
 }
 
+/** Opens a new tab, which has not polled anything yet. */
+async function open(context, address, hash) {
+  const page = await tab(context);
+  await page.goto(`${address}${hash}`);
+  await live(page);
+  return page;
+}
+const shows = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+const detail = (page, term) => page.locator('.facts.list > div', { has: page.getByText(term, { exact: true }) }).locator('dd').innerText();
+const press = (page, name) => page.getByRole('button', { name, exact: true }).click();
+const isRunning = (name) => until(`${name} is running`, async () => (await ask('GET', `/v1/guests/${name}`)).state === 'running');
+
+async function checkCharts(context, address) {
+  const page = await open(context, address, '#/guests');
+  for (const path of ['nodes/alpha', 'guests/web-1']) {
+    await until(`${path} has samples`, async () => (await ask('GET', `/v1/${path}/history`)).samples.length > 1);
+    await go(page, `#/${path}`);
+    await shows(page, '.history figcaption', /In use \d.*[KMG]iB/);
+    const titles = await page.locator('.history figcaption > span').allTextContents();
+    check(`${path} has four charts`, titles.join() === 'CPU,Memory,Disk,Network', titles.join());
+    check('they have a text alternative', (await page.locator('.history .sr', { hasText: /average .* peak/ }).count()) === 4);
+  }
+  // A real gap would take minutes.
+  const [sample] = (await ask('GET', '/v1/nodes/alpha/history')).samples;
+  const samples = [600, 590, 580, 30, 20, 10].map((ago) => ({ ...sample, at: new Date(Date.now() - ago * 1000).toISOString() }));
+  await page.route('**/nodes/alpha/history', (route) => route.fulfill({ json: { samples } }));
+  await page.route('**/nodes/bravo/history', (route) => route.fulfill({ json: { samples: [] } }));
+  await go(page, '#/nodes/bravo');
+  await shows(page, '.history', 'No samples');
+  await go(page, '#/nodes/alpha');
+  const line = await page.locator('.history path.send').first().getAttribute('d');
+  check('a line is not drawn across a gap', line.match(/M/g).length === 2, line);
+  await page.close();
+}
+
+async function checkVmDetails(context, address) {
+  const { items: pools } = await ask('GET', '/v1/pools');
+  await ask('POST', '/v1/volumes', { name: 'tuned-root', pool: pools.find((pool) => pool.kind === 'local').id, node: 'alpha', size_bytes: 2 ** 20 });
+  // Nodes have a network only if they run as root.
+  const networks = (await ask('GET', '/v1/nodes/alpha')).networks.slice(0, 1).map(({ id }) => ({ network: id }));
+  const tuning = { pinned: true, start_priority: 7, disk_iops: 500 };
+  await ask('POST', '/v1/guests', { name: 'tuned', memory_bytes: 2 ** 27, node: 'alpha', disks: [{ volume: 'tuned-root' }], networks, tuning });
+  await isRunning('tuned');
+  const page = await open(context, address, '#/guests/tuned');
+  await shows(page, '.facts.list', 'alpha (primary): in sync');
+  check('a VM shows its disk and its replica', (await detail(page, 'disk0')).includes('tuned-root'));
+  for (const { id, mac, address: ip = '' } of (await ask('GET', '/v1/guests/tuned')).networks) {
+    const text = await detail(page, id);
+    check('a VM shows its addresses', text.includes(mac) && text.includes(ip), text);
+  }
+  const values = await Promise.all(['Pinned', 'Start priority', 'IOPS limit'].map((term) => detail(page, term)));
+  check('a VM shows the tuning that is set', /^Yes.*,7,500$/.test(values.join()) && !(await page.getByText('CPU limit').count()), values.join());
+
+  const { id } = await ask('POST', '/v1/guests/tuned/upgrade');
+  await until('the upgrade has completed', async () => (await ask('GET', `/v1/migrations/${id}`)).phase === 'completed');
+  for (const hash of ['#/guests/tuned', '#/moves', `#/moves/${id}`, '#/events']) {
+    await go(page, hash);
+    await shows(page, 'main', /in-place upgrade/i);
+  }
+  check('an in-place upgrade is labeled', true);
+  await page.close();
+}
+
+/** A real upgrade is too short to look at, and the other two states need a second binary and a broken cgroup. */
+async function checkVmWarnings(context, address) {
+  const guest = await ask('GET', '/v1/guests/tuned');
+  const page = await tab(context);
+  const upgrading = { ...guest, moving: { migration: guest.id, target: guest.node } };
+  await page.route('**/v1/guests?*', (route) => route.fulfill({ json: { items: [upgrading] } }));
+  await page.route(`**/v1/guests/${guest.id}?*`, (route) => route.fulfill({ json: upgrading }));
+  const usage = { type: 'usage', nodes: {}, guests: { [guest.id]: { resident_bytes: 0, outdated: true, limits_error: HOSTILE } } };
+  await page.routeWebSocket(/\/v1\/usage/, (socket) => socket.send(JSON.stringify(usage)));
+  await page.goto(`${address}#/guests/tuned`);
+  await shows(page, '.title', /Upgrading in place on alpha.*old version/);
+  await shows(page, '.note.warn', HOSTILE);
+  await audit(page, 'a VM with warnings');
+  await go(page, '#/');
+  check('a VM that is upgrading is drawn once', (await page.locator('a.berth').count()) === 1 && !(await page.locator('a.berth:is(.leaves, .comes)').count()));
+  await page.close();
+}
+
+/** Needs the VM of `auditSlowMove`, whose migration takes the only slot and so keeps the rebalance unfinished. */
+async function checkRebalancing(context, address) {
+  const { node } = await ask('GET', '/v1/guests/full');
+  for (const name of ['pair-1', 'pair-2']) {
+    await ask('POST', '/v1/guests', { name, memory_bytes: 2 ** 27, node: node.name, labels: { app: 'pair' } });
+    await isRunning(name);
+  }
+  await ask('POST', '/v1/rules', { name: 'pair-apart', guests: { app: 'pair' }, rule: { 'anti-affinity': { scope: 'node' } } });
+  await until('a migration is suggested', async () => (await ask('GET', '/v1/cluster/rebalance')).moves.some((move) => move.reason === 'rule'));
+
+  await ask('PATCH', '/v1/cluster/settings', { rebalance: 'off', migrations_per_node: 1 });
+  const page = await tab(context);
+  let plans = 0;
+  page.on('request', (request) => (plans += request.url().endsWith('/v1/cluster/rebalance')));
+  await page.goto(address);
+  await live(page);
+  check('no plan is requested while rebalancing is off', plans === 0);
+  await ask('PATCH', '/v1/cluster/settings', { rebalance: 'suggest' });
+  await shows(page, '.rebalance tbody tr', /pair-\d.*violates placement rule pair-apart.*CPU.*iB/);
+  await go(page, '#/guests');
+  await go(page, '#/');
+  check('a violated rule leads to a suggestion, from one request', plans === 1, `${plans} requests`);
+  await audit(page, 'rebalancing suggestions');
+
+  const slow = await ask('POST', '/v1/guests/full/migrate', { terms: { bandwidth_cap: 2 ** 16, compression: 'off' } });
+  await press(page, 'Apply');
+  await shows(page, '.rebalance', /Rebalancing in progress.*0 of/);
+  for (const [name, state] of [['Pause', 'paused'], ['Resume', 'running'], ['Abort', 'aborted']]) {
+    await press(page, name);
+    await until(`the rebalance is ${state}`, async () => (await ask('GET', '/v1/rebalances')).items[0].state === state);
+    if (state === 'paused') await audit(page, 'a paused rebalance');
+  }
+  check('a rebalance is started, paused, resumed and aborted', true);
+  await ask('POST', `/v1/migrations/${slow.id}/cancel`);
+
+  await press(page, 'Apply');
+  await until('the pair is apart', async () => {
+    const [one, other] = await Promise.all(['pair-1', 'pair-2'].map((name) => ask('GET', `/v1/guests/${name}`)));
+    return one.node.id !== other.node.id;
+  });
+  await go(page, '#/moves');
+  await shows(page, '.rebalance tbody tr', /pair-\d.*Not started/);
+  await shows(page, '.rebalance tbody tr', /pair-\d.*Migrated.*CPU.*CPU/);
+  check('a finished rebalance shows its expected and actual gain', true);
+  await audit(page, 'finished rebalances');
+  await go(page, '#/events');
+  await shows(page, '.what a', /rebalance-\d+ completed/);
+  check('its events are listed', true);
+  await page.close();
+}
+
+async function checkRoll(context, address) {
+  const label = (name, step) => ask('PUT', `/v1/nodes/${name}/labels`, { labels: step ? { 'godwit.roll': `0badcafe.${step}` } : {} });
+  const page = await open(context, address, '#/');
+  await label('bravo', 'pending');
+  for (const [step, text] of [['draining', 'draining'], ['command-0-0', 'running command 1'], ['command-1-f-2', 'rebooting'], ['restoring', 'migrating VMs back']]) {
+    await label('alpha', step);
+    await shows(page, '.roll', `alpha: ${text}Waiting: bravo`);
+  }
+  await go(page, '#/nodes/bravo');
+  await shows(page, '.roll', 'Waiting: bravo');
+  await audit(page, 'a rolling maintenance');
+  await Promise.all([label('alpha'), label('bravo')]);
+  await page.locator('.roll').waitFor({ state: 'detached' });
+  check('a rolling maintenance shows each step, until it is complete', true);
+  await page.close();
+}
+
+/** These checks audit pages too, so their context allows the checker's scripts. */
+async function loadAndMaintenance(browser, storageState, address) {
+  await until('the cluster has feature level 3', async () => (await ask('GET', '/v1/cluster')).feature_level >= 3);
+  await ask('PATCH', '/v1/cluster/settings', { rebalance_window_seconds: 3, rebalance_cooldown_seconds: 0 });
+  const context = await browser.newContext({ bypassCSP: true, storageState });
+  for (const part of [checkCharts, checkVmDetails, checkVmWarnings, checkRebalancing, checkRoll]) await part(context, address);
+  await context.close();
+}
+
 /** Every view, for those who do not see or have a small screen. The context lets the checker add its own scripts. */
 async function accessibility(browser, storageState, address) {
   const context = await browser.newContext({ bypassCSP: true, storageState });
@@ -221,6 +379,7 @@ try {
   await makeVolumeAndRule(page);
   await showHostileText(page);
   await accessibility(browser, await context.storageState(), plain);
+  await loadAndMaintenance(browser, await context.storageState(), plain);
   await manyTabs(context, plain);
   await manyGuests(browser, page);
   check('nothing on the console', !messages.length, messages.slice(0, 3).join(' / '));

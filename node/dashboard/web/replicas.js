@@ -10,10 +10,10 @@ function describe(replica, showPool) {
   return `${place}: ${stateWord(replica.state).toLowerCase()}${progress}${replica.message ? ` (${replica.message})` : ''}`;
 }
 
-/** The state of the volume, then one line for each replica. */
-export function replicas(found) {
-  if (found.replicas.length === 1 && found.state === 'in-sync') return h('div', {}, 'Not replicated');
+/** The state of the volume, then one line for each replica. A sole healthy replica is listed only with `showSole`. */
+export function replicas(found, showSole) {
+  const lines = found.replicas.map((one) => h('div', {}, h('small', {}, describe(one, found.moving_to))));
+  if (found.replicas.length === 1 && found.state === 'in-sync') return h('div', {}, 'Not replicated', showSole ? lines : null);
   const inSync = new Set(found.replicas.filter((one) => one.state === 'in-sync').map((one) => one.node.id));
-  return h('div', {}, state(found.state), `, ${inSync.size} of ${found.wanted}`, found.moving_to ? `, moving to pool ${found.moving_to.name}` : null,
-    found.replicas.map((one) => h('div', {}, h('small', {}, describe(one, found.moving_to)))));
+  return h('div', {}, state(found.state), `, ${inSync.size} of ${found.wanted}`, found.moving_to ? `, moving to pool ${found.moving_to.name}` : null, lines);
 }

@@ -4,7 +4,7 @@ import { h } from '../dom.js';
 import { ago, count, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
 import { changed, db } from '../store.js';
-import { act, bar, button, icon, to } from '../ui.js';
+import { act, bar, button, icon, isInPlace, to } from '../ui.js';
 import { drainShare, moving, since, why } from './overview.js';
 
 const TONES = {
@@ -19,6 +19,7 @@ function where(object) {
   if (found) return object.kind === 'migration' ? to.move(found) : to[object.kind](found);
   if (object.kind === 'volume' || object.kind === 'image') return '#/volumes';
   if (object.kind === 'rule') return '#/rules';
+  if (object.kind === 'rebalance') return db.rebalances.get(object.id)?.ended ? '#/moves' : '#/';
   const drain = object.kind === 'operation' && db.operations.get(object.id);
   return drain ? `${to.node(drain.node)}/drain` : null;
 }
@@ -33,14 +34,14 @@ function tasks() {
       return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated, started ${ago(since(drain.created))}`)),
         bar(share, `${gone} of ${gone + left} VMs migrated`), button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `Aborted the drain and uncordoned ${drain.node.name}`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
     }),
-    moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} to ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
+    moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} ${isInPlace(move) ? 'on' : 'to'} ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
       h('span', {}), button('Cancel', () => act('POST', `/v1/migrations/${move.id}/cancel`, null, `Canceling the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
 }
 
 export default function events() {
   const view = { q: '', kind: '', most: 200 };
   const fits = (event) => {
-    if (view.kind === 'person' ? !isPerson(event.actor) : view.kind && event.object.kind !== view.kind) return false;
+    if (view.kind === 'person' ? !isPerson(event.actor) : view.kind && event.object.kind.replace('rebalance', 'migration') !== view.kind) return false;
     return !view.q || `${event.message} ${event.actor}`.toLowerCase().includes(view.q);
   };
   return {

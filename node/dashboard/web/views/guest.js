@@ -2,18 +2,19 @@
 
 import * as api from '../api.js';
 import { h } from '../dom.js';
-import { ago, bytes, count, percent, rate, span } from '../format.js';
+import { ago, bytes, count, cpus, percent, rate, span } from '../format.js';
 import { openConsole } from '../console.js';
+import { loadCharts } from '../history.js';
 import { replicas } from '../replicas.js';
 import { changed, db, learn, readUsage } from '../store.js';
-import { act, ask, bar, button, fact, failed, link, state, stateOf, to } from '../ui.js';
+import { act, ask, bar, button, fact, failed, icon, isInPlace, link, state, stateOf, to } from '../ui.js';
 import { since, why } from './overview.js';
 
 const VERDICTS = { chosen: ['ok', 'Best fit'], fits: ['', 'Eligible'], rejected: ['no', 'Not eligible'] };
 
 /** How it came to be where it is, from the last thing that put it there. */
 function whyHere(guest) {
-  const moves = [...db.migrations.values()].filter((one) => one.guest.id === guest.id && one.phase === 'completed' && one.target.id === guest.node?.id);
+  const moves = [...db.migrations.values()].filter((one) => one.guest.id === guest.id && one.phase === 'completed' && !isInPlace(one) && one.target.id === guest.node?.id);
   const move = moves.sort((a, b) => (a.ended < b.ended ? 1 : -1))[0];
   const put = db.events.findLast((event) => event.object.id === guest.id && /^(started|failed-over)$/.test(event.event));
   if (move && !(put && put.at > move.ended)) {
@@ -24,10 +25,21 @@ function whyHere(guest) {
   return ['Placed on this node before the oldest available event.'];
 }
 
+const TUNING = [
+  ['pinned', 'Pinned', () => ['Yes', h('small', {}, 'rebalancing does not move it')]],
+  ['start_priority', 'Start priority', String],
+  ['cpu_weight', 'CPU weight', String],
+  ['cpu_limit_permille', 'CPU limit', cpus],
+  ['disk_bytes_per_second', 'Disk limit', rate],
+  ['disk_iops', 'IOPS limit', (n) => n.toLocaleString('en')],
+  ['network_bytes_per_second', 'Network limit', rate],
+];
+
 export default function guest([name, tab = 'placement']) {
   const view = { told: null, failure: null, at: 0 };
   let terminal = null;
   const path = `/v1/guests/${encodeURIComponent(name)}`;
+  const charts = loadCharts(path);
   const find = () => [...db.guests.values()].find((one) => one.name === name || one.id === name);
 
   let asked = false;
@@ -96,7 +108,7 @@ export default function guest([name, tab = 'placement']) {
     const moves = [...db.migrations.values()].filter((move) => move.guest.id === one.id).sort((a, b) => (a.created < b.created ? 1 : -1));
     if (!moves.length) return h('p', { class: 'empty' }, 'No recent migrations.');
     return h('ul', { class: 'rows plain' }, moves.map((move) => h('li', { key: move.id }, h('div', {},
-      h('a', { href: to.move(move) }, `${move.source.name} to ${move.target.name}`), ' ',
+      h('a', { href: to.move(move) }, isInPlace(move) ? `Upgrade on ${move.source.name}` : `${move.source.name} to ${move.target.name}`), ' ',
       move.phase === 'aborted' ? h('span', { class: 'bad' }, 'aborted') : move.ended ? `in ${span(Date.parse(move.ended) - Date.parse(move.created))}` : 'in progress',
       h('small', {}, `${why(move)}, ${ago(since(move.created))}`)))));
   }
@@ -107,15 +119,16 @@ export default function guest([name, tab = 'placement']) {
     const { disks, protection } = view.current ?? one;
     return h('dl', { class: 'facts list' },
       used ? [
-        fact('CPU usage', percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
+        fact('CPU usage', used.processor_permille === undefined ? '–' : percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
         fact('Dirty rate', rate(used.dirty_bytes_per_second), h('small', {}, 'unique pages')),
         fact('Memory', bytes(one.memory_bytes), h('small', {}, `${bytes(used.resident_bytes)} resident`)),
       ] : [fact('vCPUs', String(one.vcpus)), fact('Memory', bytes(one.memory_bytes))],
       fact('Failover (HA)', restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
       restart && protection ? fact('Protected', protection.survives_node_loss ? 'Yes' : h('span', { class: 'warn' }, 'No'), h('small', {}, protection.reason ?? 'it would survive the loss of its node now')) : null,
+      TUNING.map(([key, name, format]) => (one.tuning?.[key] === undefined ? null : fact(name, format(one.tuning[key])))),
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),
-      disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, 'read-only') : null, disk.replication ? replicas(disk.replication) : null)),
-      one.networks.map((card) => fact(card.id, card.network.name, h('small', { class: 'mono' }, card.address ?? card.mac))),
+      disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, disk.cdrom ? 'CD-ROM' : 'read-only') : null, disk.replication ? replicas(disk.replication, true) : null)),
+      one.networks.map((card) => fact(card.id, card.network.name, [card.address, card.mac].map((address) => address && h('div', { class: 'mono' }, address)))),
       fact('ID', h('span', { class: 'mono' }, one.id)));
   }
 
@@ -137,10 +150,12 @@ export default function guest([name, tab = 'placement']) {
       asked = true;
       if (tab === 'placement') explain();
       const running = one.state === 'running' || one.state === 'paused';
-      const place = one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
+      const used = db.usage.guests[one.id];
+      const place = stateOf(one) === 'upgrading' ? ['in place on ', link('node', one.node)] : one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
-        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(stateOf(one)), ' ', place)),
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(stateOf(one)), ' ', place,
+          used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary. Run `godwit cluster upgrade`.' }, 'old version')] : null)),
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
             running && one.intent === 'running' ? button('Stop', stop) : null,
@@ -148,12 +163,14 @@ export default function guest([name, tab = 'placement']) {
             one.intent === 'stopped' && !one.node ? [button('Delete', remove), button('Start', () => act('POST', `${path}/start`, {}, `Starting ${name}`), { class: 'primary' })] : null)),
         one.failure ? failed(one.failure) : null,
         one.stall ? failed(one.stall) : null,
+        used?.limits_error ? h('p', { key: 'limits', class: 'note warn' }, icon('warn'), `Limits are not in effect: ${used.limits_error}`) : null,
         h('nav', { class: 'tabs', 'aria-label': one.name }, tabs.map(([id, text]) =>
           h('a', { href: `${to.guest(one)}${id === 'placement' ? '' : `/${id}`}`, 'aria-current': tab === id ? 'page' : null }, text))),
         tab === 'console'
           ? running ? h('div', { class: 'console', keep: true }) : h('p', { class: 'empty' }, 'The console is unavailable because the VM is not running.')
           : h('div', { class: 'columns' },
             h('div', {}, h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
+              charts(),
               h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
             h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one))));
     },

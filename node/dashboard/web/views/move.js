@@ -5,7 +5,7 @@ import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
 import { plot, roundUp } from '../plot.js';
 import { changed, db } from '../store.js';
-import { act, bar, button, fact, failed, icon } from '../ui.js';
+import { act, bar, button, fact, failed, icon, isInPlace } from '../ui.js';
 import { since, why } from './overview.js';
 
 const PAGE = 4096;
@@ -16,6 +16,7 @@ const limitOf = (move) => move.terms.downtime_limit_ms ?? LIMIT_MS;
 /** The current phase, in a sentence. */
 function telling(now, move) {
   const { source, target } = move;
+  if (isInPlace(move)) return `Moving the VM to a new process on ${source.name}.`;
   if (move.offline) return 'Copying the disks of the stopped VM.';
   if (now?.phase === 'copying-disks') return 'Copying the local disks while the VM keeps running. Memory is copied afterwards.';
   switch (now?.phase) {
@@ -184,8 +185,8 @@ export default function move([id]) {
           h('table', { class: 'plain' }, h('caption', {}, h('b', {}, `Downtime: ${span(downtime.total_ms)}`), downtime.outside_ms ? ` (${span(downtime.outside_ms)} as seen from the network)` : ''),
             h('tbody', {}, PARTS.map(([key, name, text], n) => h('tr', {}, h('th', { scope: 'row' }, h('i', { class: `swatch part${n}` }), name), h('td', { class: 'n' }, span(downtime[key])), h('td', {}, text))))),
         ] : h('p', {}, 'The VM was never paused.')),
-      h('section', { 'aria-labelledby': 'course' }, h('h2', { id: 'course' }, 'Progress'), course(one, linesOf(all), all.total_ms, all.memory_bytes)),
-      h('section', { 'aria-labelledby': 'sent' }, h('h2', { id: 'sent' }, 'Data transferred'),
+      isInPlace(one) ? null : h('section', { 'aria-labelledby': 'course' }, h('h2', { id: 'course' }, 'Progress'), course(one, linesOf(all), all.total_ms, all.memory_bytes)),
+      isInPlace(one) ? all.warnings.map((text) => h('p', { class: 'note warn' }, text)) : h('section', { 'aria-labelledby': 'sent' }, h('h2', { id: 'sent' }, 'Data transferred'),
         h('p', {}, `Sent ${bytes(sent)} for ${bytes(all.memory_bytes)} of memory`, all.disk_bytes ? ` and ${bytes(all.disk_bytes)} of disks` : '', all.throttle_max_percent ? `. The VM was throttled by up to ${percent(all.throttle_max_percent / 100)}` : '', '.'),
         h('dl', { class: 'facts strip small' }, [['raw', 'Uncompressed'], ['zstd', 'Compressed'], ['delta', 'Deltas'], ['unchanged', 'Already on target'], ['zero', 'Zero pages'], ['disks', 'Disks']].filter(([key]) => key in all.bytes).map(([key, name]) => fact(name, bytes(all.bytes[key])))),
         h('div', { class: 'scroll', tabindex: 0, role: 'region', 'aria-label': 'Rounds' }, h('table', { class: 'plain rounds' },
@@ -212,18 +213,19 @@ export default function move([id]) {
       if (one.has_receipt) fetchReceipt();
       const now = view.lines.at(-1);
       const took = one.ended && Date.parse(one.ended) - Date.parse(one.created);
-      const headline = { completed: `${one.guest.name} migrated to ${one.target.name}`, aborted: `${one.guest.name} stayed on ${one.source.name}` }[one.phase] ?? `Migrating ${one.guest.name} to ${one.target.name}`;
+      const inPlace = isInPlace(one);
+      const headline = inPlace ? `In-place upgrade of ${one.guest.name}` : { completed: `${one.guest.name} migrated to ${one.target.name}`, aborted: `${one.guest.name} stayed on ${one.source.name}` }[one.phase] ?? `Migrating ${one.guest.name} to ${one.target.name}`;
       const downtime = view.receipt?.blackout?.total_ms;
       return h('div', { class: 'page move' },
         h('p', { class: 'up' }, h('a', { href: '#/moves' }, 'Migrations')),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, headline),
-          h('p', {}, one.phase === 'completed' ? [icon('ok'), ` Migrated from ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(one.ended))}.`]
+          h('p', {}, one.phase === 'completed' ? [icon('ok'), ` ${inPlace ? 'Upgraded on' : 'Migrated from'} ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(one.ended))}.`]
             : one.phase === 'aborted' ? `The migration was aborted after ${span(took)}.` : telling(now, one)),
           h('p', { class: 'quiet' }, `${why(one)}. `.replace(/^./, (c) => c.toUpperCase()), '')),
         one.ended ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', `/v1/migrations/${one.id}/cancel`, null, `Canceling the migration of ${one.guest.name}`)))),
-        way(one, now),
+        inPlace ? null : way(one, now),
         one.failure ? failed(one.failure) : null,
-        one.ended ? (view.receipt ? receipt(one) : null)
+        one.ended || inPlace ? (view.receipt ? receipt(one) : null)
           : view.once ? [figures(one), h('p', { class: 'note' }, 'This API version does not stream migration progress.', button('Refresh', () => readOnce(one, true)))]
             : now?.phase === 'copying-disks' ? diskCopy(now)
               : [figures(one), course(one, view.lines, (now?.at_ms ?? 0) + (now?.rest_ms ?? 0), db.guests.get(one.guest.id)?.memory_bytes ?? 1)]);

@@ -4,11 +4,14 @@ import { h } from '../dom.js';
 import { bytes, count, percent } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { loss } from '../health.js';
+import { loadCharts } from '../history.js';
+import { roll } from '../roll.js';
 import { db, readUsage } from '../store.js';
 import { act, ask, button, fact, nodeState, state, stateOf, to } from '../ui.js';
 
 export default function node([name]) {
   let asked = false;
+  const charts = loadCharts(`/v1/nodes/${encodeURIComponent(name)}`);
   return {
     title: name,
     render() {
@@ -36,12 +39,14 @@ export default function node([name]) {
             now === 'ready' && !one.witness ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
             now === 'cordoned' ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`)) : null,
             one.state === 'ready' ? h('a', { class: 'button primary', href: `${to.node(one)}/drain` }, now === 'draining' ? 'View drain' : 'Plan drain') : null)),
+        roll(),
         one.witness ? null : berths(one, all, usage),
         one.witness ? null : h('dl', { class: 'facts strip' },
           fact('Allocated memory', h('b', {}, percent(one.used_memory_bytes / one.memory_bytes)), h('small', {}, `${bytes(one.used_memory_bytes)} of ${bytes(one.memory_bytes)}`)),
           fact('Allocated vCPUs', h('b', {}, one.used_vcpus), h('small', {}, `on ${count(one.cpus, 'CPU')}`)),
           usage ? fact('Memory in use', h('b', {}, percent(1 - usage.available_bytes / one.memory_bytes)), h('small', {}, `load ${(usage.load_permille / 1000).toFixed(1)}`)) : null,
           worst ? fact('Failover capacity', h('b', { class: worst.survives_loss ? '' : 'warn' }, worst.survives_loss ? 'Sufficient' : `No capacity for ${count(worst.homeless.length, 'VM')}`), h('small', {}, worst.waiting ? `${count(worst.waiting, 'VM')} would not fail over` : 'if this node fails (worst case)')) : null),
+        charts('CPU wait, disk and network are totals of the VMs on this node.'),
         h('div', { class: 'columns' },
           h('section', { 'aria-labelledby': 'on' }, h('h2', { id: 'on' }, 'VMs'),
             all.length ? h('table', { class: 'plain' }, h('thead', {}, h('tr', {}, ['VM', 'State', 'Memory', 'vCPUs'].map((text, n) => h('th', { scope: 'col', class: n > 1 ? 'n' : '' }, text)))),

@@ -4,9 +4,11 @@ import { h } from '../dom.js';
 import { ago, bytes, count, list, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { health, loss } from '../health.js';
+import { rebalancing } from '../rebalance.js';
+import { roll } from '../roll.js';
 import { db } from '../store.js';
 import { entryText, fold } from '../event-log.js';
-import { bar, fact, icon, link, nodeState, state, to } from '../ui.js';
+import { bar, fact, icon, isInPlace, link, nodeState, state, to } from '../ui.js';
 
 export const moving = () => [...db.migrations.values()].filter((one) => !one.ended).sort((a, b) => (a.created < b.created ? -1 : 1));
 export const since = (time) => db.now() - Date.parse(time);
@@ -44,10 +46,11 @@ function facts() {
 
 /** How far a migration is, from what the cluster knows: the rest is on its own page. */
 const moveRow = (move) => h('li', { key: move.id }, icon('move'), h('div', {},
-  h('a', { href: to.move(move) }, move.guest.name), ` is migrating from ${move.source.name} to ${move.target.name}`,
+  h('a', { href: to.move(move) }, move.guest.name), isInPlace(move) ? ` is upgrading on ${move.source.name}` : ` is migrating from ${move.source.name} to ${move.target.name}`,
   h('small', {}, `${why(move)}, ${span(Math.max(0, since(move.created)))} elapsed`)));
 
 export const why = (move) => {
+  if (isInPlace(move)) return `in-place upgrade requested by ${move.asked_by}`;
   const drain = move.reason.drain && db.operations.get(move.reason.drain.operation);
   if (drain?.node.id === move.target.id) return `return after the drain of ${move.target.name}`;
   if (move.reason.drain) return `drain of ${move.source.name}`;
@@ -115,7 +118,7 @@ export default function overview() {
     render() {
       const guests = [...db.guests.values()];
       const nodes = [...db.nodes.values()].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
-      return h('div', { class: 'overview' }, verdict(), facts(),
+      return h('div', { class: 'overview' }, verdict(), facts(), roll(), rebalancing(),
         h('div', { class: 'columns' },
           h('section', { class: 'nodes', 'aria-labelledby': 'nodes' },
             h('header', {}, h('h2', { id: 'nodes' }, 'Nodes'),
