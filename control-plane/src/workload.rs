@@ -384,6 +384,7 @@ impl Workload {
             },
             failover: FailoverPolicy::Restart { priority },
             options: Default::default(),
+            tuning: Default::default(),
         }
     }
 

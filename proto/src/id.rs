@@ -153,6 +153,10 @@ uuid_id! {
     OperationId
 }
 uuid_id! {
+    /// A rebalance.
+    RebalanceId
+}
+uuid_id! {
     /// An idempotency key: a request that is sent twice with the same key is carried out once.
     RequestId
 }

@@ -108,14 +108,25 @@ impl Agent {
 
 impl Look<'_> {
     fn guest(&mut self, desired: &DesiredGuest, found: &[Found]) {
-        let of_guest = || found.iter().filter(|process| process.guest == desired.id);
-        if of_guest().any(|process| process.epoch > desired.epoch) {
+        // The other end of an in-place migration has its own entry in the desired state.
+        let peer = match &desired.role {
+            Role::Source(moving) | Role::Target(moving) if moving.peer == self.agent.node => {
+                Some(moving.peer_epoch)
+            }
+            _ => None,
+        };
+        let of_guest = || {
+            found
+                .iter()
+                .filter(|process| process.guest == desired.id && Some(process.epoch) != peer)
+        };
+        if of_guest().any(|process| process.epoch > desired.aborted.unwrap_or(desired.epoch)) {
             // The process is newer than this desired state, so a newer desired state is on its way.
             return;
         }
         let own = of_guest().find(|process| process.epoch == desired.epoch);
         let mut in_the_way = false;
-        for process in of_guest().filter(|process| process.epoch < desired.epoch) {
+        for process in of_guest().filter(|process| process.epoch != desired.epoch) {
             let revivable = desired.revives == Some(process.epoch)
                 && own.is_none()
                 && !matches!(process.doing, Doing::Ended(_))

@@ -41,6 +41,8 @@ fn guest(epoch: u64, role: Role) -> DesiredGuest {
         lease_pool: None,
         observed: ObservedState::Starting,
         observed_generation: Generation::new(1),
+        limits: Default::default(),
+        aborted: None,
         machine: GuestMachine {
             vcpus: 1,
             memory_bytes: 1 << 30,

@@ -20,7 +20,9 @@ pub fn desired(state: &State, node: NodeId) -> DesiredState {
         incarnation: held.map(|lease| lease.incarnation),
         lease: state.settings().lease,
         guests: guests
-            .filter_map(|guest| desired_guest(state, node, guest))
+            .flat_map(|guest| {
+                roles(state, node, guest).map(move |role| desired_guest(state, guest, role))
+            })
             .collect(),
         serves: state.served_by(node).map(|found| found.id).collect(),
         volumes: state
@@ -55,15 +57,19 @@ fn desired_volume(state: &State, node: NodeId, volume: &Volume) -> Option<Desire
     })
 }
 
-fn desired_guest(state: &State, node: NodeId, guest: &Guest) -> Option<DesiredGuest> {
-    let (epoch, role) = role(state, node, guest)?;
+fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> DesiredGuest {
+    // A migration in progress has the highest epoch.
+    let aborted = match guest.ownership.owner {
+        Owner::Moving(handoff) => Epoch::new(handoff.successor.get().saturating_sub(1)),
+        _ => guest.ownership.highest,
+    };
     let leased = guest.failover != FailoverPolicy::Never;
     let machine = machine(state, guest);
     let mut shared = machine
         .disks
         .iter()
         .filter(|disk| disk.shared && !disk.is_rbd());
-    Some(DesiredGuest {
+    DesiredGuest {
         id: guest.id,
         name: guest.meta.name.clone(),
         generation: guest.meta.generation,
@@ -77,7 +83,9 @@ fn desired_guest(state: &State, node: NodeId, guest: &Guest) -> Option<DesiredGu
         observed: guest.observed.state.clone(),
         observed_generation: guest.observed.generation,
         machine,
-    })
+        limits: guest.tuning.limits,
+        aborted: Some(aborted).filter(|aborted| *aborted > epoch),
+    }
 }
 
 /// The epoch of the memory that may continue. The log also records one when the target of an open handover is removed by
@@ -90,33 +98,44 @@ fn revivable(state: &State, guest: &Guest) -> Option<Epoch> {
     state.node(last.target).map(|_| epoch)
 }
 
-fn role(state: &State, node: NodeId, guest: &Guest) -> Option<(Epoch, Role)> {
-    let handoff = match guest.ownership.owner {
-        Owner::Node { node: owner, epoch } if owner == node => return Some((epoch, Role::Owner)),
-        Owner::Moving(handoff) => handoff,
-        Owner::Node { .. } | Owner::Nobody => return None,
-    };
-    let migration = state.migration(handoff.migration);
-    let with = |peer, peer_epoch| Move {
-        migration: handoff.migration,
-        peer,
-        peer_epoch,
-        window: handoff.window,
-        token: migration.and_then(|migration| migration.token.clone()),
-    };
-    match node {
-        _ if node == handoff.source => {
-            let role = Role::Source(with(handoff.target, handoff.successor));
-            Some((handoff.epoch, role))
+/// A node has two roles for a VM that migrates in place.
+fn roles(
+    state: &State,
+    node: NodeId,
+    guest: &Guest,
+) -> impl Iterator<Item = (Epoch, Role)> + use<> {
+    let roles = match guest.ownership.owner {
+        Owner::Node { node: owner, epoch } if owner == node => [Some((epoch, Role::Owner)), None],
+        Owner::Node { .. } | Owner::Nobody => [None, None],
+        Owner::Moving(handoff) => {
+            let migration = state.migration(handoff.migration);
+            let with = |peer, peer_epoch| Move {
+                migration: handoff.migration,
+                peer,
+                peer_epoch,
+                window: handoff.window,
+                token: migration.and_then(|migration| migration.token.clone()),
+            };
+            // The target's process would give up waiting while large disks are copied.
+            let is_target = node == handoff.target
+                && !migration.is_some_and(|migration| state.is_copying_disks(migration));
+            [
+                (node == handoff.source).then(|| {
+                    (
+                        handoff.epoch,
+                        Role::Source(with(handoff.target, handoff.successor)),
+                    )
+                }),
+                is_target.then(|| {
+                    (
+                        handoff.successor,
+                        Role::Target(with(handoff.source, handoff.epoch)),
+                    )
+                }),
+            ]
         }
-        // The target's process would give up waiting while large disks are copied.
-        _ if migration.is_some_and(|migration| state.is_copying_disks(migration)) => None,
-        _ if node == handoff.target => {
-            let role = Role::Target(with(handoff.source, handoff.epoch));
-            Some((handoff.successor, role))
-        }
-        _ => None,
-    }
+    };
+    roles.into_iter().flatten()
 }
 
 /// The hardware of a guest, with all references resolved. They always resolve: the state refuses

@@ -37,7 +37,7 @@ struct Failures<'a> {
 /// A drain, the way out or home, and a guest.
 type Attempt = (OperationId, DrainWay, GuestId);
 
-/// Whether a drain or a restore has yet to migrate a VM with local volumes, and so needs [`Controller::set_space`].
+/// Whether a drain, a restore or a rebalance has yet to migrate a VM with local volumes, and so needs [`Controller::set_space`].
 #[must_use]
 pub fn needs_space(state: &State) -> bool {
     let running = state
@@ -62,6 +62,7 @@ pub fn needs_space(state: &State) -> bool {
     leaving
         .chain(returning)
         .any(|guest| has_local_volumes(state, guest))
+        || super::rebalance::needs_space(state)
 }
 
 impl Controller {

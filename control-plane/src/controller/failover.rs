@@ -71,6 +71,7 @@ impl Controller {
         self.failover_at = deadlines.into_iter().min();
         for step in plan.steps {
             let command = Command::Guest(step.to_fail_over());
+            self.boots.started(now, state, step);
             self.propose(Subject::Guest(step.guest), command, now, state, commands);
         }
     }

@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use godwit_proto::id::{GuestId, MigrationId, NodeId, OperationId, Revision, VolumeId};
+use godwit_proto::cluster::Rebalance;
+use godwit_proto::id::{
+    GuestId, MigrationId, NodeId, OperationId, RebalanceId, Revision, VolumeId,
+};
 
 use crate::state::State;
 
@@ -21,6 +24,7 @@ pub(super) enum Subject {
     Migration(MigrationId),
     Operation(OperationId),
     Volume(VolumeId),
+    Rebalance(RebalanceId),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +87,9 @@ fn revision(state: &State, subject: Subject) -> Revision {
     let meta = match subject {
         Subject::Lease(id) => state.lease(id).map(|lease| &lease.meta),
         Subject::Volume(id) => state.volume(id).map(|volume| &volume.meta),
+        Subject::Rebalance(id) => state
+            .object::<Rebalance>(id)
+            .map(|rebalance| &rebalance.meta),
         Subject::Guest(id) => state.guest(id).map(|guest| &guest.meta),
         Subject::Migration(id) => state.migration(id).map(|migration| &migration.meta),
         Subject::Operation(id) => state.operation(id).map(|operation| &operation.meta),

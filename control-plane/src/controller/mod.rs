@@ -16,16 +16,18 @@
 //! lapsed. It therefore carries the leader's reign (CLU-05).
 //!
 //! A lease counts as lapsed only when [`LeaseTable`] says so, and for no other reason. The
-//! controller migrates guests only away from a draining node, and stops none.
+//! controller migrates guests only for a drain, a restore or a rebalance, and stops none.
 //!
 //! The rules are in `docs/spec/cluster.md`.
 
+mod boot_order;
 mod desired;
 mod drains;
 mod failover;
 mod in_flight;
 mod migrations;
 mod patience;
+mod rebalance;
 mod replicas;
 mod restarts;
 #[cfg(test)]
@@ -75,6 +77,7 @@ pub struct Controller {
     unowned: BTreeSet<GuestId>,
     read: Option<Revision>,
     restarts: Patience<GuestId>,
+    boots: boot_order::BootOrder,
     moves: Patience<GuestId>,
     /// When each migration began to wait for its target to become ready.
     unready: BTreeMap<MigrationId, Duration>,
@@ -117,6 +120,7 @@ impl Controller {
             unowned: BTreeSet::new(),
             read: None,
             restarts: Patience::new(restarts::FIRST, restarts::LONGEST),
+            boots: boot_order::BootOrder::default(),
             moves: Patience::new(drains::FIRST, drains::LONGEST),
             unready: BTreeMap::new(),
             copy_deadlines: BTreeMap::new(),
@@ -267,6 +271,7 @@ impl Controller {
             self.restart(now, state, &mut commands);
             self.repair(now, state, &mut commands);
             self.drain(now, state, &mut commands);
+            self.rebalance(now, state, &mut commands);
         }
         commands
     }
@@ -287,6 +292,7 @@ impl Controller {
             self.unready_deadline(now),
             self.repairs.wake_at.map(|at| at.max(self.plan_again)),
             self.tell_at,
+            self.boots.wake_at.map(|at| at.max(self.plan_again)),
             self.failover_at.map(|at| at.max(self.plan_again)),
             is_news.then_some(self.plan_again),
         ];
@@ -304,6 +310,7 @@ impl Controller {
             || self.failover_at.is_some_and(|at| now >= at)
             || self.repairs.wake_at.is_some_and(|at| now >= at)
             || self.tell_at.is_some_and(|at| now >= at)
+            || self.boots.wake_at.is_some_and(|at| now >= at)
             || self
                 .unready_deadline(Duration::ZERO)
                 .is_some_and(|at| now >= at)

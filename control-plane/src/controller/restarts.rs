@@ -57,16 +57,21 @@ impl Controller {
     }
 
     pub(super) fn restart(&mut self, now: Duration, state: &State, commands: &mut Vec<Command>) {
+        self.boots.update(now, state, &self.unowned);
         if self.unowned.is_empty() {
             self.restarts.forget_others();
             return;
         }
         let failures = failures(state);
+        let mut gate = self
+            .boots
+            .gate(now, state, |node| self.heard.contains_key(&node));
         for step in plan::restart(state).steps {
             let failures = failures.get(&step.guest).copied().unwrap_or(0);
             let again = failures.saturating_sub(1);
             if self.restarts.is_due(step.guest, again, now)
                 && state.offline_migration_of(step.guest).is_none()
+                && self.boots.admit(&mut gate, now, state, step)
             {
                 let start = Command::Guest(step.to_start());
                 self.propose(Subject::Guest(step.guest), start, now, state, commands);

@@ -10,8 +10,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, FeatureLevel, Image, MigrationCommand, Node, NodeCommand,
-    NodeProcessor, Object, RaiseLevel,
+    ClusterCommand, Command, FeatureLevel, GuestCommand, Image, MigrationCommand, Node,
+    NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -46,6 +46,14 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     let (level, feature) = match command {
         Command::Resource(command) => command.requires().unwrap_or(NOTHING),
         Command::Replica(_) => (FeatureLevel::COMMITTED, "replicating a volume"),
+        Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
+        Command::Guest(GuestCommand::Tune { .. }) => (
+            FeatureLevel::COMMITTED,
+            "setting a VM's limits, start priority or pinning",
+        ),
+        Command::Migration(MigrationCommand::PrepareInPlace { .. }) => {
+            (FeatureLevel::COMMITTED, "upgrading a VM in place")
+        }
         Command::Image(_) => Image::REQUIRES.unwrap_or(NOTHING),
         Command::Migration(MigrationCommand::PrepareWithVolumes { .. }) => {
             (LOCAL_VOLUMES.level, MIGRATING_VOLUMES)

@@ -33,7 +33,8 @@ pub(super) fn check(state: &State) -> Vec<String> {
         let same = (migration.guest, &migration.phase) == (guest.id, &phase)
             && (migration.source, migration.epoch) == (handoff.source, handoff.epoch)
             && (migration.target, migration.successor) == (handoff.target, handoff.successor)
-            && handoff.source != handoff.target
+            && handoff.is_in_place()
+                == (migration.terms.mode == Some(godwit_proto::migrate::Mode::Local))
             && handoff.epoch < handoff.successor;
         if !same {
             wrong.push(format!("VM {name} is inconsistent with its migration"));

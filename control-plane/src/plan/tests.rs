@@ -15,7 +15,7 @@ use godwit_proto::id::{MigrationId, NodeId, OperationId};
 use godwit_proto::migrate::Terms;
 use proptest::prelude::*;
 
-use super::{drain, fail_over, rebalance, restart};
+use super::{drain, fail_over, restart};
 use crate::invariants;
 use crate::state::State;
 use crate::workload::{Random, Size, Workload};
@@ -122,51 +122,6 @@ proptest! {
         let running = workload.state.guests().filter(|g| g.intent == RunIntent::Running);
         let owned = running.filter(|guest| guest.ownership.owner != Owner::Nobody).count();
         prop_assert!(owned > 0, "nobody was stopped");
-    }
-
-    #[test]
-    fn rebalancing_evens_out_and_then_has_nothing_to_do(seed in any::<u64>()) {
-        let mut workload = Workload::full(SMALL, seed);
-        // Two nodes return empty from a repair.
-        let nodes: Vec<NodeId> = workload.state.nodes().map(|node| node.id).collect();
-        for node in &nodes[..2] {
-            let guests: Vec<_> = workload.state.guests_on(*node).map(|guest| guest.id).collect();
-            for guest in guests {
-                workload.report(guest, ObservedState::Stopped).unwrap();
-            }
-        }
-        let loads = |state: &State| {
-            let loads = nodes.iter().map(|node| state.inventory().load(*node).unwrap());
-            let mut loads: Vec<u32> = loads.collect();
-            loads.sort_unstable_by_key(|load| std::cmp::Reverse(*load));
-            loads
-        };
-        let mut number = 0_u32;
-        for _ in 0..200 {
-            let plan = rebalance(&workload.state, 4, 50);
-            if plan.steps.is_empty() {
-                return Ok(());
-            }
-            prop_assert!(plan.steps.len() <= 4);
-            let before = loads(&workload.state);
-            for step in plan.steps {
-                number += 1;
-                let mut bytes = [9; 16];
-                bytes[..4].copy_from_slice(&number.to_le_bytes());
-                let migration = MigrationId::from_bytes(bytes);
-                let prepare = step.to_migration(migration, MigrationReason::Rebalance, Terms::default());
-                prop_assert!(workload.apply(Command::Migration(prepare)).is_ok());
-                let open = MigrationCommand::OpenWindow { migration };
-                workload.apply(Command::Migration(open)).unwrap();
-                let epoch = workload.state.migration(migration).unwrap().successor;
-                let receipt = None;
-                let complete = MigrationCommand::Complete { migration, epoch, receipt };
-                workload.apply(Command::Migration(complete)).unwrap();
-            }
-            let after = loads(&workload.state);
-            prop_assert!(after < before, "{before:?} to {after:?}");
-        }
-        prop_assert!(false, "it never ends");
     }
 }
 

@@ -6,6 +6,7 @@
 use godwit_proto::cluster::{RuleKind, Scope, Strategy, Strength};
 use godwit_proto::id::NodeId;
 
+use super::candidates::Candidates;
 use super::demand::{CpuNeed, Demand, Purpose};
 use super::inventory::Inventory;
 use super::locality::common_nodes;
@@ -37,6 +38,7 @@ impl Scheduler {
     /// failure is chosen.
     pub fn choose(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> Option<NodeId> {
         self.filter(inventory, demand);
+        self.require_space(inventory, demand);
         let mut failed = demand.failed.clone();
         failed.retain(|slot| self.candidates.contains(*slot));
         for slot in &failed {
@@ -58,6 +60,20 @@ impl Scheduler {
             let slot = failed.find(|slot| has_room(inventory, demand, *slot))?;
             Some(inventory.id(slot))
         })
+    }
+
+    /// The nodes that could take a VM, for plans that choose among them by their own criteria.
+    pub(crate) fn candidates<'a>(
+        &'a mut self,
+        inventory: &'a Inventory,
+        demand: &'a Demand<'_>,
+    ) -> Candidates<'a> {
+        self.filter(inventory, demand);
+        Candidates {
+            inventory,
+            demand,
+            suitable: &self.candidates,
+        }
     }
 
     fn choose_candidate(&mut self, inventory: &Inventory, demand: &Demand<'_>) -> Option<NodeId> {
@@ -86,7 +102,7 @@ impl Scheduler {
         }
     }
 
-    /// Sets the candidates to the nodes that meet all requirements other than free capacity.
+    /// Sets the candidates to the nodes that meet all requirements other than free capacity and free space.
     fn filter(&mut self, inventory: &Inventory, demand: &Demand<'_>) {
         let candidates = &mut self.candidates;
         candidates.copy_from(&inventory.schedulable);
@@ -157,6 +173,10 @@ impl Scheduler {
                 candidates.remove(slot);
             }
         }
+    }
+
+    fn require_space(&mut self, inventory: &Inventory, demand: &Demand<'_>) {
+        let candidates = &mut self.candidates;
         if !demand.copied.is_empty() && inventory.space.is_measured() {
             self.scratch.copy_from(candidates);
             for slot in self.scratch.iter() {

@@ -28,6 +28,15 @@ impl Amount {
         }
     }
 
+    /// What is left after `other` is taken away.
+    #[must_use]
+    pub const fn minus(self, other: Self) -> Self {
+        Self {
+            memory_mib: self.memory_mib.saturating_sub(other.memory_mib),
+            cpu_milli: self.cpu_milli.saturating_sub(other.cpu_milli),
+        }
+    }
+
     /// The amount that guests can be allocated on a node.
     #[must_use]
     pub fn allocatable(capacity: &Capacity, overcommit: Overcommit) -> Self {

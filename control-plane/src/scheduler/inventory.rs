@@ -327,28 +327,17 @@ impl Inventory {
         Some(self.host(self.slot(node)?).free())
     }
 
+    /// The capacity that must be freed on a node before `amount` fits.
+    pub(crate) fn lacking(&self, node: NodeId, amount: Amount) -> Amount {
+        let host = self.slot(node).map(|slot| self.host(slot));
+        host.map_or(amount, |host| host.used.plus(amount).minus(host.total))
+    }
+
     /// The larger of a node's allocated shares of memory and processors, relative to
     /// [`WHOLE`](super::WHOLE).
     #[must_use]
     pub fn load(&self, node: NodeId) -> Option<u32> {
         Some(self.host(self.slot(node)?).load())
-    }
-
-    /// The load of a node if `amount` were added.
-    #[must_use]
-    pub fn load_with(&self, node: NodeId, amount: Amount) -> Option<u32> {
-        let mut host = *self.host(self.slot(node)?);
-        host.take(amount);
-        Some(host.load())
-    }
-
-    /// The load of a node if `amount` were removed.
-    #[must_use]
-    pub fn load_without(&self, node: NodeId, amount: Amount) -> Option<u32> {
-        let mut host = *self.host(self.slot(node)?);
-        host.used.memory_mib = host.used.memory_mib.saturating_sub(amount.memory_mib);
-        host.used.cpu_milli = host.used.cpu_milli.saturating_sub(amount.cpu_milli);
-        Some(host.load())
     }
 
     /// The nodes, by id.

@@ -15,6 +15,7 @@
 //! applied.
 
 mod bands;
+mod candidates;
 mod choose;
 mod cpu;
 mod demand;

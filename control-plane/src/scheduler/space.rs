@@ -258,7 +258,7 @@ impl Space {
                 MigrationPhase::Completed { .. } => migration.meta.revision > self.revision,
                 MigrationPhase::Aborted { .. } => false,
             };
-            if was_writing && counts(migration) {
+            if was_writing && !migration.is_in_place() && counts(migration) {
                 space.take(migration.target, self.rest(state, migration));
             }
         }

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use godwit_proto::cluster::{
     AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestOptions, MigrationCommand,
-    MigrationReason, NodeCommand, Owner, RunIntent, Scheduling,
+    MigrationReason, MoveOutcome, MoveReason, NodeCommand, Owner, RebalanceCommand, RebalanceMove,
+    RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{MigrationId, NodeId, OperationId, RequestId};
+use godwit_proto::id::{MigrationId, NodeId, OperationId, RebalanceId, RequestId};
 use godwit_proto::migrate::Terms;
 
 use super::host::Key;
@@ -316,7 +317,7 @@ impl World {
         }
         let expected = None;
         let id = guest.id;
-        match self.random.below(13) {
+        match self.random.below(16) {
             0 => Some(Command::Guest(GuestCommand::Stop {
                 guest: id,
                 expected,
@@ -390,6 +391,11 @@ impl World {
                     error: CodedError::new(ErrorCode::Cancelled, "cancelled"),
                 }))
             }
+            13 | 14 => Some(Command::Migration(MigrationCommand::PrepareInPlace {
+                migration: MigrationId::from_bytes(self.id()),
+                guest: id,
+            })),
+            15 => self.rebalance_wish(&guests),
             5..8 => {
                 let stopped = guests.iter().find(|guest| {
                     guest.intent == RunIntent::Stopped && guest.ownership.owner == Owner::Nobody
@@ -415,6 +421,37 @@ impl World {
                 Some(Command::Migration(self.truth.with_own_volumes(id, prepare)))
             }
         }
+    }
+
+    /// Starts a rebalance of up to three random VMs, or aborts the one that is running.
+    fn rebalance_wish(&mut self, guests: &[Guest]) -> Option<Command> {
+        if let Some(active) = self.truth.active_rebalance() {
+            return Some(Command::Rebalance(RebalanceCommand::Abort(active.id)));
+        }
+        let first = self.random.below(guests.len() as u64) as usize;
+        let moves = guests[first..].iter().filter_map(|guest| {
+            let Owner::Node { node: source, .. } = guest.ownership.owner else {
+                return None;
+            };
+            Some(RebalanceMove {
+                guest: guest.id,
+                source,
+                target: self.place(guest, Purpose::Move)?,
+                reason: MoveReason::CpuWait,
+                detail: String::new(),
+                expected_gain: 0,
+                wait_before: None,
+                actual_gain: None,
+                outcome: MoveOutcome::Pending,
+            })
+        });
+        let moves = moves.take(3).collect();
+        let id = RebalanceId::from_bytes(self.id());
+        Some(Command::Rebalance(RebalanceCommand::Start {
+            id,
+            automatic: false,
+            moves,
+        }))
     }
 
     fn a_node(&mut self) -> NodeId {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::DiskOwner;
+use godwit_proto::cluster::{DiskOwner, MigrationReason};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId};
 
@@ -53,6 +53,13 @@ impl World {
         let target = token.split(' ').next().and_then(|host| host.parse().ok());
         let target = target.expect("tokens here begin with the host");
         self.prepare_departure(host, key.0, migration);
+        if self
+            .truth
+            .migration(migration)
+            .is_some_and(|found| found.reason == MigrationReason::Rebalance)
+        {
+            self.count("migrations of rebalances");
+        }
         let Some(process) = self.process(host, key) else {
             return;
         };
@@ -314,6 +321,9 @@ impl World {
             process.memory = memory.unwrap_or(hands);
         }
         self.count("handovers");
+        if from_host == host {
+            self.count("handovers in place");
+        }
         self.note(|| format!("host {host}: {} at {} is handed over", key.0, key.1));
         self.tell(host, key, RunEvent::HandedOver);
         if self.sectors.contains_key(&key.0) {

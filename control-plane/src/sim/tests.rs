@@ -236,6 +236,8 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "writes postponed for lack of space",
             "guests that lost pages",
             "handovers",
+            "handovers in place",
+            "migrations of rebalances",
             "launches with explicit slots",
             "handovers of unknown fate",
             "moves that failed before the handover",

@@ -262,6 +262,40 @@ pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {
             "must be 1 minute to 365 days, or 0 for never",
         ));
     }
+    let (rebalance, boot) = (settings.rebalance, settings.boot);
+    let ranges = [
+        (
+            rebalance.window_s,
+            3..=3600,
+            "rebalancing window",
+            "must be 3 seconds to 1 hour",
+        ),
+        (
+            rebalance.cooldown_s,
+            0..=7 * 86_400,
+            "rebalancing cooldown",
+            "must be at most 7 days",
+        ),
+        (
+            rebalance.per_hour,
+            1..=1000,
+            "rebalancing limit",
+            "must be 1 to 1000 migrations per hour",
+        ),
+        (
+            boot.per_node,
+            1..=10_000,
+            "boots per node",
+            "must be 1 to 10000",
+        ),
+        (boot.time_s, 0..=3600, "boot time", "must be at most 1 hour"),
+    ];
+    if let Some((_, _, field, problem)) = ranges
+        .into_iter()
+        .find(|(value, range, ..)| !range.contains(value))
+    {
+        return Err(Refusal::invalid(field, problem));
+    }
     let lease = settings.lease;
     if !(1_000..=600_000).contains(&lease.duration_ms) {
         return Err(Refusal::invalid("lease", "duration must be 1 s to 10 min"));

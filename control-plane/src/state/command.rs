@@ -18,6 +18,7 @@ impl State {
             Command::Cluster(command) => self.apply_cluster(context, command),
             Command::Image(command) => self.apply_image(context, command),
             Command::Replica(command) => self.apply_replica(context, command),
+            Command::Rebalance(command) => self.apply_rebalance(context, command),
             Command::RaiseLevel(raise) => self.raise_level(context, raise),
         }
     }

@@ -26,7 +26,9 @@ impl State {
         };
         let (mut copied, mut end) = (CopiedDisks::default(), None);
         for (volume, found) in self.replicated_volumes(self.guest(migration.guest)?) {
-            let replica = found.on(migration.target).filter(|one| one.is_in_sync())?;
+            let replica = found
+                .on(migration.target)
+                .filter(|one| one.is_in_sync() && !migration.is_in_place())?;
             if during.contains(&replica.since.as_millis()) {
                 copied.size_bytes = copied.size_bytes.saturating_add(volume.size_bytes);
                 copied.sent_bytes = copied.sent_bytes.saturating_add(replica.resync_bytes);

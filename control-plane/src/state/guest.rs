@@ -9,7 +9,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 
 use super::ownership::as_restarted;
-use super::{Context, Refusal, State, check};
+use super::{Context, Refusal, State, check, tuning};
 use crate::scheduler::Purpose;
 
 /// Checks the description of a new guest by itself, without a look at what exists.
@@ -20,6 +20,7 @@ pub fn check_new_guest(new: &NewGuest) -> Result<(), CodedError> {
     check::name("VM name", &new.name)
         .and_then(|()| check::labels("labels", &new.options.with_labels(&new.labels)))
         .and_then(|()| check::template(&new.template))
+        .and_then(|()| tuning::check(&new.tuning))
         .map_err(|refusal| refusal.to_coded_error())
 }
 
@@ -49,6 +50,7 @@ impl State {
                 failed_on: Vec::new(),
             },
             options: new.options.clone(),
+            tuning: new.tuning,
         }
     }
 
@@ -94,6 +96,11 @@ impl State {
                 Ok(object)
             }
             GuestCommand::FailOver { guest, node } => self.fail_over(context, *guest, *node),
+            GuestCommand::Tune {
+                guest,
+                tuning,
+                expected,
+            } => self.tune(context, *guest, **tuning, *expected),
             GuestCommand::Delete { guest, expected } => {
                 self.delete_guest(context, *guest, *expected)
             }
@@ -107,6 +114,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         check::name("VM name", &new.name)?;
         check::labels("labels", &new.options.with_labels(&new.labels))?;
+        tuning::check(&new.tuning)?;
         self.guests.check_new(new.id, &new.name)?;
         self.check_template(new.id, &new.template, new.failover)?;
         self.check_nat_addresses(&new.template)?;

@@ -51,6 +51,9 @@ impl State {
                 let how = (reason, terms, Purpose::Move, offline);
                 self.prepare(context, *migration, *guest, *target, how, *expected)
             }
+            MigrationCommand::PrepareInPlace { migration, guest } => {
+                self.prepare_in_place(context, *migration, *guest)
+            }
             MigrationCommand::TargetReady { migration, token } => {
                 self.target_ready(context, *migration, token)
             }
@@ -83,11 +86,8 @@ impl State {
         (reason, terms, purpose, offline): (&MigrationReason, &Terms, Purpose, bool),
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
-        let object = ObjectRef::Migration(id);
-        if self.migrations.find(id).is_some() {
-            return Err(Refusal::Exists { object });
-        }
-        let mut guest = self.guests.want_at(guest, expected)?.clone();
+        self.check_new_migration(id)?;
+        let guest = self.guests.want_at(guest, expected)?.clone();
         let (source, epoch) = match offline {
             true => (self.offline_source(&guest)?, guest.ownership.highest),
             false => live_source(&guest)?,
@@ -97,6 +97,32 @@ impl State {
         self.check_fits(&guest, target, purpose)?;
         self.enforce_ports(&guest, target, purpose)?;
         self.check_replicas_can_migrate(&guest, target)?;
+        self.begin_migration(
+            context,
+            id,
+            guest,
+            (source, epoch, target),
+            (reason, terms, offline),
+        )
+    }
+
+    pub(super) fn check_new_migration(&self, id: MigrationId) -> Result<(), Refusal> {
+        let object = ObjectRef::Migration(id);
+        self.migrations
+            .find(id)
+            .map_or(Ok(()), |_| Err(Refusal::Exists { object }))
+    }
+
+    /// Records a migration that has passed all checks.
+    pub(super) fn begin_migration(
+        &mut self,
+        context: &Context<'_>,
+        id: MigrationId,
+        mut guest: Guest,
+        (source, epoch, target): (NodeId, Epoch, NodeId),
+        (reason, terms, offline): (&MigrationReason, &Terms, bool),
+    ) -> Result<ObjectRef, Refusal> {
+        let object = ObjectRef::Migration(id);
         let successor = guest.ownership.highest.next();
         let target_node = self.nodes.want(target)?;
         let migration = Migration {
@@ -121,12 +147,14 @@ impl State {
             memory_follows: false,
             offline,
         };
-        let message = format!(
-            "migrating VM {} from {} to {}",
-            guest.meta.name,
-            self.name_of(source),
-            self.name_of(target)
-        );
+        let (name, from) = (&guest.meta.name, self.name_of(source));
+        let message = match migration.is_in_place() {
+            true => format!("replacing the process of VM {name} on {from}"),
+            false => format!(
+                "migrating VM {name} from {from} to {}",
+                self.name_of(target)
+            ),
+        };
         guest.ownership.highest = successor;
         guest.ownership.revives = None;
         if offline {
@@ -158,7 +186,7 @@ impl State {
         Ok(object)
     }
 
-    fn check_migration_limits(&self, source: NodeId) -> Result<(), Refusal> {
+    pub(super) fn check_migration_limits(&self, source: NodeId) -> Result<(), Refusal> {
         let inventory = self.inventory();
         let (here, everywhere) = (inventory.migrations_of(source), inventory.migrations());
         if here >= self.settings.migrations_per_node {
@@ -176,7 +204,7 @@ impl State {
         Ok(())
     }
 
-    fn want_ready(&self, id: NodeId) -> Result<(), Refusal> {
+    pub(super) fn want_ready(&self, id: NodeId) -> Result<(), Refusal> {
         let node = self.nodes.want(id)?;
         match node.state {
             NodeState::Ready => Ok(()),
@@ -306,11 +334,11 @@ impl State {
         migration.receipt = receipt.map(Into::into);
         migration.memory_follows = receipt.is_none() && migration.terms.may_leave_memory();
         migration.token = None;
-        let message = format!(
-            "migrated VM {} to {}",
-            guest.meta.name,
-            self.name_of(handoff.target)
-        );
+        let (name, node) = (&guest.meta.name, self.name_of(handoff.target));
+        let message = match handoff.is_in_place() {
+            true => format!("replaced the process of VM {name} on {node}"),
+            false => format!("migrated VM {name} to {node}"),
+        };
         // The order matters: the source does not count as empty while the guest still needs memory
         // from it.
         self.put_migration(context, migration);
@@ -410,7 +438,7 @@ impl State {
 }
 
 /// The source of a new live migration, and its epoch.
-fn live_source(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
+pub(super) fn live_source(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
     let refuse = |found: &str, fix| {
         Err(Refusal::GuestState {
             name: guest.meta.name.clone(),

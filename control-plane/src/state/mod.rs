@@ -26,6 +26,7 @@ mod drain_plan;
 mod feature_level;
 mod guest;
 mod image;
+mod in_place;
 mod journal;
 mod migration;
 mod nat_addresses;
@@ -34,6 +35,7 @@ mod objects;
 mod offline_migration;
 mod ownership;
 mod rbd;
+mod rebalance;
 mod refusal;
 mod replica_commands;
 mod replica_queries;
@@ -43,6 +45,7 @@ mod snapshot;
 mod table;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tuning;
 mod volume_content;
 mod witness;
 
@@ -72,6 +75,7 @@ pub use journal::Watch;
 pub use migration::truncate_error;
 pub use node::check_identity;
 pub(crate) use ownership::as_restarted;
+pub use rebalance::rebalance_migration_id;
 pub use refusal::{JOIN_ANEW, Refusal};
 pub use resource::check_volume_name;
 pub use snapshot::{Frozen, Restore, RestoreError};
@@ -564,6 +568,7 @@ impl State {
         }
         self.index.add_migration(&migration);
         self.changed(context, ObjectRef::Migration(id));
+        self.record_rebalance_outcome(context, &migration);
         self.migrations.put(migration);
         let finished = &self.index.finished_migrations;
         if finished.len() > limits::MAX_FINISHED_MIGRATIONS

@@ -502,6 +502,7 @@ impl State {
             // lease, can tell.
             if let Owner::Moving(handoff) = guest.ownership.owner
                 && handoff.source == id
+                && !handoff.is_in_place()
                 && handoff.window == Window::Open
             {
                 return Err(self.in_use(object, format!("migration {}", handoff.migration)));

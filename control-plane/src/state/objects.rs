@@ -82,7 +82,7 @@ impl State {
         table.expect(HAS_TABLE)
     }
 
-    fn table_mut<T: Object>(&mut self) -> &mut Table<T> {
+    pub(super) fn table_mut<T: Object>(&mut self) -> &mut Table<T> {
         let mut tables = self.tables_mut();
         let table = tables.find_map(|table| (table as &mut dyn Any).downcast_mut());
         table.expect(HAS_TABLE)

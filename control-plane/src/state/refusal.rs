@@ -208,6 +208,14 @@ pub enum Refusal {
     /// The operation has ended already.
     #[error("the operation has already finished")]
     OperationEnded,
+    /// Only one rebalance runs at a time.
+    #[error(
+        "{name} has not finished; wait for it, or abort it with `godwit cluster rebalance --abort`"
+    )]
+    Rebalancing {
+        /// The name of the unfinished one.
+        name: String,
+    },
     /// The idempotency key was used for another request.
     #[error("the idempotency key was already used for a different request")]
     KeyReused,
@@ -239,6 +247,7 @@ impl Refusal {
             | Self::MigrationPhase { .. }
             | Self::LastNode { .. }
             | Self::LastHost { .. }
+            | Self::Rebalancing { .. }
             | Self::OperationEnded => ErrorCode::WrongState,
             Self::StaleEpoch { .. } => ErrorCode::StaleEpoch,
             Self::DoesNotFit { .. } => ErrorCode::Unschedulable,

@@ -273,6 +273,10 @@ impl Edit<'_> {
     }
 
     fn add(&mut self, id: NodeId) -> Result<(), Refusal> {
+        // The target of an in-place migration writes to a plain volume directly, which a new replica would miss.
+        if self.replication.is_plain() {
+            self.require_no_migration()?;
+        }
         let (node, pool) = (
             self.state.nodes.want(id)?,
             self.state.pools.want(self.replication.pool)?,

@@ -51,7 +51,7 @@ impl State {
     }
 
     /// Checks that the volumes of a VM allow a migration to `target`.
-    pub(super) fn check_replicas_can_migrate(
+    pub(crate) fn check_replicas_can_migrate(
         &self,
         guest: &Guest,
         target: NodeId,
@@ -104,7 +104,7 @@ impl State {
         Ok(())
     }
 
-    fn has_unconverted_volumes(&self, guest: &Guest) -> bool {
+    pub(super) fn has_unconverted_volumes(&self, guest: &Guest) -> bool {
         let mut volumes = guest
             .template
             .volumes

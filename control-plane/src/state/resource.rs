@@ -1,8 +1,8 @@
 //! Commands that concern pools, volumes, networks and placement rules.
 
 use godwit_proto::cluster::{
-    EventKind, Labels, Meta, Network, Node, ObjectRef, PlacementRule, Pool, PoolKind, Replication,
-    ResourceCommand, RuleKind, Strength, Volume,
+    EventKind, Labels, Meta, Network, Node, ObjectRef, PlacementRule, Pool, PoolKind, Rebalance,
+    Replication, ResourceCommand, RuleKind, Strength, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -12,7 +12,10 @@ use super::{Context, Refusal, State, check};
 
 /// An empty table for each kind that has no field in [`State`]. A new kind goes last, which is its place in a snapshot.
 pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
-    vec![Box::new(Table::<PlacementRule>::new())]
+    vec![
+        Box::new(Table::<PlacementRule>::new()),
+        Box::new(Table::<Rebalance>::new()),
+    ]
 }
 
 /// Checks whether a name is valid for a volume, before much work is done for it.

@@ -478,12 +478,6 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
             return Err(wrong(object, "is assigned to a node that does not exist"));
         }
         if let Owner::Moving(handoff) = guest.ownership.owner {
-            if handoff.source == handoff.target {
-                return Err(wrong(
-                    object,
-                    "is migrating to the node that it is already on",
-                ));
-            }
             let migration = state.migration(handoff.migration);
             if migration.is_none_or(|m| m.guest != guest.id || m.phase.is_finished()) {
                 return Err(wrong(

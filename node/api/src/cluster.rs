@@ -3,7 +3,7 @@
 use std::pin::Pin;
 
 use godwit_control_plane::state::State;
-use godwit_proto::api::{CephAccess, GuestUsage, HostUsage, NodeUsage, Standing};
+use godwit_proto::api::{CephAccess, GuestUsage, History, HostUsage, NodeUsage, Standing};
 use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
@@ -87,6 +87,12 @@ pub trait Cluster: Images {
     fn node_usage(&self, node: NodeId) -> BoxFuture<'_, Option<NodeUsage>> {
         Box::pin(async move { self.host_usage(node).await.map(|usage| usage.node) })
     }
+
+    /// The last hour of a node's load, or that of a VM while it ran there; `None` if the node does not respond at once.
+    fn history(&self, node: NodeId, guest: Option<GuestId>) -> BoxFuture<'_, Option<History>>;
+
+    /// Makes a node restart its daemon with the installed binary. Returns once the node has checked the binary.
+    fn restart(&self, node: NodeId) -> BoxFuture<'_, Result<(), CodedError>>;
 
     /// Refuses a path from which guests may not use files, according to this node's configuration. The path need not
     /// exist.

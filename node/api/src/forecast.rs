@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use godwit_control_plane::plan::rebalance::CopyRates;
 use godwit_control_plane::state::State;
 use godwit_migration::forecast::{DirtyCurve, Forecast, Measured, PageCost};
 use godwit_migration::options::Options;
@@ -75,6 +76,17 @@ impl PastMoves {
         moves.sort_by_key(|one| std::cmp::Reverse(one.meta.revision));
         let read = moves.iter().take(MAX_RECEIPTS).filter_map(|one| read(one));
         Self(read.collect())
+    }
+
+    /// The speed of the latest migrations. `None` before anything was measured.
+    pub(super) fn rates(&self) -> Option<CopyRates> {
+        let memory = self.0.first()?.rate * PAGE_BYTES as f64;
+        let disk = self
+            .0
+            .iter()
+            .find_map(|past| past.disk_rate)
+            .unwrap_or(memory);
+        Some(CopyRates { memory, disk })
     }
 
     /// Forecasts the migration of a VM with this much memory, and `disk_bytes` to copy first. `None` before anything was measured.

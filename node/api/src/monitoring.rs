@@ -3,6 +3,7 @@
 use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use axum::Router;
 use axum::extract::Request;
@@ -29,11 +30,24 @@ impl MonitoringSocket {
     /// # Errors
     /// The address is in use, or not of this machine.
     pub async fn bind(address: SocketAddr) -> Result<Self, CodedError> {
-        let listener = TcpListener::bind(address).await.map_err(|error| {
-            let text = format!("cannot listen on {address} (TCP) for monitoring: {error}");
-            CodedError::new(ErrorCode::Other, text)
-                .with_fix("set `listen_metrics` to another address in the node's config.json")
-        })?;
+        Self::resume(address, None).await
+    }
+
+    /// As [`MonitoringSocket::bind`], with the listener from before a restart if there is one.
+    ///
+    /// # Errors
+    /// As [`MonitoringSocket::bind`].
+    pub async fn resume(
+        address: SocketAddr,
+        previous: Option<std::net::TcpListener>,
+    ) -> Result<Self, CodedError> {
+        let listener = super::tls::listen(address, previous)
+            .await
+            .map_err(|error| {
+                let text = format!("cannot listen on {address} (TCP) for monitoring: {error}");
+                CodedError::new(ErrorCode::Other, text)
+                    .with_fix("set `listen_metrics` to another address in the node's config.json")
+            })?;
         Ok(Self(listener))
     }
 
@@ -43,6 +57,12 @@ impl MonitoringSocket {
     /// The kernel's error.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
+    }
+}
+
+impl AsFd for MonitoringSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 

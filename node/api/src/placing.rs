@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use godwit_control_plane::plan::rebalance::{Loads, make_room};
 use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Space, explain};
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, labels};
 use godwit_proto::cluster::{
-    FeatureLevel, Guest, GuestOptions, GuestTemplate, NewGuest, Owner, Volume, VolumeAttachment,
+    FeatureLevel, Guest, GuestOptions, GuestTemplate, GuestTuning, NewGuest, Owner, Volume,
+    VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Queues, Slots};
@@ -17,6 +19,7 @@ use godwit_proto::id::{GuestId, NodeId};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::service::Api;
+use super::view::{named_guest, named_node};
 use super::{find, nics};
 
 const MIB: u64 = 1 << 20;
@@ -72,7 +75,47 @@ pub(super) fn node(
             .map(|()| node.id)
             .map_err(|refusal| refusal.to_coded_error());
     }
-    best(state, state.inventory(), guest, purpose)
+    let best = best(state, state.inventory(), guest, purpose);
+    best.map_err(|error| {
+        if purpose == Purpose::Start {
+            with_room(state, guest, error)
+        } else {
+            error
+        }
+    })
+}
+
+/// Adds the migrations after which a VM would fit to the error of its start.
+fn with_room(state: &State, guest: &Guest, mut error: CodedError) -> CodedError {
+    if error.code() != ErrorCode::Unschedulable {
+        return error;
+    }
+    let moves = make_room(state, (&Space::default(), &Loads::default()), guest, None);
+    let Some(first) = moves.first() else {
+        return error;
+    };
+    let name = |node| named_node(state, node).name;
+    let each: Vec<String> = moves
+        .iter()
+        .map(|one| {
+            format!(
+                "{} to {}",
+                named_guest(state, one.guest).name,
+                name(one.target)
+            )
+        })
+        .collect();
+    let room = format!(
+        "it would fit on {} after migrating {}: add --make-room to do that",
+        name(first.source),
+        each.join(", ")
+    );
+    error.fix = Some(
+        error
+            .fix
+            .map_or_else(|| room.clone(), |fix| format!("{room}; otherwise, {fix}")),
+    );
+    error
 }
 
 /// As [`node`], for a migration: the node must also have `space` for the volumes that are copied.
@@ -167,6 +210,7 @@ pub(super) fn new_guest(
             },
         },
         failover: request.failover.into(),
+        tuning: request.tuning.over(GuestTuning::default()),
     };
     new.template.slots = slots(&new.template, request)?;
     Ok(new)

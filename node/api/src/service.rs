@@ -132,13 +132,7 @@ impl Decision {
 impl Api {
     /// Calls `look` with the state of this node's replica.
     pub(super) fn look<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        let (mut look, mut seen) = (Some(look), None);
-        self.cluster.read(&mut |state| {
-            if let Some(look) = look.take() {
-                seen = Some(look(state));
-            }
-        });
-        seen.expect("a cluster shows its state before it returns")
+        self::look(&self.cluster, look)
     }
 
     /// Waits until this node's replica is at least as new as the request, unless old data is
@@ -264,6 +258,13 @@ impl Api {
         let waited = tokio::time::timeout(self.options.apply_time, applied).await;
         waited.is_ok_and(|applied| applied.is_ok())
     }
+}
+
+/// Calls `look` with the state of this node's replica.
+pub(super) fn look<R>(cluster: &Arc<dyn Cluster>, look: impl FnOnce(&State) -> R) -> R {
+    let (mut look, mut seen) = (Some(look), None);
+    cluster.read(&mut |state| seen = look.take().map(|look| look(state)));
+    seen.expect("a cluster shows its state before it returns")
 }
 
 /// The time by this node's clock.

@@ -10,6 +10,7 @@
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,6 +54,18 @@ impl TlsSocket {
     /// # Errors
     /// The address is in use, or the certificate is invalid.
     pub async fn bind(address: SocketAddr, credentials: &Credentials) -> Result<Self, CodedError> {
+        Self::resume(address, None, credentials).await
+    }
+
+    /// As [`TlsSocket::bind`], with the listener from before a restart if there is one.
+    ///
+    /// # Errors
+    /// As [`TlsSocket::bind`].
+    pub async fn resume(
+        address: SocketAddr,
+        previous: Option<std::net::TcpListener>,
+        credentials: &Credentials,
+    ) -> Result<Self, CodedError> {
         let unusable = |error: VerifyError| {
             CodedError::from_error(ErrorCode::CertificateInvalid, &error).with_fix(
                 "restore the node's identity, or remove the node and rejoin it to the cluster",
@@ -61,7 +74,7 @@ impl TlsSocket {
         let clients = Clients::of_the_api(&credentials.authority).map_err(unusable)?;
         let clients = Arc::new(clients);
         let config = config(credentials, clients.clone()).map_err(unusable)?;
-        let listener = TcpListener::bind(address).await.map_err(|error| {
+        let listener = listen(address, previous).await.map_err(|error| {
             let text = format!("cannot listen on {address} (TCP): {error}");
             CodedError::new(ErrorCode::Other, text)
                 .with_fix("choose another address with --listen-api")
@@ -80,6 +93,22 @@ impl TlsSocket {
     /// The kernel's error.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
+    }
+}
+
+impl AsFd for TlsSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.listener.as_fd()
+    }
+}
+
+pub(super) async fn listen(
+    address: SocketAddr,
+    previous: Option<std::net::TcpListener>,
+) -> io::Result<TcpListener> {
+    match previous {
+        Some(listener) => TcpListener::from_std(listener),
+        None => TcpListener::bind(address).await,
     }
 }
 

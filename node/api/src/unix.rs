@@ -5,6 +5,7 @@ use std::future::{Ready, ready};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use tokio::net::{UnixListener, UnixStream};
 
@@ -22,7 +23,7 @@ const BACKLOG: i32 = 2048;
 pub struct UnixSocket {
     listener: UnixListener,
     path: PathBuf,
-    _file: Socket,
+    file: Arc<Socket>,
 }
 
 impl UnixSocket {
@@ -32,7 +33,14 @@ impl UnixSocket {
     /// # Errors
     /// [`SocketError`]; nothing was created then.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
-        let file = Socket::bind_with_backlog(path, BACKLOG)?;
+        Self::of(Socket::bind_with_backlog(path, BACKLOG)?, path)
+    }
+
+    /// Serves a socket that is listening at `path` already.
+    ///
+    /// # Errors
+    /// There are too many open files.
+    pub fn of(file: Socket, path: &Path) -> Result<Self, SocketError> {
         let failed = |source| SocketError::Listen {
             path: path.into(),
             source,
@@ -41,8 +49,14 @@ impl UnixSocket {
         Ok(Self {
             listener: UnixListener::from_std(listener).map_err(failed)?,
             path: path.into(),
-            _file: file,
+            file: Arc::new(file),
         })
+    }
+
+    /// The socket. It stays open, and keeps its file, as long as the result exists.
+    #[must_use]
+    pub fn file(&self) -> Arc<Socket> {
+        self.file.clone()
     }
 
     /// Lets the members of a group use the socket, and so do everything in the cluster.

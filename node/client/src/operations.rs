@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use godwit_proto::api::{
     CephAccess, ClusterStatus, Configure, Cordon, CreateGuest, CreateRequest, DiscardReplica,
-    DrainPlan, Event, Explanation, Guest, MigrateGuest, Migration, MoveVolume, Node, Operation,
-    Page, Pool, RecoverVolume, ReplaceLabels, ResizeVolume, Resource, Restore, SetNic, SetPolicy,
-    SetReplicas, SetSize, Settings, StartDrain, StartGuest, StartRestore, Usage, Volume, WatchLine,
-    Written,
+    DrainPlan, Event, Explanation, Guest, History, MigrateGuest, Migration, MoveVolume, Node,
+    Operation, Page, Pool, Rebalance, RebalancePlan, RecoverVolume, ReplaceLabels, ResizeVolume,
+    Resource, Restore, SetNic, SetPolicy, SetReplicas, SetSize, Settings, StartDrain, StartGuest,
+    StartRestore, Strategy, Tuning, Usage, Volume, WatchLine, Written,
 };
 use hyper::Method;
 use serde::Deserialize;
@@ -374,5 +374,62 @@ impl Client {
     /// Shows the node's metrics, as OpenMetrics text.
     pub fn metrics(&self) -> Call<String> {
         Call::new(self, Method::GET, "/metrics".into()).format(Format::Text)
+    }
+}
+
+/// Rebalancing, limits and upgrades.
+impl Client {
+    /// Shows the migrations that would improve the placement of VMs. With [`Call::force`], cooldowns are ignored.
+    pub fn plan_rebalance(&self, strategy: Option<Strategy>) -> Call<RebalancePlan> {
+        let name = strategy.map(|strategy| match strategy {
+            Strategy::Pack => "pack",
+            Strategy::Spread => "spread",
+            Strategy::Balanced => "balanced",
+        });
+        self.call(Method::GET, &["cluster", "rebalance"])
+            .param("strategy", name)
+    }
+
+    /// Shows the migrations after which a stopped VM can start, on `node` or on any node.
+    pub fn plan_room(&self, guest: &str, node: Option<&str>) -> Call<RebalancePlan> {
+        self.plan_rebalance(None)
+            .param("make_room_for", Some(guest))
+            .param("node", node)
+    }
+
+    /// Pauses a rebalance.
+    pub fn pause_rebalance(&self, rebalance: &str) -> Call<Written<Rebalance>> {
+        self.action::<Rebalance, _>(Method::POST, rebalance, "pause")
+    }
+
+    /// Resumes a paused rebalance.
+    pub fn resume_rebalance(&self, rebalance: &str) -> Call<Written<Rebalance>> {
+        self.action::<Rebalance, _>(Method::POST, rebalance, "resume")
+    }
+
+    /// Aborts a rebalance.
+    pub fn abort_rebalance(&self, rebalance: &str) -> Call<Written<Rebalance>> {
+        self.action::<Rebalance, _>(Method::POST, rebalance, "abort")
+    }
+
+    /// Changes a VM's limits, start priority or pinning.
+    pub fn set_guest_tuning(&self, guest: &str, request: &Tuning) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::PUT, guest, "tuning")
+            .json(request)
+    }
+
+    /// Shows the last hour of the load of a [`Node`] or a [`Guest`].
+    pub fn history<T: Resource>(&self, name: &str) -> Call<History> {
+        self.action::<T, _>(Method::GET, name, "history")
+    }
+
+    /// Restarts a node's daemon with the installed binary.
+    pub fn restart_node(&self, node: &str) -> Call<Node> {
+        self.action::<Node, _>(Method::POST, node, "restart")
+    }
+
+    /// Moves a running VM to a new process on its node, which runs the installed binary.
+    pub fn upgrade_guest(&self, guest: &str) -> Call<Written<Migration>> {
+        self.action::<Guest, _>(Method::POST, guest, "upgrade")
     }
 }

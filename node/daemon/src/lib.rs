@@ -13,6 +13,7 @@
 pub mod config;
 mod consensus;
 pub mod host;
+mod listeners;
 mod membership;
 mod metrics;
 mod network;
@@ -23,7 +24,7 @@ pub mod vms;
 
 use std::fs::File;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +40,9 @@ use self::consensus::broken_store;
 use self::consensus::raft_group;
 use self::consensus::raft_link::RaftLink;
 use self::host::not_running;
+use self::host::restart::{Inherited, Restarter};
 use self::host::systemd;
+use self::listeners::Listeners;
 use self::membership::record::MembershipRecord;
 use self::membership::status::Membership;
 use self::network::mesh;
@@ -92,6 +95,9 @@ pub struct Options {
 pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(), CodedError> {
     let data = &options.data;
     let _lock = lock(data)?;
+    let inherited = Inherited::take();
+    let has_restarted = inherited.unix.is_some();
+    let restarter = Arc::new(Restarter::new(options.program.path.clone()));
     open_files::raise_limit();
     let config = NodeConfig {
         processor: options.program.processor,
@@ -127,8 +133,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let agent = AgentLoop::new(me, LedgerFile::new(data.ledger()), guests.clone())?;
     let peers = Peers::bind(config.listen, &credentials)?;
     let peers = peers.with_renumbering(config.renumbered.clone());
-    let (address, config_api) = (config.address(), config.listen_api);
-    let listen_metrics = config.listen_metrics;
+    let (address, listen) = (config.address(), config.clone());
     let is_witness = config.witness;
     let replica = replica(&config, data, &credentials, &peers).await?;
     let node = Node::new(Opened {
@@ -144,38 +149,26 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         peers: peers.clone(),
         replica: replica.clone(),
         nat_activation: nat_activation.clone(),
+        restarter: restarter.clone(),
     });
     if !is_witness && let Err(error) = processes::net::may_make_taps() {
         tracing::warn!(%error, "the daemon cannot create tap devices, so VMs with a NIC will not be placed on this node");
     }
     let server = peers.serve(node.peer_rpc.clone());
     let socket = options.socket.clone();
-    make_directory_of(&socket)?;
-    let listener = godwit_api::UnixSocket::bind(&socket).map_err(|error| error.coded())?;
-    if let Some(group) = options.socket_group {
-        listener.open_to_group(group).map_err(|error| {
-            let text = format!(
-                "cannot make {} accessible to group {group}: {error}",
-                socket.display()
-            );
-            CodedError::new(ErrorCode::Other, text)
-                .with_fix("run the daemon as root, or as a member of that group")
-        })?;
-    }
-    let tls = match options.listen_api.or(config_api) {
-        Some(address) => Some(godwit_api::TlsSocket::bind(address, &credentials).await?),
-        None => None,
-    };
-    let monitoring = match listen_metrics {
-        Some(address) => Some(godwit_api::MonitoringSocket::bind(address).await?),
-        None => None,
-    };
+    let Listeners {
+        unix,
+        tls,
+        monitoring,
+        held,
+    } = Listeners::open(&options, &listen, &credentials, inherited).await?;
     let (stopping, stopped) = tokio::sync::watch::channel(false);
-    let router = godwit_api::router(
-        Arc::new(ApiBackend::new(node.clone())),
-        godwit_api::Options::default(),
-    );
+    let backend = Arc::new(ApiBackend::new(node.clone()));
+    let router = godwit_api::router(backend.clone(), godwit_api::Options::default());
     let mut tasks = JoinSet::new();
+    tasks.spawn(godwit_api::rebalance_when_leading(backend));
+    tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
+    tasks.spawn(guests.clone().enforce_limits());
     if let Some(tls) = tls {
         let address = tls.address().ok();
         tracing::info!(
@@ -188,7 +181,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         let router = godwit_api::monitoring(router.clone());
         tasks.spawn(godwit_api::serve(router, monitoring, stopped.clone()));
     }
-    tasks.spawn(godwit_api::serve(router, listener, stopped));
+    tasks.spawn(godwit_api::serve(router, unix, stopped));
     let space = SpaceGuard::new(me, node.log.clone(), node.vm_requests.clone());
     agent.space.get_or_init(|| space.clone());
     tasks.spawn(space.clone().watch_arrivals());
@@ -199,6 +192,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         guests: guests.clone(),
         program: options.program.clone(),
         dir: data.replica_servers(),
+        replaces_servers: has_restarted,
     });
     tasks.spawn(replicas.clone().run(agent.volumes.subscribe()));
     tasks.spawn(replicas.adopt_released_volumes());
@@ -254,8 +248,15 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     not_running::forget(&socket);
     tracing::info!(node = %me, %address, socket = %socket.display(), "ready");
     let store = data.replica();
+    let mut restarts = false;
+    let mut stop = std::pin::pin!(stop);
     let ended = tokio::select! {
-        () = stop => Ok(()),
+        () = &mut stop => Ok(()),
+        () = restarter.requested.notified() => {
+            tracing::info!("restarting with the installed binary");
+            restarts = true;
+            Ok(())
+        }
         why = broken_store::until_writable(replica.clone(), &store) => Err(why),
         // The tasks end only when they are told to, except when this node has left its cluster.
         Some(ended) = tasks.join_next() => {
@@ -265,7 +266,13 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
             Ok(())
         }
     };
-    systemd::notify("STOPPING=1");
+    systemd::notify(if restarts {
+        "RELOADING=1"
+    } else {
+        "STOPPING=1"
+    });
+    // Otherwise new clients would wait for a daemon that is not coming back.
+    let held = restarts.then_some(held);
     stopping.send_replace(true);
     node.leadership.hand_over().await;
     // Requests in progress get a moment to finish.
@@ -278,7 +285,13 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     peers.close().await;
     drop(node);
     replica.shutdown().await;
-    ended
+    match held {
+        // A signal that has arrived meanwhile would be lost in the restart.
+        Some(held) if tokio::time::timeout(Duration::ZERO, stop).await.is_err() => {
+            Err(restarter.exec(&held.descriptors()))
+        }
+        _ => ended,
+    }
 }
 
 fn has_left(data: &DataDir) -> CodedError {
@@ -286,20 +299,6 @@ fn has_left(data: &DataDir) -> CodedError {
     CodedError::new(ErrorCode::NotMember, text).with_fix(
         "to create a new node in its place, run `godwit cluster join - --data-dir ...` and enter a token from a member",
     )
-}
-
-/// Creates the directory of the socket if it is missing, for this user only.
-fn make_directory_of(socket: &Path) -> Result<(), CodedError> {
-    use std::os::unix::fs::DirBuilderExt;
-    let Some(parent) = socket.parent() else {
-        return Ok(());
-    };
-    let mut builder = std::fs::DirBuilder::new();
-    let made = builder.recursive(true).mode(0o700).create(parent);
-    made.map_err(|error| {
-        let text = format!("cannot create {}: {error}", parent.display());
-        CodedError::new(ErrorCode::Other, text).with_fix("choose another socket with --socket")
-    })
 }
 
 /// Locks the data directory, so that only one daemon uses it.

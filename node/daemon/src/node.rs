@@ -16,6 +16,7 @@ use crate::consensus::leader::Leadership;
 use crate::consensus::leader_client::LeaderClient;
 use crate::consensus::log_fetch::Following;
 use crate::consensus::round_trips::RoundTrips;
+use crate::host::restart::Restarter;
 use crate::membership::admission::Admission;
 use crate::membership::ca_key::CaKey;
 use crate::membership::joining::Joining;
@@ -34,6 +35,7 @@ use crate::storage::pools::Pools;
 use crate::storage::rbd::RbdPools;
 use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
+use crate::vms::history::LoadHistory;
 use crate::vms::processes::Guests;
 use godwit_peers::identity::{Authority, Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
@@ -55,6 +57,7 @@ pub(crate) struct Opened<'a> {
     pub(crate) replica: Replica,
     /// Whether the NAT network is here.
     pub(crate) nat_activation: Arc<NatActivation>,
+    pub(crate) restarter: Arc<Restarter>,
 }
 
 /// The parts of this node that the daemon runs, or that the API uses.
@@ -76,6 +79,7 @@ pub(crate) struct Node {
     pub(crate) admission: Arc<Admission>,
     pub(crate) leaving: Arc<Leaving>,
     pub(crate) vm_handlers: Arc<VmHandlers>,
+    pub(crate) history: Arc<LoadHistory>,
     pub(crate) vm_requests: Arc<VmRequests>,
     pub(crate) images: Arc<Images>,
     pub(crate) volumes: Arc<Volumes>,
@@ -171,8 +175,15 @@ impl Node {
         let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
         let links = Links::new(peers.clone(), replica.clone());
         let mesh = Mesh::new(links.clone());
-        let vm_handlers =
-            VmHandlers::new(opened.guests, pools.clone(), replica.clone(), peers.clone());
+        let history = Arc::new(LoadHistory::default());
+        let vm_handlers = Arc::new(VmHandlers {
+            guests: opened.guests,
+            pools: pools.clone(),
+            replica: replica.clone(),
+            peers: peers.clone(),
+            history: history.clone(),
+            restarter: opened.restarter,
+        });
         let vm_requests = Arc::new(VmRequests::new(
             id,
             replica.clone(),
@@ -221,6 +232,7 @@ impl Node {
             admission,
             leaving,
             vm_handlers,
+            history,
             vm_requests,
             images,
             volumes,

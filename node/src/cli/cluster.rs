@@ -17,9 +17,11 @@ use super::cluster_leave::Leave;
 use super::cluster_renumber::Renumber;
 use super::cluster_settings::SettingsArgs;
 use super::cluster_status::Status;
+use super::cluster_upgrade::Upgrade;
 use super::daemon::DATA_DIR;
 use super::guest_args::Assignment;
 use super::output::Output;
+use super::rebalance::RebalanceArgs;
 use super::roll::Roll;
 use super::token;
 use godwit_daemon::config::{DataDir, NewCluster, NodeConfig};
@@ -41,6 +43,8 @@ pub(super) enum Cluster {
     Leave(Leave),
     Renumber(Renumber),
     Roll(Roll),
+    Rebalance(RebalanceArgs),
+    Upgrade(Upgrade),
 }
 
 impl Cluster {
@@ -50,6 +54,8 @@ impl Cluster {
             Self::Settings(settings) => return settings.execute(),
             Self::Leave(leave) => return leave.execute(),
             Self::Roll(roll) => return roll.execute(),
+            Self::Rebalance(rebalance) => return rebalance.execute(),
+            Self::Upgrade(upgrade) => return upgrade.execute(),
             Self::Init(init) => init.run(),
             Self::Token(token) => token.run(),
             Self::Join(join) => join.run(),

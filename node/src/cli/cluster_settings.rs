@@ -5,12 +5,13 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use godwit_proto::api::{Configure, Lease, Overcommit, Settings, Strategy};
-use godwit_proto::cluster::LeaseProfile;
+use godwit_proto::cluster::{LeaseProfile, RebalanceMode};
 use godwit_proto::codes::CodedError;
 use godwit_system::size::{Size, bytes};
 
 use super::session::{Reach, Session};
 use super::table::Facts;
+use super::text::sign;
 
 /// Show cluster-wide settings, or change the ones given as options
 #[derive(Args, Debug)]
@@ -51,10 +52,38 @@ pub(super) struct SettingsArgs {
     /// Time between two scrubs of a replicated volume, in seconds or with an m, h or d suffix; 0 for never
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     scrub_interval: Option<u32>,
+    /// Whether the cluster rebalances VMs by itself
+    #[arg(long, value_enum, value_name = "MODE")]
+    rebalance: Option<RebalanceArg>,
+    /// How long a load must last before rebalancing reacts to it, in seconds or with an m or h suffix
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    rebalance_window: Option<u32>,
+    /// How long rebalancing leaves a VM alone after a migration, in seconds or with an m, h or d suffix
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    rebalance_cooldown: Option<u32>,
+    /// Maximum migrations that automatic rebalancing starts in an hour
+    #[arg(long, value_name = "NUMBER")]
+    rebalance_per_hour: Option<u32>,
+    /// Maximum VMs that boot concurrently on a node when the cluster restarts them
+    #[arg(long, value_name = "NUMBER")]
+    boots_per_node: Option<u32>,
+    /// How long a restarted VM counts as booting, and delays VMs of a lower start priority; 0 for no waiting
+    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    boot_time: Option<u32>,
     /// Raise the CPU baseline to all features that the current nodes have in common, for VMs started afterward. Use this
     /// after removing the last node with fewer features
     #[arg(long)]
     raise_cpu_baseline: bool,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum RebalanceArg {
+    /// No suggestions
+    Off,
+    /// The dashboard suggests migrations
+    Suggest,
+    /// The cluster migrates VMs by itself
+    Auto,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -139,6 +168,33 @@ fn replication(settings: &Settings) -> Option<String> {
     ))
 }
 
+/// `None` if the daemon's version cannot rebalance.
+fn rebalancing(settings: &Settings) -> Option<String> {
+    let cooldown = match settings.rebalance_cooldown_seconds? {
+        0 => "no cooldown".into(),
+        seconds => period("cooldown", seconds),
+    };
+    let (mode, window) = (
+        sign(&settings.rebalance?),
+        period("window", settings.rebalance_window_seconds?),
+    );
+    Some(format!(
+        "{mode}; {window}, {cooldown}, at most {} automatic migrations per hour",
+        settings.rebalance_migrations_per_hour?
+    ))
+}
+
+fn restarts(settings: &Settings) -> Option<String> {
+    Some(match settings.boot_seconds? {
+        0 => "all VMs concurrently".into(),
+        seconds => format!(
+            "by priority, {} VMs per node {}",
+            settings.boots_per_node?,
+            period("every", seconds)
+        ),
+    })
+}
+
 impl SettingsArgs {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.run(|session| {
@@ -190,6 +246,16 @@ impl SettingsArgs {
             resync_bytes_per_second: self.resync_rate.map(|rate| rate.0),
             replace_replicas_after_seconds: self.replace_replicas_after,
             scrub_interval_seconds: self.scrub_interval,
+            rebalance: self.rebalance.map(|mode| match mode {
+                RebalanceArg::Off => RebalanceMode::Off,
+                RebalanceArg::Suggest => RebalanceMode::Suggest,
+                RebalanceArg::Auto => RebalanceMode::Auto,
+            }),
+            rebalance_window_seconds: self.rebalance_window,
+            rebalance_cooldown_seconds: self.rebalance_cooldown,
+            rebalance_migrations_per_hour: self.rebalance_per_hour,
+            boots_per_node: self.boots_per_node,
+            boot_seconds: self.boot_time,
             revision: None,
         })
     }
@@ -242,6 +308,8 @@ fn facts(settings: &Settings) -> String {
             },
         )
         .add("replicas", replication(settings).unwrap_or_default())
+        .add("rebalancing", rebalancing(settings).unwrap_or_default())
+        .add("restarts", restarts(settings).unwrap_or_default())
         .add(
             "cpu baseline",
             baseline.map_or_else(String::new, |baseline| {

@@ -1,11 +1,13 @@
 //! `godwit node`: the daemon.
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::ExitCode;
 
 use clap::Args;
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
@@ -16,7 +18,7 @@ use super::processor::ProcessorArg;
 use crate::priority;
 use godwit_daemon::Options;
 use godwit_daemon::config::{DataDir, NodeConfig};
-use godwit_daemon::host::{boot_wait, not_running};
+use godwit_daemon::host::{boot_wait, not_running, restart};
 use godwit_guest::guest_process::spawn::GuestProgram;
 use godwit_system::address;
 
@@ -55,11 +57,20 @@ pub(super) struct Daemon {
     /// Log level: off, error, warn, info, debug or trace
     #[arg(long, value_name = "LEVEL", default_value = "info")]
     log: LevelFilter,
+    /// Only check that this binary could take over from a daemon with these options, in a cluster at this feature level
+    #[arg(long, value_name = "LEVEL", hide = true)]
+    check_restart: Option<u16>,
 }
 
 impl Daemon {
     /// Runs until it is told to end; the API is at `socket`.
     pub(super) fn execute(&self, socket: &Path) -> ExitCode {
+        if let Some(level) = self.check_restart {
+            return self.check(FeatureLevel(level)).map_or_else(
+                |error| Output::default().fail(&error),
+                |()| ExitCode::SUCCESS,
+            );
+        }
         match self.run(socket) {
             Ok(()) => {
                 not_running::forget(socket);
@@ -70,6 +81,15 @@ impl Daemon {
                 Output::default().fail(&error)
             }
         }
+    }
+
+    fn check(&self, level: FeatureLevel) -> Result<(), CodedError> {
+        level
+            .check_supported()
+            .map_err(|error| CodedError::from_error(ErrorCode::FeatureLevel, &error))?;
+        NodeConfig::load(&DataDir::existing(&self.data_dir)?)?;
+        writeln!(std::io::stderr(), "{}", restart::CHECK_PASSED)
+            .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
     }
 
     fn run(&self, socket: &Path) -> Result<(), CodedError> {

@@ -12,6 +12,7 @@ mod set;
 mod ssh;
 mod ssh_user;
 mod stop;
+mod tuning;
 mod wait_for_port;
 
 use std::process::ExitCode;
@@ -90,6 +91,9 @@ enum Command {
         /// Start the VM even if this uses capacity reserved for failover (N+1)
         #[arg(long)]
         force: bool,
+        /// If the VM fits nowhere, migrate a few other VMs so that it does
+        #[arg(long)]
+        make_room: bool,
         #[command(flatten)]
         wait: Wait,
     },
@@ -143,13 +147,12 @@ impl Vm {
                 guest,
                 node,
                 force,
+                make_room,
                 wait,
             } => {
                 let node = session.find_given::<Node>(node.as_deref())?;
-                let request = StartGuest { node };
                 let guest = guest.find(session, Purpose::Use)?;
-                let start = session.client.start_guest(&guest, &request).force(*force);
-                let started = parse(session.change(start)?)?;
+                let started = start(session, &guest, node, *force, *make_room)?;
                 tell_started(session, &started, *wait)
             }
             Command::Stop(stop) => stop.run(session),
@@ -175,6 +178,23 @@ impl Vm {
             }
         })
     }
+}
+
+fn start(
+    session: &Session,
+    guest: &str,
+    node: Option<String>,
+    force: bool,
+    make_room: bool,
+) -> Result<Written<Value>, CodedError> {
+    if make_room {
+        super::rebalance::make_room(session, guest, node.as_deref())?;
+    }
+    let start = session
+        .client
+        .start_guest(guest, &StartGuest { node })
+        .force(force);
+    Ok(parse(session.change(start)?)?)
 }
 
 fn list(session: &mut Session, node: Option<&str>, label: Option<&str>) -> Result<(), CodedError> {
@@ -209,6 +229,25 @@ impl Listed for Guest {
             macs.join(","),
         ]
     }
+
+    fn rows(guests: &[Self], session: &Session) -> Vec<Vec<String>> {
+        // Only the nodes know, and a read of old data must not wait for them.
+        let usage = (!session.stale)
+            .then(|| session.client.usage().wait().ok())
+            .flatten();
+        let row = |guest: &Self| {
+            let mut row = guest.row();
+            if usage
+                .as_ref()
+                .and_then(|usage| usage.guests.get(&guest.id))
+                .is_some_and(|usage| usage.outdated)
+            {
+                row[1].push_str(", old version");
+            }
+            row
+        };
+        guests.iter().map(row).collect()
+    }
 }
 
 /// Says on stderr where guests are slow for want of KVM.
@@ -232,6 +271,13 @@ fn state(guest: &Guest) -> String {
     };
     match guest.intent {
         Intent::Stopped if guest.node.is_some() => format!("{state}, stop requested"),
+        _ if guest
+            .moving
+            .as_ref()
+            .is_some_and(|moving| Some(&moving.target) == guest.node.as_ref()) =>
+        {
+            format!("{state}, upgrading")
+        }
         _ if guest.moving.is_some() => format!("{state}, migrating"),
         _ => state.into(),
     }
@@ -240,6 +286,7 @@ fn state(guest: &Guest) -> String {
 fn place(guest: &Guest) -> String {
     let node = guest.node.as_ref().map_or("", |node| &node.name);
     match (&guest.moving, &guest.memory_from) {
+        (Some(moving), _) if moving.target.name == node => node.into(),
         (Some(moving), _) => format!("{node} -> {}", moving.target.name),
         (None, Some(from)) if guest.stall.is_some() => {
             format!("{node}, memory still on {}", from.name)
@@ -303,6 +350,7 @@ fn facts(guest: &Guest) -> String {
         (None, Some(_)) => "",
         (None, None) => "built-in test guest",
     };
+    let usage = guest.usage.as_ref();
     let facts = Facts::default()
         .add("name", &guest.name)
         .add("id", &guest.id)
@@ -340,6 +388,21 @@ fn facts(guest: &Guest) -> String {
                 .map_or_else(String::new, |count| format!("{count} per disk and NIC")),
         )
         .add("warning", port_conflicts(guest).unwrap_or_default())
+        .add("tuning", tuning::describe(&guest.tuning))
+        .add(
+            "warning",
+            usage
+                .and_then(|usage| usage.limits_error.clone())
+                .unwrap_or_default(),
+        )
+        .add(
+            "version",
+            if usage.is_some_and(|usage| usage.outdated) {
+                "old; run `godwit cluster upgrade`"
+            } else {
+                ""
+            },
+        )
         .add("failover", failover(guest))
         .add("protected", protection(guest))
         .add("labels", labels(&guest.labels))

@@ -124,6 +124,19 @@ impl Socket {
         Ok(socket)
     }
 
+    /// Takes over a socket that this process has bound to `path` earlier. `None` if its file is gone.
+    #[must_use]
+    pub fn adopt(listener: UnixListener, path: &Path) -> Option<Self> {
+        let file = fs::symlink_metadata(path)
+            .ok()
+            .filter(|file| file.file_type().is_socket())?;
+        Some(Self {
+            listener,
+            path: path.into(),
+            identity: (file.dev(), file.ino()),
+        })
+    }
+
     /// The socket itself, which is non-blocking.
     #[must_use]
     pub fn listener(&self) -> &UnixListener {

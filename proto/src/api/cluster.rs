@@ -185,6 +185,24 @@ pub struct Settings {
     /// The time between two scrubs of a volume: 1 minute to 365 days, or 0 for never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval_seconds: Option<u32>,
+    /// Whether the cluster rebalances VMs by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance: Option<cluster::RebalanceMode>,
+    /// How long a load must last before rebalancing reacts to it: 3 seconds to 1 hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_window_seconds: Option<u32>,
+    /// How long rebalancing leaves a VM alone after a migration: up to 7 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_cooldown_seconds: Option<u32>,
+    /// Maximum number of migrations that automatic rebalancing starts in an hour, 1 to 1000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_migrations_per_hour: Option<u32>,
+    /// Maximum number of VMs that boot concurrently on a node when the cluster restarts them, 1 to 10000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boots_per_node: Option<u32>,
+    /// How long a restarted VM counts as booting: up to 1 hour, or 0 for no waiting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_seconds: Option<u32>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default)]
@@ -236,6 +254,24 @@ pub struct Configure {
     /// The time between two scrubs of a volume: 1 minute to 365 days, or 0 for never.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval_seconds: Option<u32>,
+    /// Whether the cluster rebalances VMs by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance: Option<cluster::RebalanceMode>,
+    /// How long a load must last before rebalancing reacts to it: 3 seconds to 1 hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_window_seconds: Option<u32>,
+    /// How long rebalancing leaves a VM alone after a migration: up to 7 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_cooldown_seconds: Option<u32>,
+    /// Maximum number of migrations that automatic rebalancing starts in an hour, 1 to 1000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_migrations_per_hour: Option<u32>,
+    /// Maximum number of VMs that boot concurrently on a node when the cluster restarts them, 1 to 10000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boots_per_node: Option<u32>,
+    /// How long a restarted VM counts as booting: up to 1 hour, or 0 for no waiting.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_seconds: Option<u32>,
     /// Whether to reserve failover capacity (N+1). If enabled, the cluster rejects changes that would leave too little
     /// capacity to restart the VMs of a failed node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -325,6 +361,12 @@ impl Settings {
             resync_bytes_per_second: Some(settings.replication.resync_rate),
             replace_replicas_after_seconds: Some(settings.replication.replace_after_s),
             scrub_interval_seconds: Some(settings.replication.scrub_interval_s),
+            rebalance: Some(settings.rebalance.mode),
+            rebalance_window_seconds: Some(settings.rebalance.window_s),
+            rebalance_cooldown_seconds: Some(settings.rebalance.cooldown_s),
+            rebalance_migrations_per_hour: Some(settings.rebalance.per_hour),
+            boots_per_node: Some(settings.boot.per_node),
+            boot_seconds: Some(settings.boot.time_s),
             cpu_baseline: baseline.map(|baseline| CpuBaseline {
                 vendor: baseline.features.vendor.clone(),
                 features: baseline.features.features.clone(),
@@ -346,6 +388,22 @@ impl Configure {
             scrub_interval_s: self
                 .scrub_interval_seconds
                 .unwrap_or(current.scrub_interval_s),
+        };
+        let rebalance = cluster::RebalanceSettings {
+            mode: self.rebalance.unwrap_or(settings.rebalance.mode),
+            window_s: self
+                .rebalance_window_seconds
+                .unwrap_or(settings.rebalance.window_s),
+            cooldown_s: self
+                .rebalance_cooldown_seconds
+                .unwrap_or(settings.rebalance.cooldown_s),
+            per_hour: self
+                .rebalance_migrations_per_hour
+                .unwrap_or(settings.rebalance.per_hour),
+        };
+        let boot = cluster::BootSettings {
+            per_node: self.boots_per_node.unwrap_or(settings.boot.per_node),
+            time_s: self.boot_seconds.unwrap_or(settings.boot.time_s),
         };
         cluster::Desired {
             name: self.name.as_ref().unwrap_or(&settings.meta.name).clone(),
@@ -369,8 +427,10 @@ impl Configure {
                     renew_ms: lease.renew_ms,
                 }),
             reserve_failover_capacity: self.keep_room_for_node_loss,
-            // The field needs feature level 3, which changes to other settings must not.
+            // These fields need feature level 3, which changes to other settings must not.
             replication: (replication != current).then_some(replication),
+            rebalance: (rebalance != settings.rebalance).then_some(rebalance),
+            boot: (boot != settings.boot).then_some(boot),
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Failure, LabelMap, Named, NetworkCard, NewNetworkCard, Processor, Time, yes};
+use super::{
+    Failure, GuestUsage, LabelMap, Named, NetworkCard, NewNetworkCard, Processor, Time, Tuning, yes,
+};
 #[cfg(feature = "schema")]
 use crate::cluster::limits;
 use crate::cluster::{CpuChoice, CpuLevel, FailoverPolicy, ObservedState, RunIntent};
@@ -64,6 +66,9 @@ pub struct CreateGuest {
     /// raises to at least 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// Limits, start priority and pinning. They require feature level 3.
+    #[serde(default, skip_serializing_if = "Tuning::is_empty")]
+    pub tuning: Tuning,
     /// Whether to start the VM after creating it.
     #[serde(default = "yes")]
     pub start: bool,
@@ -92,6 +97,7 @@ impl CreateGuest {
             node_selector: LabelMap::new(),
             failover: Failover::default(),
             replicas: None,
+            tuning: Tuning::default(),
             start: true,
             node: None,
         }
@@ -355,6 +361,9 @@ pub struct Guest {
     pub rng: bool,
     /// Labels that a node must have to run the VM.
     pub node_selector: LabelMap,
+    /// The limits, start priority and pinning that are set.
+    #[serde(default, skip_serializing_if = "Tuning::is_empty")]
+    pub tuning: Tuning,
 }
 
 /// The most recent placement of a VM: when, by whom and why.
@@ -367,38 +376,6 @@ pub struct Placed {
     pub actor: String,
     /// The reasons for the placement, one sentence each.
     pub reasons: Vec<String>,
-}
-
-/// The resource usage of a VM. It is measured on the VM's node and is not part of the cluster state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct GuestUsage {
-    /// CPU usage over the last few seconds, in thousandths of one CPU. Includes vCPUs, devices and migrations.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub processor_permille: Option<u32>,
-    /// Guest memory backed by host pages, in bytes. A huge page counts in full, however little of it the guest uses.
-    pub resident_bytes: u64,
-    /// The part of `resident_bytes` that is mapped as huge pages. Reported only for a single VM that is configured to use them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub huge_page_bytes: Option<u64>,
-    /// Dirty rate, in bytes per second, estimated from a sample. Each page written counts once, at its full size.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub dirty_bytes_per_second: Option<u64>,
-    /// Disk read rate, in bytes per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub read_bytes_per_second: Option<u64>,
-    /// Disk write rate, in bytes per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub written_bytes_per_second: Option<u64>,
-    /// Network receive rate, in bytes per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub received_bytes_per_second: Option<u64>,
-    /// Network transmit rate, in bytes per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sent_bytes_per_second: Option<u64>,
-    /// Published ports that a process on the VM's node uses, such as `8080/tcp`. Reported only for a single VM.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub port_conflicts: Vec<String>,
 }
 
 /// A VM disk.

@@ -9,9 +9,9 @@
 //! | module | holds |
 //! |---|---|
 //! | `error` | errors |
-//! | `guest`, `nic`, `placement` | VMs, their NICs, and the choice of a node for them |
+//! | `guest`, `nic`, `tuning`, `placement` | VMs, their NICs and limits, and the choice of a node for them |
 //! | `node`, `cluster` | nodes, and the cluster as a whole |
-//! | `migration`, `operation` | migrations and long-running operations |
+//! | `migration`, `operation`, `rebalance` | migrations, drains and rebalances |
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |
 //! | `replication` | the replicas of local volumes |
 //! | `image` | disk images, and what cloud-init reads |
@@ -36,6 +36,7 @@ mod page;
 mod placement;
 mod provisioning;
 mod rbd;
+mod rebalance;
 mod replication;
 mod resource;
 mod rule;
@@ -43,6 +44,7 @@ mod rule;
 mod schema;
 mod stall;
 mod time;
+mod tuning;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -63,8 +65,8 @@ pub use drain::{
 pub use error::Failure;
 pub use event::{Event, EventName, ObjectName, WatchLine};
 pub use guest::{
-    Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, GuestUsage, HugePages, Intent,
-    MigrateGuest, Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
+    Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, HugePages, Intent, MigrateGuest,
+    Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use image::{Image, Seed, Startup};
 pub use migration::{Migration, MigrationPhase, Reason};
@@ -77,12 +79,19 @@ pub use page::{Page, Read, Written};
 pub use placement::{Explanation, Score, Verdict, VerdictKind};
 pub use provisioning::{Provisioner, Provisioning};
 pub use rbd::{CephAccess, ResizeVolume};
+pub use rebalance::{
+    MoveState, Rebalance, RebalanceMove, RebalancePlan, RequestedMove, StartRebalance,
+    SuggestedMove,
+};
 pub use replication::*;
 pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
 pub use stall::{Stall, StallReason};
 pub use time::Time;
-pub use usage::{HostSpace, HostUsage, PoolSpace, Usage};
+pub use tuning::Tuning;
+pub use usage::{
+    GuestLoad, GuestUsage, History, HostLoad, HostSpace, HostUsage, LoadSample, PoolSpace, Usage,
+};
 
 /// The header with an idempotency key, by which a request that is sent twice is carried out once: 1
 /// to 255 printable characters.

@@ -97,6 +97,9 @@ pub struct NodeUsage {
     /// The highest feature level that the node supports. Absent below level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<u16>,
+    /// Whether the daemon runs another binary than the one that is installed. Absent if the daemon cannot restart itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outdated: Option<bool>,
 }
 
 impl NodeUsage {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{GuestUsage, NodeUsage, Time};
+use super::{NodeUsage, Time, is_false};
 
 /// `GET /v1/usage`: the resource usage of all nodes and VMs. A watch returns one such object per line. Usage is measured
 /// on the nodes and is not part of the cluster state.
@@ -20,6 +20,44 @@ pub struct Usage {
     pub guests: BTreeMap<String, GuestUsage>,
 }
 
+/// The resource usage of a VM. It is measured on the VM's node and is not part of the cluster state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct GuestUsage {
+    /// CPU usage over the last few seconds, in thousandths of one CPU. Includes vCPUs, devices and migrations.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub processor_permille: Option<u32>,
+    /// Guest memory backed by host pages, in bytes. A huge page counts in full, however little of it the guest uses.
+    pub resident_bytes: u64,
+    /// The part of `resident_bytes` that is mapped as huge pages. Reported only for a single VM that is configured to use them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub huge_page_bytes: Option<u64>,
+    /// Dirty rate, in bytes per second, estimated from a sample. Each page written counts once, at its full size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dirty_bytes_per_second: Option<u64>,
+    /// Disk read rate, in bytes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub read_bytes_per_second: Option<u64>,
+    /// Disk write rate, in bytes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written_bytes_per_second: Option<u64>,
+    /// Network receive rate, in bytes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub received_bytes_per_second: Option<u64>,
+    /// Network transmit rate, in bytes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent_bytes_per_second: Option<u64>,
+    /// Published ports that a process on the VM's node uses, such as `8080/tcp`. Reported only for a single VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub port_conflicts: Vec<String>,
+    /// Whether the VM's process runs another binary than the one that is installed on its node.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub outdated: bool,
+    /// Why the VM's CPU weight or limits are not in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits_error: Option<String>,
+}
+
 /// The load of a node and of its guests, as one node tells it to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostUsage {
@@ -32,6 +70,72 @@ pub struct HostUsage {
     /// The space in its local pools. Absent from older releases, and if measuring takes too long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space: Option<HostSpace>,
+    /// Its load during the rebalancing window. Absent from older releases, and if it has no recent samples.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<HostLoad>,
+}
+
+/// The load of a node during the rebalancing window. CPU figures are in thousandths of one CPU.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostLoad {
+    /// The CPU time of everything but vCPUs.
+    pub other: u32,
+    /// The share of the time in which some task waited for memory, in thousandths, in the calmest third of the window.
+    pub memory_stall: u32,
+    /// The memory that is available now, in bytes.
+    pub available_bytes: u64,
+    /// The VMs that have samples, by ID.
+    pub guests: BTreeMap<String, GuestLoad>,
+}
+
+/// The load of a VM during the rebalancing window. Its demand is the time that its vCPUs ran or waited for a CPU, in
+/// thousandths of one CPU.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GuestLoad {
+    /// The demand in the calmest third of the window.
+    pub sustained: u32,
+    /// The demand in the busiest third.
+    pub peak: u32,
+    /// The average time that its vCPUs waited.
+    pub wait: u32,
+    /// Its resident memory, in bytes.
+    pub resident_bytes: u64,
+    /// Its dirty rate.
+    pub dirty_bytes_per_second: u64,
+    /// Whether the samples cover the whole window.
+    pub is_complete: bool,
+}
+
+/// The last hour of a node's or a VM's load. Nodes keep it in memory, so it starts again with their daemon.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct History {
+    /// The samples, oldest first.
+    pub samples: Vec<LoadSample>,
+}
+
+/// Averages over a few seconds. For a node, the CPU wait, disk and network figures are sums over its VMs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct LoadSample {
+    /// The end of the interval.
+    pub at: Time,
+    /// CPU usage, in thousandths of one CPU.
+    pub cpu_permille: u64,
+    /// The time that vCPUs waited for a CPU, in thousandths of one CPU.
+    pub cpu_wait_permille: u64,
+    /// Memory in use, in bytes.
+    pub memory_bytes: u64,
+    /// Disk read rate.
+    pub read_bytes_per_second: u64,
+    /// Disk write rate.
+    pub written_bytes_per_second: u64,
+    /// Network receive rate.
+    pub received_bytes_per_second: u64,
+    /// Network transmit rate.
+    pub sent_bytes_per_second: u64,
 }
 
 /// The space in the local pools of a node.
@@ -52,4 +156,21 @@ pub struct PoolSpace {
     pub free_bytes: u64,
     /// The part of the free bytes that migrations must not use.
     pub reserve_bytes: u64,
+}
+
+impl LoadSample {
+    /// A sample without any load.
+    #[must_use]
+    pub const fn idle(at: Time) -> Self {
+        Self {
+            at,
+            cpu_permille: 0,
+            cpu_wait_permille: 0,
+            memory_bytes: 0,
+            read_bytes_per_second: 0,
+            written_bytes_per_second: 0,
+            received_bytes_per_second: 0,
+            sent_bytes_per_second: 0,
+        }
+    }
 }

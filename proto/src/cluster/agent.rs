@@ -11,11 +11,11 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{
-    ArchCapabilities, CpuFeatures, CpuLevel, LeaseProfile, NicFilter, ObservedState, RunIntent,
-    Window,
+    ArchCapabilities, CpuFeatures, CpuLevel, LeaseProfile, NicFilter, ObservedState,
+    ResourceLimits, RunIntent, Window,
 };
 use crate::device::{Queues, Slots};
-use crate::field::{self, Required};
+use crate::field::{self, Optional, Required};
 use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
 use crate::id::{Epoch, Generation, GuestId, Incarnation, MigrationId, NodeId, Revision, VolumeId};
@@ -87,7 +87,7 @@ pub struct DesiredState {
     pub incarnation: Option<Incarnation>,
     /// How long leases last, including those on disks.
     pub lease: LeaseProfile,
-    /// The node's guests, and those that migrate to it, by id.
+    /// The node's guests, and those that migrate to it, by id. A VM that migrates in place is listed for both roles.
     pub guests: Vec<DesiredGuest>,
     /// Migrations away from the node whose guests may still need memory from it, as far as the
     /// leader knows. The node reports when they need none.
@@ -127,6 +127,13 @@ pub struct DesiredGuest {
     pub observed_generation: Generation,
     /// Its hardware and the kernel that it boots.
     pub machine: GuestMachine,
+    /// Its share of the node.
+    #[rkyv(with = Required<{ field::name("desired.limits") }, 3>)]
+    pub limits: ResourceLimits,
+    /// The highest epoch above `epoch` that was reserved for a migration that was aborted. After an in-place migration, the
+    /// node may have a process for it.
+    #[rkyv(with = Optional<{ field::name("desired.aborted") }>)]
+    pub aborted: Option<Epoch>,
 }
 
 /// The role of a node for a guest.

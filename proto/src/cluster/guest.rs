@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{BootCpu, CpuLevel, GuestOptions, Labels, Meta, Ownership, PublishedPort};
+use super::{BootCpu, CpuLevel, GuestOptions, GuestTuning, Labels, Meta, Ownership, PublishedPort};
 use crate::codes::CodedError;
 use crate::device::{Queues, Slots};
 use crate::field::{self, Required};
@@ -42,6 +42,9 @@ pub struct Guest {
     pub observed: Observed,
     /// Its options. They are not in `meta.labels`.
     pub options: GuestOptions,
+    /// Its limits, start priority and pinning.
+    #[rkyv(with = Required<{ field::name("vm.tuning") }, 3>)]
+    pub tuning: GuestTuning,
 }
 record!(Guest, Kind::Guest, version = 1; converted);
 
@@ -50,6 +53,15 @@ impl Guest {
     #[must_use]
     pub fn labels(&self) -> Cow<'_, Labels> {
         self.options.with_labels(&self.meta.labels)
+    }
+
+    /// Its place in the start order: VMs with a higher value restart first.
+    #[must_use]
+    pub const fn start_priority(&self) -> u8 {
+        match (self.tuning.start_priority, self.failover) {
+            (Some(priority), _) | (None, FailoverPolicy::Restart { priority }) => priority,
+            (None, FailoverPolicy::Never) => 0,
+        }
     }
 
     /// The published ports, including those whose label is not spelled canonically.

@@ -66,3 +66,9 @@ pub const MAX_DEPARTURE_BYTES: usize = 256;
 
 /// Nodes that are remembered for a guest because it failed there.
 pub const MAX_FAILED_ON: usize = 16;
+/// The most rebalances that the cluster keeps.
+pub const MAX_REBALANCES: usize = 1_024;
+/// The most migrations in one rebalance. A request with that many fits into the API's body limit.
+pub const MAX_REBALANCE_MOVES: usize = 128;
+/// The longest reason for a migration of a rebalance, or for its failure, in bytes.
+pub const MAX_MOVE_DETAIL_BYTES: usize = 256;

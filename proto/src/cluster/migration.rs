@@ -52,6 +52,15 @@ pub struct Migration {
 }
 record!(Migration, Kind::Migration, version = 1);
 
+impl Migration {
+    /// Whether the VM moves to a new process on its own node, which takes over its memory. That is how a running VM is
+    /// upgraded.
+    #[must_use]
+    pub fn is_in_place(&self) -> bool {
+        self.source == self.target
+    }
+}
+
 /// The reason for a migration.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub enum MigrationReason {

@@ -24,9 +24,11 @@
 //! | `feature_level` | which records the members can read |
 //! | `guest_note` | an event that a node raises about a VM |
 //! | `guest_options` | a VM's published ports and image name |
+//! | `guest_tuning` | a VM's limits, start priority and pinning |
+//! | `rebalance` | migrations that improve the placement of VMs, and the commands about them |
 //! | `released` | the formats below feature level 3 |
 //! | `agent` | messages between a node and the leader; a node's ledger |
-//! | `command`, `entry` | commands, and their entries in the log |
+//! | `command`, `migration_command`, `entry` | commands, and their entries in the log |
 //! | `response` | the result of an entry |
 //! | `snapshot` | the records of a snapshot other than its objects |
 //!
@@ -49,16 +51,19 @@ mod feature_level;
 mod guest;
 mod guest_note;
 mod guest_options;
+mod guest_tuning;
 mod image;
 mod lease;
 pub mod limits;
 mod meta;
 mod migration;
+mod migration_command;
 mod node;
 mod object;
 mod operation;
 mod ownership;
 mod rbd;
+mod rebalance;
 mod released;
 mod replication;
 mod resource;
@@ -75,8 +80,8 @@ pub use agent::{
 };
 pub use arch_capabilities::ArchCapabilities;
 pub use command::{
-    AbortCause, ClusterCommand, Command, GuestCommand, GuestReport, MigrationCommand, NewGuest,
-    NodeCommand, NodeReport, ResourceCommand,
+    ClusterCommand, Command, GuestCommand, GuestReport, NewGuest, NodeCommand, NodeReport,
+    ResourceCommand,
 };
 pub use cpu::{
     BootCpu, CpuBaseline, CpuDetails, CpuFeatures, CpuLevel, HostTsc, NodeCpu, NodeProcessor,
@@ -92,15 +97,18 @@ pub use guest::{
 };
 pub use guest_note::GuestNote;
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
+pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use image::{Image, ImageCommand};
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason};
+pub use migration_command::{AbortCause, MigrationCommand};
 pub use node::{Capacity, Node, NodeState, Scheduling};
 pub use object::{Object, ObjectRef};
 pub use operation::{Blocker, Operation, OperationKind, OperationState, VolumeBlocker};
 pub use ownership::{Handoff, Owner, Ownership, Window};
 pub use rbd::RbdPool;
+pub use rebalance::{MoveOutcome, MoveReason, Rebalance, RebalanceCommand, RebalanceMove};
 pub use released::{Released, RoomForNodeLoss};
 pub use replication::{
     CertificateDigest, DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,
@@ -109,5 +117,8 @@ pub use replication::{
 pub use resource::*;
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
-pub use settings::{Desired, Overcommit, ReplicationSettings, Settings, Strategy};
+pub use settings::{
+    BootSettings, Desired, Overcommit, RebalanceMode, RebalanceSettings, ReplicationSettings,
+    Settings, Strategy,
+};
 pub use snapshot::{Change, DoneRequest, FormerNode, Reign, StateHeader};

@@ -8,12 +8,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{
     FeatureLevel, Guest, Image, Labels, Meta, Migration, Network, Node, Operation, PlacementRule,
-    Pool, Released, ResourceCommand, Volume, limits,
+    Pool, Rebalance, Released, ResourceCommand, Volume, limits,
 };
 use crate::api::{self, Resource};
 use crate::id::{
-    BaselineId, GuestId, ImageId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RuleId,
-    VolumeId,
+    BaselineId, GuestId, ImageId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RebalanceId,
+    RuleId, VolumeId,
 };
 use crate::record::Record;
 
@@ -83,6 +83,8 @@ pub enum ObjectRef {
     Baseline(BaselineId),
     /// A disk image.
     Image(ImageId),
+    /// A rebalance.
+    Rebalance(RebalanceId),
 }
 
 impl ObjectRef {
@@ -123,6 +125,7 @@ impl ObjectRef {
             Self::Rule(id) => of::<PlacementRule>(id),
             Self::Operation(id) => of::<Operation>(id),
             Self::Image(id) => of::<Image>(id),
+            Self::Rebalance(id) => of::<Rebalance>(id),
         }
     }
 }
@@ -296,6 +299,23 @@ impl Object for Operation {
     const UNIQUE_NAMES: bool = false;
 
     fn id(&self) -> OperationId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Rebalance {
+    type Id = RebalanceId;
+    type Document = api::Rebalance;
+    const REFERENCE: fn(RebalanceId) -> ObjectRef = ObjectRef::Rebalance;
+    const PLURAL: &str = "rebalances";
+    const MAX: usize = limits::MAX_REBALANCES;
+    const REQUIRES: Option<(FeatureLevel, &str)> = Some((FeatureLevel::COMMITTED, "rebalancing"));
+
+    fn id(&self) -> RebalanceId {
         self.id
     }
 

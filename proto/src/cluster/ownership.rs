@@ -67,6 +67,14 @@ pub struct Handoff {
     pub window: Window,
 }
 
+impl Handoff {
+    /// See [`Migration::is_in_place`](super::Migration::is_in_place).
+    #[must_use]
+    pub fn is_in_place(&self) -> bool {
+        self.source == self.target
+    }
+}
+
 /// Whether a guest may be handed over.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Window {
@@ -103,12 +111,15 @@ impl Ownership {
     }
 
     /// The nodes that reserve memory and processors for the guest: its owner, and the target of its
-    /// migration.
+    /// migration if that is another node.
     pub fn hosts(&self) -> impl Iterator<Item = NodeId> + use<> {
         let (first, second) = match self.owner {
             Owner::Nobody => (None, None),
             Owner::Node { node, .. } => (Some(node), None),
-            Owner::Moving(handoff) => (Some(handoff.source), Some(handoff.target)),
+            Owner::Moving(handoff) => (
+                Some(handoff.source),
+                Some(handoff.target).filter(|_| !handoff.is_in_place()),
+            ),
         };
         first.into_iter().chain(second)
     }

@@ -32,6 +32,12 @@ pub struct Settings {
     /// How replicas are repaired.
     #[rkyv(with = Required<{ field::name("settings.repair") }, 3>)]
     pub replication: ReplicationSettings,
+    /// When the leader rebalances VMs.
+    #[rkyv(with = Required<{ field::name("settings.balance") }, 3>)]
+    pub rebalance: RebalanceSettings,
+    /// How many VMs restart at a time.
+    #[rkyv(with = Required<{ field::name("settings.boot") }, 3>)]
+    pub boot: BootSettings,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -56,6 +62,78 @@ pub struct Desired {
     /// See [`Settings::replication`].
     #[rkyv(with = Required<{ field::name("desired.repair") }, 3>)]
     pub replication: Option<ReplicationSettings>,
+    /// See [`Settings::rebalance`].
+    #[rkyv(with = Required<{ field::name("desired.balance") }, 3>)]
+    pub rebalance: Option<RebalanceSettings>,
+    /// See [`Settings::boot`].
+    #[rkyv(with = Required<{ field::name("desired.boot") }, 3>)]
+    pub boot: Option<BootSettings>,
+}
+
+/// When the leader rebalances VMs.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RebalanceSettings {
+    /// Whether it does.
+    pub mode: RebalanceMode,
+    /// How long a load must last before it counts, in seconds.
+    pub window_s: u32,
+    /// How long a VM stays on its node after a migration, in seconds.
+    pub cooldown_s: u32,
+    /// The most migrations that automatic rebalancing starts in an hour.
+    pub per_hour: u32,
+}
+
+impl Default for RebalanceSettings {
+    fn default() -> Self {
+        Self {
+            mode: RebalanceMode::Suggest,
+            window_s: 300,
+            cooldown_s: 3600,
+            per_hour: 60,
+        }
+    }
+}
+
+/// Whether the cluster rebalances VMs by itself.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum RebalanceMode {
+    /// No suggestions. A user can still request a plan and run it.
+    Off,
+    /// The dashboard suggests migrations.
+    Suggest,
+    /// The leader starts them.
+    Auto,
+}
+
+/// How many VMs restart at a time.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BootSettings {
+    /// The most VMs that boot on a node concurrently.
+    pub per_node: u32,
+    /// How long a VM counts as booting after its start, in seconds.
+    pub time_s: u32,
+}
+
+impl Default for BootSettings {
+    fn default() -> Self {
+        Self {
+            per_node: 8,
+            time_s: 10,
+        }
+    }
 }
 
 /// How replicas are repaired.
@@ -92,6 +170,8 @@ impl Settings {
             lease: self.lease,
             reserve_failover_capacity: None,
             replication: None,
+            rebalance: None,
+            boot: None,
         }
     }
 
@@ -110,6 +190,8 @@ impl Settings {
             lease: desired.lease,
             baseline: self.baseline,
             replication: desired.replication.unwrap_or(self.replication),
+            rebalance: desired.rebalance.unwrap_or(self.rebalance),
+            boot: desired.boot.unwrap_or(self.boot),
             reserve_failover_capacity: desired
                 .reserve_failover_capacity
                 .unwrap_or(self.reserve_failover_capacity),
@@ -154,6 +236,8 @@ impl Default for Settings {
             baseline: None,
             reserve_failover_capacity: false,
             replication: ReplicationSettings::default(),
+            rebalance: RebalanceSettings::default(),
+            boot: BootSettings::default(),
         }
     }
 }

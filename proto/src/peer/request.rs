@@ -131,6 +131,14 @@ pub enum PeerRequest {
         /// The pool.
         pool: PoolId,
     },
+    /// Read the last hour of the receiver's load, or that of a VM while it ran there: [`PeerResponse::Text`]. Released
+    /// versions reject this request and the following ones.
+    History {
+        /// The VM.
+        guest: Option<GuestId>,
+    },
+    /// Restart the receiver's daemon with the installed binary: [`PeerResponse::Done`] once that has been checked.
+    Restart,
 }
 
 /// A request of a node that cannot reach the leader.

@@ -4,6 +4,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::mandate::{Mandate, Proof};
 use super::response::HandedTap;
+use crate::cluster::ResourceLimits;
 use crate::field::{self, Optional};
 use crate::guest::{GuestSpec, SerialSpec};
 use crate::id::{Epoch, MigrationId};
@@ -127,6 +128,15 @@ pub enum Request {
     /// [`Request::Create`] for a VM whose PCI slots are not implied, or that has a multiqueue disk. A process of `0126b1b`
     /// or `249b1025` rejects this request, whereas it would ignore those fields in the other.
     CreateWithSlots(GuestSpec),
+    /// Share the memory of the running VM, for an in-place migration: as [`Request::HandOver`], without taps. Released
+    /// versions reject this request and the following ones.
+    ShareMemory,
+    /// Use this memory if the VM arrives in local mode: [`Response::Ok`](super::Response::Ok), then the stream carries the
+    /// file to the process, then [`Response::Ok`](super::Response::Ok) again.
+    TakeMemory,
+    /// Limit the disks and NICs of the VM, now or when it is built: [`Response::Ok`](super::Response::Ok). The process ignores
+    /// the CPU weight and limit.
+    SetLimits(Box<ResourceLimits>),
 }
 
 impl Request {

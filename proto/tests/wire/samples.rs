@@ -210,6 +210,9 @@ fn request_name(request: &Request) -> &'static str {
         Request::TakeTaps { .. } => "take-taps",
         Request::SnapshotInto => "snapshot-into",
         Request::CreateWithSlots(_) => "create-with-slots",
+        Request::ShareMemory => "share-memory",
+        Request::TakeMemory => "take-memory",
+        Request::SetLimits(_) => "set-limits",
     }
 }
 
@@ -310,6 +313,12 @@ pub(crate) fn requests() -> Vec<Request> {
         },
         Request::SnapshotInto,
         Request::create(guest_spec_with_slots()),
+        Request::ShareMemory,
+        Request::TakeMemory,
+        Request::SetLimits(Box::new(godwit_proto::cluster::ResourceLimits {
+            disk_iops: 500,
+            ..Default::default()
+        })),
     ]
 }
 

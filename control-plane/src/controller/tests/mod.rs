@@ -1,7 +1,9 @@
 //! Tests the controller: events in, commands out. Each command is applied, so refused ones are
 //! noticed.
 
+mod boot_order;
 mod drains;
+mod rebalances;
 mod replicas;
 mod speed;
 

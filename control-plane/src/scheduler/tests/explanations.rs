@@ -9,7 +9,6 @@ use godwit_proto::firmware::Firmware;
 use godwit_proto::id::{NetworkId, NodeId, PoolId, VolumeId};
 
 use super::world::{World, against};
-use crate::plan::rebalance;
 use crate::scheduler::{Behind, Verdict};
 
 #[test]
@@ -252,10 +251,7 @@ fn a_node_without_kvm_takes_only_what_no_other_can_take() {
         let new = new(&mut world, name, 1, 7);
         world.start_on(new, fast);
     }
-    let to_even_out = |world: &World| rebalance(&world.workload.state, 10, 1).steps.len();
-    assert_eq!(to_even_out(&world), 1);
     world.workload.lose_kvm(slow, 2).unwrap();
-    assert_eq!(to_even_out(&world), 0);
 
     let small = new(&mut world, "small", 2, 1);
     let explanation = world.explain_new(&small);

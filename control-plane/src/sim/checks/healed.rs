@@ -27,6 +27,12 @@ impl World {
             let blockers = &operation.blockers;
             wrong.push(format!("{} goes on: {blockers:?}", operation.meta.name));
         }
+        if let Some(rebalance) = state.active_rebalance() {
+            wrong.push(format!(
+                "{} goes on: {:?}",
+                rebalance.meta.name, rebalance.moves
+            ));
+        }
         let mut wanted = Vec::new();
         for guest in state.guests() {
             let (name, owner) = (&guest.meta.name, guest.ownership.owner);

@@ -6,13 +6,17 @@ pub(super) mod drains;
 pub(super) mod events;
 pub(super) mod guests;
 pub(super) mod health;
+mod history;
 pub(super) mod images;
 pub(super) mod migrations;
 pub(super) mod nodes;
 mod rbd;
+mod rebalances;
 mod replicas;
 mod resources;
 mod rules;
+mod tuning;
+mod upgrade;
 pub(super) mod usage;
 
 use super::openapi::Routes;
@@ -24,6 +28,10 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         resources::routes,
         replicas::routes,
         rules::routes,
+        rebalances::routes,
+        tuning::routes,
+        upgrade::routes,
+        history::routes,
     ];
     kinds.into_iter().fold(routes, |routes, add| add(routes))
 }

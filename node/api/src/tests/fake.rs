@@ -9,7 +9,7 @@ use std::time::Duration;
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CephAccess, GuestUsage, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing,
+    CephAccess, GuestUsage, History, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing,
 };
 use godwit_proto::cluster::{
     AbortCause, Applied, Capacity, Command, CpuFeatures, CpuLevel, Entry, EntryHeader,
@@ -41,6 +41,8 @@ const GUEST_USAGE: GuestUsage = GuestUsage {
     written_bytes_per_second: Some(1 << 20),
     received_bytes_per_second: Some(512 << 10),
     sent_bytes_per_second: Some(0),
+    outdated: false,
+    limits_error: None,
 };
 
 /// A fake cluster.
@@ -521,12 +523,23 @@ impl Cluster for Fake {
                 version: Some("0.1.0".into()),
                 clock: None,
                 feature_level: Some(3),
+                outdated: Some(false),
             },
             guests: here.map(|guest| (guest, GUEST_USAGE)).collect(),
             space: self.space.lock().unwrap().clone(),
+            load: None,
         };
         let usage = state.holds_lease(node).then_some(usage);
         Box::pin(async move { usage })
+    }
+
+    fn history(&self, node: NodeId, _: Option<GuestId>) -> BoxFuture<'_, Option<History>> {
+        let history = self.state().holds_lease(node).then(History::default);
+        Box::pin(async move { history })
+    }
+
+    fn restart(&self, _: NodeId) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(async { Ok(()) })
     }
 
     /// Allows all paths except those in a directory `closed`.

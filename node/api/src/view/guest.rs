@@ -127,6 +127,7 @@ fn view(
         queues: Some(template.queues.count(template.vcpus)).filter(|count| *count > 1),
         rng: template.rng,
         node_selector: label_map(&template.node_selector),
+        tuning: guest.tuning.into(),
     }
 }
 

@@ -74,6 +74,14 @@ impl<'a> Placements<'a> {
             return None;
         };
         let source = named_node(self.state, migration.source).name;
+        if migration.is_in_place() {
+            let reasons = vec!["was upgraded in place, and stayed on its node".into()];
+            return Some(Placed {
+                at: at.into(),
+                actor: migration.asked_by.clone(),
+                reasons,
+            });
+        }
         let why = match migration.reason {
             MigrationReason::Asked => "",
             MigrationReason::Drain(_) => ", which was drained",

@@ -23,7 +23,7 @@ fn file_of(socket: &Path) -> PathBuf {
 
 /// Records why the daemon of `socket` does not run.
 pub fn note(socket: &Path, error: &CodedError) {
-    let noted = crate::make_directory_of(socket).and_then(|()| {
+    let noted = crate::listeners::create_directory_of(socket).and_then(|()| {
         let text = serde_json::to_vec(&Failure::from(error));
         let text = text.expect("a failure has no maps");
         replace(&file_of(socket), &text)

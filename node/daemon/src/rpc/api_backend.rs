@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use godwit_control_plane::raft::Role;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{CephAccess, GuestUsage, HostUsage};
+use godwit_proto::api::{CephAccess, GuestUsage, History, HostUsage};
 use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
@@ -150,6 +150,14 @@ impl Cluster for ApiBackend {
 
     fn host_usage(&self, node: NodeId) -> BoxFuture<'_, Option<HostUsage>> {
         Box::pin(self.0.vm_requests.host_usage(node))
+    }
+
+    fn history(&self, node: NodeId, guest: Option<GuestId>) -> BoxFuture<'_, Option<History>> {
+        Box::pin(self.0.vm_requests.history(node, guest))
+    }
+
+    fn restart(&self, node: NodeId) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.vm_requests.restart(node))
     }
 
     fn allows(&self, path: String) -> BoxFuture<'_, Result<(), CodedError>> {

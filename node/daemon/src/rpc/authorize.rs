@@ -4,7 +4,7 @@
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     AbortCause, ClusterCommand, Command, GuestCommand, MigrationCommand, NodeCommand,
-    ReplicaChange, ReplicaCommand,
+    RebalanceCommand, ReplicaChange, ReplicaCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -35,6 +35,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             Ok(Some(node)) => itself(node, "report on a replica"),
             Err(error) => Err(error),
         },
+        Command::Rebalance(RebalanceCommand::Skip(..)) => leader("skip a migration of a rebalance"),
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),

@@ -108,6 +108,8 @@ impl PeerRpc {
             | PeerRequest::AwaitForecast { .. }
             | PeerRequest::GuestUsage { .. }
             | PeerRequest::NodeUsage
+            | PeerRequest::History { .. }
+            | PeerRequest::Restart
             | PeerRequest::Console { .. }
             | PeerRequest::Connect { .. }) => match self.trust.check_member(from).await {
                 Ok(()) => return self.guests.answer(request).await,

@@ -21,9 +21,11 @@ use tokio::time::timeout;
 
 use crate::host::clock::now_millis;
 use crate::host::resources;
+use crate::host::restart::Restarter;
 use crate::network::nat;
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
 use crate::storage::pools::Pools;
+use crate::vms::history::LoadHistory;
 use crate::vms::migrations;
 use crate::vms::processes::usage::Usage;
 use crate::vms::processes::usage::huge_page_bytes;
@@ -32,32 +34,22 @@ use godwit_peers::peers::{Duplex, Peers, Reply};
 
 /// How long the target may take to start a process that waits for a forecast.
 const PREPARE_TIME: Duration = Duration::from_secs(10);
+/// How long a restart waits for the response to its request to be sent.
+const RESPONSE_TIME: Duration = Duration::from_millis(100);
 /// How long a guest may take to accept a connection.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 
 /// Knows the guests of this node.
 pub(crate) struct VmHandlers {
-    guests: Arc<Guests>,
-    pools: Arc<Pools>,
-    replica: Replica,
-    peers: Peers,
+    pub(crate) guests: Arc<Guests>,
+    pub(crate) pools: Arc<Pools>,
+    pub(crate) replica: Replica,
+    pub(crate) peers: Peers,
+    pub(crate) history: Arc<LoadHistory>,
+    pub(crate) restarter: Arc<Restarter>,
 }
 
 impl VmHandlers {
-    pub(crate) fn new(
-        guests: Arc<Guests>,
-        pools: Arc<Pools>,
-        replica: Replica,
-        peers: Peers,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            guests,
-            pools,
-            replica,
-            peers,
-        })
-    }
-
     /// Answers a request about guests or load. Whether the sender may ask is checked before.
     pub(crate) async fn answer(&self, request: PeerRequest) -> Reply {
         let response = match request {
@@ -93,6 +85,8 @@ impl VmHandlers {
             }
             PeerRequest::GuestUsage { guest } => Ok(text(self.guest_usage(guest).await)),
             PeerRequest::NodeUsage => Ok(text(self.host_usage().await)),
+            PeerRequest::History { guest } => Ok(text(Some(self.history.of(guest)))),
+            PeerRequest::Restart => self.restart().await.map(|()| PeerResponse::Done),
             PeerRequest::Console { guest, which } => match self.console(guest, which).await {
                 Ok(stream) => return Reply::Stream(stream),
                 Err(error) => Err(error),
@@ -152,6 +146,20 @@ impl VmHandlers {
         }
     }
 
+    async fn restart(&self) -> Result<(), CodedError> {
+        let (restarter, level) = (
+            self.restarter.clone(),
+            self.replica.with_state(State::feature_level),
+        );
+        self.with_guests(move |_| restarter.check(level)).await?;
+        let restarter = self.restarter.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(RESPONSE_TIME).await;
+            restarter.requested.notify_one();
+        });
+        Ok(())
+    }
+
     async fn huge_page_bytes(&self, guest: GuestId) -> Option<u64> {
         let pages = self
             .replica
@@ -179,6 +187,8 @@ impl VmHandlers {
             port_conflicts: taken
                 .map(|port| format!("{}/{}", port.host_port, port.protocol.name()))
                 .collect(),
+            outdated: self.guests.outdated().contains(&guest),
+            limits_error: self.guests.limits_error(guest),
             ..usage.into()
         })
     }
@@ -186,7 +196,17 @@ impl VmHandlers {
     async fn host_usage(&self) -> Option<HostUsage> {
         let space = self.pools.measure().await;
         let used = self.guests.usage().into_iter();
+        let outdated = self.guests.outdated();
+        let usage_of = |guest, usage: Usage| GuestUsage {
+            outdated: outdated.contains(&guest),
+            limits_error: self.guests.limits_error(guest),
+            ..usage.into()
+        };
         Some(HostUsage {
+            load: self.history.load(
+                self.replica
+                    .with_state(|state| state.settings().rebalance.window_s),
+            ),
             node: NodeUsage {
                 jail_lacks: self.guests.jail_lacks(),
                 pools: self.pools.capacities(),
@@ -194,10 +214,11 @@ impl VmHandlers {
                 version: Some(env!("CARGO_PKG_VERSION").into()),
                 feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
                 clock: Some(now_millis().into()),
+                outdated: Some(self.restarter.is_outdated()),
                 ..resources::usage()?
             },
             guests: used
-                .map(|(guest, usage)| (guest.to_string(), usage.into()))
+                .map(|(guest, usage)| (guest.to_string(), usage_of(guest, usage)))
                 .collect(),
             space,
         })

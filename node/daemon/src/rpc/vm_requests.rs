@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, HostUsage};
+use godwit_proto::api::{GuestUsage, History, HostUsage};
 use godwit_proto::cluster::{LeaseState, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -31,6 +31,8 @@ use godwit_peers::peers::{Duplex, Peers, Reply};
 const PEER_TIME: Duration = Duration::from_secs(5);
 /// How long a whole forecast may take.
 const FORECAST_TIME: Duration = Duration::from_secs(40);
+/// How long a node may take to check its new binary.
+const RESTART_TIME: Duration = Duration::from_secs(15);
 /// How long to wait for the usage that a node reports. Without its answer the rest is shown.
 const USAGE_TIME: Duration = Duration::from_millis(500);
 
@@ -169,6 +171,20 @@ impl VmRequests {
     pub(crate) async fn host_usage(&self, node: NodeId) -> Option<HostUsage> {
         let node = self.replica.with_state(|state| peer_of(state, node)).ok()?;
         self.usage(&node, PeerRequest::NodeUsage).await
+    }
+
+    /// Returns the last hour of a node's load, or that of a VM on the node.
+    pub(crate) async fn history(&self, node: NodeId, guest: Option<GuestId>) -> Option<History> {
+        let node = self.replica.with_state(|state| peer_of(state, node)).ok()?;
+        self.usage(&node, PeerRequest::History { guest }).await
+    }
+
+    /// Makes a node restart its daemon with the installed binary.
+    pub(crate) async fn restart(&self, node: NodeId) -> Result<(), CodedError> {
+        let node = self.replica.with_state(|state| peer_of(state, node))?;
+        self.call(&node, PeerRequest::Restart, RESTART_TIME)
+            .await
+            .map(drop)
     }
 
     async fn usage<T: DeserializeOwned>(&self, node: &Peer, request: PeerRequest) -> Option<T> {

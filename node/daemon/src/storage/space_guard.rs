@@ -149,7 +149,9 @@ impl SpaceGuard {
             .guests_on(self.me)
             .filter_map(|guest| match guest.ownership.owner {
                 Owner::Moving(handoff)
-                    if handoff.target == self.me && has_local_volumes(state, guest) =>
+                    if handoff.target == self.me
+                        && !handoff.is_in_place()
+                        && has_local_volumes(state, guest) =>
                 {
                     state.migration(handoff.migration)
                 }

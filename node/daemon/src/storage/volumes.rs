@@ -62,6 +62,7 @@ impl Volumes {
         self: &Arc<Self>,
         revision: Revision,
         migration: Option<MigrationId>,
+        is_in_place: bool,
     ) -> Preparation {
         let (volumes, runtime) = (self.clone(), Handle::current());
         Box::new(move |launch, dir, check_wanted| {
@@ -91,7 +92,8 @@ impl Volumes {
                 });
                 match migration {
                     None => storage.prepare_boot(log, volume, launch.epoch)?,
-                    Some(_) if has_replicas => {}
+                    // Both ends of an in-place migration use the same file.
+                    Some(_) if has_replicas || is_in_place => {}
                     Some(migration) => storage.prepare_arrival(log, volume, migration)?,
                 }
                 if !disk.shared {

@@ -134,6 +134,7 @@ impl AgentLoop {
                         && let Some(desired) = self.agent().desired()
                     {
                         self.volumes.send_replace(desired.volumes.clone());
+                        self.guests.want_limits(desired);
                     }
                     self.prove();
                     self.learned.notify_one();
@@ -287,7 +288,7 @@ impl AgentLoop {
         match action {
             Action::Record(_) => {}
             Action::Start(launch) => {
-                guests.start(launch, volumes.preparation(revision, None))?;
+                guests.start(launch, volumes.preparation(revision, None, false))?;
                 self.prove();
             }
             Action::PrepareReceive {
@@ -296,7 +297,8 @@ impl AgentLoop {
                 launch,
             } => {
                 let moves = log.with_state(|state| migrations::of_guest(state, launch.guest));
-                let preparation = volumes.preparation(revision, Some(migration));
+                let preparation =
+                    volumes.preparation(revision, Some(migration), guests.is_own(source));
                 guests.receive(launch, migration, source, moves, preparation)?;
                 self.prove();
             }

@@ -38,6 +38,7 @@ pub(crate) fn request(state: &State, migration: MigrationId) -> Option<MigrateRe
     Some(MigrateRequest {
         asked_by: found.asked_by.clone(),
         why: match found.reason {
+            MigrationReason::Asked if found.is_in_place() => "in-place upgrade".into(),
             MigrationReason::Asked => String::new(),
             MigrationReason::Drain(_) => "node drain".into(),
             MigrationReason::Rebalance => "load rebalancing".into(),

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 mod disk_copy;
+pub(crate) mod history;
 pub mod host_shutdown;
 pub(crate) mod lease_renewals;
 pub(crate) mod ledger;

@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use godwit_proto::cluster::ResourceLimits;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::GuestSpec;
 use godwit_proto::id::{Epoch, MigrationId};
@@ -391,8 +392,42 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::request`].
-    pub fn take_over(mut self) -> Result<(InheritedResources, Option<MigrationId>), ClientError> {
-        let Response::HandedOver { taps, left_by } = self.request(&Request::HandOver)? else {
+    pub fn take_over(self) -> Result<(InheritedResources, Option<MigrationId>), ClientError> {
+        self.receive_files(&Request::HandOver)
+    }
+
+    /// Passes the memory of the VM in `source` to this process, for an in-place migration.
+    ///
+    /// # Errors
+    /// As [`Client::request`].
+    pub fn share_memory_of(&mut self, source: Self) -> Result<(), ClientError> {
+        let (shared, _) = source.receive_files(&Request::ShareMemory)?;
+        self.done("take-memory", &Request::TakeMemory)?;
+        let sent = self
+            .connection
+            .aside(|stream| handover::put(stream, [&shared.memory].into_iter()));
+        sent.map_err(ConnectionError::from)?;
+        match self.response()? {
+            Response::Ok => Ok(()),
+            _ => Err(ClientError::WrongAnswer {
+                request: "take-memory",
+            }),
+        }
+    }
+
+    /// Limits the VM's disks and NICs.
+    ///
+    /// # Errors
+    /// As [`Client::request`].
+    pub fn set_limits(&mut self, limits: ResourceLimits) -> Result<(), ClientError> {
+        self.done("set-limits", &Request::SetLimits(Box::new(limits)))
+    }
+
+    fn receive_files(
+        mut self,
+        request: &Request,
+    ) -> Result<(InheritedResources, Option<MigrationId>), ClientError> {
+        let Response::HandedOver { taps, left_by } = self.request(request)? else {
             return Err(ClientError::WrongAnswer {
                 request: "hand-over",
             });

@@ -13,6 +13,8 @@
 //! reported only when the guest and its locks on disks and taps are gone. Requests under way are
 //! completed first, for a limited time.
 
+mod in_place;
+mod limits;
 mod moving;
 mod owned;
 mod snapshot;
@@ -105,6 +107,9 @@ pub struct GuestSlot {
     cluster: Cluster,
     /// The taps that this process was handed for the guest.
     taps: Taps,
+    /// The memory that the daemon has passed for an in-place migration.
+    shared_memory: Mutex<Option<std::fs::File>>,
+    io_limits: Mutex<guest::IoLimits>,
     /// Raised when the end is complete.
     ended: Flag,
     /// True when the end has begun.
@@ -163,6 +168,8 @@ impl GuestSlot {
             arrived: Mutex::new(None),
             cluster: Cluster::new(machine.clone(), options.files.clone()),
             taps: Taps::default(),
+            shared_memory: Mutex::default(),
+            io_limits: Mutex::default(),
             ended,
             ending,
             options,
@@ -285,8 +292,7 @@ impl GuestSlot {
         })
     }
 
-    /// Serves a request. [`Request::AttachConsole`], [`Request::HandOver`], [`Request::TakeTaps`] and
-    /// [`Request::SnapshotInto`] are not served here, because they need the client's stream.
+    /// Serves a request. Those that pass files or attach a console are not served here, because they need the client's stream.
     pub fn serve(self: &Arc<Self>, request: Request) -> Response {
         let served = match request {
             Request::Create(spec) | Request::CreateWithSlots(spec) => self.create(&spec),
@@ -362,10 +368,16 @@ impl GuestSlot {
                 self.open_window();
                 Ok(())
             }
+            Request::SetLimits(limits) => {
+                self.set_limits(*limits);
+                Ok(())
+            }
             Request::Stop => return Response::Exited(self.end(ExitReason::Stopped)),
             Request::AttachConsole { .. }
             | Request::HandOver
             | Request::TakeTaps { .. }
+            | Request::ShareMemory
+            | Request::TakeMemory
             | Request::SnapshotInto => {
                 let message = "console and file transfer requests require a stream connection";
                 Err(CodedError::new(ErrorCode::WrongState, message))
@@ -517,6 +529,7 @@ impl GuestSlot {
             })
         });
         let placed = self.place(built);
+        self.apply_limits();
         placed.and_then(|()| self.watch())
     }
 

@@ -92,6 +92,13 @@ impl Mirrors {
         self.disks.iter().any(|disk| disk.mirror.is_replicated())
     }
 
+    /// The disks that an in-place migration hands over. The others are files that both processes use directly.
+    pub(crate) fn only_replicated(&self) -> Self {
+        let mut mirrors = self.clone();
+        mirrors.disks.retain(|disk| disk.mirror.is_replicated());
+        mirrors
+    }
+
     /// The size of the disks that were copied for the migration in progress.
     pub(crate) fn migrated_bytes(&self) -> u64 {
         self.disks

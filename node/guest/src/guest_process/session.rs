@@ -102,6 +102,18 @@ fn requests(
                 Ok((inherited, left_by)) => return Ok(End::HandOver(inherited, left_by)),
                 Err(error) => Response::Error(error),
             },
+            Request::ShareMemory => match machine.share_memory() {
+                Ok(memory) => return Ok(End::HandOver(memory, None)),
+                Err(error) => Response::Error(error),
+            },
+            Request::TakeMemory => {
+                respond(connection, version, &Response::Ok)?;
+                let files = connection.aside(|stream| handover::take(stream, 1))?;
+                files
+                    .into_iter()
+                    .for_each(|memory| machine.keep_shared_memory(memory));
+                Response::Ok
+            }
             Request::TakeTaps { taps } => match machine.can_take_taps(&taps) {
                 Ok(queues) => {
                     respond(connection, version, &Response::Ok)?;

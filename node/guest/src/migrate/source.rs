@@ -184,7 +184,8 @@ impl Plan {
         options.check_for_user()?;
         // A lazily restored guest has not read all its pages yet, and those cannot be sent.
         guest.complete_memory().map_err(|error| error.coded())?;
-        if options.mode == Mode::Local && request.local.is_none() {
+        // In a cluster, the daemon has passed the memory to the target.
+        if options.mode == Mode::Local && request.local.is_none() && leaver.id.is_none() {
             let text = "a local migration requires the VM process's socket";
             return Err(CodedError::new(ErrorCode::Usage, text));
         }

@@ -358,7 +358,7 @@ struct Host {
     /// The node's own description of the guest, which the source cannot change.
     described: Option<Described>,
     guest: Mutex<Option<Arc<Guest>>>,
-    /// The migration by which the guest comes.
+    /// The migration by which the guest comes, if the memory that it leaves behind can be reused.
     by: Mutex<Option<MigrationId>>,
     teller: mpsc::Sender<Told>,
 }
@@ -426,9 +426,11 @@ impl Host {
         let is_its_own = |by: &MigrationId| described.is_none_or(|guest| guest.left(*by));
         match (offer.mode, &offer.local) {
             (Mode::Local, _) if described.is_some() => {
-                let text = "local migration is not supported for cluster VMs";
-                Err(CodedError::new(ErrorCode::Refused, text)
-                    .with_fix("choose another mode, such as hybrid"))
+                self.machine.take_shared_memory().map(Some).ok_or_else(|| {
+                    let text = "a cluster VM migrates in local mode only in an upgrade";
+                    CodedError::new(ErrorCode::Refused, text)
+                        .with_fix("choose another mode, such as hybrid")
+                })
             }
             (Mode::Local, Some(socket)) => Self::hand_over(socket).map(Some),
             (Mode::Local, None) => {
@@ -444,10 +446,10 @@ impl Host {
     }
 
     /// Whether the content of disks comes with the guest.
-    fn takes_disks(&self) -> bool {
+    fn takes_disks(&self, mode: Mode) -> bool {
         let described = self.described.as_ref();
         described.is_some_and(|guest| guest.spec.disks.iter().any(disks::moves))
-            && self.machine.replicated_disks().is_none()
+            && self.machine.replicated_disks(Some(mode)).is_none()
     }
 
     fn take_guest(&self) -> Option<Arc<Guest>> {
@@ -478,10 +480,13 @@ impl TargetHost for Host {
         let guest = self.machine.create_waiting(&spec, inherited);
         let guest = guest.map_err(|error| vec![error])?;
         *self.guest.lock().unwrap_or_else(PoisonError::into_inner) = Some(guest.clone());
-        *self.by.lock().unwrap_or_else(PoisonError::into_inner) = Some(offer.migration);
+        let takes_disks = self.takes_disks(offer.mode);
+        // The next migration of a VM whose disks came as pages sends everything.
+        *self.by.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(offer.migration).filter(|_| !takes_disks);
         let holder = self.machine.holder().clone();
         let memory = MemoryPort::new(&guest);
-        if let Some(disks) = Disks::of(&guest).filter(|_| self.takes_disks()) {
+        if let Some(disks) = Disks::of(&guest).filter(|_| takes_disks) {
             if disks.have_content() {
                 let text = "the target file for one of the VM's disks is not empty";
                 let error = CodedError::new(ErrorCode::Disk, text);
@@ -518,7 +523,7 @@ impl TargetHost for Host {
             following: following.ok(),
             guest: Arc::new(
                 GuestPort::arriving(guest, holder, None)
-                    .with_mirrors(self.machine.replicated_disks()),
+                    .with_mirrors(self.machine.replicated_disks(Some(offer.mode))),
             ),
         })
     }
@@ -550,8 +555,6 @@ impl TargetHost for Host {
             guest.memory_arrived();
         }
         let by = *self.by.lock().unwrap_or_else(PoisonError::into_inner);
-        // The next move of a guest with disks sends everything.
-        let by = by.filter(|_| !self.takes_disks());
         self.machine.has_arrived(by.map(|by| Arrived {
             by,
             digests: arrived.clone(),

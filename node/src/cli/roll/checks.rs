@@ -11,7 +11,7 @@ use godwit_proto::codes::CodedError;
 use super::super::drain::survival;
 
 /// The cluster at one moment. Each check returns the reasons that speak against a step.
-pub(super) struct Snapshot {
+pub(in super::super) struct Snapshot {
     pub(super) status: ClusterStatus,
     nodes: Vec<Node>,
     /// The volumes that should have several replicas, by name. The others are unavailable while their node is down in any case.
@@ -19,7 +19,7 @@ pub(super) struct Snapshot {
 }
 
 /// Whether a node that was requested by name is running: only then does it report its load.
-pub(super) fn is_up(node: &Node) -> bool {
+pub(in super::super) fn is_up(node: &Node) -> bool {
     node.state == NodeState::Ready && node.usage.is_some()
 }
 
@@ -28,7 +28,7 @@ fn contains(batch: &[Named], id: &str) -> bool {
 }
 
 impl Snapshot {
-    pub(super) fn fetch(client: &Client) -> Result<Self, CodedError> {
+    pub(in super::super) fn fetch(client: &Client) -> Result<Self, CodedError> {
         let nodes = client.list::<Node>().wait()?.items;
         let volumes = client.list::<Volume>().wait()?.items.into_iter();
         let replicated = volumes
@@ -44,7 +44,11 @@ impl Snapshot {
     }
 
     /// Asks the nodes that `batch` relies on directly, because a lease outlasts its node by seconds.
-    pub(super) fn probe(mut self, client: &Client, batch: &[Named]) -> Result<Self, CodedError> {
+    pub(in super::super) fn probe(
+        mut self,
+        client: &Client,
+        batch: &[Named],
+    ) -> Result<Self, CodedError> {
         let voters = self.status.voters.iter().map(|voter| &voter.id);
         let shared = self
             .volumes
@@ -127,8 +131,18 @@ impl Snapshot {
         reasons
     }
 
+    /// Before a daemon restarts. With fewer than three voters, a short loss of the quorum cannot be avoided.
+    pub(in super::super) fn against_restarting(&self, node: &Named) -> Option<String> {
+        match self.status.voters_changing {
+            true => Some("the set of voters is changing".into()),
+            false => self
+                .quorum(std::slice::from_ref(node), 0)
+                .filter(|_| self.status.voters.len() >= 3),
+        }
+    }
+
     /// After the maintenance.
-    pub(super) fn against_restoring(&self, node: &Named) -> Vec<String> {
+    pub(in super::super) fn against_restoring(&self, node: &Named) -> Vec<String> {
         let behind = self.volumes.iter().filter(|(_, replication)| {
             let mut replicas = replication.replicas.iter();
             replicas.any(|one| one.node.id == node.id && one.state != ReplicaState::InSync)

@@ -2,7 +2,7 @@
 //!
 //! The commands run on the operator's machine, so this process drives the roll, and the cluster only records its progress.
 
-mod checks;
+pub(super) mod checks;
 mod command;
 mod maintenance;
 mod plan;

@@ -14,7 +14,7 @@ use godwit_system::random;
 use super::super::session::LOOK_EVERY;
 
 /// Its value is `DRIVER.STEP`.
-const LABEL: &str = "godwit.roll";
+const LABEL: &str = godwit_control_plane::plan::rebalance::ROLL_LABEL;
 
 /// The step that a node has reached, and that may be incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -24,7 +24,8 @@ use super::from_image::{self, FromImage};
 use super::new_volumes;
 use super::set::parse_switch;
 use super::stop::{grace_label, parse_grace};
-use super::{explained, tell_started};
+use super::tuning::TuningArgs;
+use super::{explained, start, tell_started};
 use godwit_system::size::Size;
 
 /// The memory of a guest for which no size is given, in bytes.
@@ -121,6 +122,9 @@ pub(super) struct Create {
     /// Start the VM even if this uses capacity reserved for failover (N+1)
     #[arg(long)]
     force: bool,
+    /// If the VM fits nowhere, migrate a few other VMs so that it does
+    #[arg(long, conflicts_with_all = ["no_start", "dry_run"])]
+    make_room: bool,
     /// Show which node the scheduler would choose, and why not the others, without creating the VM
     #[arg(long)]
     dry_run: bool,
@@ -128,6 +132,8 @@ pub(super) struct Create {
     from_image: FromImage,
     #[command(flatten)]
     wait: Wait,
+    #[command(flatten)]
+    tuning: TuningArgs,
 }
 
 impl Create {
@@ -145,9 +151,21 @@ impl Create {
         let volumes = self
             .from_image
             .make_volumes(session, &mut request, images)?;
+        // Capacity can be freed only for a VM that exists.
+        let node = request.node.take_if(|_| self.make_room);
+        request.start &= !self.make_room;
         let made = session.change(session.client.create(&request).force(self.force));
-        let made = parse(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
-        if request.start {
+        let mut made = parse(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
+        if self.make_room {
+            made = start(session, &self.name, node, self.force, true).map_err(|mut error| {
+                error.message = format!(
+                    "VM {} was created but not started: {}",
+                    self.name, error.message
+                );
+                error
+            })?;
+        }
+        if !self.no_start {
             tell_started(session, &made, self.wait)?;
             self.from_image.tell_of_cdrom(session, &self.name);
             return Ok(());
@@ -216,6 +234,7 @@ impl Create {
             node_selector: map(&self.node_selector),
             failover: self.failover.0,
             replicas: self.replicas,
+            tuning: self.tuning.request(),
             start: !self.no_start,
             node: self.node.clone(),
         })

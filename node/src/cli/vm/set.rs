@@ -14,12 +14,13 @@ use super::super::session::Session;
 use super::Name;
 use super::create::FailoverArg;
 use super::stop::{grace_label, parse_grace};
+use super::tuning::TuningArgs;
 use godwit_system::size::Size;
 
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
 
-/// Change a VM's labels, failover policy or grace period, or a stopped VM's vCPUs, memory, queues or NIC filters
+/// Change a VM's labels, failover policy, grace period or limits, or a stopped VM's vCPUs, memory, queues or NIC filters
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
@@ -50,6 +51,8 @@ pub(super) struct Set {
     /// Label to remove; repeatable
     #[arg(long = "no-label", value_name = "KEY")]
     no_labels: Vec<String>,
+    #[command(flatten)]
+    tuning: TuningArgs,
 }
 
 impl Set {
@@ -58,9 +61,10 @@ impl Set {
             !self.labels.is_empty() || !self.no_labels.is_empty() || self.stop_grace.is_some();
         let changes_size = self.vcpus.is_some() || self.memory.is_some() || self.queues.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
-        if !changes_size && !changes_policy && self.nics.is_empty() {
+        let tuning = self.tuning.request();
+        if !changes_size && !changes_policy && self.nics.is_empty() && tuning.is_empty() {
             let error = CodedError::new(ErrorCode::Usage, "no changes specified");
-            let fix = "use --vcpus, --memory, --queues, --nic, --failover, --stop-grace, --label or --no-label";
+            let fix = "use --vcpus, --memory, --queues, --nic, --failover, --stop-grace, --label, --no-label or a limit; see --help";
             return Err(error.with_fix(fix));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
@@ -77,6 +81,9 @@ impl Set {
         }
         for nic in &self.nics {
             changed = session.change(session.client.set_guest_nic(&guest, nic))?;
+        }
+        if !tuning.is_empty() {
+            changed = session.change(session.client.set_guest_tuning(&guest, &tuning))?;
         }
         if changes_policy {
             changed = self.set_policy(session, &guest, changes_labels)?;

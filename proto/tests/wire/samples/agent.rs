@@ -121,6 +121,8 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
         lease_pool: Some("pools/fast".into()),
         observed: ObservedState::Failed(coded_error()),
         observed_generation: Generation::new(2),
+        limits: Default::default(),
+        aborted: None,
         machine: GuestMachine {
             vcpus: 4,
             memory_bytes: 8 << 30,

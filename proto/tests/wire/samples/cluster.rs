@@ -24,6 +24,7 @@ use super::{Sample, coded_error, record};
 
 mod added;
 mod commands;
+mod rebalancing;
 mod replicas;
 
 const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
@@ -43,6 +44,7 @@ pub(super) fn records() -> Vec<Sample> {
     let mut samples = objects();
     samples.extend(commands::records());
     samples.extend(added::records());
+    samples.extend(rebalancing::records());
     samples.extend(replicas::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples
@@ -205,6 +207,7 @@ fn guest(owner: Owner) -> Guest {
             failed_on: vec![NODE],
         },
         options: Default::default(),
+        tuning: Default::default(),
     }
 }
 

@@ -87,6 +87,10 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::ReadDiskLease {
             guest: GuestId::from_bytes([1; 16]),
         },
+        PeerRequest::History {
+            guest: Some(GuestId::from_bytes([1; 16])),
+        },
+        PeerRequest::Restart,
         PeerRequest::WatchProgress { migration },
         PeerRequest::Relay(Box::new(godwit_proto::peer::Relayed {
             origin: NodeId::from_bytes([4; 16]),
@@ -151,6 +155,8 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ReadVolume { .. } => "read-volume",
         PeerRequest::ReadCephKey { .. } => "read-ceph-key",
         PeerRequest::ReadDiskLease { .. } => "read-disk-lease",
+        PeerRequest::History { .. } => "history",
+        PeerRequest::Restart => "restart",
     }
 }
 

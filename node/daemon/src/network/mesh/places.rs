@@ -66,6 +66,7 @@ pub(crate) fn places(state: &State, here: BTreeSet<NodeId>, now: Timestamp) -> P
     let mut moves: HashMap<GuestId, Vec<(Timestamp, NodeId)>> = HashMap::new();
     for migration in state.migrations() {
         if let MigrationPhase::Completed { at } = migration.phase
+            && !migration.is_in_place()
             && is_within(at, now, HOME_TIME)
         {
             let of_guest = moves.entry(migration.guest).or_default();
@@ -113,6 +114,7 @@ fn whereabouts(guest: &Guest) -> (Vec<NodeId>, Option<NodeId>) {
     match guest.ownership.owner {
         Owner::Nobody => (Vec::new(), None),
         Owner::Node { node, .. } => (vec![node], None),
+        Owner::Moving(handoff) if handoff.is_in_place() => (vec![handoff.source], None),
         Owner::Moving(handoff) => {
             let (source, target) = (handoff.source, handoff.target);
             let at = match handoff.window {

@@ -23,6 +23,7 @@ use super::*;
 use crate::config::{DataDir, NodeConfig};
 use crate::consensus::raft_link::RaftLink;
 use crate::host::clock::now_millis;
+use crate::host::restart::Restarter;
 use crate::membership::status::Membership;
 use crate::node::{Node, Opened};
 use crate::vms::agent::AgentLoop;
@@ -121,6 +122,8 @@ impl TestNode {
             peers: peers.clone(),
             replica,
             nat_activation: Arc::default(),
+            // No such program exists, so every restart is refused.
+            restarter: Arc::new(Restarter::new(dir.path().join("godwit"))),
         });
         let server = peers.serve(node.peer_rpc.clone());
         Self {
@@ -226,7 +229,7 @@ const NO_NODE: char = 'n';
 const NO_CONNECTION: char = '-';
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 32] = [
+const TABLE: [(&str, &str); 34] = [
     ("join", "xxxxx-+"),
     ("raft append", "+vvmm-n"),
     ("raft vote", "+vvmm-n"),
@@ -249,6 +252,8 @@ const TABLE: [(&str, &str); 32] = [
     ("await-forecast", "+++mm-n"),
     ("guest-usage", "+++mm-n"),
     ("node-usage", "+++mm-n"),
+    ("history", "+++mm-n"),
+    ("restart", "+++mm-n"),
     ("console", "+++mm-n"),
     ("connect", "+++mm-n"),
     ("end-guest", "+++mm-n"),
@@ -379,6 +384,8 @@ fn request(
         "await-forecast" => PeerRequest::AwaitForecast { guest },
         "guest-usage" => PeerRequest::GuestUsage { guest },
         "node-usage" => PeerRequest::NodeUsage,
+        "history" => PeerRequest::History { guest: None },
+        "restart" => PeerRequest::Restart,
         "connect" => PeerRequest::Connect { guest, port: 22 },
         "console" => PeerRequest::Console {
             guest,
@@ -431,6 +438,8 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::AwaitForecast { .. } => &["await-forecast"],
         PeerRequest::GuestUsage { .. } => &["guest-usage"],
         PeerRequest::NodeUsage => &["node-usage"],
+        PeerRequest::History { .. } => &["history"],
+        PeerRequest::Restart => &["restart"],
         PeerRequest::Console { .. } => &["console"],
         PeerRequest::Connect { .. } => &["connect"],
         PeerRequest::EndGuest { .. } => &["end-guest"],

@@ -37,6 +37,8 @@ pub(crate) struct Replicas {
     pub(crate) program: GuestProgram,
     /// The directory of the servers.
     pub(crate) dir: PathBuf,
+    /// Whether the servers of the previous daemon are replaced, so that they run the installed binary.
+    pub(crate) replaces_servers: bool,
 }
 
 impl Replicas {
@@ -46,7 +48,15 @@ impl Replicas {
         let mut tasks = JoinSet::new();
         // The servers of the previous daemon keep running until there is a desired state.
         let mut inherited = ServerProcess::find_all(&self.dir);
+        let mut replaces_servers = self.replaces_servers;
         while desired.changed().await.is_ok() {
+            if std::mem::take(&mut replaces_servers) {
+                let servers = std::mem::take(&mut inherited)
+                    .into_values()
+                    .flat_map(BTreeMap::into_values);
+                // A new server uses the same directory. An error means that the daemon is stopping.
+                let _ = spawn_blocking(move || servers.for_each(ServerProcess::stop)).await;
+            }
             while tasks.try_join_next().is_some() {}
             let mut before = std::mem::take(&mut supervisors);
             for volume in desired.borrow_and_update().iter() {

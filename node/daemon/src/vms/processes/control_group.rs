@@ -5,6 +5,7 @@
 //! kernel lets no process into a group whose children have limits, so systemd could not restart the daemon while guests
 //! run. Elsewhere the daemon creates the groups, below its own.
 
+mod cpu;
 mod hierarchy;
 mod limits;
 mod own;
@@ -13,6 +14,9 @@ mod scopes;
 use std::io;
 use std::path::Path;
 
+use godwit_proto::cluster::ResourceLimits;
+
+use self::cpu::CpuShare;
 pub(crate) use self::limits::Limits;
 use self::own::OwnGroups;
 use self::scopes::Scopes;
@@ -52,6 +56,18 @@ impl ControlGroups {
         match self {
             Self::Scopes(scopes) => scopes.place(&group, pid, limits),
             Self::Own(groups) => groups.place(&group, pid, limits),
+        }
+    }
+
+    /// Sets the CPU weight and limit of a process that was [placed](Self::place).
+    ///
+    /// # Errors
+    /// The CPU controller is not available.
+    pub(crate) fn limit_cpu(&self, name: &str, pid: i32, limits: ResourceLimits) -> io::Result<()> {
+        let (group, share) = (group_name(name)?, CpuShare::of(limits));
+        match self {
+            Self::Scopes(scopes) => scopes.limit_cpu(&group, share),
+            Self::Own(groups) => groups.limit_cpu(&group, pid, share),
         }
     }
 

@@ -17,7 +17,8 @@ use godwit_storage::{LocalCopy, Storage};
 
 use super::control_group::Limits;
 use super::supervisor::{GuestSupervisor, Incoming};
-use super::{end, net, spec};
+use super::{end, in_place, net, spec};
+use crate::host::binary;
 use crate::storage::volumes::Preparation;
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::client::{Client, ClientError};
@@ -58,7 +59,8 @@ impl GuestSupervisor {
             .map(|pool| spec::text(&self.storage.lease_path(pool, launch.guest)?));
         let lease = lease.transpose()?;
         let incoming = awaited.map(|(incoming, _)| incoming);
-        let copy = match incoming.filter(|_| !has_replicas) {
+        let source_dir = incoming.and_then(|incoming| incoming.source_dir.as_deref());
+        let copy = match incoming.filter(|_| !has_replicas && source_dir.is_none()) {
             Some(incoming) => LocalCopy::Incoming(incoming.migration),
             None => LocalCopy::Current,
         };
@@ -81,6 +83,7 @@ impl GuestSupervisor {
                 .with_tcp(self.program.allows_tcp)
         };
         let end_file: OsString = self.dir.join(end::FILE).into();
+        binary::record(&self.dir, &self.program.path).map_err(failed)?;
         let spawned = self
             .program
             .spawn(&self.dir, &assignment, &["--end-file".into(), end_file])
@@ -93,6 +96,9 @@ impl GuestSupervisor {
         let refused = |error: ClientError| error.coded();
         client.mandate(mandate).map_err(refused)?;
         net::plug(&mut client, &spec.nets, &launch.machine.nets)?;
+        if let Some(source_dir) = source_dir {
+            in_place::share_memory(source_dir, &mut client)?;
+        }
         match awaited {
             None => client.create(&spec).map_err(refused)?,
             Some((incoming, address)) => {

@@ -82,6 +82,8 @@ pub(super) struct Incoming {
     pub(super) source: DiskOwner,
     /// All migrations of the guest that this node knows.
     pub(super) moves: Vec<MigrationId>,
+    /// The directory of the source process, if the migration is in place.
+    pub(super) source_dir: Option<PathBuf>,
 }
 
 /// The state of a process, which the supervisor shares with the rest of the daemon.
@@ -596,6 +598,7 @@ impl GuestSupervisor {
                 traffic: known
                     .traffic_meter
                     .rate(Instant::now(), Traffic::of(&stats.devices)),
+                total_traffic: Traffic::of(&stats.devices),
             });
             let found = &mut known.found;
             found.is_unread = false;

@@ -21,15 +21,17 @@ pub(crate) struct Usage {
     pub(crate) dirty_bytes_per_second: Option<u64>,
     /// Its recent use of disks and networks, per second.
     pub(crate) traffic: Option<Traffic>,
+    /// The same in total.
+    pub(crate) total_traffic: Traffic,
 }
 
 /// Bytes that a guest exchanges with its disks and network cards: since they were opened, or in a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Traffic {
-    read: u64,
-    written: u64,
-    received: u64,
-    sent: u64,
+    pub(crate) read: u64,
+    pub(crate) written: u64,
+    pub(crate) received: u64,
+    pub(crate) sent: u64,
 }
 
 impl Traffic {
@@ -49,7 +51,7 @@ impl Traffic {
     }
 
     /// The bytes per second, if there were `before` bytes so many seconds ago.
-    fn since(self, before: Self, seconds: f64) -> Self {
+    pub(crate) fn since(self, before: Self, seconds: f64) -> Self {
         let rate = |now: u64, then: u64| (now.saturating_sub(then) as f64 / seconds).round() as u64;
         Self {
             read: rate(self.read, before.read),
@@ -71,7 +73,7 @@ impl From<Usage> for GuestUsage {
             written_bytes_per_second: usage.traffic.map(|traffic| traffic.written),
             received_bytes_per_second: usage.traffic.map(|traffic| traffic.received),
             sent_bytes_per_second: usage.traffic.map(|traffic| traffic.sent),
-            port_conflicts: Vec::new(),
+            ..Self::default()
         }
     }
 }

@@ -103,7 +103,7 @@ impl GuestSlot {
         // The memory that the target has kept of the guest is valid until pages have been sent.
         let arrived = self.arrived().clone();
         let dialers = &self.forecast_identities;
-        let leaver = self.leaver(id);
+        let leaver = self.leaver(id, request);
         let mut moved =
             migrate::move_guest(guest.clone(), request, leaver, arrived, controls, dialers);
         if moved.is_ok() {
@@ -157,9 +157,12 @@ impl GuestSlot {
         Some(self.lease().ok()?.dirty_log().clone())
     }
 
-    /// The local disks, if they migrate as replicas.
-    pub(crate) fn replicated_disks(&self) -> Option<Mirrors> {
-        Some(self.options.mirrors.clone()).filter(Mirrors::are_replicated)
+    /// The local disks that a migration in `mode` hands over as replicas. `None` if they follow the memory as pages.
+    pub(crate) fn replicated_disks(&self, mode: Option<Mode>) -> Option<Mirrors> {
+        match mode {
+            Some(Mode::Local) => Some(self.options.mirrors.only_replicated()),
+            _ => Some(self.options.mirrors.clone()).filter(Mirrors::are_replicated),
+        }
     }
 
     /// The content of one of the VM's disks.
@@ -210,7 +213,7 @@ impl GuestSlot {
         let controls = self.begin_move(request, None)?;
         let guest = lease.present().guest.clone();
         let dialers = &self.forecast_identities;
-        let leaver = self.leaver(None);
+        let leaver = self.leaver(None, request);
         let forecast = migrate::forecast(guest, request, watch, leaver, controls, dialers);
         *self.migration() = Migration::None;
         forecast
@@ -247,11 +250,11 @@ impl GuestSlot {
         })
     }
 
-    fn leaver(&self, id: Option<MigrationId>) -> Leaver {
+    fn leaver(&self, id: Option<MigrationId>, request: &MigrateRequest) -> Leaver {
         Leaver {
             id,
             holder: self.holder().clone(),
-            mirrors: id.and_then(|_| self.replicated_disks()),
+            mirrors: id.and_then(|_| self.replicated_disks(request.terms.mode)),
         }
     }
 

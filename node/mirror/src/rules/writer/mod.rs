@@ -206,6 +206,10 @@ impl<M: Medium> Writer<M> {
             .view
             .successor
             .filter(|_| self.view.is_handover_open && self.failure.is_none());
+        // In an in-place migration, the successor opens the primary itself, once this writer has released its lock.
+        if next.is_some_and(|next| next.replica == self.me.replica && next.term > self.me.term) {
+            return true;
+        }
         let peer = next.and_then(|next| {
             self.peers
                 .iter()

@@ -120,6 +120,18 @@ pub(super) fn records() -> Vec<Sample> {
             },
         ),
         record("heartbeat-answer-with-fields", heartbeat_answer()),
+        record(
+            "guest-with-tuning",
+            Guest {
+                tuning: super::rebalancing::tuning(),
+                ..guest(Owner::Nobody)
+            },
+        ),
+        record(
+            "heartbeat-answer-with-limits",
+            super::rebalancing::answer_with_limits(),
+        ),
+        record("settings-with-rebalancing", super::rebalancing::settings()),
     ]
 }
 
@@ -289,6 +301,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         template: template.clone(),
         failover,
         options: options.clone(),
+        tuning: Default::default(),
     };
     let report = GuestReport {
         guest,

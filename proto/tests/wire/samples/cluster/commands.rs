@@ -111,6 +111,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
             template: template(),
             failover: FailoverPolicy::Never,
             options: Default::default(),
+            tuning: Default::default(),
         })),
         GuestCommand::Update {
             guest,
@@ -144,6 +145,11 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
         }),
         GuestCommand::FailOver { guest, node: OTHER },
         GuestCommand::Delete { guest, expected },
+        GuestCommand::Tune {
+            guest,
+            tuning: Box::new(super::rebalancing::tuning()),
+            expected,
+        },
     ];
     let name = |command: &GuestCommand| match command {
         GuestCommand::Create(_) => "guest-command-create",
@@ -154,6 +160,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
         GuestCommand::Report(_) => "guest-command-report",
         GuestCommand::FailOver { .. } => "guest-command-fail-over",
         GuestCommand::Delete { .. } => "guest-command-delete",
+        GuestCommand::Tune { .. } => "guest-command-tune",
     };
     commands.into_iter().map(move |c| (name(&c), c))
 }
@@ -205,8 +212,13 @@ fn migration_commands() -> impl Iterator<Item = (&'static str, MigrationCommand)
             terms: crate::samples::process::terms(),
             expected: None,
         },
+        MigrationCommand::PrepareInPlace {
+            migration,
+            guest: GUEST,
+        },
     ];
     let name = |command: &MigrationCommand| match command {
+        MigrationCommand::PrepareInPlace { .. } => "migration-command-prepare-in-place",
         MigrationCommand::PrepareOffline { .. } => "migration-command-prepare-offline",
         MigrationCommand::Prepare { .. } => "migration-command-prepare",
         MigrationCommand::TargetReady { .. } => "migration-command-target-ready",

@@ -9,9 +9,11 @@ pub(super) enum Controller {
     Memory,
     Pids,
     Io,
+    Cpu,
 }
 
 impl Controller {
+    /// Those that every VM process gets. The CPU controller is used only for VMs with a weight or a limit.
     pub(super) const ALL: [Self; 3] = [Self::Memory, Self::Pids, Self::Io];
 
     /// The name of the controller in cgroup version 2.
@@ -20,6 +22,7 @@ impl Controller {
             Self::Memory => "memory",
             Self::Pids => "pids",
             Self::Io => "io",
+            Self::Cpu => "cpu",
         }
     }
 

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::hierarchy::{Controller, first_version, second_version};
-use super::{Limits, PREFIX};
+use super::{CpuShare, Limits, PREFIX};
 
 /// The group that the daemon moves to when its original group must be empty.
 const DAEMON: &str = "godwit-daemon";
@@ -24,6 +24,7 @@ const MOST_ANCESTORS: usize = 64;
 /// Creates groups below the daemon's own.
 pub(crate) struct OwnGroups {
     homes: Vec<Home>,
+    cpu: Option<Home>,
 }
 
 /// The directory of a controller's groups. Several controllers can share one.
@@ -42,7 +43,13 @@ impl OwnGroups {
     pub(super) fn open() -> io::Result<Self> {
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-        let unified = second_version(&groups, &mounts);
+        // After a restart in the same process, the daemon is already in the group that it has created for itself.
+        let unified = second_version(&groups, &mounts).map(|mut dir| {
+            if dir.ends_with(DAEMON) {
+                dir.pop();
+            }
+            dir
+        });
         let offered = unified
             .as_ref()
             .and_then(|dir| fs::read_to_string(dir.join("cgroup.controllers")).ok())
@@ -91,10 +98,41 @@ impl OwnGroups {
                 "some cgroup resource limits are unavailable for VM processes"
             );
         }
-        for home in &homes {
+        let first = first_version(&groups, &mounts, Controller::Cpu).map(|dir| (true, dir));
+        let second = homes
+            .iter()
+            .find(|home| !home.is_first_version)
+            .map(|home| (false, home.dir.clone()));
+        let cpu = first.or(second).map(|(is_first_version, dir)| Home {
+            controller: Controller::Cpu,
+            is_first_version,
+            dir,
+        });
+        for home in homes.iter().chain(&cpu) {
             remove_empty(&home.dir);
         }
-        Ok(Self { homes })
+        Ok(Self { homes, cpu })
+    }
+
+    pub(super) fn limit_cpu(&self, group: &str, pid: i32, share: CpuShare) -> io::Result<()> {
+        let files = |home: &Home| share.files(home.is_first_version);
+        let is_limited = |home: &Home| home.dir.join(group).join(files(home)[0].0).exists();
+        if share.is_default() && !self.cpu.as_ref().is_some_and(is_limited) {
+            return Ok(());
+        }
+        let home = self
+            .cpu
+            .as_ref()
+            .ok_or_else(|| io::Error::other("the cgroup CPU controller is not available"))?;
+        let dir = home.dir.join(group);
+        if !home.is_first_version {
+            write(&home.dir.join("cgroup.subtree_control"), "+cpu")?;
+        }
+        make(&dir)?;
+        files(home)
+            .iter()
+            .try_for_each(|(file, value)| write(&dir.join(file), value))?;
+        write(&dir.join("cgroup.procs"), &pid.to_string())
     }
 
     pub(super) fn place(&self, group: &str, pid: i32, limits: Limits) -> io::Result<()> {
@@ -132,7 +170,7 @@ impl OwnGroups {
     }
 
     pub(super) fn remove(&self, group: &str) {
-        for home in &self.homes {
+        for home in self.homes.iter().chain(&self.cpu) {
             let dir = home.dir.join(group);
             let is_removed = (0..REMOVALS).any(|_| match fs::remove_dir(&dir) {
                 Err(error) if error.kind() == ErrorKind::ResourceBusy => {
@@ -181,7 +219,7 @@ impl Home {
             }
             (Controller::Pids, _) => write(&group.join("pids.max"), &limits.tasks.to_string()),
             // By default all groups have the same disk share.
-            (Controller::Io, _) => Ok(()),
+            (Controller::Io | Controller::Cpu, _) => Ok(()),
         }
     }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::process::geteuid;
 
 use super::Limits;
+use super::cpu::{CpuShare, PERIOD_US};
 use super::hierarchy::{Controller, first_version};
 
 /// The D-Bus object of systemd's manager (org.freedesktop.systemd1(5)).
@@ -57,6 +58,22 @@ impl Scopes {
             );
         }
         Ok(Self(()))
+    }
+
+    pub(super) fn limit_cpu(&self, group: &str, share: CpuShare) -> io::Result<()> {
+        if !share.is_default() && !is_there(Controller::Cpu) {
+            return Err(io::Error::other(
+                "the cgroup CPU controller is not available",
+            ));
+        }
+        let quota = share
+            .quota_us
+            .map_or(u64::MAX, |quota| quota * 1_000_000 / PERIOD_US);
+        let request = format!(
+            "SetUnitProperties sba(sv) {group}.scope true 3 CPUWeight t {} CPUQuotaPerSecUSec t {quota} CPUQuotaPeriodUSec t {PERIOD_US}",
+            share.weight
+        );
+        ask("call", &request.split(' ').collect::<Vec<_>>())
     }
 
     pub(super) fn place(&self, group: &str, pid: i32, limits: Limits) -> io::Result<()> {

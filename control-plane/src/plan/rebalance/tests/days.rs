@@ -1,0 +1,61 @@
+//! Seeded days of simulated load. `bench operate` runs larger ones and prints the figures.
+
+use super::super::simulation::{Balancer, Outcome, Pattern, Simulation};
+
+const UNEVEN: [Pattern; 4] = [
+    Pattern::Steady,
+    Pattern::Daily,
+    Pattern::Spikes,
+    Pattern::Noisy,
+];
+
+fn run(nodes: u32, pattern: Pattern, seed: u64, balancer: Balancer, hours: u64) -> Outcome {
+    Simulation::new(nodes, pattern, seed).run(balancer, hours)
+}
+
+fn check_uneven(nodes: u32, seed: u64, hours: u64) {
+    for pattern in UNEVEN {
+        let [none, godwit] = [Balancer::None, Balancer::Godwit]
+            .map(|balancer| run(nodes, pattern, seed, balancer, hours));
+        let case = format!("{nodes} nodes, {pattern:?}, seed {seed}: {godwit:?} against {none:?}");
+        assert_eq!((godwit.bounces, godwit.violations), (0, 0), "{case}");
+        // At least half of the waiting that placement causes is gone.
+        assert!(
+            godwit.wait - godwit.ideal_wait <= 0.5 * (none.wait - none.ideal_wait).max(0.2),
+            "{case}"
+        );
+    }
+}
+
+fn check_quiet(nodes: u32, seed: u64, hours: u64) {
+    for pattern in [Pattern::Calm, Pattern::Overloaded] {
+        let outcome = run(nodes, pattern, seed, Balancer::Godwit, hours);
+        assert_eq!(
+            outcome.migrations, 0,
+            "{nodes} nodes, {pattern:?}, seed {seed}: {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn waiting_falls_and_no_vm_bounces_or_breaks_a_rule() {
+    check_uneven(3, 1, 24);
+    check_uneven(8, 2, 24);
+}
+
+#[test]
+fn a_calm_or_hopeless_cluster_sees_no_migration() {
+    check_quiet(3, 1, 6);
+    check_quiet(20, 2, 2);
+}
+
+#[test]
+#[ignore = "takes minutes; run it with --release"]
+fn the_same_holds_for_up_to_500_nodes() {
+    for (nodes, seeds) in [(3, 8), (10, 8), (50, 3), (500, 1)] {
+        for seed in 1..=seeds {
+            check_uneven(nodes, seed, 24);
+            check_quiet(nodes, seed, 24);
+        }
+    }
+}

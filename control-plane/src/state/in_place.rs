@@ -1,0 +1,66 @@
+//! Begins in-place migrations, which move a VM to a new process on its own node (CLU-IP).
+//!
+//! From there on they follow the rules of any live migration, with the node as both source and target.
+
+use godwit_proto::cluster::{Guest, MigrationReason, ObjectRef};
+use godwit_proto::id::{GuestId, MigrationId};
+use godwit_proto::migrate::{Mode, Terms};
+
+use super::migration::live_source;
+use super::{Context, Refusal, State};
+
+/// Nothing is copied, so a migration that takes this long is stuck.
+const TIMEOUT_MS: u64 = 60_000;
+
+impl State {
+    pub(super) fn prepare_in_place(
+        &mut self,
+        context: &Context<'_>,
+        id: MigrationId,
+        guest: GuestId,
+    ) -> Result<ObjectRef, Refusal> {
+        self.check_new_migration(id)?;
+        let guest = self.guests.want(guest)?.clone();
+        let (node, epoch) = live_source(&guest)?;
+        self.want_ready(node)?;
+        self.check_migration_limits(node)?;
+        self.check_replicas_can_migrate(&guest, node)?;
+        if let Some((found, fix)) = self.in_place_blocker(&guest) {
+            let (name, found) = (guest.meta.name, found.into());
+            return Err(Refusal::GuestState { name, found, fix });
+        }
+        let terms = Terms {
+            mode: Some(Mode::Local),
+            timeout_ms: Some(TIMEOUT_MS),
+            urgent: true,
+            ..Terms::default()
+        };
+        let how = (&MigrationReason::Asked, &terms, false);
+        self.begin_migration(context, id, guest, (node, epoch, node), how)
+    }
+
+    fn in_place_blocker(&self, guest: &Guest) -> Option<(&'static str, &'static str)> {
+        // Until then, the old process may still write to the file directly, and would not hand the volume over.
+        let mut mirrored = self
+            .replicated_volumes(guest)
+            .filter(|(_, found)| !found.is_plain());
+        if mirrored.any(|(_, found)| !found.is_primary_confirmed()) {
+            Some((
+                "has not opened the replicas of a volume yet",
+                "try again in a few seconds",
+            ))
+        } else if self.has_unconverted_volumes(guest) {
+            Some((
+                "has a volume of a released version",
+                "migrate or restart the VM once",
+            ))
+        } else if self.follows(guest.id).is_some() {
+            Some((
+                "is still receiving its memory",
+                "wait for post-copy to complete",
+            ))
+        } else {
+            None
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Makes daemons and running VMs use the binary that is installed on their node.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::State;
+use godwit_proto::api;
+use godwit_proto::cluster::{Command, Migration, MigrationCommand};
+use godwit_proto::codes::ErrorCode::{
+    FeatureLevel, MigrationLimit, NodeNotReady, PeerProtocol, WrongState,
+};
+use godwit_proto::id::MigrationId;
+use godwit_system::random;
+
+use super::super::error::ApiError;
+use super::super::extract::{Name, NoBody, NoQuery};
+use super::super::idempotency::Requester;
+use super::super::openapi::{Routes, answers, creates};
+use super::super::response::json;
+use super::super::service::{Api, Decision, ReadQuery};
+use super::super::{find, view};
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    let restarts = answers::<api::Node>(
+        202,
+        "restartNode",
+        "Restarts a node's daemon with the installed binary.",
+    );
+    let upgrades = creates::<api::Migration>(
+        "upgradeGuest",
+        "Moves a running VM to a new process on its node.",
+    );
+    routes
+        .post("/v1/nodes/{node}/restart", restart, restarts.reads())
+        .note("The node checks the binary first. Its VMs keep running. `usage.outdated` shows when it has restarted.")
+        .fails(&[WrongState, NodeNotReady, PeerProtocol])
+        .post("/v1/guests/{guest}/upgrade", upgrade, upgrades)
+        .note("The new process runs the installed binary. This is a migration whose source and target are the same node.")
+        .fails(&[WrongState, NodeNotReady, MigrationLimit, FeatureLevel])
+}
+
+async fn restart(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
+    let find =
+        |state: &State| find::node(state, &name).map(|node| (node.id, view::node(state, node)));
+    let (_, (id, node)) = api.read(ReadQuery::default(), find).await?;
+    api.cluster.restart(id).await?;
+    Ok(json(StatusCode::ACCEPTED, &node))
+}
+
+async fn upgrade(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    let migration = MigrationId::from_bytes(random::id()?);
+    let decide = |state: &State| {
+        let guest = find::guest(state, &name)?.id;
+        Ok(Decision::once(Command::Migration(
+            MigrationCommand::PrepareInPlace { migration, guest },
+        )))
+    };
+    let applied = api.commit(&requester.request(&()), 0, decide).await?;
+    Ok(api
+        .written_object::<Migration>(StatusCode::CREATED, applied)
+        .await)
+}
