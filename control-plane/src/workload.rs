@@ -89,6 +89,10 @@ impl Workload {
     /// When one of its own commands is refused, which is a bug in this module.
     #[must_use]
     pub fn new(size: Size, seed: u64) -> Self {
+        Self::new_with(size, seed, |_, _| {})
+    }
+
+    fn new_with(size: Size, seed: u64, change: impl Fn(&State, &mut NodeReport)) -> Self {
         let mut workload = Self {
             state: State::new("made-up"),
             random: Random::new(seed),
@@ -112,7 +116,8 @@ impl Workload {
             }));
         }
         for number in 0..size.nodes {
-            let report = workload.node(number);
+            let mut report = workload.node(number);
+            change(&workload.state, &mut report);
             let node = report.id;
             workload.done(Command::Node(NodeCommand::Join {
                 report: Box::new(report),
@@ -132,7 +137,16 @@ impl Workload {
     /// As [`Workload::new`].
     #[must_use]
     pub fn full(size: Size, seed: u64) -> Self {
-        let mut workload = Self::new(size, seed);
+        Self::full_with(size, seed, |_, _| {})
+    }
+
+    /// As [`Workload::full`], with a change to each node before it joins.
+    pub(crate) fn full_with(
+        size: Size,
+        seed: u64,
+        change: impl Fn(&State, &mut NodeReport),
+    ) -> Self {
+        let mut workload = Self::new_with(size, seed, change);
         let mut scheduler = Scheduler::new();
         for _ in 0..size.guests {
             let new = workload.guest();

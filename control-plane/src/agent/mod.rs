@@ -56,6 +56,8 @@ pub struct Agent {
     due: BTreeSet<(GuestId, Epoch)>,
     /// Migrations whose target knows that the window is open.
     informed: BTreeSet<MigrationId>,
+    /// Incoming migrations whose process this agent has requested, not an earlier one.
+    prepared: BTreeSet<MigrationId>,
     /// Migrations that no process here serves memory for, and when to report that.
     served: BTreeMap<MigrationId, Duration>,
     /// When the first desired state was acted on.
@@ -111,6 +113,7 @@ impl Agent {
             seen: ledger.seen,
             due: BTreeSet::new(),
             informed: BTreeSet::new(),
+            prepared: BTreeSet::new(),
             served: BTreeMap::new(),
             first_decision: None,
             proposals: Proposals::default(),
@@ -187,6 +190,12 @@ impl Agent {
         });
         let moves: BTreeSet<MigrationId> = moves.collect();
         self.informed.retain(|migration| moves.contains(migration));
+        self.prepared.retain(|migration| {
+            let mut guests = desired.guests.iter();
+            guests.any(
+                |guest| matches!(&guest.role, Role::Target(found) if found.migration == *migration),
+            )
+        });
         self.desired = Some(desired.clone());
         Ok(())
     }

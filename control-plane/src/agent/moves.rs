@@ -161,6 +161,18 @@ impl Look<'_> {
 
     pub(super) fn target(&mut self, desired: &DesiredGuest, moving: &Move, process: &Found) {
         match &process.doing {
+            // Only the earlier daemon knew how to reach the process.
+            Doing::Receiving { token: None, .. }
+                if moving.token.is_none()
+                    && moving.window == Window::Closed
+                    && !self.agent.prepared.contains(&moving.migration) =>
+            {
+                let error = CodedError::new(
+                    ErrorCode::Other,
+                    "the daemon restarted while it was preparing the migration",
+                );
+                self.abort(moving, AbortCause::NotOpened, at_target(error));
+            }
             Doing::Receiving { token, .. } => {
                 if let (Some(token), None, Window::Closed) = (token, &moving.token, moving.window) {
                     let ready = MigrationCommand::TargetReady {
@@ -213,6 +225,7 @@ impl Look<'_> {
             (true, Window::Open) => self.abort(moving, AbortCause::TargetGone, gone),
             (false, Window::Closed) => {
                 if self.begin(desired) {
+                    self.agent.prepared.insert(moving.migration);
                     let launch = self.launch(desired, Origin::Moved);
                     self.actions.push(Action::PrepareReceive {
                         migration: moving.migration,

@@ -548,6 +548,12 @@ fn a_target_prepares_once_and_tells_how_to_reach_it() {
         [found(9, Doing::Receiving { migration, token })]
     };
     assert_eq!(again(&mut agent, &receiving(None)), []);
+    let mut restarted = self::agent(&Ledger::default());
+    let actions = decide(&mut restarted, &target(5, None), &receiving(None));
+    assert!(
+        format!("{actions:?}").contains("NotOpened"),
+        "the token is lost"
+    );
     let actions = again(&mut agent, &receiving(Some("t")));
     let ready = |action: &Action| {
         matches!(

@@ -21,6 +21,11 @@ pub(super) struct BootOrder {
     booting: BTreeMap<GuestId, (NodeId, Duration)>,
     /// Since when each VM has needed a restart.
     waiting: BTreeMap<GuestId, Duration>,
+    /// How often each VM was admitted since no VM was waiting. Only its first boot holds others back, or a VM that keeps
+    /// failing would do so forever.
+    admissions: BTreeMap<GuestId, u32>,
+    /// Until when the VMs of a node that was silent count as possibly down.
+    unknown_until: BTreeMap<NodeId, Duration>,
     /// When a VM that was held back may be admitted.
     pub(super) wake_at: Option<Duration>,
 }
@@ -38,6 +43,10 @@ impl BootOrder {
     /// Forgets finished boots, and notes which VMs need a restart.
     pub(super) fn update(&mut self, now: Duration, state: &State, unowned: &BTreeSet<GuestId>) {
         self.wake_at = None;
+        self.unknown_until.retain(|_, until| now < *until);
+        if unowned.is_empty() {
+            self.admissions.clear();
+        }
         // A VM that is down again holds nothing back while it waits for its next attempt.
         self.booting.retain(|id, (_, until)| {
             now < *until && state.guest(*id).is_some_and(should_run) && !unowned.contains(id)
@@ -50,7 +59,7 @@ impl BootOrder {
 
     /// `is_heard` tells whether a node has contacted this leader.
     pub(super) fn gate(
-        &self,
+        &mut self,
         now: Duration,
         state: &State,
         is_heard: impl Fn(NodeId) -> bool,
@@ -63,11 +72,16 @@ impl BootOrder {
         if state.settings().boot.time_s == 0 {
             return gate;
         }
+        // Its host may still be starting, and then needs time for its reports. The wait ends when its lease expires.
+        let silent = state
+            .nodes()
+            .filter(|node| !is_heard(node.id) && state.holds_lease(node.id));
+        self.unknown_until
+            .extend(silent.map(|node| (node.id, now + 2 * GATHER_TIME)));
         for guest in state.guests().filter(|guest| should_run(guest)) {
             let priority = guest.start_priority();
             gate.highest = gate.highest.max(priority);
-            // Its host may still be starting. The wait ends when its lease expires.
-            let is_unknown = matches!(guest.ownership.owner, Owner::Node { node, .. } if !is_heard(node) && state.holds_lease(node));
+            let is_unknown = matches!(guest.ownership.owner, Owner::Node { node, .. } if self.unknown_until.contains_key(&node));
             let boot = self
                 .booting
                 .get(&guest.id)
@@ -75,7 +89,13 @@ impl BootOrder {
             if let Some((node, _)) = boot {
                 *gate.booting.entry(*node).or_default() += 1;
             }
-            if is_unknown || boot.is_some() {
+            if is_unknown
+                || boot.is_some()
+                    && self
+                        .admissions
+                        .get(&guest.id)
+                        .is_none_or(|count| *count < 2)
+            {
                 gate.floor = gate.floor.max(priority);
             }
         }
@@ -105,8 +125,11 @@ impl BootOrder {
                 .get(&step.guest)
                 .is_some_and(|since| now < *since + GATHER_TIME);
         let is_admitted = priority >= gate.floor && *booting < settings.per_node && !is_gathering;
-        gate.floor = gate.floor.max(priority);
+        if !self.admissions.contains_key(&step.guest) {
+            gate.floor = gate.floor.max(priority);
+        }
         if is_admitted {
+            *self.admissions.entry(step.guest).or_default() += 1;
             *booting += 1;
             self.started(now, state, step);
         } else {

@@ -2,7 +2,8 @@
 
 use godwit_proto::cluster::{
     CpuChoice, DesiredGuest, DesiredState, DesiredVolume, FailoverPolicy, Guest, GuestMachine,
-    LeaseState, MachineCpu, MachineDisk, MachineNet, Move, Owner, PoolKind, Role, Volume,
+    LeaseState, MachineCpu, MachineDisk, MachineNet, Move, Owner, PoolKind, ResourceLimits, Role,
+    Volume,
 };
 use godwit_proto::id::{Epoch, NodeId};
 
@@ -58,6 +59,8 @@ fn desired_volume(state: &State, node: NodeId, volume: &Volume) -> Option<Desire
 }
 
 fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> DesiredGuest {
+    let is_migrating = matches!(&role, Role::Source(found) | Role::Target(found) if found.token.is_some())
+        || state.follows(guest.id).is_some();
     // A migration in progress has the highest epoch.
     let aborted = match guest.ownership.owner {
         Owner::Moving(handoff) => Epoch::new(handoff.successor.get().saturating_sub(1)),
@@ -83,7 +86,15 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
         observed: guest.observed.state.clone(),
         observed_generation: guest.observed.generation,
         machine,
-        limits: guest.tuning.limits,
+        limits: ResourceLimits {
+            // The limit covers the whole process, and would starve a migration, prolong its downtime and delay post-copy.
+            cpu_permille: if is_migrating {
+                0
+            } else {
+                guest.tuning.limits.cpu_permille
+            },
+            ..guest.tuning.limits
+        },
         aborted: Some(aborted).filter(|aborted| *aborted > epoch),
     }
 }

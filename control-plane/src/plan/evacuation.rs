@@ -74,7 +74,7 @@ pub fn evacuate_with(
             _ => state.offline_migration_of(guest.id),
         };
         let offline = guest.ownership.owner == Owner::Nobody;
-        if let Some(migration) = migration {
+        if let Some(migration) = migration.filter(|found| !found.is_in_place()) {
             if migration.source == node {
                 planned.push(Evacuated {
                     guest: guest.id,

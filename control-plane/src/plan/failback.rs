@@ -20,7 +20,7 @@ pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan>
             // It was called before, and did not come.
             DrainWay::Home => owner_of(state, one.guest)?,
         };
-        let Owner::Node { node: now, epoch } = state.guest(one.guest)?.ownership.owner else {
+        let Owner::Node { node: now, epoch } = owner(state.guest(one.guest)?) else {
             return None;
         };
         (now == home && now != node && one.epoch.is_none_or(|called| called == epoch)).then_some(
@@ -42,8 +42,19 @@ pub fn call_home(state: &State, node: NodeId, terms: Terms) -> Option<DrainPlan>
     })
 }
 
+/// A VM that migrates in place stays where it is.
+fn owner(guest: &Guest) -> Owner {
+    match guest.ownership.owner {
+        Owner::Moving(handoff) if handoff.is_in_place() => Owner::Node {
+            node: handoff.source,
+            epoch: handoff.epoch,
+        },
+        owner => owner,
+    }
+}
+
 fn owner_of(state: &State, guest: GuestId) -> Option<NodeId> {
-    match state.guest(guest)?.ownership.owner {
+    match owner(state.guest(guest)?) {
         Owner::Node { node, .. } => Some(node),
         _ => None,
     }
@@ -78,7 +89,7 @@ pub fn returns(state: &State, space: &Space, plan: &DrainPlan) -> Vec<(GuestId, 
 }
 
 fn standing(draft: &Draft<'_>, plan: &DrainPlan, one: &PlannedMove, guest: &Guest) -> Return {
-    match guest.ownership.owner {
+    match owner(guest) {
         Owner::Node { node, .. } if node == plan.node => Return::Home,
         Owner::Moving(handoff) if handoff.target == plan.node => Return::Moving,
         Owner::Node { epoch, .. } if Some(epoch) == one.epoch && moves(guest) => {

@@ -4,7 +4,7 @@
 //! does not depend on them.
 
 use godwit_proto::cluster::{DrainPlan, DrainWay, ObjectRef, OperationKind, Scheduling, limits};
-use godwit_proto::id::{NodeId, OperationId};
+use godwit_proto::id::{Epoch, GuestId, NodeId, OperationId};
 
 use super::{Refusal, State, check};
 
@@ -56,6 +56,17 @@ impl State {
             self.drain_plans.insert(plan.node, plan.clone());
         }
         Ok(object)
+    }
+
+    /// A restore names each VM's epoch, and must follow it through an in-place migration.
+    pub(super) fn keep_returning(&mut self, guest: GuestId, before: Epoch, after: Epoch) {
+        let moves = self
+            .drain_plans
+            .values_mut()
+            .flat_map(|plan| &mut plan.moves);
+        for one in moves.filter(|one| (one.guest, one.epoch) == (guest, Some(before))) {
+            one.epoch = Some(after);
+        }
     }
 
     /// Leaves the VMs that are returning to a node where they are. Those of an earlier drain can still be called back.

@@ -1,4 +1,4 @@
-//! Begins in-place migrations, which move a VM to a new process on its own node (CLU-IP).
+//! Begins in-place migrations, which move a VM to a new process on its own node (CLU-65).
 //!
 //! From there on they follow the rules of any live migration, with the node as both source and target.
 

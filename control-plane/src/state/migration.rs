@@ -339,6 +339,9 @@ impl State {
             true => format!("replaced the process of VM {name} on {node}"),
             false => format!("migrated VM {name} to {node}"),
         };
+        if handoff.is_in_place() {
+            self.keep_returning(guest.id, handoff.epoch, epoch);
+        }
         // The order matters: the source does not count as empty while the guest still needs memory
         // from it.
         self.put_migration(context, migration);

@@ -103,7 +103,7 @@ impl State {
             return Err(Refusal::Exists { object });
         }
         self.forget_old_rebalances(context);
-        let message = format!("started {name} with {} migrations", moves.len());
+        let message = format!("started {name}; VMs to migrate: {}", moves.len());
         let moves = moves.iter().map(|one| RebalanceMove {
             actual_gain: None,
             outcome: MoveOutcome::Pending,

@@ -34,7 +34,7 @@ pub(super) fn check(tuning: &GuestTuning) -> Result<(), Refusal> {
     let is_bandwidth = |rate| rate == 0 || ResourceLimits::BYTES_PER_SECOND.contains(&rate);
     let (field, problem) =
         if limits.cpu_weight != 0 && !ResourceLimits::CPU_WEIGHTS.contains(&limits.cpu_weight) {
-            ("CPU weight", "must be 1 to 10000")
+            ("CPU weight", "must be 1 to 1000")
         } else if limits.cpu_permille != 0
             && !ResourceLimits::CPU_PERMILLE.contains(&limits.cpu_permille)
         {

@@ -78,13 +78,14 @@ impl PastMoves {
         Self(read.collect())
     }
 
-    /// The speed of the latest migrations. `None` before anything was measured.
+    /// The best speed of the latest migrations, because some had a bandwidth limit. `None` before anything was measured.
     pub(super) fn rates(&self) -> Option<CopyRates> {
-        let memory = self.0.first()?.rate * PAGE_BYTES as f64;
+        let memory = self.0.iter().map(|past| past.rate).reduce(f64::max)? * PAGE_BYTES as f64;
         let disk = self
             .0
             .iter()
-            .find_map(|past| past.disk_rate)
+            .filter_map(|past| past.disk_rate)
+            .reduce(f64::max)
             .unwrap_or(memory);
         Some(CopyRates { memory, disk })
     }

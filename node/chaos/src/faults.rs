@@ -19,6 +19,7 @@ use rustix::process::Signal;
 
 use crate::canary::key;
 use crate::journal::{Journal, Kind};
+use crate::maintenance::Roll;
 use crate::replicas;
 use crate::scenario::{Fault, FaultKind};
 use crate::workload::{Failure, Target, Workload, require};
@@ -54,6 +55,8 @@ pub(crate) struct FaultyLab {
     next_api: Cell<usize>,
     /// When the last fault ended, if none was recovered from since.
     pub(crate) healed: Option<Instant>,
+    /// The roll that is in progress.
+    pub(crate) roll: Option<Roll>,
 }
 
 impl FaultyLab {
@@ -65,6 +68,7 @@ impl FaultyLab {
             active: Vec::new(),
             next_api: Cell::new(0),
             healed: None,
+            roll: None,
         }
     }
 
@@ -185,6 +189,12 @@ impl FaultyLab {
 
     fn apply(&mut self) -> Result<(), CodedError> {
         self.lab.set_links(self.impaired());
+        if let Some(roll) = &mut self.roll
+            && roll.advance(&mut self.lab, &self.journal)?
+        {
+            self.journal.note("the roll is complete");
+            self.roll = None;
+        }
         for one in &mut self.active {
             let has_exited = |child: &mut Child| !matches!(child.try_wait(), Ok(None));
             if one.shutdown.take_if(has_exited).is_some() {
@@ -225,11 +235,20 @@ impl FaultyLab {
                 FaultKind::Reboot,
                 FaultKind::FailDisk,
             ];
-            if !down.into_iter().any(has) && Instant::now() >= self.restart_at[node] {
+            if !down.into_iter().any(has)
+                && !self.is_rebooting(node)
+                && Instant::now() >= self.restart_at[node]
+            {
                 self.lab.start(node)?;
             }
         }
         Ok(())
+    }
+
+    fn is_rebooting(&self, node: usize) -> bool {
+        self.roll
+            .as_ref()
+            .is_some_and(|roll| roll.is_rebooting(node))
     }
 
     fn impaired(&self) -> Impaired {
@@ -259,7 +278,9 @@ impl Target for FaultyLab {
         let count = self.lab.names().len();
         let first = self.next_api.replace((self.next_api.get() + 1) % count);
         let mut nodes = (0..count).map(|offset| (first + offset) % count);
-        let healthy = nodes.find(|node| self.active.iter().all(|one| one.node != *node));
+        let healthy = nodes.find(|node| {
+            !self.is_rebooting(*node) && self.active.iter().all(|one| one.node != *node)
+        });
         self.lab.api(healthy.unwrap_or(first))
     }
 

@@ -10,7 +10,9 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
+/// The version before upgrades, rebalancing and rolls. Its seeds still produce their original steps.
+const WITHOUT_MAINTENANCE: u32 = 3;
 /// The version before replicated volumes. Its seeds still produce their original steps.
 const UNREPLICATED: u32 = 2;
 const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
@@ -18,7 +20,7 @@ const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
 const SLOW: &str = "bandwidth=4M";
 const SLOW_RESYNC: &str = "1M";
 
-/// A seed, written `7` or with the generator's version as `7@3`.
+/// A seed, written `7` or with the generator's version as `7@4`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed {
     number: u64,
@@ -53,7 +55,7 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@3")?;
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@4")?;
         match version.map_or(Ok(VERSION), str::parse) {
             Ok(version @ UNREPLICATED..=VERSION) => Ok(Self { number, version }),
             _ => Err(format!(
@@ -72,6 +74,7 @@ pub(crate) struct Generator {
     transfers: Option<Random>,
     nodes: usize,
     has_replicas: bool,
+    has_maintenance: bool,
     /// The kind of each VM's disk.
     disks: Vec<&'static str>,
     faults: Vec<FaultKind>,
@@ -111,6 +114,7 @@ impl Generator {
             transfers: seed.varies_transfer().then(|| Random::new(!seed.number)),
             nodes,
             has_replicas,
+            has_maintenance: seed.version > WITHOUT_MAINTENANCE,
             disks: disks.into_iter().cycle().take(vms).collect(),
             faults,
             lines: (0..vms).map(create).collect(),
@@ -153,7 +157,9 @@ impl Generator {
         }
         let (index, vm, mode) = self.vm();
         let is_offline = self.disks[index] != "shared" && self.random.one_in(4);
-        if is_offline {
+        if self.has_maintenance && !is_offline && self.random.one_in(4) {
+            self.maintenance(&vm);
+        } else if is_offline {
             let until = self.random.one_of(&["started", "copying", "finished"]);
             self.push(&format!("stop {vm}"));
             self.push(&format!("migrate {vm} bandwidth=256K until={until}"));
@@ -189,6 +195,24 @@ impl Generator {
             self.lines.push_back("check".into());
             self.push(&format!("start {vm}"));
         }
+    }
+
+    /// Faults during an upgrade, with rebalancing on or off, or rarely during a roll, which takes long.
+    fn maintenance(&mut self, vm: &str) {
+        let rebalancing = self.random.one_of(&["auto", "off"]);
+        self.push(&format!("rebalance {rebalancing}"));
+        if self.nodes >= 3 && self.random.one_in(8) {
+            let pause = self.random.below(10_000);
+            self.lines
+                .extend(["roll".into(), format!("wait {pause}ms")]);
+        } else {
+            if self.random.one_in(2) {
+                self.push(&format!("restart-daemon host:{vm}"));
+            }
+            let until = self.random.one_of(&["started", "window-open", "finished"]);
+            self.push(&format!("upgrade {vm} until={until}"));
+        }
+        self.faults(vm, &[format!("host:{vm}")]);
     }
 
     /// Starts a slow resync of a new replica, or of one that has missed writes.
@@ -375,6 +399,14 @@ mod tests {
         assert_ne!(text, drawn(8, &all));
         assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
         let only_loss = drawn(7, &[FaultKind::Loss]);
+        for step in [
+            "\nroll\n",
+            "try upgrade ",
+            "try restart-daemon ",
+            "try rebalance auto",
+        ] {
+            assert!(text.contains(step), "{step}");
+        }
         for (name, kind) in FaultKind::NAMES {
             let step = format!("try {name} ");
             assert!(text.contains(&step), "{name}");

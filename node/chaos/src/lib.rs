@@ -15,6 +15,7 @@ pub mod generate;
 mod history;
 pub mod journal;
 pub mod local;
+mod maintenance;
 pub mod observer;
 mod orphans;
 mod preflight;

@@ -14,10 +14,11 @@ use crate::faults::FaultyLab;
 use crate::generate::{Generator, Seed};
 use crate::history::Clients;
 use crate::journal::{Check, Journal, Kind};
+use crate::maintenance::Roll;
 use crate::observer::Observer;
 use crate::report::Report;
 use crate::scenario::{Action, DiskKind, FaultKind, NODE_NAMES, Operation, Scenario, Step};
-use crate::workload::{Target, Workload, require, retry};
+use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, orphans, preflight};
 
 /// How to run a throwaway cluster.
@@ -250,6 +251,11 @@ impl Run {
         let (workload, target) = (&mut self.workload, &mut self.target);
         match &step.action {
             Action::Wait(time) => target.sleep(*time),
+            Action::Roll if target.roll.is_some() => Ok(()),
+            Action::Roll => {
+                target.roll = Some(Roll::new(&target.lab)?);
+                target.sleep(Duration::ZERO)
+            }
             Action::Heal => target.heal(),
             Action::Check => self.check(),
             Action::Operation(operation) => workload.step(target, step, Kind::Operation, |w, t| {
@@ -287,6 +293,15 @@ impl Run {
     fn check(&mut self) -> Result<(), CodedError> {
         self.target.heal()?;
         self.has_skipped_fault = false;
+        let timeout = self.timeout * self.target.lab.names().len() as u32;
+        let rolled = retry(&mut self.target, timeout, |target| {
+            target
+                .roll
+                .as_ref()
+                .map_or(Ok(()), |roll| Err(Failure::Step(roll.describe())))
+        });
+        self.workload.judge(rolled, Check::Recovery, timeout)?;
+        self.target.roll = None;
         self.workload
             .restore_resync_rate(&mut self.target, self.timeout)?;
         let recovered = self

@@ -18,7 +18,7 @@ use godwit_proto::migrate::{Terms, TimeoutAction};
 use crate::canary::Canaries;
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{echo, host, replicas};
+use crate::{echo, host, maintenance, replicas};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
@@ -247,6 +247,17 @@ impl Workload {
             Operation::Stop(vm) => self.stop(target, vm),
             Operation::Delete(vm) => self.delete(target, vm),
             Operation::Migrate(migrate) => self.migrate(target, migrate),
+            Operation::Upgrade(vm, until) => {
+                self.migrations.remove(vm);
+                let begun = target.api().upgrade_guest(vm).wait()?;
+                self.follow(target, vm, begun, *until, self.timeout)
+            }
+            Operation::RestartDaemon(node) => {
+                let name = self.resolve(target, node)?;
+                target.api().restart_node(&name).wait()?;
+                Ok(format!("node {name}"))
+            }
+            Operation::AutoRebalance(is_on) => maintenance::set_rebalancing(target, *is_on),
             Operation::Cancel(vm) => {
                 let id = &self.migration(vm)?.id;
                 // A rejection means that the migration is past the point where it can be cancelled.
@@ -502,16 +513,28 @@ impl Workload {
         self.migrations.remove(vm);
         let request = MigrateGuest { target: to, terms };
         let begun = target.api().migrate_guest(vm, &request).wait()?;
-        self.migrations
-            .extend(begun.object.map(|migration| (vm.clone(), migration)));
         let timeout = self.timeout + how.timeout.unwrap_or_default();
+        self.follow(target, vm, begun, how.until, timeout)
+    }
+
+    /// Waits until a migration that has just begun reaches a stage.
+    fn follow(
+        &mut self,
+        target: &mut impl Target,
+        vm: &str,
+        begun: Written<Migration>,
+        until: Stage,
+        timeout: Duration,
+    ) -> Result<String, Failure> {
+        self.migrations
+            .extend(begun.object.map(|migration| (vm.into(), migration)));
         let migration = retry(target, timeout, |target| {
             let now = target
                 .api()
                 .migration_progress(&begun.id)
                 .stale(true)
                 .wait()?;
-            require(stage(&now) >= how.until, || {
+            require(stage(&now) >= until, || {
                 format!(
                     "the migration is still in phase {:?}",
                     now.migration.phase.name()
@@ -519,7 +542,7 @@ impl Workload {
             })?;
             Ok(now.migration)
         })?;
-        self.migrations.insert(vm.clone(), migration.clone());
+        self.migrations.insert(vm.into(), migration.clone());
         let why = migration
             .failure
             .as_ref()

@@ -97,7 +97,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let _lock = lock(data)?;
     let inherited = Inherited::take();
     let has_restarted = inherited.unix.is_some();
-    let restarter = Arc::new(Restarter::new(options.program.path.clone()));
+    let restarter = Arc::new(Restarter::new(options.program.path.clone(), data));
     open_files::raise_limit();
     let config = NodeConfig {
         processor: options.program.processor,

@@ -215,6 +215,16 @@ impl Lab {
         self.spawn_on_node(index, command)
     }
 
+    /// A `godwit` command that talks to a node, as an operator would run it.
+    #[must_use]
+    pub fn operator_command(&self, index: usize) -> Command {
+        let mut command = Command::new(&self.options.program);
+        command
+            .env("GODWIT_SOCKET", self.socket(index))
+            .stdin(Stdio::null());
+        command
+    }
+
     fn spawn_on_node(&self, index: usize, mut command: Command) -> Result<Child, CodedError> {
         let node = &self.nodes[index];
         let mut log = File::options();

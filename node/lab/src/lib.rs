@@ -6,6 +6,7 @@
 
 mod ceph;
 pub mod cleanup;
+mod cpus;
 mod disk;
 pub mod freeze;
 mod kernel;

@@ -24,6 +24,8 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(15);
 const VM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the first VM must keep running before the others follow.
 const TRIAL_TIME: Duration = Duration::from_secs(1);
+/// A new daemon replaces its replica servers just after it responds. Writers need their own daemons to find the new ones.
+const SERVER_TIME: Duration = Duration::from_secs(2);
 
 /// Make daemons and running VMs use the binary that is installed on their nodes
 ///
@@ -257,6 +259,7 @@ impl Run<'_> {
         {
             return Err(error.causing(format!("cannot restart the daemon of node {name}")));
         }
+        let mut back_at = None;
         self.wait(
             &format!("node {name} is not back after its restart"),
             || {
@@ -268,7 +271,13 @@ impl Run<'_> {
                 {
                     return Ok(Some("its new daemon does not respond".into()));
                 }
-                Ok(Snapshot::fetch(client)?
+                let cluster = Snapshot::fetch(client)?;
+                if cluster.has_replicas_on(node)
+                    && back_at.get_or_insert_with(Instant::now).elapsed() < SERVER_TIME
+                {
+                    return Ok(Some("its replica servers are restarting".into()));
+                }
+                Ok(cluster
                     .against_restoring(node)
                     .into_iter()
                     .find(|reason| !behind.contains(reason)))

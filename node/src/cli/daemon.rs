@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::process::ExitCode;
 
 use clap::Args;
+use godwit_peers::identity::Credentials;
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::signal::unix::{SignalKind, signal};
@@ -87,7 +88,11 @@ impl Daemon {
         level
             .check_supported()
             .map_err(|error| CodedError::from_error(ErrorCode::FeatureLevel, &error))?;
-        NodeConfig::load(&DataDir::existing(&self.data_dir)?)?;
+        let data = DataDir::existing(&self.data_dir)?;
+        if !NodeConfig::load(&data)?.witness {
+            self.processor.notice()?;
+        }
+        Credentials::load(&data.identity()).map_err(|error| error.coded())?;
         writeln!(std::io::stderr(), "{}", restart::CHECK_PASSED)
             .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
     }

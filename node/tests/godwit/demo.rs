@@ -40,7 +40,8 @@ fn the_demo_does_what_it_says_and_leaves_a_cluster_to_who_wants_it() {
             "empty a node",
             "lose a node",
             "the node returns",
-            "lose a daemon"
+            "lose a daemon",
+            "rebalance a crowded node"
         ]
     );
     assert!(document["migration"]["blackout_ms"].as_f64().unwrap() > 0.0);

@@ -15,7 +15,7 @@ pub struct Tuning {
     /// VMs with a higher value restart first. Defaults to the failover priority, or 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_priority: Option<u8>,
-    /// The VM's share of contended CPUs: 1 to 10000, or 0 for the default of 100.
+    /// The VM's share of contended CPUs: 1 to 1000, or 0 for the default of 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_weight: Option<u32>,
     /// The most CPU time, in thousandths of one CPU: 50 to 128000, or 0 for no limit.

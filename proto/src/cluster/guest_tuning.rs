@@ -33,8 +33,8 @@ pub struct ResourceLimits {
 impl ResourceLimits {
     /// The weight of a VM that has none. It is the default of cgroup v2.
     pub const DEFAULT_CPU_WEIGHT: u32 = 100;
-    /// The valid weights, as in cgroup v2.
-    pub const CPU_WEIGHTS: RangeInclusive<u32> = 1..=10_000;
+    /// The valid weights. The daemon has 10000, the highest of cgroup v2, so that VMs cannot starve it.
+    pub const CPU_WEIGHTS: RangeInclusive<u32> = 1..=1000;
     /// The valid CPU limits.
     pub const CPU_PERMILLE: RangeInclusive<u32> = 50..=128_000;
     /// The valid limits on bandwidth.

@@ -303,6 +303,10 @@ impl Guest {
         if let Some(firmware) = &self.machine.firmware {
             firmware.resume()?;
         }
+        // After a failure, the source of a local migration continues with the same memory, so no vCPU may have run.
+        for vcpu in &self.machine.vcpus {
+            vcpu.check_alive()?;
+        }
         for vcpu in &self.machine.vcpus {
             vcpu.run()?;
         }

@@ -139,6 +139,22 @@ impl VcpuHandle {
         self.exits.load(Ordering::Relaxed)
     }
 
+    /// # Errors
+    /// [`VcpuError::NoAnswer`] when the thread is gone.
+    pub(crate) fn check_alive(&self) -> Result<(), VcpuError> {
+        match self
+            .thread
+            .as_ref()
+            .is_some_and(|thread| !thread.is_finished())
+        {
+            true => Ok(()),
+            false => Err(VcpuError::NoAnswer {
+                index: self.index,
+                request: "run",
+            }),
+        }
+    }
+
     /// Lets the vCPU run; returns at once.
     ///
     /// # Errors

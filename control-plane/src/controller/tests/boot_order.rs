@@ -90,3 +90,59 @@ fn an_important_vm_that_keeps_crashing_does_not_hold_the_others_back_for_good() 
     }
     assert!(others.iter().all(|guest| is_owned(&world, *guest)));
 }
+
+#[test]
+fn an_important_vm_that_fails_during_every_boot_holds_the_others_back_only_once() {
+    let mut world = after_power_cut(
+        2,
+        1,
+        BootSettings {
+            per_node: 8,
+            time_s: 60,
+        },
+    );
+    let [important, other] = world.guests()[..] else {
+        unreachable!()
+    };
+    for _ in 0..3 {
+        world.pass(15, &[]);
+        // So long after its start, a failure causes no backoff.
+        let later = Command::Node(NodeCommand::Uncordon {
+            node: world.nodes()[0],
+            plan: None,
+        });
+        world.workload.apply_after(15_000, later).unwrap();
+        world.crash(important);
+    }
+    assert_eq!(world.owner(other), world.nodes()[0]);
+}
+
+#[test]
+fn vms_wait_for_an_important_one_whose_host_is_the_last_to_start() {
+    let mut world = World::new(2, 2);
+    let [important, other] = world.guests()[..] else {
+        unreachable!()
+    };
+    for (guest, priority) in [(important, 200), (other, 1)] {
+        let tuning = Box::new(GuestTuning {
+            start_priority: Some(priority),
+            ..GuestTuning::default()
+        });
+        world.apply(Command::Guest(GuestCommand::Tune {
+            guest,
+            tuning,
+            expected: None,
+        }));
+    }
+    let late = world.owner(important);
+    world.crash(other);
+    assert_eq!(world.pass(4, &[late]), []);
+    assert_eq!(
+        world.pass(1, &[]),
+        [],
+        "the host has yet to report its VM as down"
+    );
+    world.crash(important);
+    let times = start_times(&mut world, 15);
+    assert!(times[0] < times[1] && times[0].is_some(), "{times:?}");
+}

@@ -10,7 +10,7 @@ use godwit_proto::id::{GuestId, NodeId};
 
 use super::super::node_loss::Losses;
 use super::super::standby::Horizon;
-use super::loads::{Loads, cpus};
+use super::loads::{Loads, demand_range};
 use super::wait::Runnable;
 use super::{Proposal, Request};
 use crate::feature_level::list;
@@ -36,6 +36,8 @@ pub(super) struct Board<'a> {
     /// Each move, with its source and target as they were before.
     moves: Vec<(RebalanceMove, [Host; 2])>,
     cooling_down: BTreeSet<GuestId>,
+    /// Further VMs that the plan must not move.
+    pub(super) staying: BTreeSet<GuestId>,
     /// The nodes that can take VMs, those with the most spare CPUs first.
     by_spare: Vec<NodeId>,
     /// [`Board::failover_shortage`], if it is known.
@@ -45,12 +47,12 @@ pub(super) struct Board<'a> {
     checks_left: u32,
 }
 
-/// The load of a node. Gains are predicted from its sustained load and harm from its peak, so a short spike moves no VM.
+/// The load of a node, with both estimates of [`demand_range`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Host {
     pub(super) cpus: f64,
-    pub(super) sustained: Runnable,
-    pub(super) peak: Runnable,
+    pub(super) low: Runnable,
+    pub(super) high: Runnable,
     /// The share of the predicted wait that was measured.
     confidence: f64,
     pub(super) memory_wait: f64,
@@ -65,13 +67,13 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn cpu_wait(&self) -> f64 {
-        self.confidence * self.sustained.waiting(self.cpus)
+        self.confidence * self.low.waiting(self.cpus)
     }
 
     /// How much less its VMs would wait for CPUs, and for memory, without `vm`.
     pub(super) fn relief(&self, vm: &Vm<'_>) -> (f64, f64) {
         let after = Self {
-            sustained: self.sustained - vm.sustained,
+            low: self.low - vm.low,
             ..*self
         };
         let freed = (vm.resident_bytes / self.lacking_bytes.max(1.0)).min(1.0);
@@ -80,7 +82,7 @@ impl Host {
 
     /// How much more VMs would wait on it with `vm`.
     pub(super) fn harm(&self, vm: &Vm<'_>) -> f64 {
-        (self.peak + vm.peak).waiting(self.cpus) - self.peak.waiting(self.cpus)
+        (self.high + vm.high).waiting(self.cpus) - self.high.waiting(self.cpus)
     }
 
     fn has_memory_for(&self, vm: &Vm<'_>) -> bool {
@@ -88,7 +90,7 @@ impl Host {
     }
 
     fn spare_cpus(&self) -> f64 {
-        self.cpus - self.peak.mean - self.peak.variance.max(0.0).sqrt()
+        self.cpus - self.high.mean - self.high.variance.max(0.0).sqrt()
     }
 }
 
@@ -97,8 +99,8 @@ impl Host {
 pub(super) struct Vm<'a> {
     pub(super) guest: &'a Guest,
     pub(super) node: NodeId,
-    pub(super) sustained: Runnable,
-    pub(super) peak: Runnable,
+    pub(super) low: Runnable,
+    pub(super) high: Runnable,
     pub(super) resident_bytes: f64,
     dirty_rate: f64,
     /// Whether its figures cover the whole window.
@@ -126,6 +128,7 @@ impl<'a> Board<'a> {
             moved: BTreeMap::new(),
             moves: Vec::new(),
             cooling_down: BTreeSet::new(),
+            staying: BTreeSet::new(),
             by_spare: Vec::new(),
             shortage: None,
             guard: None,
@@ -163,10 +166,9 @@ impl<'a> Board<'a> {
                 .guests_on(node.id)
                 .map(|guest| self.vm(guest, node.id))
             {
-                (host.sustained, host.peak) = (host.sustained + vm.sustained, host.peak + vm.peak);
+                (host.low, host.high) = (host.low + vm.low, host.high + vm.high);
             }
-            host.confidence =
-                (load.cpu_wait / host.sustained.waiting(host.cpus).max(1e-9)).min(1.0);
+            host.confidence = (load.cpu_wait / host.low.waiting(host.cpus).max(1e-9)).min(1.0);
             self.hosts.insert(node.id, host);
             self.by_spare
                 .extend(self.inventory.is_open(node.id).then_some(node.id));
@@ -226,13 +228,13 @@ impl<'a> Board<'a> {
         Vm {
             guest,
             node,
-            sustained: Runnable::of(
+            low: Runnable::of(
                 template.vcpus,
-                load.map_or(0.0, |load| cpus(load.sustained)),
+                load.map_or(0.0, |load| demand_range(load).0),
             ),
-            peak: Runnable::of(
+            high: Runnable::of(
                 template.vcpus,
-                load.map_or(f64::MAX, |load| cpus(load.peak)),
+                load.map_or(f64::MAX, |load| demand_range(load).1),
             ),
             resident_bytes: load.map_or(template.memory_bytes, |load| load.resident_bytes) as f64,
             dirty_rate: load.map_or(0, |load| load.dirty_bytes_per_second) as f64,
@@ -255,6 +257,7 @@ impl<'a> Board<'a> {
                 == (RunIntent::Running, &ObservedState::Running)
             && !guest.tuning.pinned
             && !self.cooling_down.contains(&guest.id)
+            && !self.staying.contains(&guest.id)
             && !self.moved.contains_key(&guest.id)
             && self.state.follows(guest.id).is_none()
     }
@@ -293,6 +296,10 @@ impl<'a> Board<'a> {
         let candidates = self.scheduler.candidates(inventory, &demand);
         let is_possible = |node: &NodeId| {
             candidates.fits(*node)
+                && self
+                    .state
+                    .check_replicas_can_migrate(vm.guest, *node)
+                    .is_ok()
                 && self
                     .hosts
                     .get(node)
@@ -334,7 +341,7 @@ impl<'a> Board<'a> {
         let disk_bytes = self.space.bytes_to_copy(self.state, vm.guest, target) as f64;
         // Encrypting and copying takes about a second per GB at each end, and the dirty log slows the guest by a tenth.
         let copied = memory_s * rates.memory + disk_bytes;
-        1.0 + 2e-9 * copied + 0.1 * (vm.sustained.mean * memory_s + disk_bytes / rates.disk)
+        1.0 + 2e-9 * copied + 0.1 * (vm.low.mean * memory_s + disk_bytes / rates.disk)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -360,13 +367,13 @@ impl<'a> Board<'a> {
         let [mut from, mut to] = before;
         let (cpu, memory) = from.relief(vm);
         let gain = cpu + memory - to.harm(vm);
-        (from.sustained, from.peak) = (from.sustained - vm.sustained, from.peak - vm.peak);
+        (from.low, from.high) = (from.low - vm.low, from.high - vm.high);
         (from.memory_wait, from.lacking_bytes) = (
             from.memory_wait - memory,
             from.lacking_bytes - vm.resident_bytes,
         );
         from.spare_bytes += vm.resident_bytes;
-        (to.sustained, to.peak) = (to.sustained + vm.sustained, to.peak + vm.peak);
+        (to.low, to.high) = (to.low + vm.low, to.high + vm.high);
         to.spare_bytes -= vm.resident_bytes;
         self.hosts.extend([(vm.node, from), (target, to)]);
         let mut moved = vm.guest.clone();
@@ -432,7 +439,7 @@ impl<'a> Board<'a> {
     }
 
     /// Runs a phase. If it has cost failover capacity, repeats it and checks each move, which is much slower.
-    pub(super) fn guarded(&mut self, phase: fn(&mut Self)) {
+    pub(super) fn guarded(&mut self, phase: impl Fn(&mut Self)) {
         let (limit, len, notes) = (self.failover_shortage(), self.len(), self.notes.len());
         phase(self);
         if self.failover_shortage() > limit {

@@ -9,6 +9,8 @@ use crate::state::State;
 
 /// Below this share of the time, in thousandths, waiting for memory is normal: the page cache causes some.
 const NORMAL_MEMORY_STALL: u32 = 20;
+/// With more than a fifth of its memory available, a node's stalls come from the limit of some cgroup.
+const PLENTY_OF_MEMORY: u64 = 5;
 
 /// The load of the nodes that have responded, and of their VMs.
 #[derive(Clone, Debug, Default)]
@@ -58,7 +60,11 @@ impl Loads {
             wait += cpus(load.wait);
             self.guests.insert(guest.id, load);
         }
-        let stall = Some(load.memory_stall.min(1000)).filter(|stall| *stall >= NORMAL_MEMORY_STALL);
+        let is_short = state.node(node).is_some_and(|node| {
+            load.available_bytes < node.capacity.memory_bytes / PLENTY_OF_MEMORY
+        });
+        let stall = Some(load.memory_stall.min(1000))
+            .filter(|stall| is_short && *stall >= NORMAL_MEMORY_STALL);
         let load = NodeLoad {
             other: cpus(load.other),
             cpu_wait: wait,
@@ -84,4 +90,14 @@ impl Loads {
 
 pub(super) fn cpus(permille: u32) -> f64 {
     f64::from(permille) / 1000.0
+}
+
+/// A low and a high estimate of a VM's usual demand, in CPUs. Gains are predicted from the first and harm from the second,
+/// so noise moves no VM, and a spike adds at most a quarter to the first. The factors come from the simulation.
+pub(super) fn demand_range(load: &GuestLoad) -> (f64, f64) {
+    let (least, spread) = (cpus(load.sustained), cpus(load.peak - load.sustained));
+    (
+        least + (0.4 * spread).min(0.25 * least),
+        least + 0.7 * spread,
+    )
 }

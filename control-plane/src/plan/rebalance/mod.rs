@@ -117,6 +117,9 @@ pub fn make_room(
         ..Request::new(state, state.now())
     };
     let mut board = Board::new(state, space, loads, request);
-    room::for_start(&mut board, guest, only);
+    match state.settings().reserve_failover_capacity {
+        true => board.guarded(|board| room::for_start(board, guest, only)),
+        false => room::for_start(&mut board, guest, only),
+    }
     board.finish().moves
 }

@@ -78,6 +78,6 @@ fn move_all(board: &mut Board<'_>, node: NodeId) -> Option<Vec<NodeId>> {
 }
 
 fn stays_calm(host: &Host, vm: &Vm<'_>) -> bool {
-    let after = host.peak + vm.peak;
+    let after = host.high + vm.high;
     host.is_measured && after.mean <= MAX_USE * host.cpus && after.waiting(host.cpus) <= MAX_WAIT
 }

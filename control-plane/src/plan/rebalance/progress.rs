@@ -1,7 +1,8 @@
 //! Decides which migrations of a rebalance start next.
 
 use godwit_proto::cluster::{
-    Guest, MigrationCommand, MigrationReason, MoveOutcome, Rebalance, RebalanceMove, RunIntent,
+    Guest, Migration, MigrationCommand, MigrationReason, MoveOutcome, Rebalance, RebalanceMove,
+    RunIntent,
 };
 use godwit_proto::id::GuestId;
 use godwit_proto::migrate::Terms;
@@ -68,6 +69,12 @@ fn check<'a>(
     is_first: bool,
 ) -> Result<Option<&'a Guest>, String> {
     let state = draft.state;
+    let migration = state
+        .guest(one.guest)
+        .and_then(|guest| state.migration_of(guest));
+    if migration.is_some_and(Migration::is_in_place) {
+        return Ok(None);
+    }
     let is_there =
         |guest: &&_| owned_by(guest, one.source) && moves(guest) && state.holds_lease(one.source);
     let guest = state.guest(one.guest).filter(is_there);

@@ -8,7 +8,7 @@ use godwit_proto::id::{GuestId, NodeId};
 use super::board::{Board, Vm};
 
 /// The least gain that is worth a migration, in CPUs. Smaller differences are noise.
-const MIN_GAIN: f64 = 0.1;
+const MIN_GAIN: f64 = 0.06;
 /// A migration must also end this share of the waiting on its source. Otherwise an overloaded cluster would chase noise.
 const MIN_SHARE: f64 = 0.1;
 /// How long a gain is assumed to last, in seconds.

@@ -1,6 +1,6 @@
 //! Frees capacity on a node for a VM that fits nowhere.
 
-use godwit_proto::cluster::{FailoverPolicy, Guest, MoveReason};
+use godwit_proto::cluster::{FailoverPolicy, Guest, MoveReason, RuleKind};
 use godwit_proto::id::NodeId;
 
 use super::board::{Board, Vm};
@@ -47,6 +47,17 @@ pub(super) fn for_start(board: &mut Board<'_>, guest: &Guest, only: Option<NodeI
     let mut gaps = all_gaps(&board.inventory, &demand, guest);
     gaps.retain(|gap| only.is_none_or(|node| node == gap.node));
     let detail = format!("frees capacity for VM {}", guest.meta.name);
+    // The VM would have to follow a partner to its new node.
+    let rules = board.state.rules().filter(|rule| {
+        matches!(rule.kind, RuleKind::Affinity(_)) && guest.meta.labels.matches(&rule.guests)
+    });
+    let selectors: Vec<_> = rules.map(|rule| &rule.guests).collect();
+    let partners = board.state.guests().filter(|other| {
+        selectors
+            .iter()
+            .any(|selector| other.meta.labels.matches(selector))
+    });
+    board.staying.extend(partners.map(|other| other.id));
     let trials = gaps.into_iter().take(MAX_NODES).filter_map(|gap| {
         let moves = evict(board, gap, None, MoveReason::MakeRoom, &detail).then(|| board.len());
         board.truncate(0);

@@ -23,7 +23,8 @@ use crate::workload::{Random, Size, Workload};
 /// A third of the default window.
 const STEP_S: u64 = 100;
 const STEPS_PER_HOUR: u64 = 3600 / STEP_S;
-const VMS_PER_NODE: u32 = 24;
+/// That is 2.5 vCPUs for each CPU.
+const VMS_PER_NODE: u32 = 20;
 /// A link of 10 Gb/s.
 const RATES: CopyRates = CopyRates {
     memory: 1e9,
@@ -121,7 +122,12 @@ impl Simulation {
     /// A command of the simulation was rejected.
     #[must_use]
     pub fn of(size: Size, pattern: Pattern, seed: u64) -> Self {
-        let mut workload = Workload::full(size, seed);
+        // Nodes have 16, 24 or 32 CPUs, and all pools and networks.
+        let mut workload = Workload::full_with(size, seed, |state, node| {
+            node.capacity.cpus /= 2;
+            node.pools = state.pools().map(|pool| pool.id).collect();
+            node.networks = state.networks().map(|network| network.id).collect();
+        });
         let rebalance = RebalanceSettings {
             mode: RebalanceMode::Auto,
             per_hour: (4 * size.nodes).min(1000),

@@ -253,3 +253,53 @@ fn a_cordon_ends_the_way_home_and_a_snapshot_keeps_the_plan() {
     workload.apply(Command::Node(cordon)).unwrap();
     assert!(workload.state.drain_plan(node).is_none());
 }
+
+#[test]
+fn an_upgrade_in_place_changes_neither_a_drain_plan_nor_a_restore() {
+    let mut workload = Workload::full(SMALL, 4);
+    let node = busiest(&workload.state);
+    let planned = evacuate(&workload.state, &Space::default(), node, false);
+    let guest = planned.moves[0].guest;
+    let upgrade = |workload: &mut Workload, number, check: &dyn Fn(&State)| {
+        let migration = MigrationId::from_bytes([number; 16]);
+        workload
+            .apply(Command::Migration(MigrationCommand::PrepareInPlace {
+                migration,
+                guest,
+            }))
+            .unwrap();
+        check(&workload.state);
+        let epoch = workload.state.migration(migration).unwrap().successor;
+        for command in [
+            MigrationCommand::OpenWindow { migration },
+            MigrationCommand::Complete {
+                migration,
+                epoch,
+                receipt: None,
+            },
+        ] {
+            workload.apply(Command::Migration(command)).unwrap();
+        }
+        check(&workload.state);
+    };
+    upgrade(&mut workload, 0xf1, &|state| {
+        let moves = evacuate(state, &Space::default(), node, false).moves;
+        assert!(
+            moves
+                .iter()
+                .any(|one| one.guest == guest && one.target != node)
+        );
+    });
+    begin(&mut workload, node, &planned);
+    drain_all(&mut workload, node);
+    let plan = call_home(&workload.state, node, Terms::default()).map(Box::new);
+    workload
+        .apply(Command::Node(NodeCommand::Uncordon { node, plan }))
+        .unwrap();
+    upgrade(&mut workload, 0xf2, &|state| {
+        let all = returns(state, &Space::default(), state.drain_plan(node).unwrap());
+        assert!(all.contains(&(guest, Return::Waiting)), "{all:?}");
+        let again = call_home(state, node, Terms::default()).unwrap();
+        assert!(again.moves.iter().any(|one| one.guest == guest));
+    });
+}

@@ -329,6 +329,16 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             json!({"name": "n", "bridge": "br1"}),
         ),
         (
+            "PUT",
+            "/v1/guests/g/tuning",
+            json!({"pinned": true, "start_priority": 1, "cpu_weight": 50, "cpu_limit_permille": 500, "disk_iops": 100}),
+        ),
+        (
+            "POST",
+            "/v1/rebalances",
+            json!({"moves": [{"guest": "g", "source": "a", "target": "b", "reason": "cpu-wait", "detail": "x", "expected_gain_permille": 1}]}),
+        ),
+        (
             "POST",
             "/v1/rules",
             json!({

@@ -9,7 +9,12 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 10] = [
+const WITHOUT: [&str; 15] = [
+    "/guests/{}/upgrade",
+    "/nodes/{}/restart",
+    "/rebalances/{}/pause",
+    "/rebalances/{}/resume",
+    "/rebalances/{}/abort",
     "/guests/{}/eject",
     "/guests/{}/stop",
     "/migrations/{}/cancel",

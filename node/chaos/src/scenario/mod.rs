@@ -59,6 +59,7 @@ pub(crate) enum Action {
     WaitWrites { vm: String, node: Option<NodeRef> },
     WaitReplicas { vm: String, state: ReplicationState },
     WaitFailover(String),
+    Roll,
     Heal,
     Check,
 }
@@ -85,6 +86,10 @@ pub(crate) enum Operation {
     },
     /// Bytes per second.
     ResyncRate(u64),
+    /// An in-place migration. The step returns when it has come this far.
+    Upgrade(String, Stage),
+    RestartDaemon(NodeRef),
+    AutoRebalance(bool),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

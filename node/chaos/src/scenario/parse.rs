@@ -17,7 +17,7 @@ use super::{
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
-    resync-rate, wait, wait-writes, wait-replicas, wait-failover, heal, check";
+    resync-rate, upgrade, restart-daemon, rebalance, roll, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -205,6 +205,11 @@ impl<'a> Arguments<'a> {
         })
     }
 
+    fn until(&mut self) -> Result<Stage, String> {
+        let stage = self.option("until", |name| choice("step", name, &Stage::NAMES))?;
+        Ok(stage.unwrap_or(Stage::Finished))
+    }
+
     fn finish(self) -> Result<(), String> {
         match self.subject.or(self.options.into_keys().next()) {
             Some(word) => Err(format!("`{}` does not accept {word:?}", self.verb)),
@@ -240,6 +245,7 @@ impl Known<'_> {
                 }
             }
             "wait-failover" => Action::WaitFailover(self.vm(args.subject("a VM")?)?),
+            "roll" => Action::Roll,
             "heal" => Action::Heal,
             "check" => Action::Check,
             _ => match verb.parse() {
@@ -296,6 +302,13 @@ impl Known<'_> {
                     .ok_or("`set-replicas` requires count=N")?,
             },
             "resync-rate" => Operation::ResyncRate(size(args.subject("a size")?)?),
+            "upgrade" => Operation::Upgrade(self.vm(args.subject("a VM")?)?, args.until()?),
+            "restart-daemon" => Operation::RestartDaemon(self.node(args.subject("a node")?)?),
+            "rebalance" => Operation::AutoRebalance(choice(
+                "mode",
+                args.subject("auto or off")?,
+                &[("auto", true), ("off", false)],
+            )?),
             "migrate" => Operation::Migrate(Migrate {
                 vm: self.vm(args.subject("a VM")?)?,
                 to: args.option("to", |name| self.node(name))?,
@@ -304,8 +317,7 @@ impl Known<'_> {
                 downtime_limit: args.option("downtime-limit", parse_duration)?,
                 timeout: args.option("timeout", parse_duration)?,
                 transfer: args.transfer()?,
-                until: (args.option("until", |name| choice("step", name, &Stage::NAMES))?)
-                    .unwrap_or(Stage::Finished),
+                until: args.until()?,
             }),
             verb => {
                 let faults = FaultKind::NAMES.map(|(name, _)| name).join(", ");

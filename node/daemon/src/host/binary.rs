@@ -32,9 +32,7 @@ pub(crate) fn recorded(dir: &Path) -> Option<String> {
     fs::read_to_string(dir.join(FILE)).ok()
 }
 
-/// Whether this daemon runs another binary than the one at `program`.
+/// Whether this daemon runs another binary than the one at `program`, or there is none.
 pub(crate) fn is_daemon_outdated(program: &Path) -> bool {
-    identity(program).is_ok_and(|installed| {
-        identity(Path::new("/proc/self/exe")).is_ok_and(|own| own != installed)
-    })
+    identity(Path::new("/proc/self/exe")).is_ok_and(|own| identity(program).ok() != Some(own))
 }

@@ -24,6 +24,8 @@ use rustix::net::{
 use rustix::process::{Pid, WaitOptions, waitpid};
 use tokio::sync::Notify;
 
+use crate::config::{DataDir, NodeConfig};
+
 /// Set in a daemon that has restarted itself.
 const VARIABLE: &str = "GODWIT_RESTARTED";
 /// How long the new binary may take for its check.
@@ -31,15 +33,27 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The API's Unix socket, its TLS socket and the one for metrics.
 const MAX_LISTENERS: usize = 3;
 
+/// Where the daemon listens for peers, API clients and scrapers.
+type Addresses = (SocketAddr, Option<SocketAddr>, Option<SocketAddr>);
+
+fn configured_addresses(data: &DataDir) -> Option<Addresses> {
+    let config = NodeConfig::load(data).ok()?;
+    Some((config.listen, config.listen_api, config.listen_metrics))
+}
+
 /// Takes requests for a restart.
 pub(crate) struct Restarter {
     program: PathBuf,
+    data: DataDir,
+    addresses: Option<Addresses>,
     pub(crate) requested: Notify,
 }
 
 impl Restarter {
-    pub(crate) fn new(program: PathBuf) -> Self {
+    pub(crate) fn new(program: PathBuf, data: &DataDir) -> Self {
         Self {
+            data: data.clone(),
+            addresses: configured_addresses(data),
             program,
             requested: Notify::new(),
         }
@@ -51,6 +65,12 @@ impl Restarter {
 
     /// Checks that the installed binary accepts this daemon's options and configuration, and a cluster at `level`. It blocks.
     pub(crate) fn check(&self, level: FeatureLevel) -> Result<(), CodedError> {
+        // Whether a new address is free shows only after the old daemon is gone.
+        if configured_addresses(&self.data) != self.addresses {
+            let text = "the node's config.json is unreadable, or its addresses have changed";
+            return Err(CodedError::new(ErrorCode::WrongState, text)
+                .with_fix("run `systemctl restart godwit` on the node"));
+        }
         self.run_check(level).map_err(|error| {
             let text = format!(
                 "{} cannot take over from the running daemon: {error}",

@@ -1,10 +1,12 @@
 //! `godwit demo` shows a cluster at work on one machine: three nodes form a cluster, guests are placed,
-//! one migrates under load and one with its disk, a node is drained, and nodes die. Meanwhile the demo checks what must hold.
+//! one migrates under load and one with its disk, a node is drained, nodes die, and a crowded node is rebalanced.
+//! Meanwhile the demo checks what must hold.
 //!
 //! Everything is real: three daemons with their own directories, certificates and ports on loopback, and
 //! guests that are created over the API. So the code is also an example of how to use the API.
 
 mod cluster;
+mod crowd;
 mod report;
 mod steps;
 

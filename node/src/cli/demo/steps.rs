@@ -38,6 +38,7 @@ pub(super) fn after_forming(cluster: &mut Cluster, report: &mut Report) -> Resul
     empty(cluster, report)?;
     lose_node(cluster, report)?;
     lose_daemon(cluster, report)?;
+    super::crowd::crowd(cluster, report)?;
     cluster.until_all_run()
 }
 
@@ -258,7 +259,7 @@ fn guests_on(client: &Client, node: &str) -> Result<u64, CodedError> {
 }
 
 /// The index of the node that has a guest.
-fn node_of(client: &Client, guest: &str) -> Result<usize, CodedError> {
+pub(super) fn node_of(client: &Client, guest: &str) -> Result<usize, CodedError> {
     let found = client.show::<Guest>(guest).wait()?;
     let name = name_of(found.node.as_ref());
     let index = NODES.iter().position(|node| *node == name);

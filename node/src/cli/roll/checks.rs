@@ -141,6 +141,16 @@ impl Snapshot {
         }
     }
 
+    /// Whether the node has a replica of a volume that has several.
+    pub(in super::super) fn has_replicas_on(&self, node: &Named) -> bool {
+        let mut volumes = self
+            .volumes
+            .iter()
+            .map(|(_, replication)| &replication.replicas);
+        volumes
+            .any(|replicas| replicas.len() > 1 && replicas.iter().any(|one| one.node.id == node.id))
+    }
+
     /// After the maintenance.
     pub(in super::super) fn against_restoring(&self, node: &Named) -> Vec<String> {
         let behind = self.volumes.iter().filter(|(_, replication)| {

@@ -10,7 +10,7 @@ use super::set::parse_switch;
 #[derive(Args, Clone, Copy, Debug)]
 #[command(next_help_heading = "Sharing the cluster")]
 pub(super) struct TuningArgs {
-    /// Share of contended CPUs relative to other VMs, 1 to 10000 [default: 100]
+    /// Share of contended CPUs relative to other VMs, 1 to 1000 [default: 100]
     #[arg(long, value_name = "WEIGHT")]
     cpu_weight: Option<u32>,
     /// Maximum CPU time, in CPUs, such as 0.5 or 2; 0 for no limit

@@ -22,16 +22,16 @@ fn reasons(moves: &[RebalanceMove]) -> Vec<MoveReason> {
 #[test]
 fn a_violated_rule_is_repaired_with_the_fewest_migrations() {
     let mut cluster = Cluster::of(3);
-    (0..3).for_each(|_| {
-        drop(cluster.vm(0, 10, |new| {
+    for _ in 0..3 {
+        cluster.vm(0, 10, |new| {
             new.labels = [("service", "db")].into_iter().collect()
-        }))
-    });
+        });
+    }
     cluster.world.rule(
         "apart",
         "db",
         RuleKind::AntiAffinity(Scope::Node),
-        Strength::Preferred,
+        Strength::Preferred { weight: 50 },
     );
     let moves = cluster.plan().moves;
     assert_eq!(reasons(&moves), [MoveReason::Rule; 2]);
@@ -78,7 +78,9 @@ fn relieving_a_node_does_not_cost_failover_capacity() {
 fn packing_empties_nodes_but_keeps_failover_capacity_and_headroom() {
     let counts_after = |demand, size| {
         let mut cluster = Cluster::of(4);
-        (0..8).for_each(|vm| drop(cluster.vm(vm % 4, demand, protected(size))));
+        for vm in 0..8 {
+            cluster.vm(vm % 4, demand, protected(size));
+        }
         assert_eq!(cluster.plan().moves, []);
         let moves = cluster
             .plan_for(Request {
@@ -131,4 +133,36 @@ fn room_is_made_for_a_vm_that_fits_nowhere() {
     );
     cluster.carry_out(moves);
     assert_eq!(cluster.world.start(new), Some(cluster.nodes[0]));
+}
+
+#[test]
+fn room_is_not_made_by_moving_the_vm_that_the_new_one_must_run_next_to() {
+    let mut cluster = Cluster::of(2);
+    let service = [("service", "shop")];
+    cluster.vm(0, 10, |new| {
+        new.labels = service.into_iter().collect();
+        gib(3)(new);
+    });
+    let other = cluster.vm(0, 10, gib(4));
+    let rest = cluster.vm(0, 10, gib(7));
+    cluster.pin(rest);
+    cluster.vm(1, 10, gib(12));
+    cluster.world.rule(
+        "together",
+        "shop",
+        RuleKind::Affinity(Scope::Node),
+        Strength::Required,
+    );
+    let mut new = cluster.world.new_guest("web", &service);
+    gib(5)(&mut new);
+    let moves = make_room(
+        cluster.state(),
+        (&Space::default(), &cluster.loads()),
+        &cluster.state().preview(&new),
+        None,
+    );
+    assert_eq!(
+        moves.iter().map(|one| one.guest).collect::<Vec<_>>(),
+        [other]
+    );
 }

@@ -123,7 +123,7 @@ impl TestNode {
             replica,
             nat_activation: Arc::default(),
             // No such program exists, so every restart is refused.
-            restarter: Arc::new(Restarter::new(dir.path().join("godwit"))),
+            restarter: Arc::new(Restarter::new(dir.path().join("godwit"), &data)),
         });
         let server = peers.serve(node.peer_rpc.clone());
         Self {

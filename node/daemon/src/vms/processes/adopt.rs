@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use godwit_control_plane::agent::End;
+use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::process::Origin;
 
 use super::end;
-use super::supervisor::{GuestSupervisor, Order};
+use super::supervisor::{GuestSupervisor, Order, Termination};
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -41,5 +44,23 @@ impl GuestSupervisor {
                 is_unwanted |= matches!(order, Order::Destroy);
             }
         }
+    }
+
+    /// Ends a process that the earlier daemon never gave its VM. It would wait forever, and the cluster with it.
+    pub(super) fn end_if_abandoned(&self, mut client: Client) -> Result<Client, Termination> {
+        let is_unused = client.standing().is_ok_and(|status| {
+            let is_target = status
+                .mandate
+                .is_some_and(|mandate| matches!(mandate.origin, Origin::Moved(_)));
+            !status.ran && !is_target && status.departure.is_none()
+        });
+        if !is_unused || !matches!(client.stats(), Err(ClientError::Refused(_))) {
+            return Ok(client);
+        }
+        let error = CodedError::new(
+            ErrorCode::Other,
+            "the daemon stopped while it was starting the VM",
+        );
+        Err(Termination::Ended(End::Failed(error)))
     }
 }

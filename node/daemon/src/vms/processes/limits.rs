@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_guest::guest_process::client::Client;
-use godwit_proto::cluster::{DesiredState, ResourceLimits, Role};
+use godwit_proto::cluster::{DesiredState, ResourceLimits};
 use godwit_proto::id::{Epoch, GuestId};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::Guests;
 use crate::host::binary;
@@ -53,14 +54,10 @@ impl Enforcement {
 
 impl Guests {
     pub(crate) fn want_limits(&self, desired: &DesiredState) {
-        let wanted = desired.guests.iter().map(|guest| {
-            let mut limits = guest.limits;
-            // The limit covers the whole process, and would starve a migration and prolong its downtime.
-            if matches!(&guest.role, Role::Source(found) | Role::Target(found) if found.token.is_some()) {
-                limits.cpu_permille = 0;
-            }
-            ((guest.id, guest.epoch), limits)
-        });
+        let wanted = desired
+            .guests
+            .iter()
+            .map(|guest| ((guest.id, guest.epoch), guest.limits));
         self.limits.lock().wanted = wanted.collect();
     }
 
@@ -76,12 +73,16 @@ impl Guests {
 
     /// Never returns.
     pub(crate) async fn enforce_limits(self: Arc<Self>) {
+        // A task for each process, so that one that hangs delays no other.
+        let mut tasks: BTreeMap<PathBuf, JoinHandle<()>> = BTreeMap::new();
         loop {
             next_poll(INTERVAL).await;
+            tasks.retain(|_, task| !task.is_finished());
             for change in self.limit_changes() {
                 let guests = self.clone();
-                // An error means that the daemon is stopping.
-                let _ = tokio::task::spawn_blocking(move || guests.change_limits(change)).await;
+                tasks
+                    .entry(change.dir.clone())
+                    .or_insert_with(|| spawn_blocking(move || guests.change_limits(change)));
             }
         }
     }

@@ -198,7 +198,7 @@ pub(super) struct GuestSupervisor {
 }
 
 /// Why a supervisor stops controlling its process.
-enum Termination {
+pub(super) enum Termination {
     Ended(End),
     Destroyed,
 }
@@ -263,7 +263,7 @@ impl GuestSupervisor {
                 *process = Some(adopted);
                 return match is_unwanted {
                     true => Err(Termination::Destroyed),
-                    false => self.reach(),
+                    false => self.end_if_abandoned(self.reach()?),
                 };
             }
             StartMode::Boot(launch, volumes) => self.make(&launch, None, volumes, process),

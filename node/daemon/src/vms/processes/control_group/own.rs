@@ -127,6 +127,10 @@ impl OwnGroups {
         let dir = home.dir.join(group);
         if !home.is_first_version {
             write(&home.dir.join("cgroup.subtree_control"), "+cpu")?;
+            // From now on the daemon competes with VMs by weight, and its nice value no longer counts.
+            if home.dir.join(DAEMON).exists() {
+                write(&home.dir.join(DAEMON).join("cpu.weight"), "10000")?;
+            }
         }
         make(&dir)?;
         files(home)

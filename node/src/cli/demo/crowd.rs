@@ -1,0 +1,137 @@
+//! The demo's last step: busy VMs crowd a node, and the cluster rebalances them.
+
+use std::time::{Duration, Instant};
+
+use godwit_client::{Client, StopMode};
+use godwit_proto::api::{Configure, CreateGuest, Guest, MoveState, Rebalance, RebalanceMove};
+use godwit_proto::cluster::RebalanceMode;
+use godwit_proto::codes::CodedError;
+
+use super::cluster::{Cluster, NODES};
+use super::report::Report;
+use super::steps::node_of;
+
+const VMS: [&str; 2] = ["busy-1", "busy-2"];
+/// Never sleeps.
+const BUSY: &str = "every=1000 chase=2M";
+const WINDOW_S: u32 = 3;
+/// If other programs keep all CPUs busy, no migration helps, and the cluster rightly starts none.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+pub(super) fn crowd(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
+    // On the emulator, db keeps a CPU busy by itself, so its node could take nothing.
+    let node = NODES[node_of(&cluster.client(0), "db")?];
+    let step = report.begin(
+        "rebalance a crowded node",
+        "Rebalance a crowded node",
+        &format!("Confining each node to one CPU, starting two busy VMs on node {node}, and enabling automatic rebalancing."),
+    );
+    let client = cluster.client(0);
+    let detail = match cluster.lab.confine_to_one_cpu_each() {
+        ..2 => "skipped: this needs two CPUs".into(),
+        _ => {
+            let usual = client.settings().wait()?;
+            configure(&client, Some(RebalanceMode::Auto), Some(WINDOW_S))?;
+            let outcome = run_busy_vms(cluster, node, report)?;
+            configure(&client, usual.rebalance, usual.rebalance_window_seconds)?;
+            delete_busy_vms(cluster)?;
+            outcome.map_or_else(
+                || "no migration would help: the other CPUs are busy too".into(),
+                |one| describe(&one),
+            )
+        }
+    };
+    cluster.lab.allow_all_cpus();
+    report.done(&step, &detail);
+    Ok(())
+}
+
+fn configure(
+    client: &Client,
+    rebalance: Option<RebalanceMode>,
+    rebalance_window_seconds: Option<u32>,
+) -> Result<(), CodedError> {
+    client
+        .change_settings(&Configure {
+            rebalance,
+            rebalance_window_seconds,
+            ..Configure::default()
+        })
+        .wait()?;
+    Ok(())
+}
+
+/// Returns the migration of a busy VM, if possible with its measured gain.
+fn run_busy_vms(
+    cluster: &Cluster,
+    node: &str,
+    report: &Report,
+) -> Result<Option<RebalanceMove>, CodedError> {
+    let client = cluster.client(0);
+    for name in VMS {
+        let mut vm = CreateGuest {
+            memory_bytes: 32 << 20,
+            node: Some(node.into()),
+            ..CreateGuest::new(name)
+        };
+        vm.boot.cmdline = Some(BUSY.into());
+        client.create(&vm).wait()?;
+    }
+    let (began, mut is_reported) = (Instant::now(), false);
+    loop {
+        cluster.lab.sleep(Duration::from_millis(250))?;
+        let mut moves = client
+            .list::<Rebalance>()
+            .wait()?
+            .items
+            .into_iter()
+            .flat_map(|found| found.moves);
+        let found = moves
+            .find(|one| one.state == MoveState::Migrated && VMS.contains(&one.guest.name.as_str()));
+        if let Some(one) = &found
+            && !std::mem::replace(&mut is_reported, true)
+        {
+            report.say(&format!(
+                "the cluster migrated {}: {}",
+                one.guest.name, one.detail
+            ));
+        }
+        if began.elapsed() >= PATIENCE
+            || found
+                .as_ref()
+                .is_some_and(|one| one.actual_gain_permille.is_some())
+        {
+            return Ok(found);
+        }
+    }
+}
+
+fn delete_busy_vms(cluster: &Cluster) -> Result<(), CodedError> {
+    let client = cluster.client(0);
+    for name in VMS {
+        client.stop_guest(name, StopMode::Force).wait()?;
+        cluster.until("a busy VM has stopped", |_| {
+            Ok(client
+                .show::<Guest>(name)
+                .wait()?
+                .node
+                .is_none()
+                .then_some(()))
+        })?;
+        client.delete::<Guest>(name).wait()?;
+    }
+    Ok(())
+}
+
+fn describe(one: &RebalanceMove) -> String {
+    let cpus = |permille: i32| f64::from(permille) / 1e3;
+    let measured = one
+        .actual_gain_permille
+        .map_or_else(String::new, |gain| format!(", measured {:.2}", cpus(gain)));
+    format!(
+        "{} migrated to {}; expected gain {:.2} CPUs{measured}",
+        one.guest.name,
+        one.target.name,
+        cpus(one.expected_gain_permille)
+    )
+}

@@ -1,0 +1,123 @@
+//! The limits of running VMs, and the order in which VMs restart.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_lab::cpu_time;
+use godwit_proto::api::Guest;
+
+use super::Cluster;
+use crate::support::{field, say_skipped};
+
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// How much a counter grows per second.
+fn rate(read: impl Fn() -> Option<f64>) -> Option<f64> {
+    let (before, began) = (read()?, Instant::now());
+    thread::sleep(PERIOD);
+    Some((read()? - before) / began.elapsed().as_secs_f64())
+}
+
+#[test]
+fn a_disk_limit_applies_at_once_follows_the_vm_and_can_be_lifted() {
+    let cluster = Cluster::with_default_pool(2);
+    cluster.import_volume();
+    cluster.run_with_volume("every=200 blk=rate:200,size:1M");
+    let await_rate = |node, what, is_right: fn(f64) -> bool| {
+        let writes = || Some(field(&cluster.last_line(node, "blk ")?, "writes") as f64);
+        cluster.until(what, |_| rate(writes).filter(|rate| is_right(*rate)));
+    };
+    await_rate(0, "the VM writes fast", |rate| rate > 40.0);
+    cluster.done(0, &["vm", "set", "g", "--disk-iops", "20"]);
+    await_rate(0, "the limit applies", |rate| (1.0..25.0).contains(&rate));
+    cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
+    await_rate(1, "the limit applies on the target", |rate| {
+        (1.0..25.0).contains(&rate)
+    });
+    cluster.done(0, &["vm", "set", "g", "--disk-iops", "0"]);
+    await_rate(1, "the limit is lifted", |rate| rate > 40.0);
+    let error = cluster
+        .ask(0, &["vm", "set", "g", "--disk-iops", "3"])
+        .stderr;
+    assert!(error.contains("must be 10 to"), "{error}");
+}
+
+#[test]
+fn a_cpu_limit_applies_and_can_be_lifted() {
+    let cluster = Cluster::of(1);
+    cluster.create_with(0, "g", "never", "chase=2M", &["--cpu-limit", "0.05"]);
+    let pid = cluster.process_ids(0)[0];
+    let used = || rate(|| Some(cpu_time(pid).ok()?.as_secs_f64()));
+    let error = cluster.until("the limit applies or fails", |cluster| {
+        let error = cluster
+            .lab
+            .api(0)
+            .show::<Guest>("g")
+            .wait()
+            .ok()?
+            .usage?
+            .limits_error;
+        (error.is_some() || used()? < 0.07).then_some(error)
+    });
+    if let Some(error) = error {
+        return say_skipped(&error);
+    }
+    cluster.done(0, &["vm", "set", "g", "--cpu-limit", "0"]);
+    cluster.until("the limit is lifted", |_| {
+        used().filter(|cpus| *cpus > 0.15)
+    });
+}
+
+#[test]
+fn after_a_cold_start_vms_start_by_priority() {
+    let mut cluster = Cluster::of(1);
+    cluster.done(
+        0,
+        &[
+            "cluster",
+            "settings",
+            "--boots-per-node",
+            "1",
+            "--boot-time",
+            "1",
+        ],
+    );
+    let vms = [("web", "10"), ("db", "200"), ("cache", "50")];
+    for (name, priority) in vms {
+        cluster.create_with(
+            0,
+            name,
+            "never",
+            "heartbeat=1000",
+            &["--start-priority", priority],
+        );
+    }
+    let epochs = |cluster: &Cluster| {
+        let all = cluster
+            .lab
+            .api(0)
+            .list::<Guest>()
+            .wait()
+            .map(|page| page.items)
+            .unwrap_or_default();
+        all.into_iter()
+            .filter_map(|vm| Some((vm.name, vm.epoch?)))
+            .collect::<Vec<_>>()
+    };
+    let before = epochs(&cluster);
+    cluster.lab.kill_node(0);
+    cluster.start(0);
+    let mut order = Vec::new();
+    cluster.until("all VMs have restarted", |cluster| {
+        let new = epochs(cluster)
+            .into_iter()
+            .filter(|one| !before.contains(one));
+        let new: Vec<_> = new
+            .map(|(name, _)| name)
+            .filter(|name| !order.contains(name))
+            .collect();
+        order.extend(new);
+        (order.len() == vms.len()).then_some(())
+    });
+    assert_eq!(order, ["db", "cache", "web"]);
+}
