@@ -190,12 +190,7 @@ impl Agent {
         });
         let moves: BTreeSet<MigrationId> = moves.collect();
         self.informed.retain(|migration| moves.contains(migration));
-        self.prepared.retain(|migration| {
-            let mut guests = desired.guests.iter();
-            guests.any(
-                |guest| matches!(&guest.role, Role::Target(found) if found.migration == *migration),
-            )
-        });
+        self.prepared.retain(|migration| moves.contains(migration));
         self.desired = Some(desired.clone());
         Ok(())
     }

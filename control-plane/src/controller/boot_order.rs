@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use godwit_proto::cluster::{Guest, Owner, RunIntent};
+use godwit_proto::cluster::{Guest, ObservedState, Owner, RunIntent};
+use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{GuestId, NodeId};
 
 use crate::plan::Step;
@@ -119,7 +120,10 @@ impl BootOrder {
             return true;
         };
         let booting = gate.booting.entry(step.node).or_default();
+        // A VM that has crashed says nothing about the others on its host.
+        let has_crashed = |guest: &Guest| matches!(&guest.observed.state, ObservedState::Failed(error) if error.code() == ErrorCode::GuestCrashed);
         let is_gathering = priority < gate.highest
+            && !state.guest(step.guest).is_some_and(has_crashed)
             && self
                 .waiting
                 .get(&step.guest)

@@ -1,4 +1,4 @@
-//! What the cluster and its operator do by themselves while a scenario goes on: rebalancing and rolling maintenance.
+//! What the cluster and its operator do by themselves during a scenario: rebalancing and rolling maintenance.
 
 use std::fs;
 use std::io::{self, Read};

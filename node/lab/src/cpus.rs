@@ -8,7 +8,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use crate::Lab;
 
 impl Lab {
-    /// Gives each node one CPU, in turn, until its daemon restarts. Returns the number of different CPUs.
+    /// Gives each node one CPU, in turn, until its daemon restarts. The node then reports that capacity.
+    /// Returns the number of different CPUs.
     #[must_use]
     pub fn confine_to_one_cpu_each(&self) -> usize {
         let allowed = sched_getaffinity(None).unwrap_or_default();

@@ -29,7 +29,7 @@ fn after_power_cut(guests: u32, important: usize, boot: BootSettings) -> World {
     }
     // The important ones are reported last.
     for guest in world.guests().into_iter().rev() {
-        world.crash(guest);
+        lose(&mut world, guest);
         assert_eq!(world.tick().len(), 0, "{guest}");
         if guest == world.guests()[important] {
             break;
@@ -37,8 +37,16 @@ fn after_power_cut(guests: u32, important: usize, boot: BootSettings) -> World {
     }
     world.guests()[..important]
         .iter()
-        .for_each(|guest| world.crash(*guest));
+        .for_each(|guest| lose(&mut world, *guest));
     world
+}
+
+fn lose(world: &mut World, guest: GuestId) {
+    let error = CodedError::new(ErrorCode::Other, "its host restarted");
+    world
+        .workload
+        .report(guest, ObservedState::Failed(error))
+        .unwrap();
 }
 
 /// The second in which each VM starts.

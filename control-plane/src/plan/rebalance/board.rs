@@ -33,7 +33,7 @@ pub(super) struct Board<'a> {
     scheduler: Scheduler,
     /// The VMs that the plan moves, with their new owners.
     moved: BTreeMap<GuestId, Guest>,
-    /// Each move, with its source and target as they were before.
+    /// Each migration, with its source and target as they were before.
     moves: Vec<(RebalanceMove, [Host; 2])>,
     cooling_down: BTreeSet<GuestId>,
     /// Further VMs that the plan must not move.
@@ -352,7 +352,7 @@ impl<'a> Board<'a> {
         self.len() >= self.request.max_moves.min(limits::MAX_REBALANCE_MOVES)
     }
 
-    /// Adds a move, unless the plan is full or the move would cost failover capacity. Returns whether it did.
+    /// Adds a migration, unless the plan is full or the migration would cost failover capacity. Returns whether it did.
     pub(super) fn push(
         &mut self,
         vm: &Vm<'_>,
@@ -438,7 +438,7 @@ impl<'a> Board<'a> {
         self.sort_targets();
     }
 
-    /// Runs a phase. If it has cost failover capacity, repeats it and checks each move, which is much slower.
+    /// Runs a phase. If it has cost failover capacity, repeats it and checks each migration, which is much slower.
     pub(super) fn guarded(&mut self, phase: impl Fn(&mut Self)) {
         let (limit, len, notes) = (self.failover_shortage(), self.len(), self.notes.len());
         phase(self);

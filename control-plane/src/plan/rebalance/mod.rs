@@ -4,7 +4,7 @@
 //! state, loads --> repair rules --> restore N+1 --> relieve waiting VMs --> pack --> moves
 //! ```
 //!
-//! Every phase works on one board, so it sees the earlier moves, and no VM moves twice. No move violates a
+//! Every phase works on one board, so it sees the earlier moves, and no VM moves twice. No migration violates a
 //! rule that was met, or reduces the failover capacity.
 
 mod automatic;

@@ -78,7 +78,7 @@ pub(super) fn relieve(board: &mut Board<'_>) {
     }
 }
 
-/// The move from `source` whose gain exceeds its cost by the most.
+/// The migration from `source` whose gain exceeds its cost by the most.
 fn best_move<'a>(
     board: &mut Board<'a>,
     source: NodeId,

@@ -29,7 +29,7 @@ impl World {
         }
         if let Some(rebalance) = state.active_rebalance() {
             wrong.push(format!(
-                "{} goes on: {:?}",
+                "{} is unfinished: {:?}",
                 rebalance.meta.name, rebalance.moves
             ));
         }

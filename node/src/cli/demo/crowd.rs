@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use godwit_client::{Client, StopMode};
-use godwit_proto::api::{Configure, CreateGuest, Guest, MoveState, Rebalance, RebalanceMove};
+use godwit_proto::api::{
+    Configure, CreateGuest, Guest, MoveState, Overcommit, Rebalance, RebalanceMove,
+};
 use godwit_proto::cluster::RebalanceMode;
 use godwit_proto::codes::CodedError;
 
@@ -19,7 +21,7 @@ const WINDOW_S: u32 = 3;
 const PATIENCE: Duration = Duration::from_secs(20);
 
 pub(super) fn crowd(cluster: &mut Cluster, report: &mut Report) -> Result<(), CodedError> {
-    // On the emulator, db keeps a CPU busy by itself, so its node could take nothing.
+    // On the emulator, db needs a part of a CPU too, so its node is the worst target.
     let node = NODES[node_of(&cluster.client(0), "db")?];
     let step = report.begin(
         "rebalance a crowded node",
@@ -31,9 +33,24 @@ pub(super) fn crowd(cluster: &mut Cluster, report: &mut Report) -> Result<(), Co
         ..2 => "skipped: this needs two CPUs".into(),
         _ => {
             let usual = client.settings().wait()?;
-            configure(&client, Some(RebalanceMode::Auto), Some(WINDOW_S))?;
+            // With one CPU, a node would otherwise have capacity for only four VMs.
+            let overcommit = Overcommit {
+                cpu_permille: 16_000,
+                ..usual.overcommit
+            };
+            configure(
+                &client,
+                Some(RebalanceMode::Auto),
+                Some(WINDOW_S),
+                overcommit,
+            )?;
             let outcome = run_busy_vms(cluster, node, report)?;
-            configure(&client, usual.rebalance, usual.rebalance_window_seconds)?;
+            configure(
+                &client,
+                usual.rebalance,
+                usual.rebalance_window_seconds,
+                usual.overcommit,
+            )?;
             delete_busy_vms(cluster)?;
             outcome.map_or_else(
                 || "no migration would help: the other CPUs are busy too".into(),
@@ -50,11 +67,13 @@ fn configure(
     client: &Client,
     rebalance: Option<RebalanceMode>,
     rebalance_window_seconds: Option<u32>,
+    overcommit: Overcommit,
 ) -> Result<(), CodedError> {
     client
         .change_settings(&Configure {
             rebalance,
             rebalance_window_seconds,
+            overcommit: Some(overcommit),
             ..Configure::default()
         })
         .wait()?;

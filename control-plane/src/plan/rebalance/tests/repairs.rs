@@ -24,7 +24,7 @@ fn a_violated_rule_is_repaired_with_the_fewest_migrations() {
     let mut cluster = Cluster::of(3);
     for _ in 0..3 {
         cluster.vm(0, 10, |new| {
-            new.labels = [("service", "db")].into_iter().collect()
+            new.labels = [("service", "db")].into_iter().collect();
         });
     }
     cluster.world.rule(

@@ -208,14 +208,14 @@ fn unsuitable_nodes_are_no_targets() {
                 "web",
                 RuleKind::Affinity(godwit_proto::cluster::Scope::Node),
                 Strength::Preferred { weight: 50 },
-            )
+            );
         },
     ];
     for change in changes {
         let mut cluster = Cluster::of(2);
         for _ in 0..6 {
             cluster.vm(0, 1000, |new| {
-                new.labels = [("service", "web")].into_iter().collect()
+                new.labels = [("service", "web")].into_iter().collect();
             });
         }
         assert_eq!(cluster.plan().moves.len(), 2);

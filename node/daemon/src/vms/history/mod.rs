@@ -26,14 +26,11 @@ struct Inner {
     node: Series,
     guests: BTreeMap<GuestId, Series>,
     last: Option<Reading>,
-    /// The CPUs that the daemon could use when it started. The cluster still counts on those that were taken away since.
-    initial_cpus: Option<u32>,
 }
 
 /// The counters at one time.
 struct Reading {
     at: Duration,
-    cpus: u32,
     busy: Duration,
     memory_stall: Duration,
     available_bytes: u64,
@@ -96,10 +93,7 @@ impl LoadHistory {
             ))
         });
         Some(HostLoad {
-            other: node
-                .range(|sample| sample.run)
-                .0
-                .saturating_add(inner.initial_cpus?.saturating_sub(last.cpus) * 1000),
+            other: node.range(|sample| sample.run).0,
             memory_stall: node.range(|sample| sample.memory_stall).0,
             available_bytes: last.available_bytes,
             guests: guests.collect(),
@@ -133,7 +127,6 @@ impl Reading {
         let available_bytes = resources::usage()?.available_bytes;
         let capacity = resources::capacity().ok()?;
         Some(Self {
-            cpus: capacity.cpus,
             guests: guests.collect(),
             at: boot_time(),
             busy: counters::busy_time()?,
@@ -146,7 +139,6 @@ impl Reading {
 
 impl Inner {
     fn add(&mut self, now: Reading) {
-        self.initial_cpus.get_or_insert(now.cpus);
         if let Some(before) = self.last.take() {
             self.add_interval(&before, &now);
         }
