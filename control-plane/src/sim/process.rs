@@ -252,6 +252,8 @@ impl World {
             return;
         };
         self.count("revivals");
+        // It has responded to the order, and the timer that would say so has its old key.
+        process.unread = false;
         process.runner = Runner::new(epoch, process.leased, Origin::Fresh);
         process.sending = None;
         process.inbox.clear();
