@@ -148,7 +148,7 @@ impl Maintenance<'_> {
                 .checked_sub(1)
                 .filter(|&last| self.commands.0[last].reboots);
             if let Some((index, incarnation)) = rebooted.zip(step.incarnation) {
-                self.wait_for_reboot(node, index, incarnation)?;
+                self.wait_for_reboot(node, index, incarnation, Instant::now())?;
             }
         }
         for (index, command) in self.commands.0.iter().enumerate().skip(first) {
@@ -157,6 +157,7 @@ impl Maintenance<'_> {
             self.record(node, index, None)?;
             self.say(node, &format!("running `{}`", command.text));
             let outcome = command.run(&node.name, self.timeout)?;
+            let ended = Instant::now();
             if !command.reboots {
                 self.record(node, index + 1, None)?;
                 continue;
@@ -167,7 +168,7 @@ impl Maintenance<'_> {
             let now = now.filter(|_| outcome == Outcome::Succeeded);
             let incarnation = now.as_ref().map_or(before, incarnation);
             self.record(node, index + 1, Some(incarnation))?;
-            self.wait_for_reboot(node, index, incarnation)?;
+            self.wait_for_reboot(node, index, incarnation, ended)?;
         }
         self.progress.enter(&node.id, Step::Returning)
     }
@@ -188,14 +189,25 @@ impl Maintenance<'_> {
     }
 
     /// Waits until the node has gone down and is back. Command `index` returns long before, and VMs must not migrate back
-    /// meanwhile. `before` is the node's lease from before the reboot.
-    fn wait_for_reboot(&self, node: &Named, index: usize, before: u64) -> Result<(), CodedError> {
-        let mut unreachable_since = None;
+    /// meanwhile. `before` is the node's lease from before the reboot, and `ended` is when the command returned.
+    fn wait_for_reboot(
+        &self,
+        node: &Named,
+        index: usize,
+        before: u64,
+        ended: Instant,
+    ) -> Result<(), CodedError> {
+        let (mut unreachable_since, mut responded) = (None, ended);
         let went_down = self.wait(&format!("node {} did not reboot", node.name), || {
             let since = unreachable_since.take().unwrap_or_else(Instant::now);
             let now: Node = self.client().show(&node.id).wait()?;
             unreachable_since = (!is_up(&now)).then_some(since);
-            let went_down = now.state == NodeState::Lost
+            // Nobody reports an outage of the node that serves the roll. It shows only as a gap between its responses.
+            let was_silent = responded.elapsed() >= DOWN_AFTER + CHECK_INTERVAL
+                && self.client().cluster_status().wait()?.node.id == node.id;
+            responded = Instant::now();
+            let went_down = was_silent
+                || now.state == NodeState::Lost
                 || incarnation(&now) != before
                 || unreachable_since.is_some_and(|since| since.elapsed() >= DOWN_AFTER);
             let reason = format!("node {} has not gone down", node.name);
