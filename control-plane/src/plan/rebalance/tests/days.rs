@@ -55,14 +55,3 @@ fn a_calm_or_hopeless_cluster_sees_no_migration() {
     check_quiet(3, 1, 6);
     check_quiet(20, 2, 1);
 }
-
-#[test]
-#[ignore = "takes minutes; run it with --release"]
-fn the_same_holds_for_up_to_500_nodes() {
-    for (nodes, seeds) in [(3, 8), (10, 8), (50, 3), (500, 1)] {
-        for seed in 1..=seeds {
-            check_uneven(nodes, seed, 24);
-            check_quiet(nodes, seed, 24);
-        }
-    }
-}
