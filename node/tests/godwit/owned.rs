@@ -302,9 +302,7 @@ fn a_target_takes_the_guest_that_its_node_describes_and_no_other() {
     source.leave(MOVE, local).unwrap();
     until(&mut source, |source| {
         let kept = |parting: &Parting| match parting {
-            Parting::Kept(error) => error
-                .to_string()
-                .contains("local migration is not supported"),
+            Parting::Kept(error) => error.to_string().contains("local mode only in an upgrade"),
             _ => false,
         };
         matches!(leaving(source), Some(Leaving::Ended { parting, .. }) if kept(&parting))
