@@ -4,7 +4,7 @@ import './own-network.mjs';
 import { readFileSync } from 'node:fs';
 
 import { browse, tools } from './browser.mjs';
-import { ask, end, start, until } from './cluster.mjs';
+import { ask, end, sharedPath, start, until } from './cluster.mjs';
 
 const axe = readFileSync(tools.resolve('axe-core/axe.min.js'), 'utf8');
 /** Text that would do something if it was taken for more than text. */
@@ -18,11 +18,16 @@ const check = (what, is, more = '') => {
   console.log(`${is ? 'ok  ' : 'FAIL'} ${what}${more && ` (${more})`}`);
 };
 const messages = [];
+/**
+ * A rollback renames a volume and deletes it at once, so a tab may ask for it too late. The browser logs that.
+ * @type {(line: import('playwright-core').ConsoleMessage) => boolean}
+ */
+const isDeletedVolume = (line) => line.text().includes('404') && /\/v1\/volumes\/[\da-f-]{36}\?/.test(line.location().url);
 
 async function tab(context) {
   const page = await context.newPage();
   page.setDefaultTimeout(60_000);
-  page.on('console', (line) => /error|warn/.test(line.type()) && messages.push(line.text()));
+  page.on('console', (line) => /error|warn/.test(line.type()) && !isDeletedVolume(line) && messages.push(`${line.text()} ${line.location().url}`));
   page.on('pageerror', (error) => messages.push(error.stack));
   return page;
 }
@@ -293,12 +298,56 @@ async function checkRoll(context, address) {
   await page.close();
 }
 
+/**
+ * Needs the VM of `checkVmDetails`, which has a disk.
+ * @param {import('playwright-core').BrowserContext} context
+ * @param {string} address
+ * @returns {Promise<void>}
+ */
+async function checkBackups(context, address) {
+  const page = await open(context, address, '#/guests/tuned/snapshots');
+  const fill = async (fields) => {
+    for (const [name, value] of Object.entries(fields)) await page.locator(`input[name=${name}]`).fill(value);
+  };
+  const succeeds = async (job) => {
+    const row = page.locator('.jobs li', { hasText: new RegExp(`${job}(Succeeded|Failed)`) });
+    check(`job succeeds: ${job}`, (await row.textContent()).includes('Succeeded'), await row.textContent());
+  };
+  await fill({ name: 'before' });
+  await press(page, 'Take snapshot');
+  await succeeds('Snapshot of tuned');
+  await press(page, 'Roll back to before');
+  await shows(page, 'dialog', 'will be discarded');
+  await press(page, 'Discard data and roll back');
+  await succeeds('Rollback of tuned');
+
+  await go(page, '#/new/backup-target');
+  await fill({ name: 'shelf', location: sharedPath('repository'), password: 'secret', repeated: 'secret' });
+  await press(page, 'Create target');
+  await shows(page, '.rows b', 'shelf');
+  await go(page, '#/guests/tuned/snapshots');
+  await press(page, 'Back up now');
+  await succeeds('Backup of tuned');
+  await audit(page, 'the snapshots and backups of a VM');
+  await page.getByRole('link', { name: 'List its backups' }).click();
+  await page.getByRole('link', { name: /^Restore backup/ }).click();
+  await press(page, 'Restore VM');
+  await succeeds('Restore of tuned-restored');
+  check('the restored VM has a disk', (await ask('GET', '/v1/guests/tuned-restored')).disks.length === 1);
+
+  await go(page, '#/volumes');
+  const held = page.locator('tbody tr', { hasText: 'Part of a snapshot' });
+  await held.waitFor();
+  check('the volume of a snapshot cannot be deleted', !(await held.getByRole('button').count()));
+  await page.close();
+}
+
 /** These checks audit pages too, so their context allows the checker's scripts. */
 async function loadAndMaintenance(browser, storageState, address) {
   await until('the cluster has feature level 3', async () => (await ask('GET', '/v1/cluster')).feature_level >= 3);
   await ask('PATCH', '/v1/cluster/settings', { rebalance_window_seconds: 3, rebalance_cooldown_seconds: 0 });
   const context = await browser.newContext({ bypassCSP: true, storageState });
-  for (const part of [checkCharts, checkVmDetails, checkVmWarnings, checkRebalancing, checkRoll]) await part(context, address);
+  for (const part of [checkCharts, checkVmDetails, checkVmWarnings, checkRebalancing, checkRoll, checkBackups]) await part(context, address);
   await context.close();
 }
 

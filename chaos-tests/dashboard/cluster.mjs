@@ -10,6 +10,9 @@ const program = process.env.GODWIT_BIN ?? join(import.meta.dirname, '../../targe
 const dir = mkdtempSync(join(tmpdir(), 'godwit-dashboard-'));
 const running = [];
 
+/** A path that all nodes share, and that is removed at the end. @type {(name: string) => string} */
+export const sharedPath = (name) => join(dir, name);
+
 function run(args, input) {
   const ended = spawnSync(program, args, { input, encoding: 'utf8', timeout: 60_000 });
   if (ended.status !== 0) throw new Error(`godwit ${args.join(' ')}: ${ended.stderr || ended.error}`);

@@ -2,6 +2,7 @@
 
 import { Failure } from './api.js';
 import { h } from './dom.js';
+import { count } from './format.js';
 import { changed } from './store.js';
 import { failed } from './ui.js';
 
@@ -19,6 +20,10 @@ export const choice = (values, name, options) =>
   h('select', { name, oninput: keeps(values, name) }, options.map(([value, shown]) => h('option', { value, selected: String(values[name] ?? '') === String(value) }, shown)));
 
 export const entry = (label, control, hint) => h('label', { class: 'entry' }, h('span', {}, label), control, hint ? h('small', {}, hint) : null);
+
+/** The field `name` of a new object. @type {(values: object, hint?: string) => Node} */
+export const nameEntry = (values, hint = 'Lowercase letters, digits and hyphens') =>
+  entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), hint);
 
 /** A form whose button is `yes`. `view` holds its state: `doing` is a text while it works, `failure` what went wrong. */
 export function form(view, yes, act, ...fields) {
@@ -49,6 +54,20 @@ export function labels(typed = '') {
     if (at < 1) throw new Failure({ message: `${word} is not a valid label`, fix: 'use key=value, for example tier=db' });
     return [word.slice(0, at), word.slice(at + 1)];
   }));
+}
+
+/**
+ * A hint that counts the objects with the labels that are being typed.
+ * @type {(map: Map<string, {labels: Record<string, string>}>, typed: string | undefined, noun: string) => string}
+ */
+export function matching(map, typed, noun) {
+  try {
+    const wanted = Object.entries(labels(typed));
+    const found = [...map.values()].filter((one) => wanted.every(([key, value]) => one.labels[key] === value));
+    return `${count(found.length, noun)} ${typed ? 'matched' : 'in total'}`;
+  } catch {
+    return 'Use key=value, for example tier=db';
+  }
 }
 
 export const GIB = 2 ** 30;

@@ -19,6 +19,7 @@ function where(object) {
   if (found) return object.kind === 'migration' ? to.move(found) : to[object.kind](found);
   if (object.kind === 'volume' || object.kind === 'image') return '#/volumes';
   if (object.kind === 'rule') return '#/rules';
+  if (['job', 'backup-target', 'backup-schedule'].includes(object.kind)) return '#/backups';
   if (object.kind === 'rebalance') return db.rebalances.get(object.id)?.ended ? '#/moves' : '#/';
   const drain = object.kind === 'operation' && db.operations.get(object.id);
   return drain ? `${to.node(drain.node)}/drain` : null;

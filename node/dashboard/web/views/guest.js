@@ -6,6 +6,7 @@ import { ago, bytes, count, cpus, percent, rate, span } from '../format.js';
 import { openConsole } from '../console.js';
 import { loadCharts } from '../history.js';
 import { replicas } from '../replicas.js';
+import { agentReport, backupError, clone, lastBackup, snapshotViews } from '../snapshots.js';
 import { changed, db, learn, readUsage } from '../store.js';
 import { act, ask, bar, button, fact, failed, icon, isInPlace, link, state, stateOf, to } from '../ui.js';
 import { since, why } from './overview.js';
@@ -39,7 +40,7 @@ export default function guest([name, tab = 'placement']) {
   const view = { told: null, failure: null, at: 0 };
   let terminal = null;
   const path = `/v1/guests/${encodeURIComponent(name)}`;
-  const charts = loadCharts(path);
+  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews();
   const find = () => [...db.guests.values()].find((one) => one.name === name || one.id === name);
 
   let asked = false;
@@ -129,10 +130,12 @@ export default function guest([name, tab = 'placement']) {
       fact('Labels', Object.entries(one.labels).map(([key, value]) => h('a', { class: 'label', href: `#/guests?q=${encodeURIComponent(`${key}=${value}`)}` }, h('span', {}, `${key}=`), value))),
       disks.map((disk) => fact(disk.id, disk.volume.name, disk.read_only ? h('small', {}, disk.cdrom ? 'CD-ROM' : 'read-only') : null, disk.replication ? replicas(disk.replication, true) : null)),
       one.networks.map((card) => fact(card.id, card.network.name, [card.address, card.mac].map((address) => address && h('div', { class: 'mono' }, address)))),
+      agent(one),
+      one.backup ? fact('Last good backup', lastBackup(one)) : null,
       fact('ID', h('span', { class: 'mono' }, one.id)));
   }
 
-  const tabs = [['placement', 'Placement'], ['console', 'Console']];
+  const tabs = [['placement', 'Placement'], ['snapshots', 'Snapshots and backups'], ['console', 'Console']];
   return {
     title: name,
     close() {
@@ -158,18 +161,20 @@ export default function guest([name, tab = 'placement']) {
           used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary. Run `godwit cluster upgrade`.' }, 'old version')] : null)),
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
+            db.lacks.has('jobs') ? null : button('Clone', () => clone(one)),
             running && one.intent === 'running' ? button('Stop', stop) : null,
             running && one.intent === 'stopped' ? button('Force stop', force) : null,
             one.intent === 'stopped' && !one.node ? [button('Delete', remove), button('Start', () => act('POST', `${path}/start`, {}, `Starting ${name}`), { class: 'primary' })] : null)),
         one.failure ? failed(one.failure) : null,
         one.stall ? failed(one.stall) : null,
         used?.limits_error ? h('p', { key: 'limits', class: 'note warn' }, icon('warn'), `Limits are not in effect: ${used.limits_error}`) : null,
+        backupError(one),
         h('nav', { class: 'tabs', 'aria-label': one.name }, tabs.map(([id, text]) =>
           h('a', { href: `${to.guest(one)}${id === 'placement' ? '' : `/${id}`}`, 'aria-current': tab === id ? 'page' : null }, text))),
         tab === 'console'
           ? running ? h('div', { class: 'console', keep: true }) : h('p', { class: 'empty' }, 'The console is unavailable because the VM is not running.')
-          : h('div', { class: 'columns' },
-            h('div', {}, h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
+          : tab === 'snapshots' ? snapshots.tab(one) : h('div', { class: 'columns' },
+            h('div', {}, snapshots.activeJobs(one), h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
               charts(),
               h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
             h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one))));

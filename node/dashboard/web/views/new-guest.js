@@ -2,7 +2,7 @@
 
 import { send } from '../api.js';
 import { h } from '../dom.js';
-import { choice, entry, form, labels, lines, sizeOf, text } from '../form.js';
+import { choice, entry, form, labels, lines, nameEntry, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
 import { makeGuest, requestFor } from '../make-guest.js';
 import { changed, db, learn, need } from '../store.js';
@@ -85,7 +85,7 @@ export default function newGuest() {
         h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New VM')),
         h('div', { class: 'columns' },
           form(view, 'Create and start', make,
-            entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), 'Lowercase letters, digits and hyphens'),
+            nameEntry(values),
             entry('Image', choice(values, 'image', [...images, ['', 'Built-in test guest']]),
               images.length ? null : ['To add a distribution image, run ', h('code', {}, 'godwit image import FILE')]),
             image ? [

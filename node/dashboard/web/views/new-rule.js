@@ -2,22 +2,9 @@
 
 import { send } from '../api.js';
 import { h } from '../dom.js';
-import { choice, entry, form, labels, text } from '../form.js';
-import { count } from '../format.js';
+import { choice, entry, form, labels, matching, nameEntry, text } from '../form.js';
 import { db } from '../store.js';
 import { say } from '../ui.js';
-
-const has = (one, wanted) => Object.entries(wanted).every(([key, value]) => one.labels[key] === value);
-
-/** How many there are with these labels, while they are typed. */
-function found(map, typed, one) {
-  try {
-    const wanted = labels(typed);
-    return `${count([...map.values()].filter((found) => has(found, wanted)).length, one)} ${typed ? 'matched' : 'in total'}`;
-  } catch {
-    return 'Use key=value, for example tier=db';
-  }
-}
 
 export default function newRule() {
   const values = { kind: 'anti-affinity', scope: 'node', strength: 'required', weight: 10 };
@@ -35,11 +22,11 @@ export default function newRule() {
       h('p', { class: 'up' }, h('a', { href: '#/rules' }, 'Rules')),
       h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New rule')),
       form(view, 'Create rule', make,
-        entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), 'Lowercase letters, digits and hyphens'),
-        entry('VM labels', text(values, 'guests', { placeholder: 'tier=db', required: true }), found(db.guests, values.guests, 'VM')),
+        nameEntry(values),
+        entry('VM labels', text(values, 'guests', { placeholder: 'tier=db', required: true }), matching(db.guests, values.guests, 'VM')),
         entry('Type', choice(values, 'kind', [['anti-affinity', 'Anti-affinity: keep VMs apart'], ['affinity', 'Affinity: keep VMs together'], ['node-affinity', 'Node affinity: run on specific nodes']])),
         values.kind === 'node-affinity'
-          ? entry('Node labels', text(values, 'nodes', { placeholder: 'disk=fast', required: true }), found(db.nodes, values.nodes, 'node'))
+          ? entry('Node labels', text(values, 'nodes', { placeholder: 'disk=fast', required: true }), matching(db.nodes, values.nodes, 'node'))
           : entry('Scope', choice(values, 'scope', [['node', 'Node'], ['failure-domain', 'Failure domain']])),
         entry('Enforcement', choice(values, 'strength', [['required', 'Required'], ['preferred', 'Preferred']]), values.strength === 'required' ? 'A VM does not start if no node satisfies this rule' : null),
         values.strength === 'preferred' ? entry('Weight', text(values, 'weight', { type: 'number', min: 1, max: 100, required: true }), '1 to 100, relative to other preferred rules') : null)),

@@ -2,14 +2,12 @@
 
 import { h } from '../dom.js';
 import { db, need } from '../store.js';
-import { act, ask, button } from '../ui.js';
-
-const told = (labels) => Object.entries(labels).map(([key, value]) => h('span', { class: 'label' }, h('span', {}, `${key}=`), value));
+import { act, ask, button, byName, labelTags } from '../ui.js';
 
 function sentence({ guests, rule }) {
-  const who = [Object.keys(guests).length ? 'VMs with ' : 'All VMs', told(guests)];
+  const who = [Object.keys(guests).length ? 'VMs with ' : 'All VMs', labelTags(guests)];
   const [[kind, what]] = Object.entries(rule);
-  if (kind === 'node-affinity') return [who, ' run on nodes with ', told(what.nodes)];
+  if (kind === 'node-affinity') return [who, ' run on nodes with ', labelTags(what.nodes)];
   const scope = what.scope === 'node' ? 'node' : 'failure domain';
   return [who, kind === 'affinity' ? ` share one ${scope} (affinity)` : ` use separate ${scope}s (anti-affinity)`];
 }
@@ -24,7 +22,7 @@ export default function rules() {
     title: 'Rules',
     render() {
       if (!need('rules')) return h('p', { class: 'empty' }, 'Loading…');
-      const all = [...db.rules.values()].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+      const all = byName(db.rules);
       return h('div', { class: 'page' },
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Rules'), h('p', {}, 'The scheduler applies these rules when it places a VM. Rules do not trigger migrations.')),
           h('a', { class: 'button primary', href: '#/new/rule' }, 'New rule')),

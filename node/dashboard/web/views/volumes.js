@@ -4,9 +4,9 @@ import { h } from '../dom.js';
 import { bytes } from '../format.js';
 import { replicas } from '../replicas.js';
 import { db, need } from '../store.js';
-import { act, ask, button, link } from '../ui.js';
+import { act, ask, button, byName, link, table } from '../ui.js';
 
-const byName = (map) => [...map.values()].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+const HOLDERS = { snapshot: 'Part of a snapshot', job: 'Being written by a job' };
 
 async function remove(volume) {
   const sure = await ask({ title: `Delete volume ${volume.name}?`, text: 'All data on the volume will be lost.', yes: 'Delete volume', danger: true });
@@ -17,8 +17,8 @@ const row = (volume) => h('tr', { key: volume.id },
   h('th', { scope: 'row' }, volume.name), h('td', { class: 'n' }, bytes(volume.size_bytes)),
   h('td', {}, volume.pool.name, volume.node ? [' on ', link('node', volume.node)] : null),
   h('td', {}, volume.replication ? replicas(volume.replication) : '–'),
-  h('td', {}, volume.deleting ? 'Deleting' : volume.attached ? link('guest', volume.attached) : 'Not attached'),
-  h('td', { class: 'n' }, volume.attached || volume.deleting ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
+  h('td', {}, volume.deleting ? 'Deleting' : volume.holder ? HOLDERS[volume.holder.kind] ?? 'In use' : volume.attached ? link('guest', volume.attached) : 'Not attached'),
+  h('td', { class: 'n' }, volume.attached || volume.holder || volume.deleting ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
 
 export default function volumes() {
   return {
@@ -29,9 +29,7 @@ export default function volumes() {
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Volumes'), h('p', {}, 'Volumes are VM disks. Deleting a VM keeps its volumes.')),
           h('a', { class: 'button primary', href: '#/new/volume' }, 'New volume')),
         h('div', { class: 'columns' },
-          db.volumes.size ? h('div', { class: 'scroll' }, h('table', { class: 'plain' },
-            h('thead', {}, h('tr', {}, ['Volume', 'Size', 'Pool', 'Replicas', 'VM', ''].map((text) => (text ? h('th', { scope: 'col', class: text === 'Size' ? 'n' : '' }, text) : h('td', {}))))),
-            h('tbody', {}, byName(db.volumes).map(row)))) : h('p', { class: 'empty' }, 'No volumes yet.'),
+          db.volumes.size ? table(['Volume', 'Size', 'Pool', 'Replicas', 'VM', ''], byName(db.volumes).map(row), ['Size']) : h('p', { class: 'empty' }, 'No volumes yet.'),
           h('div', { class: 'aside' },
             h('section', { 'aria-labelledby': 'images' }, h('h2', { id: 'images' }, 'Images'),
               db.images.size ? h('ul', { class: 'rows' }, byName(db.images).map((image) => h('li', { key: image.id }, h('div', {}, image.name, h('small', {}, `${bytes(image.size_bytes)}, imported on ${image.home.name}`)))))

@@ -1,0 +1,127 @@
+// Jobs: snapshots, rollbacks, clones, backups, restores, verifications and prunes. Starts them and lists them.
+
+import { send } from './api.js';
+import { h } from './dom.js';
+import { ago, bytes, span } from './format.js';
+import { db, need, poller, subscribe } from './store.js';
+import { act, bar, button, icon, say, to } from './ui.js';
+
+/**
+ * @typedef {object} Job The API's `Job`.
+ * @property {string} id
+ * @property {string} name The kind, a hyphen, and the VM or target.
+ * @property {string} kind
+ * @property {'queued' | 'running' | 'succeeded' | 'failed'} state
+ * @property {number} revision
+ * @property {number} attempts
+ * @property {string} since
+ * @property {{id: string, name: string}} [guest]
+ * @property {{id: string, name: string}} [node]
+ * @property {{consistency?: string, pause_us?: number, read_bytes: number, stored_bytes: number, notes: string[]}} [result]
+ * @property {{name: string, message: string, causes?: string[], fix?: string}} [failure]
+ */
+
+const PROGRESS_MS = 1000;
+const NOUNS = { snapshot: 'Snapshot', rollback: 'Rollback', clone: 'Clone', backup: 'Backup', restore: 'Restore', verify: 'Verification', prune: 'Prune' };
+const CONSISTENCY = { crash: 'crash-consistent', 'file-system': 'file systems frozen', stopped: 'VM was stopped', memory: 'with memory' };
+
+/** @type {(name: string | undefined) => string} */
+export const consistency = (name) => CONSISTENCY[name] ?? name ?? 'unknown';
+
+/** @type {(job: Job) => boolean} */
+export const isActive = (job) => job.state === 'queued' || job.state === 'running';
+
+/** @type {(job: Job) => boolean} */
+const isCanceled = (job) => job.failure?.name === 'Cancelled';
+
+/** The name of the target, or of the VM; for a clone or restore, that of the new VM. @type {(job: Job) => string} */
+const subject = (job) => job.name.slice(job.kind.length + 1);
+
+/** @type {(job: Job) => string} */
+const title = (job) => `${NOUNS[job.kind] ?? job.kind} of ${job.kind === 'clone' && job.guest?.name ? `${job.guest.name} as ` : ''}${subject(job)}`;
+
+/**
+ * Queues a job, and reports its outcome on whichever page is open by then. Throws if the request is rejected.
+ * @param {string} path
+ * @param {object} [body]
+ * @returns {Promise<void>}
+ */
+export async function queue(path, body) {
+  const { id, object } = await send('POST', path, body);
+  if (object) say(`${title(object)} queued`);
+  const unsubscribe = subscribe(() => {
+    const job = need('jobs') && db.jobs.get(id);
+    if (!job || isActive(job)) return;
+    unsubscribe();
+    if (job.result) say([`${title(job)} succeeded`, ...job.result.notes].join('; '));
+    else if (!isCanceled(job)) say('', { ...job.failure, message: `${title(job)} failed: ${job.failure.message}` });
+  });
+}
+
+/**
+ * As `queue`, for a button outside a form: a rejection is shown instead of thrown.
+ * @type {(path: string, body?: object) => Promise<void>}
+ */
+export const startJob = (path, body) => queue(path, body).catch((failure) => say('', failure));
+
+/** @type {(job: Job) => string} */
+function outcome({ kind, result }) {
+  return [
+    kind !== 'rollback' && result.consistency && consistency(result.consistency),
+    result.pause_us && `paused for ${span(result.pause_us / 1000)}`,
+    result.read_bytes && `${bytes(result.read_bytes)} read`,
+    kind !== 'verify' && `${bytes(result.stored_bytes)} ${kind === 'prune' ? 'freed' : 'written'}`,
+  ].filter(Boolean).join(', ');
+}
+
+/**
+ * Returns a function that renders jobs: unfinished ones first, then the latest, `most` in all.
+ * @param {number} most
+ * @returns {(jobs: Job[]) => Node[]}
+ */
+export function jobList(most) {
+  // Progress creates no revision, so the stream does not report it.
+  const pollers = new Map();
+
+  /** @type {(job: Job) => Array<Node | null>} */
+  function progress(job) {
+    if (!pollers.has(job.id)) pollers.set(job.id, poller(`/v1/jobs/${job.id}`, PROGRESS_MS));
+    const { step, done_bytes: done, total_bytes: total } = pollers.get(job.id)().value?.progress ?? {};
+    const amount = total ? `${bytes(done)} of ${bytes(total)}` : done && bytes(done);
+    const parts = [`Running on ${job.node?.name}`, job.attempts > 1 && `attempt ${job.attempts}`, step, amount];
+    return [h('small', {}, parts.filter(Boolean).join(', ')), total ? bar(done / total, amount) : null];
+  }
+
+  /** @type {(job: Job) => Node | Array<Node | Node[] | null>} */
+  function status(job) {
+    const when = ago(db.now() - Date.parse(job.since));
+    if (job.state === 'running') return progress(job);
+    if (job.state === 'queued') return h('small', {}, `Queued ${when}`);
+    if (job.result) return [h('small', {}, [`Succeeded ${when}`, outcome(job)].filter(Boolean).join(': ')), job.result.notes.map((note) => h('p', {}, note))];
+    if (isCanceled(job)) return h('small', {}, `Canceled ${when}`);
+    const { message, causes = [], fix } = job.failure;
+    return [h('small', {}, `Failed ${when}`), h('p', { class: 'bad' }, [message, ...causes].join(': ')), fix ? h('p', {}, 'Suggested fix: ', fix) : null];
+  }
+
+  /** @type {(job: Job) => Node} */
+  function row(job) {
+    const isCopy = job.kind === 'clone' || job.kind === 'restore';
+    const guest = isCopy ? job.result && [...db.guests.values()].find((one) => one.name === subject(job)) : db.guests.get(job.guest?.id);
+    const cancel = () => act('POST', `/v1/jobs/${job.id}/cancel`, null, `${title(job)} canceled`);
+    return h('li', { key: job.id },
+      icon(isCanceled(job) ? 'off' : { queued: 'wait', running: 'move', succeeded: 'ok', failed: 'bad' }[job.state]),
+      h('div', {}, guest ? h('a', { href: isCopy ? to.guest(guest) : to.snapshots(guest) }, title(job)) : title(job), status(job)),
+      isActive(job) ? button('Cancel', cancel, { 'aria-label': `Cancel: ${title(job)}` }) : null);
+  }
+
+  return (jobs) => {
+    for (const id of pollers.keys()) if (db.jobs.get(id)?.state !== 'running') pollers.delete(id);
+    const rank = (job) => ({ running: 0, queued: 1 })[job.state] ?? 2;
+    const sorted = jobs.toSorted((a, b) => rank(a) - rank(b) || b.revision - a.revision);
+    const hidden = sorted.slice(most).filter(isActive).length;
+    return [
+      sorted.length ? h('ul', { class: 'rows jobs' }, sorted.slice(0, most).map(row)) : h('p', { class: 'empty' }, 'No recent jobs.'),
+      hidden ? h('p', { class: 'more' }, `${hidden} more queued or running`) : null,
+    ];
+  };
+}

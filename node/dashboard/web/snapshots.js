@@ -1,0 +1,147 @@
+// The parts of a VM's page about its snapshots, clones, backups, jobs and guest agent.
+
+import { h } from './dom.js';
+import { choice, entry, form, nameEntry } from './form.js';
+import { ago, bytes, dateTime } from './format.js';
+import { consistency, isActive, jobList, queue, startJob } from './jobs.js';
+import { db, need, poller } from './store.js';
+import { act, ask, button, byName, fact, icon, table, to, unsupported } from './ui.js';
+
+/** @typedef {Record<string, any>} Guest The API's `Guest`. */
+/** @typedef {Record<string, any>} Snapshot The API's `Snapshot`. */
+
+const AGENT_MS = 10_000;
+
+/** The name without the VM's. @type {(snapshot: Snapshot) => string} */
+const shortName = (snapshot) => snapshot.name.slice(snapshot.name.indexOf('.') + 1);
+
+/** @type {(time: string) => Node} */
+const age = (time) => h('time', { datetime: time, title: dateTime(time) }, ago(db.now() - Date.parse(time)));
+
+/**
+ * Asks for a name, and clones the VM or one of its snapshots.
+ * @param {Guest} guest
+ * @param {Snapshot} [snapshot]
+ * @returns {Promise<void>}
+ */
+export async function clone(guest, snapshot) {
+  const name = await ask({
+    title: snapshot ? `Clone snapshot ${shortName(snapshot)} of ${guest.name}` : `Clone ${guest.name}`,
+    text: 'The new VM is stopped. It has its own disks and MAC addresses, and publishes no ports.', yes: 'Clone VM', input: 'Name of the new VM',
+  });
+  if (name !== null) startJob(`/v1/guests/${guest.id}/clone`, { name: name.trim(), snapshot: snapshot && shortName(snapshot) });
+}
+
+/** @type {(guest: Guest, snapshot: Snapshot) => Promise<void>} */
+async function rollBack(guest, snapshot) {
+  const isRunning = guest.intent === 'running';
+  const then = snapshot.consistency === 'memory' ? `The VM ${isRunning ? 'is forced off and ' : ''}resumes from the snapshot's memory.`
+    : isRunning ? 'The VM is forced off and started again.' : 'The VM stays stopped.';
+  const sure = await ask({
+    title: `Roll ${guest.name} back to ${shortName(snapshot)}?`, yes: 'Discard data and roll back', danger: true,
+    text: `All data that the VM has written since ${dateTime(snapshot.created)} will be discarded. This cannot be undone. ${then}`,
+  });
+  if (sure !== null) startJob(`/v1/snapshots/${snapshot.id}/rollback`, { discard_changes: true });
+}
+
+/** @type {(snapshot: Snapshot) => Promise<void>} */
+async function remove(snapshot) {
+  const name = shortName(snapshot);
+  const sure = await ask({ title: `Delete snapshot ${name}?`, text: 'You can no longer roll back to it. The VM and its clones are not affected.', yes: 'Delete snapshot', danger: true });
+  if (sure !== null) act('DELETE', `/v1/snapshots/${snapshot.id}`, null, `Deleted snapshot ${name}`);
+}
+
+/** @type {(guest: Guest, snapshot: Snapshot) => Node} */
+function row(guest, snapshot) {
+  const name = shortName(snapshot), disabled = !snapshot.nodes.length;
+  return h('tr', { key: snapshot.id },
+    h('th', { scope: 'row' }, name), h('td', {}, age(snapshot.created)),
+    h('td', {}, consistency(snapshot.consistency),
+      disabled ? h('small', { class: 'bad' }, 'Unavailable: no node that is up can read it') : snapshot.degraded ? h('small', { class: 'warn' }, 'Degraded: too few replicas') : null),
+    h('td', { class: 'n' }, bytes(snapshot.stored_bytes)),
+    h('td', {}, h('div', { class: 'buttons' },
+      button('Roll back', () => rollBack(guest, snapshot), { disabled, 'aria-label': `Roll back to ${name}` }),
+      button('Clone', () => clone(guest, snapshot), { disabled, 'aria-label': `Clone snapshot ${name}` }),
+      button('Delete', () => remove(snapshot), { 'aria-label': `Delete snapshot ${name}` }))));
+}
+
+/** @type {(guest: Guest) => Node | string} */
+export const lastBackup = ({ backup }) => (backup?.last_success ? age(backup.last_success) : 'None');
+
+/** @type {(guest: Guest) => Node | null} */
+export const backupError = ({ backup }) =>
+  (backup?.last_error ? h('p', { key: 'backup', class: 'note warn' }, icon('warn'), `The last backup failed: ${backup.last_error}`) : null);
+
+/**
+ * Returns a function that renders what the guest agent reports, as an entry of the VM's details.
+ * @param {string} path The VM's path in the API.
+ * @returns {(guest: Guest) => Node | null}
+ */
+export function agentReport(path) {
+  const read = poller(`${path}/agent`, AGENT_MS);
+  return (guest) => {
+    if (!guest.guest_agent) return null;
+    if (guest.state !== 'running') return fact('Guest agent', 'Enabled');
+    const { value, failure } = read();
+    if (failure) return fact('Guest agent', 'Unknown', h('small', {}, failure.message));
+    if (!value?.responding) return fact('Guest agent', value ? 'Not responding' : 'Loading…');
+    return fact('Guest agent', 'Responding', value.interfaces.flatMap(({ name, addresses }) =>
+      addresses.map((address) => h('div', {}, h('span', { class: 'mono' }, address), h('small', {}, name)))));
+  };
+}
+
+/**
+ * Creates the renderers of the tab "Snapshots and backups", and of the unfinished jobs for the first tab.
+ * @returns {{tab: (guest: Guest) => Node, activeJobs: (guest: Guest) => Node | null}}
+ */
+export function snapshotViews() {
+  const values = { memory: '' }, taking = {}, backingUp = {};
+  const list = jobList(8);
+  const jobsOf = (guest) => (need('jobs') ? [...db.jobs.values()].filter((job) => job.guest?.id === guest.id) : []);
+  const jobSection = (jobs) => h('section', { key: 'jobs', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Jobs'), list(jobs));
+
+  /** @type {(guest: Guest) => Node} */
+  function takeForm(guest) {
+    if (!guest.disks.length) return h('p', { class: 'empty' }, 'A VM without disks cannot have snapshots.');
+    const isRunning = guest.state === 'running' || guest.state === 'paused';
+    const take = async () => {
+      await queue(`/v1/guests/${guest.id}/snapshots`, { name: values.name, memory: isRunning && Boolean(values.memory) });
+      values.name = '';
+      // A redraw leaves the value of a focused field alone.
+      document.querySelector('input[name=name]:focus')?.form.reset();
+    };
+    return form(taking, 'Take snapshot', take, nameEntry(values),
+      isRunning ? entry('Contents', choice(values, 'memory', [['', 'Disks'], ['yes', 'Disks and memory']])) : null);
+  }
+
+  /** @type {(guest: Guest) => Node} */
+  function backupForm(guest) {
+    const targets = byName(db['backup-targets']);
+    if (!targets.length) return h('p', { class: 'empty' }, 'To back up this VM, ', h('a', { href: '#/new/backup-target' }, 'create a backup target'), '.');
+    if (!db['backup-targets'].has(values.target)) values.target = targets[0].id;
+    return form(backingUp, 'Back up now', () => queue(`/v1/guests/${guest.id}/backups`, { target: values.target }),
+      entry('Target', choice(values, 'target', targets.map(({ id, name }) => [id, name]))),
+      h('a', { href: `${to.target(db['backup-targets'].get(values.target))}?q=${encodeURIComponent(guest.name)}` }, 'List its backups in this target'));
+  }
+
+  return {
+    activeJobs(guest) {
+      const active = jobsOf(guest).filter(isActive);
+      return active.length ? jobSection(active) : null;
+    },
+    tab(guest) {
+      if (!need('snapshots', 'jobs', 'backup-targets')) return h('p', { class: 'empty' }, 'Loading…');
+      if (db.lacks.has('snapshots')) return unsupported();
+      const snapshots = [...db.snapshots.values()].filter((one) => one.guest.id === guest.id).sort((a, b) => Date.parse(b.created) - Date.parse(a.created));
+      return h('div', { key: 'snapshots', class: 'columns backups' },
+        h('div', {},
+          h('section', { 'aria-labelledby': 'snapshots' }, h('h2', { id: 'snapshots' }, 'Snapshots'),
+            snapshots.length ? table(['Name', 'Taken', 'Consistency', 'Size', ''], snapshots.map((one) => row(guest, one)), ['Size']) : h('p', { class: 'empty' }, 'No snapshots yet.')),
+          jobSection(jobsOf(guest))),
+        h('div', { class: 'aside' },
+          h('section', { 'aria-labelledby': 'take' }, h('h2', { id: 'take' }, 'New snapshot'), takeForm(guest)),
+          h('section', { 'aria-labelledby': 'backups' }, h('h2', { id: 'backups' }, 'Backups'),
+            h('dl', { class: 'facts list' }, fact('Last good backup', lastBackup(guest))), backupForm(guest))));
+    },
+  };
+}

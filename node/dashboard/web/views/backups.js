@@ -1,0 +1,86 @@
+// Backup targets, schedules, the VMs whose last backup failed, and recent jobs.
+
+import { h } from '../dom.js';
+import { count, dateTime, span } from '../format.js';
+import { jobList, startJob } from '../jobs.js';
+import { lastBackup } from '../snapshots.js';
+import { db, need } from '../store.js';
+import { act, ask, button, byName, icon, labelTags, link, sentence, to, unsupported } from '../ui.js';
+
+/** @typedef {Record<string, any>} Target The API's `BackupTarget`. */
+/** @typedef {Record<string, any>} Schedule The API's `BackupSchedule`. */
+
+const MAX_FAILURES = 20;
+
+/** @type {(target: Target) => Promise<void>} */
+async function removeTarget(target) {
+  const sure = await ask({ title: `Delete target ${target.name}?`, text: 'The repository and its backups are kept. You need its password to add it again.', yes: 'Delete target', danger: true });
+  if (sure !== null) act('DELETE', `/v1/backup-targets/${target.id}`, null, `Deleted target ${target.name}`);
+}
+
+/** @type {(schedule: Schedule) => Promise<void>} */
+async function removeSchedule(schedule) {
+  const sure = await ask({ title: `Delete schedule ${schedule.name}?`, text: 'It will make no more backups. Its existing backups are kept.', yes: 'Delete schedule', danger: true });
+  if (sure !== null) act('DELETE', `/v1/backup-schedules/${schedule.id}`, null, `Deleted schedule ${schedule.name}`);
+}
+
+/** @type {(target: Target) => Node} */
+function targetRow(target) {
+  const path = `/v1/backup-targets/${target.id}`;
+  return h('li', { key: target.id },
+    h('div', {}, h('b', {}, target.name), h('small', {}, [target.location, target.endpoint, target.region].filter(Boolean).join(', '))),
+    h('span', { class: 'buttons' },
+      h('a', { class: 'button', href: to.target(target), 'aria-label': `List backups in ${target.name}` }, 'List backups'),
+      button('Verify', () => startJob(`${path}/verify`, {}), { 'aria-label': `Verify ${target.name}`, title: 'Read all backups and check their data' }),
+      button('Prune', () => startJob(`${path}/prune`), { 'aria-label': `Prune ${target.name}`, title: 'Free the space of deleted backups' }),
+      button('Delete', () => removeTarget(target), { 'aria-label': `Delete target ${target.name}` })));
+}
+
+/** @type {(schedule: Schedule) => Node} */
+function scheduleRow(schedule) {
+  const { guests, days, at, next_run: next } = schedule;
+  const keep = Object.entries(schedule.keep).filter(([, n]) => n).map(([rule, n]) => (rule === 'last' ? `the last ${n}` : `${n} ${rule}`));
+  const wait = Date.parse(next) - db.now();
+  return h('li', { key: schedule.id },
+    h('div', {}, h('b', {}, schedule.name),
+      h('p', {}, Object.keys(guests).length ? ['VMs with ', labelTags(guests)] : 'All VMs ',
+        h('span', { class: schedule.selected ? '' : 'warn' }, `(${count(schedule.selected, 'VM')})`), ' to ', link('target', schedule.target)),
+      h('small', {}, `${days.length ? `On ${days.join(', ')}` : 'Daily'} at ${at.join(', ')} (${schedule.time_zone}); keeps ${keep.join(', ') || 'all backups'}`),
+      next ? h('small', {}, `Next run: ${dateTime(next)}, ${wait > 0 ? `in ${span(Math.ceil(wait / 60_000) * 60_000)}` : 'due now'}`) : null),
+    button('Delete', () => removeSchedule(schedule), { 'aria-label': `Delete schedule ${schedule.name}` }));
+}
+
+/** @returns {Node | null} */
+function failures() {
+  const failing = byName(new Map([...db.guests].filter(([, guest]) => guest.backup?.last_error)));
+  if (!failing.length) return null;
+  return h('section', { key: 'failures', 'aria-labelledby': 'failures' }, h('h2', { id: 'failures' }, 'Failed backups'),
+    h('ul', { class: 'rows' }, failing.slice(0, MAX_FAILURES).map((guest) => h('li', { key: guest.id }, icon('warn'),
+      h('div', {}, link('snapshots', guest), h('p', {}, sentence(guest.backup.last_error)), h('small', {}, 'Last good backup: ', lastBackup(guest)))))),
+    failing.length > MAX_FAILURES ? h('p', { class: 'more' }, `${failing.length - MAX_FAILURES} more`) : null);
+}
+
+/** @returns {{title: string, render: () => Node}} */
+export default function backups() {
+  const jobs = jobList(20);
+  return {
+    title: 'Backups',
+    render() {
+      const isLoaded = need('backup-targets', 'backup-schedules', 'jobs');
+      const canBackUp = isLoaded && !db.lacks.has('backup-targets');
+      const targets = canBackUp ? byName(db['backup-targets']) : [];
+      return h('div', { class: 'page backups' },
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Backups'), h('p', {}, 'A target is an encrypted restic repository in a directory or an S3 bucket.')),
+          canBackUp ? h('div', { class: 'buttons' },
+            targets.length ? h('a', { class: 'button', href: '#/new/backup-schedule' }, 'New schedule') : null,
+            h('a', { class: 'button primary', href: '#/new/backup-target' }, 'New target')) : null),
+        !isLoaded ? h('p', { class: 'empty' }, 'Loading…') : !canBackUp ? unsupported() : h('div', { class: 'columns even' },
+          h('div', {}, failures(),
+            h('section', { key: 'targets', 'aria-labelledby': 'targets' }, h('h2', { id: 'targets' }, 'Targets'),
+              targets.length ? h('ul', { class: 'rows actions' }, targets.map(targetRow)) : h('p', { class: 'empty' }, 'No targets yet.')),
+            h('section', { key: 'schedules', 'aria-labelledby': 'schedules' }, h('h2', { id: 'schedules' }, 'Schedules'),
+              db['backup-schedules'].size ? h('ul', { class: 'rows' }, byName(db['backup-schedules']).map(scheduleRow)) : h('p', { class: 'empty' }, 'No schedules yet.'))),
+          h('section', { class: 'aside', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Recent jobs'), jobs([...db.jobs.values()]))));
+    },
+  };
+}
