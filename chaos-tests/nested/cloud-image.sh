@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds a bootable cloud image of Debian from Debian's packages alone: GPT, an EFI system partition with
-# shim and GRUB, an ext4 root, cloud-init, OpenSSH. No loop device, no KVM, no running GRUB installer.
+# shim and GRUB, an ext4 root, cloud-init, OpenSSH, the guest agent. No loop device, no KVM, no running GRUB installer.
 #
 #   cloud-image.sh OUTPUT.raw [SUITE]
 #
@@ -22,7 +22,7 @@ started=$(date +%s)
 
 # What Debian's own genericcloud images have, less documentation.
 packages=linux-image-cloud-amd64,initramfs-tools,systemd-sysv,systemd-resolved,udev,dbus,cloud-init,cloud-guest-utils,netplan.io
-packages=$packages,openssh-server,sudo,iproute2,iputils-ping,e2fsprogs,fdisk,grub-efi-amd64-signed,grub-efi-amd64-bin,grub2-common,shim-signed,ca-certificates,less
+packages=$packages,openssh-server,sudo,iproute2,iputils-ping,e2fsprogs,fdisk,grub-efi-amd64-signed,grub-efi-amd64-bin,grub2-common,shim-signed,ca-certificates,less,qemu-guest-agent
 mmdebstrap --mode=root --variant=minbase --include="$packages" \
     --aptopt='Acquire::Languages "none"' --aptopt='APT::Install-Recommends "false"' \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/man/*' \

@@ -395,6 +395,7 @@ impl Workload {
                 firmware: None,
                 slots: Default::default(),
                 queues: Default::default(),
+                guest_agent: false,
             },
             failover: FailoverPolicy::Restart { priority },
             options: Default::default(),

@@ -128,3 +128,23 @@ tests:
           - {labels: '{alertname="GodwitResyncSlow", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitScrubRepaired", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitGuestsUnprotected", severity="warning", cluster="east"}', value: 1}
+
+  - name: failed and missed backups raise alerts, but the old state of a node without a quorum does not
+    interval: 1m
+    input_series:
+      - {series: 'godwit_raft_has_quorum{instance="alpha", cluster="east"}', values: '1x5'}
+      - {series: 'godwit_backup_failed{instance="alpha", cluster="east", guest="web"}', values: '1x5'}
+      - {series: 'godwit_backup_schedule_overdue{instance="alpha", cluster="east", schedule="nightly"}', values: '1x5'}
+      - {series: 'godwit_backup_maintenance_failed{instance="alpha", cluster="east", name="verify-offsite"}', values: '1x5'}
+      - {series: 'godwit_raft_has_quorum{instance="delta", cluster="west"}', values: '1x5'}
+      - {series: 'godwit_backup_schedule_overdue{instance="delta", cluster="west", schedule="nightly"}', values: '0x5'}
+      - {series: 'godwit_raft_has_quorum{instance="echo", cluster="west"}', values: '0x5'}
+      - {series: 'godwit_backup_failed{instance="echo", cluster="west", guest="db"}', values: '1x5'}
+      - {series: 'godwit_backup_schedule_overdue{instance="echo", cluster="west", schedule="nightly"}', values: '1x5'}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing", alertname=~"GodwitBackup.*"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="GodwitBackupFailed", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitBackupMissed", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitBackupMaintenanceFailed", cluster="east"}', value: 1}

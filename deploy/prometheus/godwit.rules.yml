@@ -187,6 +187,31 @@ groups:
           summary: VM {{ $labels.guest }} dirties memory faster than its migration can transfer it.
           description: Migrate it under less load, with `--mode post-copy`, or over a faster network.
 
+      - alert: GodwitBackupFailed
+        expr: max by (cluster, guest) (godwit_backup_failed and on (cluster, instance) godwit_raft_has_quorum == 1) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The last backup of VM {{ $labels.guest }} failed or was skipped.
+          description: '`godwit vm list --backups` gives the reason. `godwit backup create {{ $labels.guest }}` tries again.'
+
+      - alert: GodwitBackupMissed
+        # The lowest value, because a node without a quorum does not learn of runs.
+        expr: min by (cluster, schedule) (godwit_backup_schedule_overdue) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Backup schedule {{ $labels.schedule }} has missed its run.
+          description: Check `godwit cluster status`, and that every node has the schedule's time zone.
+
+      - alert: GodwitBackupMaintenanceFailed
+        expr: max by (cluster, name) (godwit_backup_maintenance_failed and on (cluster, instance) godwit_raft_has_quorum == 1) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Job {{ $labels.name }} failed, so backups may be damaged.
+          description: '`godwit job show {{ $labels.name }}` names them.'
+
       - alert: GodwitClockOff
         expr: |
           abs(

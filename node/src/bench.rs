@@ -85,6 +85,7 @@ impl Workload {
             slots: Default::default(),
             uuid: None,
             fallback_firmware: None,
+            guest_agent: false,
         }
     }
 }

@@ -43,6 +43,9 @@ pub struct GuestSpec {
     /// The host's OVMF file, for a [boot disk](GuestSpec::boot_disks) whose kernel cannot be booted directly.
     #[rkyv(with = Optional<{ field::name("spec.fallback") }>)]
     pub fallback_firmware: Option<String>,
+    /// Whether the VM has a channel for the guest agent.
+    #[rkyv(with = Required<{ field::name("spec.agent") }, 3>)]
+    pub guest_agent: bool,
 }
 /// All versions have the same bytes. They differ in the kernels that a build of that version knows, so a value is written in
 /// the oldest version that has its kernel.

@@ -157,6 +157,22 @@ uuid_id! {
     RebalanceId
 }
 uuid_id! {
+    /// A job.
+    JobId
+}
+uuid_id! {
+    /// A snapshot of a VM in a cluster.
+    SnapshotId
+}
+uuid_id! {
+    /// A backup target.
+    TargetId
+}
+uuid_id! {
+    /// A backup schedule.
+    ScheduleId
+}
+uuid_id! {
     /// An idempotency key: a request that is sent twice with the same key is carried out once.
     RequestId
 }

@@ -374,6 +374,7 @@ mod tests {
             slots: Default::default(),
             uuid: None,
             fallback_firmware: None,
+            guest_agent: false,
         }
     }
 

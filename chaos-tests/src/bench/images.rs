@@ -95,7 +95,7 @@ fn convert(bench: &Bench) -> Result<Vec<Row>, BenchError> {
 }
 
 /// Writes a disk of so many MiB that compresses to about half: each byte has four random bits.
-fn disk(path: &Path, mib: usize) -> Result<(), BenchError> {
+pub(super) fn disk(path: &Path, mib: usize) -> Result<(), BenchError> {
     let mut file = File::create(path).map_err(failed("create a disk"))?;
     let (mut random, mut part) = (0x9e37_79b9_7f4a_7c15_u64, vec![0; MIB]);
     for _ in 0..mib {
@@ -118,7 +118,7 @@ fn qemu_img(options: &[&str], from: &Path, to: &Path) -> Command {
 }
 
 /// How long a program takes that succeeds.
-fn timed(command: &mut Command) -> Result<Duration, BenchError> {
+pub(super) fn timed(command: &mut Command) -> Result<Duration, BenchError> {
     let program = command.get_program().to_string_lossy().into_owned();
     let began = Instant::now();
     let output = command

@@ -139,6 +139,7 @@ fn spec(dir: &Path) -> GuestSpec {
         slots: Default::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 

@@ -7,6 +7,7 @@
 //!
 //! See `docs/benchmarks.md` for what each row means.
 
+mod backup;
 mod cloud;
 mod cloud_hypervisor;
 pub mod control;
@@ -119,11 +120,13 @@ pub enum Subject {
     Operate,
     /// Replicated volumes: latency, throughput, resync, migration.
     Disks,
+    /// Snapshots and backups, beside restic.
+    Backup,
 }
 
 impl Subject {
     /// All, by name.
-    pub const ALL: [(&'static str, Self); 8] = [
+    pub const ALL: [(&'static str, Self); 9] = [
         ("run", Self::Run),
         ("migrate", Self::Migrate),
         ("control", Self::Control),
@@ -132,6 +135,7 @@ impl Subject {
         ("images", Self::Images),
         ("operate", Self::Operate),
         ("disks", Self::Disks),
+        ("backup", Self::Backup),
     ];
 
     /// The one called `name`.
@@ -153,6 +157,7 @@ impl Subject {
             Self::Images => images::parts(),
             Self::Operate => operate::parts(),
             Self::Disks => disks::parts(),
+            Self::Backup => backup::parts(),
         }
     }
 }
@@ -181,7 +186,7 @@ impl Bench {
     pub fn prepare(subject: Subject, quick: bool, only: &str) -> Result<Self, BenchError> {
         let has_guests = !matches!(
             subject,
-            Subject::Control | Subject::Images | Subject::Operate
+            Subject::Control | Subject::Images | Subject::Operate | Subject::Backup
         );
         let this = std::env::current_exe().map_err(|source| BenchError::System {
             doing: "locate this binary".into(),
@@ -222,6 +227,7 @@ impl Bench {
             Subject::Images => images::measure(self, &mut document),
             Subject::Operate => operate::measure(self, &mut document),
             Subject::Disks => disks::measure(self, &mut document),
+            Subject::Backup => backup::measure(self, &mut document),
         }
         document
     }

@@ -19,6 +19,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/system", Some(&["proto"])),
     ("node/client", Some(&["proto", "system"])),
     ("node/rbd", Some(&["proto"])),
+    ("node/backup", Some(&[])),
     ("node/image", Some(&["proto", "boot-files", "system"])),
     (
         "node/storage",
@@ -50,6 +51,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
             "system",
             "network",
             "peers",
+            "backup",
         ]),
     ),
     ("node/daemon", None),

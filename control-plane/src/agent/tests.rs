@@ -59,6 +59,7 @@ fn guest(epoch: u64, role: Role) -> DesiredGuest {
             firmware: None,
             slots: Default::default(),
             queues: Default::default(),
+            guest_agent: false,
         },
     }
 }

@@ -194,6 +194,7 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
         disks: disks.collect(),
         nets: nets.collect(),
         rng: template.rng,
+        guest_agent: template.guest_agent,
         slots: template.slots.clone(),
         queues: template.queues,
     }

@@ -83,11 +83,11 @@ impl Controller {
 impl Repairs {
     /// The volumes whose replicas `drain` cannot move.
     pub(super) fn blockers(&self, state: &State, drain: &Operation) -> Vec<VolumeBlocker> {
-        if !drain.move_replicas {
-            return Vec::new();
-        }
         let OperationKind::Drain { node } = drain.kind;
-        let blockers = state.volumes_on(node).filter_map(|volume| {
+        let leaving = state
+            .volumes_on(node)
+            .filter(|volume| drain.move_replicas || state.is_left_behind(volume, node));
+        let blockers = leaving.filter_map(|volume| {
             let waiting = |found| {
                 let text = format!("volume {} {found}", volume.meta.name);
                 CodedError::new(ErrorCode::WrongState, text)

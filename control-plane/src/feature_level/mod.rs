@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, FeatureLevel, GuestCommand, Image, MigrationCommand, Node,
+    ClusterCommand, Command, FeatureLevel, GuestCommand, Image, Job, MigrationCommand, Node,
     NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -47,6 +47,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Resource(command) => command.requires().unwrap_or(NOTHING),
         Command::Replica(_) => (FeatureLevel::COMMITTED, "replicating a volume"),
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
+        Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
         Command::Guest(GuestCommand::Tune { .. }) => (
             FeatureLevel::COMMITTED,
             "setting a VM's limits, start priority or pinning",

@@ -6,6 +6,7 @@
 mod bounded;
 mod drains_end;
 mod fresh_epochs;
+mod held_volumes;
 mod index_follows;
 mod leases_match;
 mod nothing_outlives_its_use;
@@ -30,7 +31,11 @@ pub struct Violation {
 type OfState = fn(&State) -> Vec<String>;
 type OfStep = fn(&State, &State) -> Vec<String>;
 
-const OF_STATE: [(&str, OfState); 8] = [
+const OF_STATE: [(&str, OfState); 9] = [
+    (
+        "a job or snapshot has exactly the volumes that it holds",
+        held_volumes::check,
+    ),
     (
         "a volume's primary is in sync and follows its VM",
         replicas_follow_owner::check,

@@ -44,6 +44,7 @@ mod log;
 mod notices;
 mod outgoing;
 mod pace;
+pub mod recovery;
 mod replica;
 mod retry;
 mod role;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use godwit_proto::cluster::{DesiredState, Heartbeat, HeartbeatAnswer, Ledger};
-use godwit_proto::id::{MigrationId, Revision};
+use godwit_proto::id::{JobId, MigrationId, Revision};
 
 use super::Broken;
 use super::log::Leader;
@@ -41,6 +41,7 @@ pub(super) struct Daemon {
     /// The ledger that is being written.
     writing: Option<Ledger>,
     pub(super) transfers: BTreeMap<MigrationId, Transfer>,
+    pub(super) attempts: BTreeMap<JobId, super::jobs::Attempt>,
 }
 
 impl World {
@@ -70,6 +71,7 @@ impl World {
             asked: BTreeMap::new(),
             writing: None,
             transfers: BTreeMap::new(),
+            attempts: BTreeMap::new(),
         });
         let keys: Vec<_> = found.processes.keys().copied().collect();
         for process in found.processes.values_mut() {
@@ -171,6 +173,9 @@ impl World {
             self.beat(host);
         }
         self.migrate_offline(host);
+        if self.setup.has_jobs {
+            self.work_on_jobs(host);
+        }
         if self.random.one_in(8) {
             self.reconcile_pool(host);
         }

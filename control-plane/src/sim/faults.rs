@@ -304,6 +304,10 @@ impl World {
     }
 
     fn wish(&mut self) -> Option<Command> {
+        if self.setup.has_jobs && self.random.one_in(2) {
+            let id = self.id();
+            return self.job_wish(id);
+        }
         let guests: Vec<Guest> = self.truth.guests().cloned().collect();
         let mut guest = &guests[self.random.below(guests.len() as u64) as usize];
         // Few VMs are stopped at any time, so offline migrations need a bias.
@@ -476,6 +480,7 @@ impl Setup {
             nodes,
             voters: if nodes >= 5 && random.one_in(2) { 5 } else { 3 },
             broken: super::Broken::Nothing,
+            has_jobs: false,
             trace: false,
         }
     }

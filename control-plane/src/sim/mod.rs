@@ -12,6 +12,7 @@
 //! | `process`, `handover` | guest processes: they run as long as their runner permits, and migrate |
 //! | `pool`, `volumes` | local volumes: their files, unsynced writes, full pools and power cuts |
 //! | `offline` | migrations of stopped VMs |
+//! | `jobs` | snapshots, rollbacks and backups |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
@@ -30,6 +31,7 @@ mod disk;
 mod faults;
 mod handover;
 mod host;
+mod jobs;
 mod log;
 mod offline;
 mod pool;
@@ -89,6 +91,8 @@ enum Broken {
     NoOfflineSync,
     /// A restarted target copies again for an offline migration that it had claimed before.
     RepeatedOfflineCopy,
+    /// A backup becomes visible without a check that its VM is still in the same process.
+    NoSourceCheck,
 }
 
 /// The parameters of a run.
@@ -98,6 +102,8 @@ struct Setup {
     nodes: usize,
     voters: usize,
     broken: Broken,
+    /// Whether users also ask for snapshots, rollbacks and backups.
+    has_jobs: bool,
     /// Whether to record a trace.
     trace: bool,
 }

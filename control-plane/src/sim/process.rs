@@ -469,6 +469,7 @@ impl World {
                 process.ran = true;
                 let writes = process.volume.is_some();
                 self.check_runs(host, key, fresh, memory, hands);
+                self.note_runner(key);
                 if writes {
                     let delay = self.between(0, 10);
                     self.timer(host, key, delay, Timer::Write);

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel, GuestCommand,
-    Labels, NodeCommand, Owner, PoolKind, RaiseLevel, RbdPool, ResourceCommand, VolumeContent,
+    BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel,
+    GuestCommand, Labels, NodeCommand, Owner, PoolKind, RaiseLevel, RbdPool, ResourceCommand,
+    TargetAccess, VolumeContent,
 };
-use godwit_proto::id::{GuestId, NodeId, PoolId};
+use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId};
 
 use super::host::{Disk, Host};
 use super::volumes::POOL;
@@ -92,6 +93,22 @@ impl World {
         };
         if !setup.upgrades() {
             workload.apply(Command::RaiseLevel(raise)).unwrap();
+        }
+        if setup.has_jobs {
+            let access = Box::new(TargetAccess {
+                location: "/backups".into(),
+                endpoint: None,
+                region: None,
+                repository: "1".into(),
+                secret_digest: [0; 32],
+            });
+            workload
+                .apply(Command::Backup(BackupCommand::PutTarget {
+                    id: TargetId::from_bytes([1; 16]),
+                    name: "target".into(),
+                    access,
+                }))
+                .unwrap();
         }
         for number in 0..setup.nodes as u8 + 3 {
             let mut new = workload.guest();
@@ -191,10 +208,13 @@ fn run_or_trace(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
     })
 }
 
-fn seeds(first: u64, count: u64) -> BTreeMap<&'static str, u64> {
+fn seeds(first: u64, count: u64, has_jobs: bool) -> BTreeMap<&'static str, u64> {
     let mut seen = BTreeMap::new();
     for seed in first..first + count {
-        match run_or_trace(Setup::of_seed(seed)) {
+        match run_or_trace(Setup {
+            has_jobs,
+            ..Setup::of_seed(seed)
+        }) {
             Ok(found) => {
                 for (what, count) in found {
                     *seen.entry(what).or_insert(0) += count;
@@ -217,7 +237,7 @@ fn variable(name: &str) -> Option<u64> {
 fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards() {
     let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
     let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS);
-    let seen = seeds(first, count);
+    let seen = seeds(first, count, false);
     println!("{count} seeds: {seen:#?}");
     if count >= SEEDS {
         for what in [
@@ -258,6 +278,26 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
     }
 }
 
+#[test]
+fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS / 2);
+    let seen = seeds(variable("GODWIT_SIM_FIRST").unwrap_or(0), count, true);
+    println!("{count} seeds: {seen:#?}");
+    for what in [
+        "backups",
+        "backups that were interrupted",
+        "incremental backups across processes",
+        "snapshots",
+        "rollbacks",
+    ] {
+        assert!(
+            count < SEEDS / 2 || seen.get(what).is_some_and(|times| *times >= 5),
+            "{what}: {:?}",
+            seen.get(what)
+        );
+    }
+}
+
 /// Runs seeds until one detects the broken rule, and returns the failure.
 ///
 /// Most rules are detected by one seed in ten, the rarest by one in sixty. There are enough seeds
@@ -266,6 +306,7 @@ fn found(broken: Broken) -> String {
     for seed in 0..10 * SEEDS {
         let setup = Setup {
             broken,
+            has_jobs: broken == Broken::NoSourceCheck,
             ..Setup::of_seed(seed)
         };
         if let Err(failure) = run(setup) {
@@ -295,10 +336,12 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
         Broken::NoLevelGate,
         Broken::NoOfflineSync,
         Broken::RepeatedOfflineCopy,
+        Broken::NoSourceCheck,
     ] {
         let what = found(broken);
         let expected: &[&str] = match broken {
             Broken::NoLedger => &["begun once"],
+            Broken::NoSourceCheck => &["one moment"],
             Broken::NoAdoptionWait => &["pages kept"],
             Broken::NoLevelGate => &["readable log"],
             // A stale copy may also continue while the current one still runs.

@@ -9,7 +9,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 
 use super::ownership::as_restarted;
-use super::{Context, Refusal, State, check, tuning};
+use super::{Context, Refusal, State, backup, check, tuning};
 use crate::scheduler::Purpose;
 
 /// Checks the description of a new guest by itself, without a look at what exists.
@@ -51,6 +51,7 @@ impl State {
             },
             options: new.options.clone(),
             tuning: new.tuning,
+            backups: None,
         }
     }
 
@@ -107,7 +108,7 @@ impl State {
         }
     }
 
-    fn create_guest(
+    pub(super) fn create_guest(
         &mut self,
         context: &Context<'_>,
         new: &NewGuest,
@@ -130,7 +131,7 @@ impl State {
     }
 
     /// Checks a template against the existing objects.
-    fn check_template(
+    pub(super) fn check_template(
         &self,
         guest: GuestId,
         template: &GuestTemplate,
@@ -148,11 +149,12 @@ impl State {
                     format!("must not include {name} twice"),
                 ));
             }
-            if let Some(holder) = volume.attached.filter(|holder| *holder != guest) {
-                return Err(self.in_use(
-                    ObjectRef::Volume(volume.id),
-                    self.called(ObjectRef::Guest(holder)),
-                ));
+            let other = volume
+                .attached
+                .filter(|other| *other != guest)
+                .map(ObjectRef::Guest);
+            if let Some(user) = other.or(volume.holder) {
+                return Err(self.in_use(ObjectRef::Volume(volume.id), self.called(user)));
             }
             if volume.erasing {
                 return Err(Refusal::invalid(
@@ -196,20 +198,20 @@ impl State {
         Ok(())
     }
 
-    fn attach(&mut self, context: &Context<'_>, guest: &Guest) {
+    pub(super) fn attach(&mut self, context: &Context<'_>, guest: &Guest) {
         for attachment in &guest.template.volumes {
             self.set_attached(context, attachment.volume, Some(guest.id));
         }
     }
 
-    fn detach(&mut self, context: &Context<'_>, guest: &Guest) {
+    pub(super) fn detach(&mut self, context: &Context<'_>, guest: &Guest) {
         for attachment in &guest.template.volumes {
             self.set_attached(context, attachment.volume, None);
         }
     }
 
     /// The guest, if no node may run it.
-    fn want_stopped(
+    pub(super) fn want_stopped(
         &self,
         id: GuestId,
         expected: Option<Revision>,
@@ -244,6 +246,9 @@ impl State {
         self.check_template(id, template, guest.failover)?;
         let volume_node = self.volume_node(&guest);
         self.detach(context, &guest);
+        if guest.template.volumes != template.volumes {
+            backup::end_tracking(&mut guest);
+        }
         guest.template = template.clone();
         guest.baseline = self.promised(template.cpu);
         guest.meta.generation = guest.meta.generation.next();
@@ -295,7 +300,7 @@ impl State {
         Ok(object)
     }
 
-    fn start(
+    pub(super) fn start(
         &mut self,
         context: &Context<'_>,
         id: GuestId,
@@ -388,6 +393,7 @@ impl State {
             }
             ObservedState::Failed(error) => {
                 let message = format!("VM {} failed: {error}", guest.meta.name);
+                backup::end_tracking(&mut guest);
                 let failed_on = &mut guest.observed.failed_on;
                 failed_on.retain(|node| *node != report.node);
                 if failed_on.len() == limits::MAX_FAILED_ON {
@@ -434,6 +440,7 @@ impl State {
         let guest = self.guests.want(id)?;
         self.check_fail_over(guest)?;
         let mut restarted = as_restarted(guest);
+        backup::end_tracking(&mut restarted);
         restarted.ownership.lingers |= self.has_disk_lease(guest);
         let owner = guest.ownership.owner;
         let lost: Vec<NodeId> = guest.ownership.runners().map(|(node, _)| node).collect();
@@ -469,6 +476,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let guest = self.want_stopped(id, expected, "stop it first")?;
         check_gone(&guest)?;
+        self.release_from_jobs(context, id)?;
         self.detach(context, &guest);
         self.remove_guest(context, id);
         self.end_drains(context, self.volume_node(&guest).as_slice());
@@ -485,7 +493,7 @@ impl State {
 }
 
 /// Refuses to release the disks of a guest that may still run on the node that it was taken from.
-fn check_gone(guest: &Guest) -> Result<(), Refusal> {
+pub(super) fn check_gone(guest: &Guest) -> Result<(), Refusal> {
     match guest.ownership.lingers {
         false => Ok(()),
         true => Err(Refusal::GuestState {

@@ -18,6 +18,7 @@
 //! The invariants are listed in [`invariants`](crate::invariants).
 
 mod admission;
+mod backup;
 mod check;
 mod cluster;
 mod command;
@@ -36,6 +37,7 @@ mod offline_migration;
 mod ownership;
 mod rbd;
 mod rebalance;
+mod recovery;
 mod refusal;
 mod replica_commands;
 mod replica_queries;
@@ -68,6 +70,7 @@ use journal::Journal;
 use table::{AnyTable, Table};
 
 pub use admission::TIME_TO_JOIN;
+pub use backup::{JobPlace, VolumeSource};
 pub use disk_copy::CopiedDisks;
 pub use guest::check_new_guest;
 pub use image::check_image_name;
@@ -515,6 +518,7 @@ impl State {
 
     fn put_guest(&mut self, context: &Context<'_>, mut guest: Guest) {
         guest.meta.revision = context.revision;
+        backup::track_runs(&mut guest);
         let id = guest.id;
         let before: Vec<NodeId> = self.leave_hosts(id);
         self.index.add_guest(&guest);

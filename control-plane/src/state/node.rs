@@ -294,7 +294,7 @@ impl State {
         Ok(ObjectRef::Lease(id))
     }
 
-    fn lapse_lease(
+    pub(super) fn lapse_lease(
         &mut self,
         context: &Context<'_>,
         id: NodeId,
@@ -463,7 +463,7 @@ impl State {
         self.end_operation(context, operation, OperationState::Done { at: context.now });
     }
 
-    fn remove_node(
+    pub(super) fn remove_node(
         &mut self,
         context: &Context<'_>,
         id: NodeId,
@@ -570,6 +570,7 @@ impl State {
             id,
             name,
             removed: context.revision,
+            by_recovery: false,
         };
         self.former_nodes.insert(id, former);
     }

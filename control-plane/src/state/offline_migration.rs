@@ -89,6 +89,10 @@ impl State {
             && (self.volume_users(node).next().is_some()
                 || self.offline_migrations().any(|found| found.target == node))
             || self.drain_awaits_replicas(node)
+            || self.drain_of(node).is_some()
+                && self
+                    .volumes()
+                    .any(|volume| self.is_left_behind(volume, node))
     }
 
     fn drains_stopped_vms(&self, node: NodeId) -> bool {

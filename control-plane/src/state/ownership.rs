@@ -137,6 +137,7 @@ impl State {
         node: NodeId,
     ) {
         let gone = CodedError::new(ErrorCode::NodeNotReady, "the node was removed");
+        super::backup::end_tracking(&mut guest);
         // A VM that renews its disk lease was not failed over, which would have protected its disks. Older logs replay unchanged.
         let lingers = self.feature_level >= FeatureLevel::COMMITTED
             && guest.failover != FailoverPolicy::Never

@@ -216,6 +216,14 @@ pub enum Refusal {
         /// The name of the unfinished one.
         name: String,
     },
+    /// No node can carry out a job now.
+    #[error("the {task} is not possible: {reason}")]
+    Unavailable {
+        /// The kind of job.
+        task: &'static str,
+        /// The cause.
+        reason: String,
+    },
     /// The idempotency key was used for another request.
     #[error("the idempotency key was already used for a different request")]
     KeyReused,
@@ -248,6 +256,7 @@ impl Refusal {
             | Self::LastNode { .. }
             | Self::LastHost { .. }
             | Self::Rebalancing { .. }
+            | Self::Unavailable { .. }
             | Self::OperationEnded => ErrorCode::WrongState,
             Self::StaleEpoch { .. } => ErrorCode::StaleEpoch,
             Self::DoesNotFit { .. } => ErrorCode::Unschedulable,

@@ -25,6 +25,11 @@ struct Edit<'a> {
     failure: Option<(NodeId, String)>,
 }
 
+/// A copy of a volume that a job is still writing would count as in sync without the later writes.
+const fn is_held_against(volume: &Volume, change: &ReplicaChange) -> bool {
+    matches!(volume.holder, Some(ObjectRef::Job(_))) && !matches!(change, ReplicaChange::Erased(_))
+}
+
 impl State {
     pub(super) fn apply_replica(
         &mut self,
@@ -35,6 +40,13 @@ impl State {
         let replication = match (&volume.replication, &command.change) {
             (_, change) if volume.erasing && !matches!(change, ReplicaChange::Erased(_)) => {
                 return Err(refuse(&volume, "is being deleted", ""));
+            }
+            (_, change) if is_held_against(&volume, change) => {
+                return Err(refuse(
+                    &volume,
+                    "is being written by a job",
+                    "wait for the job to finish",
+                ));
             }
             (Some(replication), _) => (**replication).clone(),
             (None, _) if volume.node.is_none() => {
@@ -75,6 +87,7 @@ impl State {
         } = edit;
         let object = ObjectRef::Volume(volume.id);
         if let (ReplicaChange::Recover(_), Some(mut guest)) = (&command.change, guest.cloned()) {
+            super::backup::end_tracking(&mut guest);
             guest.ownership.lingers |=
                 guest.ownership.owner != Owner::Nobody && self.has_disk_lease(&guest);
             self.release(context, &guest, ObservedState::Stopped);

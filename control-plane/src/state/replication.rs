@@ -188,12 +188,20 @@ impl State {
         if let Some(primary) = replication.primary() {
             (volume.node, volume.pool) = (Some(primary.node), primary.pool);
         }
+        let raised = Some(replication.wanted).filter(|wanted| {
+            before
+                .as_ref()
+                .is_some_and(|before| before.wanted < *wanted)
+        });
         volume.replication = Some(Box::new(replication));
         volume.meta.revision = context.revision;
         self.volumes.put(volume);
         self.changed(context, ObjectRef::Volume(id));
         for node in &nodes {
             self.index.tell(*node, context.revision);
+        }
+        if let Some(wanted) = raised {
+            self.replicate_snapshots(context, id, wanted);
         }
         self.end_drains(context, &nodes);
     }

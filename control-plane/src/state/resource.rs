@@ -1,8 +1,9 @@
 //! Commands that concern pools, volumes, networks and placement rules.
 
 use godwit_proto::cluster::{
-    EventKind, Labels, Meta, Network, Node, ObjectRef, PlacementRule, Pool, PoolKind, Rebalance,
-    Replication, ResourceCommand, RuleKind, Strength, Volume,
+    BackupSchedule, BackupTarget, EventKind, Job, Labels, Meta, Network, Node, ObjectRef,
+    PlacementRule, Pool, PoolKind, Rebalance, Replication, ResourceCommand, RuleKind, Strength,
+    VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -15,6 +16,10 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
     vec![
         Box::new(Table::<PlacementRule>::new()),
         Box::new(Table::<Rebalance>::new()),
+        Box::new(Table::<BackupTarget>::new()),
+        Box::new(Table::<BackupSchedule>::new()),
+        Box::new(Table::<VmSnapshot>::new()),
+        Box::new(Table::<Job>::new()),
     ]
 }
 
@@ -73,6 +78,7 @@ impl State {
                     erasing: false,
                     content: *content,
                     replication: replication.map(Box::new),
+                    holder: None,
                 };
                 self.create_volume(context, volume)
             }
@@ -200,7 +206,11 @@ impl State {
         self.create_object(context, volume)
     }
 
-    fn erase_volume(&mut self, context: &Context<'_>, id: VolumeId) -> Result<ObjectRef, Refusal> {
+    pub(super) fn erase_volume(
+        &mut self,
+        context: &Context<'_>,
+        id: VolumeId,
+    ) -> Result<ObjectRef, Refusal> {
         let mut volume = self.want_free(id)?;
         let object = ObjectRef::Volume(id);
         if !volume.erasing {
@@ -238,15 +248,12 @@ impl State {
         Ok(object)
     }
 
-    /// A volume that is attached to no guest.
+    /// A volume that no VM, snapshot or job uses.
     fn want_free(&self, id: VolumeId) -> Result<Volume, Refusal> {
         let volume = self.volumes.want(id)?;
-        match volume.attached {
+        match volume.attached.map(ObjectRef::Guest).or(volume.holder) {
             None => Ok(volume.clone()),
-            Some(guest) => {
-                let guest = self.called(ObjectRef::Guest(guest));
-                Err(self.in_use(ObjectRef::Volume(id), guest))
-            }
+            Some(user) => Err(self.in_use(ObjectRef::Volume(id), self.called(user))),
         }
     }
 

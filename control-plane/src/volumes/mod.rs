@@ -21,6 +21,7 @@ mod reconcile;
 mod replica_files;
 #[cfg(test)]
 mod tests;
+mod tracking;
 
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
 pub use handover::{
@@ -29,3 +30,4 @@ pub use handover::{
 pub use prepare::{VolumeError, before_arrival, before_boot, before_departure};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_replica};
+pub use tracking::BackupPoint;

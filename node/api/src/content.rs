@@ -122,6 +122,7 @@ fn plan(
         attached: None,
         erasing: false,
         content: None,
+        holder: None,
     };
     let checked = state.check_new_volume(&volume);
     checked.map_err(|refusal| refusal.to_coded_error())?;

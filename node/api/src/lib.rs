@@ -18,10 +18,12 @@
 //! API panic. An error names the field that is wrong, and has a code and a fix. The rules are
 //! numbered in `docs/spec/api.md`.
 
+mod backups;
 mod cluster;
 mod collection;
 mod connection;
 mod content;
+mod definition;
 mod drain_warnings;
 mod error;
 mod extract;
@@ -45,6 +47,7 @@ mod response;
 mod route_table;
 mod router;
 mod routes;
+mod schedule;
 mod serve;
 mod service;
 mod space;
@@ -59,13 +62,16 @@ mod view;
 mod watch;
 mod write_timeout;
 
+pub use backups::Backups;
 pub use cluster::{BoxFuture, Cluster, ClusterStatus, Stream};
 pub use connection::{Caller, Connection};
+pub use definition::{definition, disk_file_name};
 pub use error::ApiError;
 pub use images::{Bytes, Images};
 pub use monitoring::{MonitoringSocket, monitoring};
 pub use rebalancer::rebalance_when_leading;
 pub use router::router;
+pub use schedule::due_run;
 pub use serve::{Accept, serve};
 pub use service::Options;
 pub use tls::TlsSocket;

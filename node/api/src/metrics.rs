@@ -17,6 +17,7 @@ use super::cluster::Cluster;
 use super::connection::Connection;
 use super::node_loss::KnownSurvival;
 
+mod backups;
 mod certificates;
 mod cluster_state;
 

@@ -15,7 +15,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Queues, Slots};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{HugePages, Kernel};
-use godwit_proto::id::{GuestId, NodeId};
+use godwit_proto::id::{GuestId, NodeId, VolumeId};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::service::Api;
@@ -164,6 +164,18 @@ pub(super) fn new_guest(
     request: &CreateGuest,
     id: GuestId,
 ) -> Result<NewGuest, CodedError> {
+    new_guest_with(state, request, id, |name| {
+        Ok(state.resolve::<Volume>(name)?.id)
+    })
+}
+
+/// As [`new_guest`], with the function that finds a volume.
+pub(super) fn new_guest_with(
+    state: &State,
+    request: &CreateGuest,
+    id: GuestId,
+    volume: impl Fn(&str) -> Result<VolumeId, CodedError>,
+) -> Result<NewGuest, CodedError> {
     let disks = (0..).zip(&request.disks);
     let firmware = request.firmware.as_deref().map(Firmware::from);
     let mut node_selector = request.node_selector.clone();
@@ -197,10 +209,11 @@ pub(super) fn new_guest(
             },
             firmware,
             volumes: disks
-                .map(|(index, disk)| disk_of(state, index, disk))
+                .map(|(index, disk)| disk_of(index, disk, &volume))
                 .collect::<Result<_, _>>()?,
             networks,
             rng: request.rng,
+            guest_agent: request.guest_agent,
             node_selector: labels(&node_selector),
             slots: Slots::default(),
             queues: match request.queues {
@@ -273,7 +286,11 @@ pub(super) async fn path(api: &Api, field: &str, path: &str) -> Result<(), Coded
     })
 }
 
-fn disk_of(state: &State, index: u32, disk: &NewDisk) -> Result<VolumeAttachment, CodedError> {
+fn disk_of(
+    index: u32,
+    disk: &NewDisk,
+    volume: impl Fn(&str) -> Result<VolumeId, CodedError>,
+) -> Result<VolumeAttachment, CodedError> {
     let kind = if disk.cdrom { Disk::CDROM } else { "disk" };
     let id = disk.id.clone().unwrap_or_else(|| format!("{kind}{index}"));
     if disk.cdrom && !Disk::is_cdrom(&id) {
@@ -284,7 +301,7 @@ fn disk_of(state: &State, index: u32, disk: &NewDisk) -> Result<VolumeAttachment
     }
     Ok(VolumeAttachment {
         id,
-        volume: state.resolve::<Volume>(&disk.volume)?.id,
+        volume: volume(&disk.volume)?,
         read_only: disk.read_only || disk.cdrom,
     })
 }

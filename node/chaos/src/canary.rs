@@ -4,6 +4,7 @@
 //! find every write that an earlier process reported as flushed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Instant, SystemTime};
 
@@ -11,7 +12,7 @@ use crate::journal::{Check, Journal};
 use crate::lock;
 
 /// How many writes the guest has in flight, and repeats after a boot.
-const QUEUE_DEPTH: u64 = 8;
+pub(crate) const QUEUE_DEPTH: u64 = 8;
 
 /// Orders the processes that have run a VM: the epoch, and when the process's log was created.
 pub(crate) type Instance = (u64, Option<SystemTime>);
@@ -46,6 +47,12 @@ struct Canary {
     /// A boot that finds a gap among unflushed writes counts past it. Its numbers hold again once it has rewritten
     /// every block.
     trusted_from: u64,
+    /// The ranges of last writes with which the disk had such a gap.
+    gaps: Vec<Range<u64>>,
+    /// While a rollback may happen: the writes that even the snapshot has, and `trusted_from` before.
+    rollback: Option<(u64, u64)>,
+    /// A rollback has discarded the writes of earlier epochs.
+    first_epoch: u64,
     reported: BTreeSet<Check>,
 }
 
@@ -105,6 +112,46 @@ impl Canaries {
         progress.started.insert(node.into(), Instant::now());
     }
 
+    /// Until [`Self::settle_rollback`], a boot need only find the writes up to `kept`.
+    pub(crate) fn expect_rollback(&self, id: &str, kept: u64) {
+        let mut all = lock(&self.all);
+        let canary = all.entry(key(id)).or_default();
+        let (earlier, _) = canary.rollback.get_or_insert((kept, canary.trusted_from));
+        *earlier = kept.min(*earlier);
+    }
+
+    /// If the rollback has happened, `rewound` has the VM's epoch now, and the write by which every block of the snapshot is
+    /// rewritten.
+    pub(crate) fn settle_rollback(&self, id: &str, rewound: Option<(Option<u64>, u64)>) {
+        let mut all = lock(&self.all);
+        let canary = all.entry(key(id)).or_default();
+        let (Some((kept, trusted_before)), Some((epoch, rewritten))) =
+            (canary.rollback.take(), rewound)
+        else {
+            return;
+        };
+        let after_last = canary
+            .durable
+            .last_key_value()
+            .map_or(0, |((epoch, _), _)| epoch + 1);
+        canary.first_epoch = epoch.unwrap_or(after_last).max(canary.first_epoch);
+        canary.durable = canary.durable.split_off(&(canary.first_epoch, None));
+        canary.durable.insert((0, None), kept);
+        canary.progress.flushed_writes = canary.durable.values().copied().max().unwrap_or(kept);
+        if canary.trusted_from == trusted_before {
+            canary.trusted_from = trusted_before.min(rewritten);
+        }
+    }
+
+    /// Whether a disk of a VM with this name may have had gaps when `last` was its last write.
+    pub(crate) fn had_gaps(&self, name: &str, last: u64) -> bool {
+        let all = lock(&self.all);
+        all.values()
+            .filter(|canary| canary.name.as_deref() == Some(name))
+            .flat_map(|canary| &canary.gaps)
+            .any(|gap| gap.contains(&last))
+    }
+
     /// Reports a violation, unless the VM already has one of this kind.
     pub(crate) fn violation(&self, id: &str, check: Check, what: &str) {
         let mut all = lock(&self.all);
@@ -132,7 +179,7 @@ impl Canaries {
 
 impl Canary {
     fn read(&mut self, instance: Instance, node: &str, line: &str) -> Option<(Check, String)> {
-        let (kind, fields) = parse(line)?;
+        let (kind, fields) = parse(line).filter(|_| instance.0 >= self.first_epoch)?;
         let field = |name: &str| fields.get(name).copied();
         let progress = &mut self.progress;
         match kind {
@@ -172,9 +219,14 @@ impl Canary {
                 progress.boots += 1;
                 if complete + QUEUE_DEPTH < last {
                     self.trusted_from = last + field("blocks")?;
+                    self.gaps
+                        .push(last - QUEUE_DEPTH..self.trusted_from + QUEUE_DEPTH);
                 }
                 let earlier = self.durable.range(..instance).map(|(_, durable)| *durable);
-                let flushed = earlier.max().unwrap_or(0);
+                let flushed = earlier
+                    .max()
+                    .unwrap_or(0)
+                    .min(self.rollback.map_or(u64::MAX, |(kept, _)| kept));
                 let lost = flushed.saturating_sub(complete) + bad;
                 progress.lost_writes += lost;
                 let what = format!("lost {lost} of {flushed} flushed writes after a restart");

@@ -10,7 +10,9 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
+/// The version before snapshots, rollbacks and backups. Its seeds still produce their original steps.
+const WITHOUT_COPIES: u32 = 4;
 /// The version before upgrades, rebalancing and rolls. Its seeds still produce their original steps.
 const WITHOUT_MAINTENANCE: u32 = 3;
 /// The version before replicated volumes. Its seeds still produce their original steps.
@@ -20,7 +22,7 @@ const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
 const SLOW: &str = "bandwidth=4M";
 const SLOW_RESYNC: &str = "1M";
 
-/// A seed, written `7` or with the generator's version as `7@4`.
+/// A seed, written `7` or with the generator's version as `7@5`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed {
     number: u64,
@@ -55,7 +57,7 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@4")?;
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@5")?;
         match version.map_or(Ok(VERSION), str::parse) {
             Ok(version @ UNREPLICATED..=VERSION) => Ok(Self { number, version }),
             _ => Err(format!(
@@ -72,6 +74,8 @@ pub(crate) struct Generator {
     random: Random,
     /// Chooses `transport` and `urgent`. It is separate, so that these options do not change the other choices.
     transfers: Option<Random>,
+    /// Chooses snapshots, rollbacks and backups, and is separate for the same reason.
+    copies: Option<Random>,
     nodes: usize,
     has_replicas: bool,
     has_maintenance: bool,
@@ -112,6 +116,7 @@ impl Generator {
         Self {
             random: Random::new(seed.number),
             transfers: seed.varies_transfer().then(|| Random::new(!seed.number)),
+            copies: (seed.version > WITHOUT_COPIES).then(|| Random::new(seed.number ^ 0x00c0_b1e5)),
             nodes,
             has_replicas,
             has_maintenance: seed.version > WITHOUT_MAINTENANCE,
@@ -156,6 +161,8 @@ impl Generator {
             self.operation();
         }
         let (index, vm, mode) = self.vm();
+        self.copy(&vm, "finished");
+        self.copy(&vm, "started");
         let is_offline = self.disks[index] != "shared" && self.random.one_in(4);
         if self.has_maintenance && !is_offline && self.random.one_in(4) {
             self.maintenance(&vm);
@@ -194,6 +201,29 @@ impl Generator {
             // The boot verifies the disk, wherever it is now.
             self.lines.push_back("check".into());
             self.push(&format!("start {vm}"));
+        }
+    }
+
+    fn copy(&mut self, vm: &str, until: &str) {
+        let steps = [
+            "backup",
+            "backup",
+            "backup",
+            "snapshot",
+            "snapshot memory=yes",
+            "rollback",
+        ];
+        if let Some(step) = self
+            .copies
+            .as_mut()
+            .and_then(|random| random.one_in(2).then(|| random.one_of(&steps)))
+        {
+            let (verb, options) = step
+                .split_once(' ')
+                .map_or((step, String::new()), |(verb, option)| {
+                    (verb, format!(" {option}"))
+                });
+            self.push(&format!("{verb} {vm}{options} until={until}"));
         }
     }
 
@@ -278,6 +308,7 @@ impl Generator {
         if self.faults.is_empty() {
             return;
         }
+        self.copy(vm, "started");
         // With all voters down, the log itself has to be durable.
         if self.faults.contains(&FaultKind::PowerCut) && self.random.one_in(5) {
             for node in &NODE_NAMES[..self.nodes] {
@@ -404,6 +435,9 @@ mod tests {
             "try upgrade ",
             "try restart-daemon ",
             "try rebalance auto",
+            "try backup ",
+            "try snapshot ",
+            "try rollback ",
         ] {
             assert!(text.contains(step), "{step}");
         }

@@ -18,6 +18,8 @@ pub enum Check {
     DurableWrites,
     /// The files of a volume's in-sync replicas are identical.
     Replicas,
+    /// Every snapshot and backup shows one moment of its VM's writes.
+    Copies,
     /// No page differs from what the guest wrote.
     Memory,
     /// After healing, every VM that should run does.
@@ -42,6 +44,7 @@ impl Check {
             Self::SingleInstance => "no VM runs twice",
             Self::DurableWrites => "no flushed write is lost",
             Self::Replicas => "in-sync replicas are identical",
+            Self::Copies => "each copy shows one moment",
             Self::Memory => "no memory page is corrupted",
             Self::Recovery => "VMs run after healing",
             Self::Network => "VMs echo after healing",

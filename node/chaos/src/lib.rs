@@ -6,9 +6,11 @@
 //! which the [report] is built.
 
 pub mod canary;
+pub mod canary_disk;
 mod checks;
 pub mod cluster;
 mod console;
+mod copies;
 mod echo;
 mod faults;
 pub mod generate;

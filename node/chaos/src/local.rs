@@ -153,6 +153,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         (Check::Linearizable, run.api_calls, "calls"),
         (Check::Panics, nodes as u64, "logs"),
         (Check::Replicas, run.comparisons, "file comparisons"),
+        (Check::Copies, run.workload.copies.verified, "copies"),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -194,6 +195,7 @@ impl Run {
         let lab = &mut self.target.lab;
         lab.form()?;
         lab.create_shared_pool()?;
+        self.workload.copies.directory = lab.dir().join("backups");
         if plan.needs_ceph() {
             self.workload.journal.note("starting Ceph");
             lab.create_rbd_pool()?;
@@ -304,6 +306,7 @@ impl Run {
         self.target.roll = None;
         self.workload
             .restore_resync_rate(&mut self.target, self.timeout)?;
+        self.workload.check_copies(&mut self.target, self.timeout)?;
         let recovered = self
             .workload
             .check_recovery(&mut self.target, self.timeout)?;

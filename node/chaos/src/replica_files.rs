@@ -4,10 +4,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-const BLOCK_BYTES: usize = 4096;
+use crate::canary_disk::{BLOCK_BYTES, write_number};
+
 const CHUNK_BYTES: usize = 256 << 10;
-/// The first word of a canary's block. The third is the number of its write (`vmm/payload/src/logic/block.rs`).
-const MAGIC: u64 = 0x676f_6477_6974_0002;
 
 /// Describes the first difference. Blocks with a write whose number is above `flushed` may still be in flight, and are ignored.
 pub(crate) fn difference(files: &[File; 2], flushed: u64) -> io::Result<Option<String>> {
@@ -43,19 +42,10 @@ pub(crate) fn difference(files: &[File; 2], flushed: u64) -> io::Result<Option<S
     Ok(None)
 }
 
-/// 0 for a block that the canary has not written.
-fn write_number(block: &[u8]) -> u64 {
-    match block.as_chunks().0 {
-        [magic, _, number, ..] if u64::from_le_bytes(*magic) == MAGIC => {
-            u64::from_le_bytes(*number)
-        }
-        _ => 0,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::canary_disk::MAGIC;
 
     #[test]
     fn only_unflushed_writes_may_differ() {

@@ -16,6 +16,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::{Terms, TimeoutAction};
 
 use crate::canary::Canaries;
+use crate::copies::Copies;
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
 use crate::{echo, host, maintenance, replicas};
@@ -135,6 +136,7 @@ pub(crate) struct Workload {
     pub(crate) usual_resync_rate: Option<u64>,
     /// The names of all volumes that were requested.
     pub(crate) volumes: Vec<String>,
+    pub(crate) copies: Copies,
     migrations: BTreeMap<String, Migration>,
     creations: usize,
     /// How long the current step may wait.
@@ -157,6 +159,7 @@ impl Workload {
             failovers_ms: Vec::new(),
             usual_resync_rate: None,
             volumes: Vec::new(),
+            copies: Copies::default(),
             migrations: BTreeMap::new(),
             creations: 0,
             timeout: STEP_TIMEOUT,
@@ -243,6 +246,7 @@ impl Workload {
             }
             Operation::SetReplicas { vm, count } => replicas::set_count(target, vm, *count),
             Operation::ResyncRate(rate) => self.set_resync_rate(target, *rate),
+            Operation::Copy { vm, kind, waits } => self.copy(target, vm, *kind, *waits),
             Operation::Start(vm) => self.start(target, vm),
             Operation::Stop(vm) => self.stop(target, vm),
             Operation::Delete(vm) => self.delete(target, vm),
@@ -382,13 +386,16 @@ impl Workload {
     }
 
     pub(crate) fn delete(&mut self, target: &mut impl Target, vm: &str) -> Result<String, Failure> {
-        let found = match show(target, vm).wait() {
-            Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {
-                return Ok("not found".into());
-            }
-            found => found?,
-        };
+        if show(target, vm)
+            .wait()
+            .is_err_and(|error| error.is_rejected_with(ErrorCode::NotFound))
+        {
+            return Ok("not found".into());
+        }
         self.stop(target, vm)?;
+        // Without snapshots, no rollback can replace its volume any more.
+        self.delete_snapshots(target, vm)?;
+        let found = show(target, vm).wait()?;
         self.change(vm, &target.api().delete(vm))?;
         self.should_run.remove(vm);
         if let Some(disk) = found.disks.first() {
@@ -579,6 +586,19 @@ impl Workload {
             self.in_doubt.insert(vm.into());
         }
         result
+    }
+}
+
+/// The number of blocks that a canary writes to.
+pub(crate) fn canary_blocks(vm: &Guest) -> u64 {
+    match vm
+        .boot
+        .cmdline
+        .as_ref()
+        .is_some_and(|line| line.contains(REPLICATED_LOAD))
+    {
+        true => 512,
+        false => 64,
     }
 }
 

@@ -24,11 +24,13 @@
 //! Every write has an idempotency key. If the connection breaks, the client resends the write for up to 10 s, and the
 //! cluster applies it only once. [`Error::outcome`] reports whether a failed request may have taken effect.
 
+mod backups;
 mod call;
 mod client;
 mod document;
 mod endpoint;
 mod error;
+mod export;
 mod operations;
 mod proxy;
 #[cfg(test)]
@@ -46,6 +48,7 @@ pub use client::Client;
 pub use document::{Document, parse};
 pub use endpoint::{Address, Endpoint, Stream};
 pub use error::{Error, Outcome, is_transient};
+pub use export::{Export, Part};
 pub use operations::{EventFilter, MigrationProgress, Readiness, StopMode};
 pub use tunnel::Channel;
 pub use upload::NewImage;

@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use tokio::time::timeout;
 
 use crate::error::SendError;
-use crate::{Client, Error, Stream};
+use crate::{Call, Client, Error, Stream};
 
 /// What to connect to in a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,11 @@ impl Client {
             Channel::Tcp(port) => ("connect", "port", port.to_string()),
         };
         let call = self.action::<Guest, ()>(Method::GET, guest, action);
-        let mut request = call.param(name, Some(value)).request()?;
+        self.upgrade(&call.param(name, Some(value))).await
+    }
+
+    pub(crate) async fn upgrade(&self, call: &Call<()>) -> Result<Box<dyn Stream>, Error> {
+        let mut request = call.request()?;
         let headers = request.headers_mut();
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, HeaderValue::from_static(CONSOLE_PROTOCOL));

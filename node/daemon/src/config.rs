@@ -283,6 +283,11 @@ impl DataDir {
             self.lock(),
             self.images(),
             self.volumes(),
+            self.jobs(),
+            self.change_records(),
+            self.lockout(),
+            self.previous_stores(),
+            self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
         ]
     }
 
@@ -360,6 +365,26 @@ impl DataDir {
     }
 
     /// The locations that [`Storage`] uses or must protect.
+    /// The scratch space of running jobs.
+    pub(crate) fn jobs(&self) -> PathBuf {
+        self.0.join("running-jobs")
+    }
+
+    /// The records of what exited VM processes have written.
+    pub(crate) fn change_records(&self) -> PathBuf {
+        self.0.join("changed-blocks")
+    }
+
+    /// The file that exists if a recovery has removed this node.
+    pub(crate) fn lockout(&self) -> PathBuf {
+        self.0.join("locked-out")
+    }
+
+    /// The stores that recoveries have replaced.
+    pub(crate) fn previous_stores(&self) -> PathBuf {
+        self.0.join("replica-before-recovery")
+    }
+
     pub(crate) fn storage_layout(&self) -> Layout {
         Layout {
             data_dir: self.0.clone(),

@@ -13,11 +13,13 @@
 pub mod config;
 mod consensus;
 pub mod host;
+pub mod jobs;
 mod listeners;
 mod membership;
 mod metrics;
 mod network;
 mod node;
+pub mod recovery;
 mod rpc;
 mod storage;
 pub mod vms;
@@ -95,6 +97,7 @@ pub struct Options {
 pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(), CodedError> {
     let data = &options.data;
     let _lock = lock(data)?;
+    membership::lockout::check(data)?;
     let inherited = Inherited::take();
     let has_restarted = inherited.unix.is_some();
     let restarter = Arc::new(Restarter::new(options.program.path.clone(), data));
@@ -198,7 +201,10 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(replicas.adopt_released_volumes());
     tasks.spawn(node.disk_leases.clone().run(node.leadership.clone()));
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
-    tasks.spawn(stalls::run(me, node.log.clone(), guests));
+    tasks.spawn(stalls::run(me, node.log.clone(), guests.clone()));
+    tasks.spawn(node.jobs.clone().run());
+    tasks.spawn(node.jobs.clone().lead());
+    tasks.spawn(node.jobs.clone().maintain());
     tasks.spawn(agent.clone().beat(node.log.clone(), node.joining.clone()));
     if !is_witness {
         tasks.spawn(node.volumes.clone().run(node.pools.clone()));
@@ -257,6 +263,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
             restarts = true;
             Ok(())
         }
+        why = membership::lockout::watch(me, data, (&replica, &node.log), &peers, &guests) => Err(why),
         why = broken_store::until_writable(replica.clone(), &store) => Err(why),
         // The tasks end only when they are told to, except when this node has left its cluster.
         Some(ended) = tasks.join_next() => {

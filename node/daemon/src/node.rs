@@ -17,6 +17,7 @@ use crate::consensus::leader_client::LeaderClient;
 use crate::consensus::log_fetch::Following;
 use crate::consensus::round_trips::RoundTrips;
 use crate::host::restart::Restarter;
+use crate::jobs::Jobs;
 use crate::membership::admission::Admission;
 use crate::membership::ca_key::CaKey;
 use crate::membership::joining::Joining;
@@ -82,6 +83,7 @@ pub(crate) struct Node {
     pub(crate) history: Arc<LoadHistory>,
     pub(crate) vm_requests: Arc<VmRequests>,
     pub(crate) images: Arc<Images>,
+    pub(crate) jobs: Arc<Jobs>,
     pub(crate) volumes: Arc<Volumes>,
     pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) peer_rpc: Arc<PeerRpc>,
@@ -171,13 +173,18 @@ impl Node {
             peers.clone(),
             storage.clone(),
         );
-        let volumes = Volumes::new(id, log.clone(), storage.clone());
+        let volumes = Volumes::new(
+            id,
+            log.clone(),
+            storage.clone(),
+            opened.guests.change_records(),
+        );
         let disk_leases = DiskLeases::new(id, replica.clone(), peers.clone(), storage.clone());
         let links = Links::new(peers.clone(), replica.clone());
         let mesh = Mesh::new(links.clone());
         let history = Arc::new(LoadHistory::default());
         let vm_handlers = Arc::new(VmHandlers {
-            guests: opened.guests,
+            guests: opened.guests.clone(),
             pools: pools.clone(),
             replica: replica.clone(),
             peers: peers.clone(),
@@ -190,6 +197,19 @@ impl Node {
             peers.clone(),
             vm_handlers.clone(),
         ));
+        let jobs = Arc::new(Jobs {
+            me: id,
+            replica: replica.clone(),
+            log: log.clone(),
+            peers: peers.clone(),
+            storage: storage.clone(),
+            changes: opened.guests.change_records(),
+            dir: crate::config::DataDir::untouched(storage.data_dir()).jobs(),
+            guests: opened.guests,
+            vm_requests: vm_requests.clone(),
+            active: Default::default(),
+            requests: Arc::new(tokio::sync::Semaphore::new(Jobs::MAX_REQUESTS)),
+        });
         let rbd = Arc::new(RbdPools {
             me: id,
             log: log.clone(),
@@ -210,6 +230,7 @@ impl Node {
             key: key.clone(),
             admission: admission.clone(),
             images: images.clone(),
+            jobs: jobs.clone(),
             disk_leases: disk_leases.clone(),
             mesh: mesh.clone(),
             links,
@@ -235,6 +256,7 @@ impl Node {
             history,
             vm_requests,
             images,
+            jobs,
             volumes,
             disk_leases,
             peer_rpc,

@@ -18,6 +18,7 @@ mod port;
 pub mod processes;
 mod relay;
 mod router;
+mod s3;
 mod setup;
 
 use std::fmt::Display;
@@ -30,6 +31,7 @@ pub use kernel::cpu_time;
 pub use lab::{Lab, api, sleep};
 pub use options::{Host, Options, Place};
 pub use port::ReservedPort;
+pub use s3::S3Server;
 pub use setup::{RBD_POOL, SHARED_POOL};
 
 fn failed(what: &str, error: &dyn Display) -> CodedError {

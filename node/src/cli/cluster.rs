@@ -14,6 +14,7 @@ use godwit_vmm::processor::ProcessorChoice;
 
 use super::cluster_client::Client;
 use super::cluster_leave::Leave;
+use super::cluster_recovery::{Backup, Recover, Restore};
 use super::cluster_renumber::Renumber;
 use super::cluster_settings::SettingsArgs;
 use super::cluster_status::Status;
@@ -45,6 +46,9 @@ pub(super) enum Cluster {
     Roll(Roll),
     Rebalance(RebalanceArgs),
     Upgrade(Upgrade),
+    Backup(Backup),
+    Restore(Restore),
+    Recover(Recover),
 }
 
 impl Cluster {
@@ -56,6 +60,9 @@ impl Cluster {
             Self::Roll(roll) => return roll.execute(),
             Self::Rebalance(rebalance) => return rebalance.execute(),
             Self::Upgrade(upgrade) => return upgrade.execute(),
+            Self::Backup(backup) => return backup.execute(),
+            Self::Restore(restore) => restore.run(),
+            Self::Recover(recover) => recover.run(),
             Self::Init(init) => init.run(),
             Self::Token(token) => token.run(),
             Self::Join(join) => join.run(),

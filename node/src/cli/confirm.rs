@@ -50,3 +50,22 @@ mod tests {
         assert!(!["", "\n", "n", "yeah", "yy"].into_iter().any(is_yes));
     }
 }
+
+/// Whether to ask before something that a script must confirm too.
+#[derive(Args, Clone, Copy, Debug)]
+pub(super) struct MustConfirm {
+    /// Skip the confirmation prompt; required without a terminal
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl MustConfirm {
+    /// Asks a person at a terminal, and fails without one.
+    pub(super) fn ask(self, question: &str) -> Result<(), CodedError> {
+        if !self.yes && (!io::stdin().is_terminal() || !io::stderr().is_terminal()) {
+            let text = format!("there is no terminal to ask: {question}");
+            return Err(CodedError::new(ErrorCode::Usage, text).with_fix("confirm with --yes"));
+        }
+        Confirm { yes: self.yes }.ask(question)
+    }
+}

@@ -126,6 +126,7 @@ impl GuestArgs {
             slots: Default::default(),
             uuid: self.uuid,
             fallback_firmware: godwit_system::firmware::fallback(),
+            guest_agent: false,
         }
     }
 

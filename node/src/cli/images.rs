@@ -9,8 +9,8 @@ use clap::Subcommand;
 use godwit_client::{NewImage, parse};
 use godwit_control_plane::state::check_image_name;
 use godwit_image::inspect::ImageFormat;
-use godwit_image::{ImageInfo, Limits, Source, inspect, to_raw};
-use godwit_proto::api::{Image, Provisioner, Provisioning, Startup, Written};
+use godwit_image::{DiskWriter, ImageInfo, Limits, Source, inspect, to_raw};
+use godwit_proto::api::{Guest, Image, Provisioner, Provisioning, Startup, Written};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
@@ -19,6 +19,8 @@ use serde_json::Value;
 
 use self::content::Content;
 use self::name::name_of;
+use super::export::read_volume;
+use super::find::Purpose;
 use super::look_at_disk::look_at;
 use super::resource::{Help, Listed, Managed, Show};
 use super::session::Session;
@@ -48,6 +50,20 @@ pub(super) enum Command {
         #[arg(long)]
         follow_backing: bool,
     },
+    /// Create an image from a VM's disk, as a template for new VMs
+    ///
+    /// The image has everything that is on the disk, including keys and passwords. Prepare the VM first, for example with
+    /// `cloud-init clean --machine-id`, and stop it.
+    Create {
+        /// Image name: a-z, 0-9, dashes and dots
+        name: String,
+        /// VM name or ID
+        #[arg(long, value_name = "VM")]
+        from_vm: String,
+        /// ID of the disk, as `godwit vm show` lists it [default: the first writable disk]
+        #[arg(long, value_name = "ID")]
+        disk: Option<String>,
+    },
     /// Show the format, size, partition table and firmware of an image file
     Inspect {
         /// File or block device, or - for stdin
@@ -76,6 +92,11 @@ impl Managed for Image {
 
     fn run(command: &Command, session: &mut Session) -> Result<(), CodedError> {
         match command {
+            Command::Create {
+                name,
+                from_vm,
+                disk,
+            } => create(session, name, from_vm, disk.as_deref()),
             Command::Import {
                 from,
                 dry_run: true,
@@ -162,9 +183,21 @@ fn import(
             return Err(usage(text, "specify one with --name".into()));
         }
     };
-    // Checked before the image is read, which can take long.
-    check_image_name(&name)?;
-    match session.get::<Image>(&name) {
+    check_new_name(session, &name)?;
+    let shows = session.output.shows_progress();
+    let opened = Opened::new(from, follow_backing)?;
+    session
+        .output
+        .say(&format!("{from}: {}", opened.content.line()));
+    let cd = opened.startup_of_cd();
+    let (disk, size) = opened.into_raw(&name, shows)?;
+    upload(session, &name, from, (disk, size), cd)
+}
+
+/// Called before an image is read, which can take long.
+fn check_new_name(session: &Session, name: &str) -> Result<(), CodedError> {
+    check_image_name(name)?;
+    match session.get::<Image>(name) {
         Ok(taken) if taken.name == name => {
             let text = format!("the name {name:?} is already used by image {}", taken.id);
             let error = CodedError::new(ErrorCode::AlreadyExists, text);
@@ -173,13 +206,40 @@ fn import(
         Err(error) if error.code() != ErrorCode::NotFound => return Err(error),
         _ => {}
     }
+    Ok(())
+}
+
+fn create(session: &Session, name: &str, vm: &str, disk: Option<&str>) -> Result<(), CodedError> {
+    check_new_name(session, name)?;
+    let vm: Guest = session.get(&session.find::<Guest>(vm, Purpose::Use)?)?;
+    let found = vm
+        .disks
+        .iter()
+        .find(|found| disk.map_or(!found.read_only, |id| found.id == id));
+    let missing = || {
+        CodedError::new(
+            ErrorCode::NotFound,
+            format!("VM {} has no such disk", vm.name),
+        )
+        .with_fix("choose a disk that `godwit vm show` lists, with --disk")
+    };
+    let volume = session.get(&found.ok_or_else(missing)?.volume.id)?;
+    let file = tempfile::tempfile_in(scratch()).map_err(|error| unwritable(&error))?;
+    let writer = DiskWriter::raw(file.try_clone().map_err(|error| unwritable(&error))?);
+    // The guest has written these bytes, so they are never inspected for another format.
+    let size = read_volume(session, &volume, writer, |error| unwritable(&error))?;
+    upload(session, name, &vm.name, (file, size), None)
+}
+
+/// Sends a raw disk to the cluster. `cd` is present if it is a CD.
+fn upload(
+    session: &Session,
+    name: &str,
+    from: &str,
+    (mut disk, size): (File, u64),
+    cd: Option<Startup>,
+) -> Result<(), CodedError> {
     let shows = session.output.shows_progress();
-    let opened = Opened::new(from, follow_backing)?;
-    session
-        .output
-        .say(&format!("{from}: {}", opened.content.line()));
-    let cd = opened.startup_of_cd();
-    let (mut disk, size) = opened.into_raw(&name, shows)?;
     let (startup, mut provisioning) = match cd {
         Some(_) => (cd, Provisioning::default()),
         None => look_at(&disk),
@@ -195,9 +255,9 @@ fn import(
     if let Some(startup) = startup {
         session.output.say(&format!("{from}: {}", told(startup)));
     }
-    let line = Line::new(&name, "sent", shows);
+    let line = Line::new(name, "sent", shows);
     let image = NewImage {
-        name: &name,
+        name,
         size_bytes: size,
         startup,
         provisioning: &provisioning,
@@ -315,18 +375,18 @@ pub(super) fn scratch() -> PathBuf {
 }
 
 /// The line of a terminal that shows how far the import is.
-struct Line {
+pub(super) struct Line {
     begin: String,
     shows: bool,
 }
 
 impl Line {
-    fn new(name: &str, what: &str, shows: bool) -> Self {
+    pub(super) fn new(name: &str, what: &str, shows: bool) -> Self {
         let begin = format!("\r\x1b[K{name}: {what} ");
         Self { begin, shows }
     }
 
-    fn tell(&self, at: u64, all: u64) {
+    pub(super) fn tell(&self, at: u64, all: u64) {
         if self.shows {
             let line = format!("{}{} of {}", self.begin, bytes(at), bytes(all));
             let _ = std::io::stderr().write_all(line.as_bytes());
@@ -334,7 +394,7 @@ impl Line {
     }
 }
 
-fn clear(shows: bool) {
+pub(super) fn clear(shows: bool) {
     if shows {
         let _ = write!(std::io::stderr(), "\r\x1b[K");
     }

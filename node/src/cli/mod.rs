@@ -1,6 +1,7 @@
 //! The command line. Results go to stdout, everything else to stderr. An error is one line with its
 //! cause and a fix.
 
+mod backup;
 mod bench;
 mod browser;
 mod by_name;
@@ -10,6 +11,7 @@ mod check_jail;
 mod cluster;
 mod cluster_client;
 mod cluster_leave;
+mod cluster_recovery;
 mod cluster_renumber;
 mod cluster_settings;
 mod cluster_status;
@@ -25,6 +27,7 @@ mod documented;
 mod drain;
 mod drain_volumes;
 mod event;
+mod export;
 mod find;
 pub mod format;
 mod group;
@@ -32,6 +35,7 @@ mod guest_args;
 mod image;
 mod images;
 mod inspect;
+mod job;
 mod keep_memory;
 mod lab_helpers;
 mod login;
@@ -128,6 +132,8 @@ enum Command {
     Image(ResourceArgs<api::Image>),
     Network(ResourceArgs<api::Network>),
     Rule(ResourceArgs<api::Rule>),
+    Backup(backup::BackupArgs),
+    Job(job::JobArgs),
     Top(top::Top),
     Doctor(doctor::Doctor),
     Ui(ui::Ui),
@@ -151,6 +157,8 @@ enum Command {
     LookAtDisk(look_at_disk::LookAtDisk),
     #[command(hide = true)]
     RbdHelper(rbd::RbdHelper),
+    #[command(hide = true)]
+    JobWorker(job::JobWorker),
     #[command(hide = true)]
     Vmm(vmm::Vmm),
     #[command(hide = true)]
@@ -198,6 +206,9 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Image(command) => command.execute(),
         Command::Network(command) => command.execute(),
         Command::Rule(command) => command.execute(),
+        Command::Backup(command) => command.execute(),
+        Command::Job(command) => command.execute(),
+        Command::JobWorker(_) => godwit_daemon::jobs::worker::main(),
         Command::Top(command) => command.execute(),
         Command::Doctor(command) => command.execute(),
         Command::Ui(command) => command.execute(),

@@ -1,5 +1,6 @@
 //! `godwit vm`: guests of the cluster.
 
+mod backup_status;
 mod create;
 mod delete;
 mod eject;
@@ -9,6 +10,7 @@ mod migrate;
 mod new_volumes;
 mod screen;
 mod set;
+mod snapshot;
 mod ssh;
 mod ssh_user;
 mod stop;
@@ -49,6 +51,7 @@ use super::waiting::{Wait, tell_on_interrupt};
 use godwit_system::size::bytes;
 
 pub(super) use self::create::{absolute, map};
+pub(super) use self::delete::delete_with_volumes;
 pub(super) use self::migrate::follow;
 pub(super) use self::stop::{grace_of, parse_grace};
 
@@ -78,6 +81,9 @@ enum Command {
         /// List only VMs with these labels
         #[arg(long, value_name = "KEY=VALUE[,KEY=VALUE...]")]
         label: Option<String>,
+        /// Show each VM's last good backup instead of its resources
+        #[arg(long)]
+        backups: bool,
     },
     /// Show a VM
     Show(Name),
@@ -115,6 +121,8 @@ enum Command {
     Forward(Forward),
     Migrate(Migrate),
     Forecast(Forecast),
+    #[command(flatten)]
+    Snapshots(snapshot::SnapshotCommand),
     /// Show which node the scheduler would choose for a VM, and why not the others
     Explain(Name),
 }
@@ -138,10 +146,17 @@ impl Vm {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.run(|session| match &self.command {
             Command::Create(create) => create.run(session),
-            Command::List { node, label } => list(session, node.as_deref(), label.as_deref()),
+            Command::List {
+                node,
+                label,
+                backups,
+            } => list(session, node.as_deref(), label.as_deref(), *backups),
+            Command::Snapshots(command) => command.run(session),
             Command::Show(guest) => {
                 let guest = guest.find(session, Purpose::Use)?;
-                session.show(session.client.show(&guest), facts)
+                session.show(session.client.show(&guest), |guest| {
+                    facts(guest, &backup_status::agent(session, guest))
+                })
             }
             Command::Start {
                 guest,
@@ -197,9 +212,19 @@ fn start(
     Ok(parse(session.change(start)?)?)
 }
 
-fn list(session: &mut Session, node: Option<&str>, label: Option<&str>) -> Result<(), CodedError> {
+fn list(
+    session: &mut Session,
+    node: Option<&str>,
+    label: Option<&str>,
+    backups: bool,
+) -> Result<(), CodedError> {
     let node = session.find_given::<Node>(node)?;
     let guests = session.client.list::<Guest>().on_node(node.as_deref());
+    if backups {
+        return session.show(guests.with_labels(label), |page| {
+            backup_status::table(&page.items)
+        });
+    }
     resource::list(session, guests.with_labels(label))?;
     tell_of_slow_nodes(session);
     Ok(())
@@ -304,7 +329,7 @@ fn failover(guest: &Guest) -> String {
     }
 }
 
-fn facts(guest: &Guest) -> String {
+fn facts(guest: &Guest, agent: &str) -> String {
     let failure = guest.failure.clone().map(CodedError::from);
     let slot = |slot: Option<u8>| slot.map_or_else(String::new, |slot| format!(", slot {slot}"));
     let disks = guest.disks.iter().map(|disk| {
@@ -405,6 +430,8 @@ fn facts(guest: &Guest) -> String {
         )
         .add("failover", failover(guest))
         .add("protected", protection(guest))
+        .add("backup", backup_status::describe(guest))
+        .add("agent", agent)
         .add("labels", labels(&guest.labels))
         .add("selector", labels(&guest.node_selector))
         .add("created", guest.created.to_string());
@@ -508,6 +535,10 @@ fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     let fix = format!("the cluster retries until you run `godwit vm delete {name}`");
     error.fix.get_or_insert(fix);
     error
+}
+
+pub(super) fn wait_until_stopped(session: &mut Session, id: &str) -> Result<(), CodedError> {
+    wait_for(session, id, LONGEST, None, |guest| guest.node.is_none()).map(drop)
 }
 
 /// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.

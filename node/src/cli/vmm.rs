@@ -21,10 +21,10 @@ use super::output::{Output, log_to};
 use super::processor::ProcessorArg;
 use crate::priority;
 use godwit_guest::guest_process::assignment::Assignment;
-use godwit_guest::guest_process::files;
 use godwit_guest::guest_process::guest_slot::{GuestSlot, GuestSlotOptions};
 use godwit_guest::guest_process::mirrors::Mirrors;
 use godwit_guest::guest_process::server::Server;
+use godwit_guest::guest_process::{changes, files};
 use godwit_system::log::GuestLog;
 use godwit_system::signals::Signals;
 use godwit_system::socket::Socket;
@@ -114,6 +114,11 @@ impl Vmm {
             processor: self.processor.choice(),
             ..GuestSlotOptions::default()
         };
+        // Without the file, the next backup reads everything.
+        let changes = self
+            .assignment
+            .as_ref()
+            .and_then(|path| File::create_new(path.with_file_name(changes::FILE)).ok());
         let mut mirror_socket = None;
         if let Some(assignment) = assignment.transpose()? {
             let open = match assignment.disks_arrive {
@@ -144,6 +149,9 @@ impl Vmm {
         let signals = Signals::install().map_err(failed)?;
         let mirrors = options.mirrors.clone();
         let machine = GuestSlot::new(options).map_err(failed)?;
+        if let Some(file) = changes {
+            machine.record_changes_in(file);
+        }
         if let Some(socket) = &mirror_socket {
             mirrors
                 .serve(&machine, socket.listener().try_clone().map_err(failed)?)

@@ -78,6 +78,7 @@ enum VolumeCommand {
     List,
     #[command(flatten)]
     Replicas(ReplicaCommand),
+    Export(super::export::Export),
     /// Grow a volume in an RBD pool; its VM must be stopped
     Resize {
         /// Volume name or ID
@@ -137,6 +138,7 @@ impl VolumeArgs {
                 }
             }
             VolumeCommand::Replicas(command) => command.run(session),
+            VolumeCommand::Export(export) => export.run(session),
             VolumeCommand::List => list(session, session.client.list::<Volume>()),
             VolumeCommand::Resize { volume, size } => {
                 let volume = session.find::<Volume>(volume, Purpose::End)?;
@@ -177,9 +179,10 @@ impl Listed for Volume {
             self.pool.name.clone(),
             name(&self.node),
             bytes(self.size_bytes),
-            match self.deleting {
-                true => "(being deleted)".into(),
-                false => name(&self.attached),
+            match (self.deleting, &self.holder) {
+                (true, _) => "(being deleted)".into(),
+                (_, Some(holder)) => format!("({})", holder.kind),
+                _ => name(&self.attached),
             },
             age(self.created),
             self.replication.as_ref().map_or_else(String::new, summary),

@@ -7,6 +7,7 @@
 //! | `pools`, `pool_space` | find, mark and measure pools; locate a disk lease |
 //! | `volumes` | create a volume, prepare it for a boot or a migration, locate it, reconcile its copies, erase it |
 //! | `images` | write, open, list and delete disk images |
+//! | `backup_secrets` | store the keys and credentials of backup targets |
 //! | `rbd` | store Ceph keys; probe RBD pools; attach their volumes |
 //!
 //! [`godwit_control_plane::volumes`] decides *what* happens to the copies of a volume. The daemon decides *when*, and
@@ -15,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 mod allowed_paths;
+mod backup_secrets;
 mod directory;
 mod images;
 mod metadata_reserve;
@@ -35,8 +37,8 @@ use ring::digest::{SHA256, digest};
 
 use self::allowed_paths::AllowedPaths;
 pub use self::images::{ImageReader, ImageWriter};
-pub use self::pool_space::AvailablePool;
-pub use self::volumes::{InitialContent, LocalCopy};
+pub use self::pool_space::{AvailablePool, reserve_bytes};
+pub use self::volumes::{InitialContent, JobAccess, LocalCopy, VolumeFile};
 
 /// The storage of one node. A daemon must open only one, because it holds the lock for the local volumes.
 #[derive(Debug)]

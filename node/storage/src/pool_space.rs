@@ -62,6 +62,12 @@ impl Storage {
     }
 }
 
+/// The bytes of a file system of this size that migrations and jobs leave to the VMs that run there.
+#[must_use]
+pub fn reserve_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 20).min(MAX_RESERVE_BYTES)
+}
+
 /// `store` is the device of the data directory. `None` for a file system that reports no size.
 fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpace>> {
     let file_system = fs::metadata(pool.path())?.dev();
@@ -73,7 +79,7 @@ fn free_space(pool: &Directory, store: Option<u64>) -> io::Result<Option<PoolSpa
     Ok((capacity.total > 0).then(|| PoolSpace {
         file_system,
         free_bytes: capacity.free,
-        reserve_bytes: (capacity.total / 20).min(MAX_RESERVE_BYTES) + for_store,
+        reserve_bytes: reserve_bytes(capacity.total) + for_store,
     }))
 }
 

@@ -91,6 +91,11 @@ fn every_scenario_passes_and_leaves_nothing_behind() {
             for check in checks[..3]
                 .iter()
                 .chain(file.starts_with("replica-").then(|| replicas.unwrap()))
+                .chain(
+                    checks
+                        .iter()
+                        .filter(|check| file == "backups.chaos" && check["check"] == "copies"),
+                )
             {
                 assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
             }

@@ -37,6 +37,7 @@ fn spec() -> GuestSpec {
         slots: Default::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 

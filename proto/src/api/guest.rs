@@ -56,6 +56,9 @@ pub struct CreateGuest {
     /// Whether the VM has a virtio entropy device.
     #[serde(default = "yes")]
     pub rng: bool,
+    /// Whether the VM has a virtio-serial channel for `qemu-guest-agent`. Requires feature level 3.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub guest_agent: bool,
     /// Labels that a node must have to run the VM.
     #[serde(default)]
     pub node_selector: LabelMap,
@@ -94,6 +97,7 @@ impl CreateGuest {
             networks: Vec::new(),
             queues: None,
             rng: true,
+            guest_agent: false,
             node_selector: LabelMap::new(),
             failover: Failover::default(),
             replicas: None,
@@ -359,6 +363,12 @@ pub struct Guest {
     pub queues: Option<u16>,
     /// Whether the VM has a virtio entropy device.
     pub rng: bool,
+    /// Whether the VM has a channel for the guest agent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub guest_agent: bool,
+    /// The backup status. Absent until the first backup has begun.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<super::BackupStatus>,
     /// Labels that a node must have to run the VM.
     pub node_selector: LabelMap,
     /// The limits, start priority and pinning that are set.

@@ -15,12 +15,14 @@
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |
 //! | `replication` | the replicas of local volumes |
 //! | `image` | disk images, and what cloud-init reads |
+//! | `job`, `backup` | jobs, snapshots and clones; backups, their targets and schedules |
 //! | `event` | events, and the lines of a watch |
 //! | `page` | lists |
 //! | `usage` | what all nodes and guests use |
 //! | `time` | times |
 //! | `schema` | schemas of single values, with the feature `schema` |
 
+mod backup;
 mod cluster;
 mod collection;
 mod drain;
@@ -28,6 +30,7 @@ mod error;
 mod event;
 mod guest;
 mod image;
+mod job;
 mod migration;
 mod nic;
 mod node;
@@ -53,6 +56,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Labels;
 
+pub use backup::*;
 pub use cluster::{
     Admitted, ClusterStatus, Configure, Counts, CpuBaseline, Lease, OFFERS, Overcommit, Settings,
     SlowLink, Standing, Strategy, Voter,
@@ -69,6 +73,7 @@ pub use guest::{
     Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
 pub use image::{Image, Seed, Startup};
+pub use job::*;
 pub use migration::{Migration, MigrationPhase, Reason};
 pub use nic::{NetworkCard, NewNetworkCard, SetNic};
 pub use node::{
@@ -102,6 +107,8 @@ pub const REVISION: &str = "godwit-revision";
 pub const STALE: &str = "godwit-stale";
 /// The protocol to which a connection is upgraded for a guest's console.
 pub const CONSOLE_PROTOCOL: &str = "godwit-console";
+/// In the stream of `GET /v1/volumes/{volume}/export`, the length that announces an error instead of data.
+pub const EXPORT_FAILED: u32 = u32::MAX;
 /// The longest request body, in bytes.
 pub const MAX_BODY_BYTES: usize = 64 << 10;
 

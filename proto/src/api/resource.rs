@@ -164,6 +164,9 @@ pub struct Volume {
     /// upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication: Option<super::Replication>,
+    /// The snapshot that the volume belongs to, or the job that is writing it. It cannot be attached or deleted then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<super::ObjectName>,
 }
 
 /// The reason the cluster cannot determine which copy of a volume is current. Both copies are kept until this is

@@ -190,6 +190,9 @@ pub struct GuestMachine {
     /// The queues of each disk and NIC.
     #[rkyv(with = Required<{ field::name("machine.queues") }, 3>)]
     pub queues: Queues,
+    /// Whether the VM has a channel for the guest agent.
+    #[rkyv(with = Required<{ field::name("machine.agent") }, 3>)]
+    pub guest_agent: bool,
 }
 
 /// The processor that a guest sees.

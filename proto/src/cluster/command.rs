@@ -86,6 +86,8 @@ families! {
     Replica(super::ReplicaCommand),
     /// Commands about rebalancing.
     Rebalance(super::RebalanceCommand),
+    /// Commands about snapshots, backups and their jobs.
+    Backup(super::BackupCommand),
 }
 
 impl Command {

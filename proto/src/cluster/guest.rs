@@ -45,6 +45,9 @@ pub struct Guest {
     /// Its limits, start priority and pinning.
     #[rkyv(with = Required<{ field::name("vm.tuning") }, 3>)]
     pub tuning: GuestTuning,
+    /// Its backup status, from its first backup on.
+    #[rkyv(with = Required<{ field::name("vm.backups") }, 3>)]
+    pub backups: Option<Box<super::GuestBackups>>,
 }
 record!(Guest, Kind::Guest, version = 1; converted);
 
@@ -103,6 +106,9 @@ pub struct GuestTemplate {
     /// The queues of each disk and NIC.
     #[rkyv(with = Required<{ field::name("vm.queues") }, 3>)]
     pub queues: Queues,
+    /// Whether the VM has a channel for the guest agent.
+    #[rkyv(with = Required<{ field::name("vm.agent") }, 3>)]
+    pub guest_agent: bool,
 }
 
 /// The processor that a guest sees.

@@ -72,3 +72,11 @@ pub const MAX_REBALANCES: usize = 1_024;
 pub const MAX_REBALANCE_MOVES: usize = 128;
 /// The longest reason for a migration of a rebalance, or for its failure, in bytes.
 pub const MAX_MOVE_DETAIL_BYTES: usize = 256;
+/// Snapshots of one VM.
+pub const MAX_GUEST_SNAPSHOTS: usize = 32;
+/// Backup targets, and also backup schedules, of a cluster.
+pub const MAX_BACKUP_TARGETS: usize = 256;
+/// Jobs of a cluster, including the finished ones.
+pub const MAX_JOBS: usize = 20_000;
+/// Finished jobs that are remembered.
+pub const MAX_FINISHED_JOBS: usize = 1_000;

@@ -26,6 +26,7 @@
 //! | `guest_options` | a VM's published ports and image name |
 //! | `guest_tuning` | a VM's limits, start priority and pinning |
 //! | `rebalance` | migrations that improve the placement of VMs, and the commands about them |
+//! | `backup`, `job` | snapshots, backup targets and schedules; the jobs that copy disks |
 //! | `released` | the formats below feature level 3 |
 //! | `agent` | messages between a node and the leader; a node's ledger |
 //! | `command`, `migration_command`, `entry` | commands, and their entries in the log |
@@ -42,6 +43,7 @@
 mod admission;
 mod agent;
 mod arch_capabilities;
+mod backup;
 mod command;
 mod cpu;
 mod drain_plan;
@@ -53,6 +55,7 @@ mod guest_note;
 mod guest_options;
 mod guest_tuning;
 mod image;
+mod job;
 mod lease;
 pub mod limits;
 mod meta;
@@ -79,6 +82,10 @@ pub use agent::{
     MachineCpu, MachineDisk, MachineNet, Move, Pledge, Role,
 };
 pub use arch_capabilities::ArchCapabilities;
+pub use backup::{
+    BackupCommand, BackupSchedule, BackupTarget, GuestBackups, SchedulePlan, TargetAccess,
+    Tracking, VmSnapshot,
+};
 pub use command::{
     ClusterCommand, Command, GuestCommand, GuestReport, NewGuest, NodeCommand, NodeReport,
     ResourceCommand,
@@ -99,6 +106,7 @@ pub use guest_note::GuestNote;
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
 pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use image::{Image, ImageCommand};
+pub use job::{Job, JobPhase, JobResult, JobSource, PlannedVolume, Task};
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason};

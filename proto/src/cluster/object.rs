@@ -7,13 +7,14 @@ use std::str::FromStr;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{
-    FeatureLevel, Guest, Image, Labels, Meta, Migration, Network, Node, Operation, PlacementRule,
-    Pool, Rebalance, Released, ResourceCommand, Volume, limits,
+    BackupSchedule, BackupTarget, FeatureLevel, Guest, Image, Job, Labels, Meta, Migration,
+    Network, Node, Operation, PlacementRule, Pool, Rebalance, Released, ResourceCommand,
+    VmSnapshot, Volume, limits,
 };
 use crate::api::{self, Resource};
 use crate::id::{
-    BaselineId, GuestId, ImageId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RebalanceId,
-    RuleId, VolumeId,
+    BaselineId, GuestId, ImageId, JobId, MigrationId, NetworkId, NodeId, OperationId, PoolId,
+    RebalanceId, RuleId, ScheduleId, SnapshotId, TargetId, VolumeId,
 };
 use crate::record::Record;
 
@@ -85,6 +86,14 @@ pub enum ObjectRef {
     Image(ImageId),
     /// A rebalance.
     Rebalance(RebalanceId),
+    /// A job.
+    Job(JobId),
+    /// A snapshot of a VM.
+    Snapshot(SnapshotId),
+    /// A backup target.
+    Target(TargetId),
+    /// A backup schedule.
+    Schedule(ScheduleId),
 }
 
 impl ObjectRef {
@@ -126,6 +135,10 @@ impl ObjectRef {
             Self::Operation(id) => of::<Operation>(id),
             Self::Image(id) => of::<Image>(id),
             Self::Rebalance(id) => of::<Rebalance>(id),
+            Self::Job(id) => of::<Job>(id),
+            Self::Snapshot(id) => of::<VmSnapshot>(id),
+            Self::Target(id) => of::<BackupTarget>(id),
+            Self::Schedule(id) => of::<BackupSchedule>(id),
         }
     }
 }
@@ -316,6 +329,79 @@ impl Object for Rebalance {
     const REQUIRES: Option<(FeatureLevel, &str)> = Some((FeatureLevel::COMMITTED, "rebalancing"));
 
     fn id(&self) -> RebalanceId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for Job {
+    type Id = JobId;
+    type Document = api::Job;
+    const REFERENCE: fn(JobId) -> ObjectRef = ObjectRef::Job;
+    const PLURAL: &str = "jobs";
+    const MAX: usize = limits::MAX_JOBS;
+    const REQUIRES: Option<(FeatureLevel, &str)> =
+        Some((FeatureLevel::COMMITTED, "taking snapshots and backups"));
+    const UNIQUE_NAMES: bool = false;
+
+    fn id(&self) -> JobId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for VmSnapshot {
+    type Id = SnapshotId;
+    type Document = api::Snapshot;
+    const REFERENCE: fn(SnapshotId) -> ObjectRef = ObjectRef::Snapshot;
+    const PLURAL: &str = "snapshots";
+    const MAX: usize = limits::MAX_VOLUMES;
+    const REQUIRES: Option<(FeatureLevel, &str)> =
+        Some((FeatureLevel::COMMITTED, "taking snapshots and backups"));
+
+    fn id(&self) -> SnapshotId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for BackupTarget {
+    type Id = TargetId;
+    type Document = api::BackupTarget;
+    const REFERENCE: fn(TargetId) -> ObjectRef = ObjectRef::Target;
+    const PLURAL: &str = "backup targets";
+    const MAX: usize = limits::MAX_BACKUP_TARGETS;
+    const REQUIRES: Option<(FeatureLevel, &str)> =
+        Some((FeatureLevel::COMMITTED, "taking snapshots and backups"));
+
+    fn id(&self) -> TargetId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Object for BackupSchedule {
+    type Id = ScheduleId;
+    type Document = api::BackupSchedule;
+    const REFERENCE: fn(ScheduleId) -> ObjectRef = ObjectRef::Schedule;
+    const PLURAL: &str = "backup schedules";
+    const MAX: usize = limits::MAX_BACKUP_TARGETS;
+    const REQUIRES: Option<(FeatureLevel, &str)> =
+        Some((FeatureLevel::COMMITTED, "taking snapshots and backups"));
+
+    fn id(&self) -> ScheduleId {
         self.id
     }
 

@@ -68,6 +68,9 @@ pub struct Volume {
     /// until its node [adopts](super::ReplicaChange::Adopt) it.
     #[rkyv(with = field::Required<{ field::name("volume.replicas") }, 3>)]
     pub replication: Option<Box<super::Replication>>,
+    /// The job that is writing it, or the snapshot that it belongs to. Users cannot attach or delete such a volume.
+    #[rkyv(with = field::Required<{ field::name("volume.holder") }, 3>)]
+    pub holder: Option<super::ObjectRef>,
 }
 record!(Volume, Kind::Volume, version = 1; converted);
 

@@ -68,5 +68,8 @@ pub struct FormerNode {
     pub name: String,
     /// The revision at which it was removed.
     pub removed: Revision,
+    /// Whether a recovery has removed it. It may still have a majority of the earlier voters on its side.
+    #[rkyv(with = crate::field::Optional<{ crate::field::name("former.recovery") }>)]
+    pub by_recovery: bool,
 }
 record!(FormerNode, Kind::FormerNode, version = 1);

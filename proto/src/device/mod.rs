@@ -48,6 +48,8 @@ pub enum DeviceKind {
     Console,
     /// The pointing device of a VM with a screen.
     Pointer,
+    /// The virtio-serial port of the guest agent.
+    GuestAgent,
 }
 
 impl DeviceKind {
@@ -57,7 +59,7 @@ impl DeviceKind {
         match self {
             Self::Nic => 1,
             Self::Disk => 2,
-            Self::Console => 3,
+            Self::Console | Self::GuestAgent => 3,
             Self::Rng => 4,
             Self::Cdrom => 8,
             Self::Pointer => 18,
@@ -182,7 +184,7 @@ impl<'a> DeviceSet<'a> {
         has_firmware: bool,
         disks: impl Iterator<Item = (&'a str, bool)>,
         nics: impl Iterator<Item = &'a str>,
-        rng: bool,
+        (rng, guest_agent): (bool, bool),
         last_slot: u8,
     ) -> Self {
         let disks = disks.filter_map(|(id, read_only)| match has_firmware {
@@ -192,11 +194,12 @@ impl<'a> DeviceSet<'a> {
         });
         let nics = nics.map(|id| (DeviceKind::Nic, id));
         let rng = rng.then_some((DeviceKind::Rng, "rng"));
-        let devices = disks.chain(nics).chain(rng).collect();
+        let agent = guest_agent.then_some((DeviceKind::GuestAgent, "guest-agent"));
+        let devices = disks.chain(nics).chain(rng).chain(agent).collect();
         Self { devices, last_slot }
     }
 
-    /// The layout of a VM that stores no slots: disks, NICs, entropy device, console and pointer, from slot 1 without
+    /// The layout of a VM that stores no slots: disks, NICs, entropy device, guest agent, console and pointer, from slot 1 without
     /// gaps. Existing VMs and snapshots rely on it, so it must never change.
     ///
     /// # Errors
@@ -321,7 +324,7 @@ impl GuestSpec {
             self.boot.kernel.firmware().is_some(),
             self.disks.iter().map(|disk| (&*disk.id, disk.read_only)),
             self.nets.iter().map(|net| &*net.id),
-            self.rng,
+            (self.rng, self.guest_agent),
             if is_q35 { LAST_Q35_SLOT } else { LAST_SLOT },
         );
         if self.console.is_some() {
@@ -352,7 +355,7 @@ impl GuestTemplate {
             has_firmware,
             self.volumes.iter().map(|disk| (&*disk.id, disk.read_only)),
             self.networks.iter().map(|nic| &*nic.id),
-            self.rng,
+            (self.rng, self.guest_agent),
             if has_firmware {
                 LAST_Q35_SLOT
             } else {

@@ -43,6 +43,7 @@ fn spec() -> GuestSpec {
         slots: Slots::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 

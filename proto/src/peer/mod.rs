@@ -8,7 +8,9 @@
 mod request;
 mod response;
 
-pub use request::{JoinRequest, LeaderRequest, NewVolume, PeerRequest, Relayed, VolumeSource};
+pub use request::{
+    DataRequest, JoinRequest, LeaderRequest, NewVolume, PeerRequest, Relayed, VolumeSource,
+};
 pub use response::{Joined, Peer, PeerResponse};
 
 pub use crate::message::MessageError;

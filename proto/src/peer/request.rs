@@ -7,7 +7,7 @@ use super::PeerResponse;
 use crate::api::Seed;
 use crate::cluster::FeatureLevel;
 use crate::field::{self, Optional};
-use crate::id::{GuestId, ImageId, MigrationId, NodeId, PoolId, VolumeId};
+use crate::id::{Epoch, GuestId, ImageId, JobId, MigrationId, NodeId, PoolId, TargetId, VolumeId};
 use crate::process::ConsoleKind;
 
 /// A request of a node to another one.
@@ -139,6 +139,35 @@ pub enum PeerRequest {
     },
     /// Restart the receiver's daemon with the installed binary: [`PeerResponse::Done`] once that has been checked.
     Restart,
+    /// A request about jobs, backups or the content of VMs.
+    Data(Box<DataRequest>),
+    /// Whether a recovery has removed the sender, which need not be a member: [`PeerResponse::Text`], with the receiver's
+    /// name if it has.
+    WasRecovered,
+}
+
+/// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum DataRequest {
+    /// Read the key and the credentials of a backup target.
+    Secret(TargetId),
+    /// Read which regions of a VM's disks an exited process has written.
+    Changes {
+        /// The VM.
+        guest: GuestId,
+        /// The epoch of the process.
+        epoch: Epoch,
+        /// Only the writes after the capture with this number; 0 for all.
+        since: u32,
+    },
+    /// Read the progress of a job of the receiver.
+    Progress(JobId),
+    /// Query the guest agent of a VM of the receiver.
+    GuestAgent(GuestId),
+    /// Read a volume: [`PeerResponse::Done`], then the stream of `GET /v1/volumes/{volume}/export`.
+    Export(VolumeId),
+    /// Read the revision of the receiver's own state, which needs no quorum.
+    Revision,
 }
 
 /// A request of a node that cannot reach the leader.

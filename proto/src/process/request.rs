@@ -137,13 +137,24 @@ pub enum Request {
     /// Limit the disks and NICs of the VM, now or when it is built: [`Response::Ok`](super::Response::Ok). The process ignores
     /// the CPU weight and limit.
     SetLimits(Box<ResourceLimits>),
+    /// Keep the disks readable as they are at one moment: [`Response::Ok`](super::Response::Ok), then the stream carries an
+    /// empty file for each disk and one for the memory, then [`Response::Json`](super::Response::Json), then reads (PROC-30).
+    Capture {
+        /// Whether to write the memory and device state of that moment too.
+        memory: bool,
+    },
+    /// Build the VM and load its memory and device state: [`Response::Ok`](super::Response::Ok), then the stream carries the
+    /// file that [`Request::Capture`] has written, then [`Response::Ok`](super::Response::Ok) again.
+    CreateFromMemory(Box<GuestSpec>),
+    /// Query the guest agent: [`Response::Json`](super::Response::Json) with a [`GuestAgent`](crate::api::GuestAgent).
+    GuestAgent,
 }
 
 impl Request {
     /// The request that builds this VM, in the oldest form that preserves all of `spec`.
     #[must_use]
     pub fn create(spec: GuestSpec) -> Self {
-        match spec.slots.is_implied() && !spec.has_multiqueue_disk() {
+        match spec.slots.is_implied() && !spec.has_multiqueue_disk() && !spec.guest_agent {
             true => Self::Create(spec),
             false => Self::CreateWithSlots(spec),
         }

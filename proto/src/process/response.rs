@@ -58,6 +58,8 @@ pub enum Response {
         /// The forecast as text for people.
         table: String,
     },
+    /// The document that the request asks for.
+    Json(String),
 }
 
 /// A tap whose queues are handed over.

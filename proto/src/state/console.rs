@@ -16,3 +16,16 @@ pub struct ConsoleState {
     pub input: Vec<u8>,
 }
 record!(ConsoleState, Kind::VirtioConsole, version = 1);
+
+/// The virtio-serial port of the guest agent.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct AgentPortState {
+    /// The events of the control messages that the driver has yet to receive (virtio 1.2, 5.3.6.2).
+    pub pending: Vec<u16>,
+    /// Whether a program in the guest has the port open.
+    pub is_open: bool,
+    /// The requests that the driver has yet to receive.
+    pub input: Vec<u8>,
+}
+
+record!(AgentPortState, Kind::VirtioAgentPort, version = 1);

@@ -113,6 +113,7 @@ fn guest_spec() -> impl Strategy<Value = GuestSpec> {
                 slots: Default::default(),
                 uuid: None,
                 fallback_firmware: None,
+                guest_agent: false,
             }
         })
 }

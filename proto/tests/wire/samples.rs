@@ -213,6 +213,9 @@ fn request_name(request: &Request) -> &'static str {
         Request::ShareMemory => "share-memory",
         Request::TakeMemory => "take-memory",
         Request::SetLimits(_) => "set-limits",
+        Request::Capture { .. } => "capture",
+        Request::CreateFromMemory(_) => "create-from-memory",
+        Request::GuestAgent => "guest-agent",
     }
 }
 
@@ -244,6 +247,7 @@ fn response_name(response: &Response) -> &'static str {
         Response::HandedOver { .. } => "handed-over",
         Response::MandateStatus(_) => "standing",
         Response::Awaiting { .. } => "awaiting",
+        Response::Json(_) => "json",
     }
 }
 
@@ -315,6 +319,12 @@ pub(crate) fn requests() -> Vec<Request> {
         Request::create(guest_spec_with_slots()),
         Request::ShareMemory,
         Request::TakeMemory,
+        Request::Capture { memory: true },
+        Request::CreateFromMemory(Box::new(GuestSpec {
+            guest_agent: true,
+            ..minimal_guest_spec()
+        })),
+        Request::GuestAgent,
         Request::SetLimits(Box::new(godwit_proto::cluster::ResourceLimits {
             disk_iops: 500,
             ..Default::default()
@@ -332,6 +342,7 @@ pub(crate) fn responses() -> Vec<Response> {
     let mut responses = vec![
         Response::Ok,
         Response::Saved(counting(300)),
+        Response::Json("{}".into()),
         Response::Snapshot(SnapshotReport {
             bytes_written: 123_456_789,
             pause_ns: 812_000,
@@ -465,6 +476,7 @@ pub(crate) fn guest_spec() -> GuestSpec {
         slots: Default::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 
@@ -504,6 +516,7 @@ fn minimal_guest_spec() -> GuestSpec {
         slots: Default::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 

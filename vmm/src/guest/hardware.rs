@@ -31,7 +31,7 @@ use crate::devices::virtio::block::{
     Block, BlockConfig, BlockCounters, DiskClaim, DiskContent, DiskError,
 };
 use crate::devices::virtio::cdrom::Cdrom;
-use crate::devices::virtio::console::Console;
+use crate::devices::virtio::console::{AgentChannel, AgentPort, Console};
 use crate::devices::virtio::input::{Tablet, TabletHandle};
 use crate::devices::virtio::net::{Announcer, Net, NetConfig, NetHandle, VhostFiles};
 use crate::devices::virtio::rng::Rng;
@@ -87,6 +87,7 @@ struct Counters {
     nets: Vec<(String, NetHandle)>,
     /// Only a Q35 has one.
     tablet: Option<TabletHandle>,
+    agent: Option<Arc<AgentChannel>>,
 }
 
 /// What is used of a disk beside its driver.
@@ -411,6 +412,7 @@ impl Hardware {
     /// Releases the right to use each disk.
     pub(super) fn release_disks(&self) -> Result<(), GuestError> {
         for disk in &self.counters.disks {
+            disk.content.history().abandon();
             disk.claim.release()?;
         }
         Ok(())
@@ -454,6 +456,10 @@ impl Hardware {
     pub(super) fn screen(&self) -> Option<Screen> {
         let (ports, tablet) = (self.firmware.clone()?, self.counters.tablet.clone()?);
         Some(Screen::new(&self.ram, ports, tablet))
+    }
+
+    pub(super) fn agent(&self) -> Option<&AgentChannel> {
+        self.counters.agent.as_deref()
     }
 
     /// The network cards.
@@ -503,6 +509,7 @@ fn add_devices(
         disks: Vec::new(),
         nets: Vec::new(),
         tablet: None,
+        agent: None,
     };
     let failed = |device| move |source| GuestError::Device { device, source };
     for listed in config.devices.iter() {
@@ -551,6 +558,11 @@ fn add_devices(
                 Some(console) => Box::new(console),
                 None => continue,
             },
+            DeviceKind::GuestAgent => {
+                let (port, channel) = AgentPort::new().map_err(failed("guest agent port"))?;
+                counters.agent = Some(channel);
+                Box::new(port)
+            }
             DeviceKind::Pointer => {
                 let tablet = Tablet::new().map_err(failed("pointer"))?;
                 counters.tablet = Some(tablet.handle());

@@ -16,6 +16,7 @@
 //! is completed; resuming goes the other way.
 
 mod boot_source;
+mod capture;
 mod error;
 mod event;
 mod files;
@@ -55,9 +56,11 @@ use crate::opened::OpenedFiles;
 use crate::processor::ProcessorChoice;
 use crate::vcpu::Throttle;
 
-pub use crate::devices::virtio::block::{DiskContent, DiskMirror};
+pub use crate::devices::virtio::block::{DiskContent, DiskHistory, DiskMirror, PointInTime};
+pub use crate::devices::virtio::console::AgentChannel;
 pub use crate::devices::virtio::input::Pointer;
 pub use crate::processor::DirtyTracking;
+pub use capture::Capture;
 pub use error::GuestError;
 pub use event::GuestEvent;
 pub use files::open_files;
@@ -199,6 +202,18 @@ impl Guest {
         guest.ram().resume_huge_pages();
         guest.machine.boot()?;
         Ok(guest)
+    }
+
+    /// Builds the guest of `spec` with the memory and the state that [`Guest::capture`] has written to `file`.
+    ///
+    /// # Errors
+    /// [`GuestError`]; everything that was created is removed.
+    pub fn build_from_memory(
+        spec: &GuestSpec,
+        attachments: Attachments,
+        file: &File,
+    ) -> Result<Self, GuestError> {
+        restore::from_capture(spec, attachments, file)
     }
 
     /// Builds the hardware of `spec`, with no kernel and zero memory. It waits for the memory and the state of the
@@ -485,6 +500,11 @@ impl Guest {
     /// [`GuestError::Interrupt`].
     pub fn press_power_button(&self) -> Result<(), GuestError> {
         Ok(self.machine.power.press_power_button()?)
+    }
+
+    /// The channel to the guest agent, if the VM has one.
+    pub fn agent(&self) -> Option<&AgentChannel> {
+        self.machine.agent()
     }
 
     /// The serial port, for input.

@@ -139,6 +139,11 @@ impl SavedGuest {
             ("NICs", saved.nets.len() as u64, here.nets.len() as u64),
             ("entropy devices", saved.rng.into(), here.rng.into()),
             (
+                "guest agent ports",
+                saved.guest_agent.into(),
+                here.guest_agent.into(),
+            ),
+            (
                 "consoles",
                 saved.console.is_some().into(),
                 here.console.is_some().into(),
@@ -216,6 +221,31 @@ pub(super) fn restore(
         ram.resume_huge_pages();
         image::read(ram, &file, &memory)?;
     }
+    apply(&guest, saved)?;
+    Ok(guest)
+}
+
+/// The host's own `spec` decides which files and taps the guest gets.
+pub(super) fn from_capture(
+    spec: &GuestSpec,
+    attachments: Attachments,
+    file: &File,
+) -> Result<Guest, GuestError> {
+    let bytes = super::capture::read_records(file, spec.memory.size_bytes)?;
+    let mut records = RecordReader::new(&bytes)?;
+    let mut saved = SavedGuest::take(&mut records)?;
+    let memory: SnapshotMemory = records.one()?;
+    records.finish()?;
+    let spec = super::boot_source::select(spec, &attachments.files)?;
+    saved.check()?;
+    saved.check_fits(&spec)?;
+    image::check(&memory, spec.memory.size_bytes)?;
+    let passed = time::since(&saved.clock, SystemTime::now());
+    time::pass(passed, &mut saved.clock, &mut saved.vcpus);
+
+    let guest = Guest::assemble(spec, attachments, Claiming::Now, Phase::Waiting)?;
+    guest.ram().resume_huge_pages();
+    image::read(guest.ram(), file, &memory)?;
     apply(&guest, saved)?;
     Ok(guest)
 }

@@ -115,7 +115,7 @@ pub(crate) fn check(description: &SnapshotMemory, ram_bytes: u64) -> Result<(), 
 }
 
 /// Writes all of `ram` to `file`, which must be empty. Returns the description and the number of
-/// bytes written. The guest must be paused and its devices quiesced.
+/// bytes written. The result is one moment only if the guest is paused and its devices are quiesced.
 ///
 /// # Errors
 /// [`ImageError::Write`] or [`ImageError::Guest`].
@@ -152,6 +152,30 @@ pub(crate) fn write(ram: &GuestRam, file: &File) -> Result<(SnapshotMemory, u64)
         file_bytes: ram.bytes(),
     };
     Ok((description, written.into_inner()))
+}
+
+/// The description of the first `bytes` of `file`.
+///
+/// # Errors
+/// [`ImageError::Read`].
+pub(crate) fn describe(file: &File, bytes: u64) -> Result<SnapshotMemory, ImageError> {
+    let chunk = chunk_bytes(bytes);
+    let digests = Mutex::new(vec![0; bytes.div_ceil(chunk) as usize]);
+    in_batches(bytes, |offset, buffer| {
+        file.read_exact_at(buffer, offset)
+            .map_err(|source| ImageError::Read { offset, source })?;
+        for (index, bytes) in ((offset / chunk) as usize..).zip(buffer.chunks(chunk as usize)) {
+            let digest = xxh3_64(bytes);
+            lock(&digests)[index] = digest;
+        }
+        Ok(())
+    })?;
+    let digests = std::mem::take(&mut *lock(&digests));
+    Ok(SnapshotMemory {
+        chunk_bytes: chunk as u32,
+        digests,
+        file_bytes: bytes,
+    })
 }
 
 /// Handles a last chunk that is shorter than the others. If it is zero, its digest differs from
@@ -247,7 +271,7 @@ fn is_hole(ram: &GuestRam, offset: u64, len: u64) -> bool {
         .is_some_and(|data| data >= offset + len)
 }
 
-fn read_guest(ram: &GuestRam, offset: u64, buffer: &mut [u8]) -> Result<(), ImageError> {
+pub(crate) fn read_guest(ram: &GuestRam, offset: u64, buffer: &mut [u8]) -> Result<(), ImageError> {
     ram.read(offset, buffer)
         .map_err(|source| ImageError::Guest { offset, source })
 }

@@ -39,6 +39,7 @@ pub fn spec(cmdline: &str) -> GuestSpec {
         slots: Default::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 

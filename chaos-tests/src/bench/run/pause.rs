@@ -174,6 +174,7 @@ fn spec(cmdline: &str) -> GuestSpec {
         slots: Default::default(),
         uuid: None,
         fallback_firmware: None,
+        guest_agent: false,
     }
 }
 

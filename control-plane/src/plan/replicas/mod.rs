@@ -11,8 +11,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    Guest, Owner, ReplicaChange, ReplicaCommand, ReplicaId, Replication, SyncState, Volume,
-    VolumeReplica,
+    Guest, ObjectRef, Owner, ReplicaChange, ReplicaCommand, ReplicaId, Replication, SyncState,
+    VmSnapshot, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
@@ -46,9 +46,11 @@ pub struct ReplicaPlan {
 
 type Member<'a> = (&'a Volume, &'a Replication);
 
-/// The local volumes of a VM, or one volume that is not attached.
+/// The local volumes of a VM or of a snapshot, or one volume that is not attached.
 struct Group<'a> {
     guest: Option<&'a Guest>,
+    /// The only nodes that should have the volumes, if they are a snapshot's and can follow its VM (BAK-06).
+    homes: Option<Vec<NodeId>>,
     /// Each volume follows the nodes of those before it, so the large ones are not copied to join the small ones.
     volumes: Vec<Member<'a>>,
 }
@@ -64,13 +66,22 @@ struct Planner<'a> {
 /// Plans the next changes of all replicas. Pools that are not measured in `space` count as having enough.
 #[must_use]
 pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPlan {
-    let (mut groups, mut guests) = (Vec::new(), BTreeSet::new());
+    let (mut groups, mut guests, mut snapshots) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for volume in state.volumes().filter(|volume| !volume.erasing) {
         let Some(replication) = volume.replication.as_deref() else {
             continue;
         };
-        let is_leaving =
-            |node| facts.vacated == Some(node) || state.drain_moving_replicas(node).is_some();
+        let snapshot = match volume.holder {
+            Some(ObjectRef::Snapshot(id)) => state.object::<VmSnapshot>(id),
+            Some(_) => continue,
+            None => None,
+        };
+        let homes = snapshot.and_then(|snapshot| state.snapshot_homes(snapshot));
+        let is_leaving = |node| {
+            facts.vacated == Some(node)
+                || state.drain_moving_replicas(node).is_some()
+                || homes.as_ref().is_some_and(|homes| !homes.contains(&node))
+        };
         if (replication.wanted, replication.replicas.len()) == (1, 1)
             && !replication.is_moving()
             && !volume.node.is_some_and(is_leaving)
@@ -78,14 +89,26 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
             continue;
         }
         let guest = volume.attached.and_then(|guest| state.guest(guest));
-        let mut volumes = match guest {
-            None => vec![(volume, replication)],
-            Some(guest) if guests.insert(guest.id) => state.replicated_volumes(guest).collect(),
-            Some(_) => continue,
+        let mut volumes = match (guest, snapshot) {
+            (None, None) => vec![(volume, replication)],
+            (Some(guest), _) if guests.insert(guest.id) => {
+                state.replicated_volumes(guest).collect()
+            }
+            (None, Some(snapshot)) if snapshots.insert(snapshot.id) => {
+                let volumes = snapshot.volumes().filter_map(|id| state.volume(id));
+                volumes
+                    .filter_map(|volume| Some((volume, volume.replication.as_deref()?)))
+                    .collect()
+            }
+            _ => continue,
         };
         volumes
             .sort_by_key(|(volume, found)| (found.wanted, Reverse(volume.size_bytes), volume.id));
-        groups.push(Group { guest, volumes });
+        groups.push(Group {
+            guest,
+            homes,
+            volumes,
+        });
     }
     if groups.is_empty() {
         return ReplicaPlan::default();
@@ -261,6 +284,10 @@ impl Planner<'_> {
     /// Whether a drain moves the group's replicas off `node`. If it migrates the VM, that comes first.
     fn is_vacated(&self, group: &Group<'_>, node: NodeId) -> bool {
         self.facts.vacated == Some(node)
+            || group
+                .homes
+                .as_ref()
+                .is_some_and(|homes| !homes.contains(&node))
             || self.state.drain_moving_replicas(node).is_some_and(|drain| {
                 !group.guest.is_some_and(|guest| {
                     self.state.volume_node(guest) == Some(node)

@@ -33,6 +33,11 @@ impl World {
                 rebalance.meta.name, rebalance.moves
             ));
         }
+        wrong.extend(
+            state
+                .unfinished_jobs()
+                .map(|job| format!("job {} is {:?}", job.meta.name, job.phase)),
+        );
         let mut wanted = Vec::new();
         for guest in state.guests() {
             let (name, owner) = (&guest.meta.name, guest.ownership.owner);

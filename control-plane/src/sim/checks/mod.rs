@@ -7,6 +7,7 @@ mod memory_fits_disks;
 mod never_stopped;
 mod no_lost_write;
 mod not_taken_while_it_runs;
+mod one_moment;
 mod one_runner;
 mod pages_kept;
 
@@ -20,6 +21,7 @@ pub(super) use begun_once::Begun;
 #[derive(Default)]
 pub(super) struct Checks {
     pub(super) begun: Begun,
+    copies: one_moment::Copies,
     /// The number of the last write to any local volume.
     pub(super) writes: u64,
     /// The number of the last write that each VM has flushed.

@@ -6,6 +6,7 @@ mod baseline;
 mod cluster;
 mod forced_removal;
 mod images;
+mod jobs;
 pub(crate) mod moved_volumes;
 mod offline_migration;
 pub(crate) mod ownership;

@@ -182,7 +182,7 @@ impl Cluster {
         }))
     }
 
-    fn new_id(&self) -> [u8; 16] {
+    pub(crate) fn new_id(&self) -> [u8; 16] {
         u128::from(self.state().revision().get()).to_be_bytes()
     }
 
@@ -387,6 +387,7 @@ impl Cluster {
         let mirrored = self
             .state()
             .volumes()
+            .filter(|one| one.id == volume(one.id.as_bytes()[0]))
             .filter_map(|one| Some((one.id.as_bytes()[0], one.mirrored()?.clone())));
         for (number, found) in mirrored.collect::<Vec<_>>() {
             if let Some(next) = found

@@ -142,6 +142,7 @@ impl Collector for ClusterState {
             let ratio = ConstGauge::new(f64::from(*percent) / 100.0);
             ratio.encode(metric.encode_family(&[("volume", name.as_str())])?)?;
         }
+        counts.backups.encode(&mut encoder)?;
         ended.encode(&mut encoder)
     }
 }
@@ -181,11 +182,15 @@ struct Counts {
     /// The volumes that are being copied, with their progress in percent.
     resyncs: Vec<(String, u8)>,
     migrations: u64,
+    backups: super::backups::BackupMetrics,
 }
 
 impl Counts {
     fn of(state: &State) -> Self {
-        let mut counts = Self::default();
+        let mut counts = Self {
+            backups: super::backups::BackupMetrics::of(state),
+            ..Self::default()
+        };
         for node in state.nodes() {
             counts.nodes[NodeState::from(node.state) as usize] += 1;
         }

@@ -59,6 +59,7 @@ takes!(A B);
 takes!(A B C);
 takes!(A B C D);
 takes!(A B C D E);
+takes!(A B C D E G);
 takes!(A B C D E G H);
 
 impl Argument for Api {}

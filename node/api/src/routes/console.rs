@@ -86,7 +86,7 @@ pub(in super::super) async fn forward(
 }
 
 /// The upgrade that the client asks for.
-fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
+pub(super) fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
     let wanted = request.headers().get(header::UPGRADE);
     if wanted.is_none_or(|protocol| protocol != CONSOLE_PROTOCOL) {
         let message = format!(
@@ -100,7 +100,11 @@ fn upgrade(request: &mut Request) -> Result<OnUpgrade, ApiError> {
 }
 
 /// Answers that the connection is a stream from here on.
-fn switch(upgrade: OnUpgrade, stream: Box<dyn Stream>, connection: Connection) -> Response {
+pub(super) fn switch(
+    upgrade: OnUpgrade,
+    stream: Box<dyn Stream>,
+    connection: Connection,
+) -> Response {
     tokio::spawn(carry(upgrade, stream, connection));
     let headers = [
         (header::CONNECTION, HeaderValue::from_static("upgrade")),

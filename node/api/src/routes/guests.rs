@@ -327,7 +327,7 @@ pub(in super::super) async fn set_nic(
 }
 
 /// Changes a stopped VM's template. `read` is the revision that the client last saw.
-fn update(
+pub(super) fn update(
     state: &State,
     name: &str,
     read: Option<u64>,

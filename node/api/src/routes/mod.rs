@@ -1,5 +1,7 @@
 //! The routes of the API, in one file for each kind of object.
 
+mod backup_targets;
+mod backups;
 pub(super) mod cluster;
 pub(super) mod console;
 pub(super) mod drains;
@@ -8,6 +10,7 @@ pub(super) mod guests;
 pub(super) mod health;
 mod history;
 pub(super) mod images;
+mod jobs;
 pub(super) mod migrations;
 pub(super) mod nodes;
 mod rbd;
@@ -15,6 +18,7 @@ mod rebalances;
 mod replicas;
 mod resources;
 mod rules;
+mod snapshots;
 mod tuning;
 mod upgrade;
 pub(super) mod usage;
@@ -32,6 +36,10 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         tuning::routes,
         upgrade::routes,
         history::routes,
+        jobs::routes,
+        snapshots::routes,
+        backup_targets::routes,
+        backups::routes,
     ];
     kinds.into_iter().fold(routes, |routes, add| add(routes))
 }

@@ -239,6 +239,49 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
                 "disks": [{"volume": "v", "cdrom": true}],
             }),
         ),
+        (
+            "POST",
+            "/v1/guests/g/snapshots",
+            json!({"name": "s", "memory": true}),
+        ),
+        (
+            "POST",
+            "/v1/snapshots/s/rollback",
+            json!({"discard_changes": true, "start": false}),
+        ),
+        (
+            "POST",
+            "/v1/guests/g/clone",
+            json!({"name": "h", "snapshot": "s"}),
+        ),
+        ("PUT", "/v1/guests/g/agent", json!({"enabled": true})),
+        (
+            "POST",
+            "/v1/guests/g/backups",
+            json!({"target": "t", "full": true}),
+        ),
+        // The daemon checks the path of a directory, on each node that uses it.
+        (
+            "POST",
+            "/v1/backup-targets",
+            json!({"name": "t", "location": "s3://b/p", "region": "r", "password": "p"}),
+        ),
+        (
+            "POST",
+            "/v1/backup-schedules",
+            json!({"name": "n", "target": "t", "at": ["02:00"], "days": ["mon"], "keep": {"daily": 7}}),
+        ),
+        (
+            "POST",
+            "/v1/backup-targets/t/forget",
+            json!({"backup": "ab".repeat(32)}),
+        ),
+        (
+            "POST",
+            "/v1/backup-targets/t/restore",
+            json!({"backup": "ab".repeat(32), "name": "h", "replicas": 2}),
+        ),
+        ("POST", "/v1/backup-targets/t/verify", json!({"vm": "g"})),
         ("POST", "/v1/guests/g/start", json!({"node": "a"})),
         ("POST", "/v1/guests/g/migrate", json!({"target": "b"})),
         ("POST", "/v1/nodes/a/cordon", json!({"reason": "fan"})),

@@ -30,6 +30,9 @@ use tokio::sync::{mpsc, watch};
 
 use super::api::{BoxFuture, Bytes, Cluster, ClusterStatus, Images, Options, Stream};
 
+#[path = "fake/backups.rs"]
+mod backups;
+
 /// What each guest uses.
 const GUEST_USAGE: GuestUsage = GuestUsage {
     port_conflicts: Vec::new(),

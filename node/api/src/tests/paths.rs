@@ -9,7 +9,9 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 15] = [
+const WITHOUT: [&str; 17] = [
+    "/jobs/{}/cancel",
+    "/backup-targets/{}/prune",
     "/guests/{}/upgrade",
     "/nodes/{}/restart",
     "/rebalances/{}/pause",

@@ -126,6 +126,11 @@ fn view(
         networks: networks.collect(),
         queues: Some(template.queues.count(template.vcpus)).filter(|count| *count > 1),
         rng: template.rng,
+        guest_agent: template.guest_agent,
+        backup: guest.backups.as_ref().map(|backups| api::BackupStatus {
+            last_success: backups.last_success.map(Into::into),
+            last_error: backups.last_error.clone(),
+        }),
         node_selector: label_map(&template.node_selector),
         tuning: guest.tuning.into(),
     }
@@ -136,6 +141,6 @@ pub(in super::super) fn is_cdrom(disk: &VolumeAttachment) -> bool {
     disk.read_only && api::Disk::is_cdrom(&disk.id)
 }
 
-fn mac(bytes: [u8; 6]) -> String {
+pub(in super::super) fn mac(bytes: [u8; 6]) -> String {
     bytes.map(|byte| format!("{byte:02x}")).join(":")
 }

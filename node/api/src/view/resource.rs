@@ -30,6 +30,10 @@ pub(in super::super) fn volume(state: &State, volume: &Volume) -> api::Volume {
         size_bytes: volume.size_bytes,
         attached: volume.attached.map(|guest| named_guest(state, guest)),
         deleting: volume.erasing,
+        holder: volume.holder.map(|holder| api::ObjectName {
+            kind: holder.kind().into(),
+            id: holder.id(),
+        }),
         replication: super::replication(state, volume),
         in_doubt: doubt(state, volume).map(|(node, message)| api::VolumeDoubt {
             node: named_node(state, node),

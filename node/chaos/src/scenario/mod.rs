@@ -90,6 +90,19 @@ pub(crate) enum Operation {
     Upgrade(String, Stage),
     RestartDaemon(NodeRef),
     AutoRebalance(bool),
+    /// Unless it `waits`, the step returns when the job is queued.
+    Copy {
+        vm: String,
+        kind: CopyKind,
+        waits: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CopyKind {
+    Snapshot { memory: bool },
+    Rollback,
+    Backup,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

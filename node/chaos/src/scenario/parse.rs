@@ -12,12 +12,12 @@ use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
 use super::{
-    Action, DiskKind, Fault, FaultKind, Migrate, NODE_NAMES, NodeRef, Operation, Scenario, Stage,
-    Step, Transfer, VERSION,
+    Action, CopyKind, DiskKind, Fault, FaultKind, Migrate, NODE_NAMES, NodeRef, Operation,
+    Scenario, Stage, Step, Transfer, VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
-    resync-rate, upgrade, restart-daemon, rebalance, roll, wait, wait-writes, wait-replicas, wait-failover, heal, check";
+    resync-rate, upgrade, restart-daemon, rebalance, roll, snapshot, rollback, backup, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -197,12 +197,19 @@ impl<'a> Arguments<'a> {
     fn transfer(&mut self) -> Result<Transfer, String> {
         let transports = [("quic", None), ("tcp", Some(Transport::Tcp))];
         let transport = self.option("transport", |name| choice("transport", name, &transports))?;
-        let answers = [("yes", true), ("no", false)];
-        let urgent = self.option("urgent", |name| choice("value", name, &answers))?;
+
         Ok(Transfer {
             transport: transport.flatten(),
-            urgent: urgent.unwrap_or(false),
+            urgent: self.flag("urgent")?,
         })
+    }
+
+    fn flag(&mut self, key: &str) -> Result<bool, String> {
+        Ok(self
+            .option(key, |name| {
+                choice("value", name, &[("yes", true), ("no", false)])
+            })?
+            .unwrap_or(false))
     }
 
     fn until(&mut self) -> Result<Stage, String> {
@@ -304,6 +311,21 @@ impl Known<'_> {
             "resync-rate" => Operation::ResyncRate(size(args.subject("a size")?)?),
             "upgrade" => Operation::Upgrade(self.vm(args.subject("a VM")?)?, args.until()?),
             "restart-daemon" => Operation::RestartDaemon(self.node(args.subject("a node")?)?),
+            "snapshot" | "rollback" | "backup" => Operation::Copy {
+                vm: self.vm(args.subject("a VM")?)?,
+                kind: match args.verb {
+                    "snapshot" => CopyKind::Snapshot {
+                        memory: args.flag("memory")?,
+                    },
+                    "rollback" => CopyKind::Rollback,
+                    _ => CopyKind::Backup,
+                },
+                waits: args
+                    .option("until", |name| {
+                        choice("step", name, &[("started", false), ("finished", true)])
+                    })?
+                    .unwrap_or(true),
+            },
             "rebalance" => Operation::AutoRebalance(choice(
                 "mode",
                 args.subject("auto or off")?,

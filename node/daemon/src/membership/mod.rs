@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod ca_key;
 pub(crate) mod joining;
 pub(crate) mod leaving;
+pub(crate) mod lockout;
 pub(crate) mod record;
 pub(crate) mod report;
 pub(crate) mod status;

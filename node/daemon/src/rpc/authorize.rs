@@ -3,8 +3,8 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    AbortCause, ClusterCommand, Command, GuestCommand, MigrationCommand, NodeCommand,
-    RebalanceCommand, ReplicaChange, ReplicaCommand,
+    AbortCause, BackupCommand, ClusterCommand, Command, GuestCommand, Job, MigrationCommand,
+    NodeCommand, RebalanceCommand, ReplicaChange, ReplicaCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -36,6 +36,17 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             Err(error) => Err(error),
         },
         Command::Rebalance(RebalanceCommand::Skip(..)) => leader("skip a migration of a rebalance"),
+        Command::Backup(BackupCommand::Trigger { .. }) => leader("trigger a schedule"),
+        Command::Backup(BackupCommand::BeginJob(_, node)) => itself(*node, "begin a job"),
+        Command::Backup(
+            BackupCommand::FinishJob { job, .. } | BackupCommand::FailJob { job, .. },
+        ) => match state.object::<Job>(*job).and_then(|job| job.node) {
+            Some(node) => itself(node, "report on a job"),
+            None => Err(CodedError::new(
+                ErrorCode::NotFound,
+                "the job has not begun",
+            )),
+        },
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),

@@ -1,7 +1,7 @@
 //! Answers the requests of peers.
 //!
 //! The transport proves the id of the peer. A certificate shows that the peer was admitted once, not that it
-//! is a member now: non-members may only join or send heartbeats.
+//! is a member now: non-members may only join, send heartbeats, or ask whether a recovery has removed them.
 
 #[cfg(test)]
 mod tests;
@@ -47,6 +47,7 @@ pub(crate) struct PeerRpc {
     pub(crate) rbd: Arc<RbdPools>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) images: Arc<Images>,
+    pub(crate) jobs: Arc<crate::jobs::Jobs>,
     pub(crate) disk_leases: Arc<DiskLeases>,
     pub(crate) mesh: Arc<Mesh>,
     pub(crate) links: Arc<Links>,
@@ -129,7 +130,12 @@ impl PeerRpc {
                 Ok(()) => self.disk_leases.respond(guest).await,
                 Err(error) => PeerResponse::Error(error),
             },
-            PeerRequest::TakeFrames => match self.trust.check_member(from).await {
+            PeerRequest::Data(request) => match self.trust.check_member(from).await {
+Ok(()) => return self.jobs.answer(from, *request).await,
+Err(error) => PeerResponse::Error(error),
+},
+PeerRequest::WasRecovered => self.replica.with_state(|state| crate::membership::lockout::respond(state, self.me, from)),
+PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 Ok(()) => return Reply::Stream(self.links.receive(self.mesh.clone(), from)),
                 Err(error) => PeerResponse::Error(error),
             },

@@ -1,6 +1,7 @@
 //! Decides when the files of volumes change: before starts and migrations, and whenever the log has changed.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,16 +10,17 @@ use godwit_control_plane::agent::Launch;
 use godwit_control_plane::state::State;
 use godwit_control_plane::volumes as rules;
 use godwit_guest::guest_process::assignment::LocalDisk;
-use godwit_proto::cluster::Command;
+use godwit_proto::cluster::{Command, Job, JobPhase, VmSnapshot};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, Revision, VolumeId};
 use godwit_rbd::Attachment;
-use godwit_storage::{StateReader, Storage};
+use godwit_storage::{JobAccess, StateReader, Storage};
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;
+use crate::jobs::changes::ChangeRecords;
 use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
@@ -36,14 +38,23 @@ pub(crate) type Preparation =
     Box<dyn FnOnce(&Launch, &Path, CheckWanted<'_>) -> Result<PreparedDisks, CodedError> + Send>;
 /// Fails once the process is no longer needed.
 type CheckWanted<'a> = &'a dyn Fn() -> Result<(), CodedError>;
-/// The local disks by ID, and the RBD attachments, which must be kept until the process has opened its disks.
-type PreparedDisks = (BTreeMap<String, LocalDisk>, Vec<Attachment>);
+/// What a VM process needs besides the paths of its disks.
+#[derive(Default)]
+pub(crate) struct PreparedDisks {
+    /// The local disks, by ID.
+    pub(crate) local: BTreeMap<String, LocalDisk>,
+    /// They must be kept until the process has opened its disks.
+    pub(crate) attachments: Vec<Attachment>,
+    /// The memory of the snapshot that the VM continues from.
+    pub(crate) memory: Option<File>,
+}
 
 /// Keeps this node's volumes in step with the log.
 pub(crate) struct Volumes {
     me: NodeId,
     log: Arc<ClusterLog>,
     storage: Arc<Storage>,
+    changes: ChangeRecords,
 }
 
 impl StateReader for ClusterLog {
@@ -53,8 +64,18 @@ impl StateReader for ClusterLog {
 }
 
 impl Volumes {
-    pub(crate) fn new(me: NodeId, log: Arc<ClusterLog>, storage: Arc<Storage>) -> Arc<Self> {
-        Arc::new(Self { me, log, storage })
+    pub(crate) fn new(
+        me: NodeId,
+        log: Arc<ClusterLog>,
+        storage: Arc<Storage>,
+        changes: ChangeRecords,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            me,
+            log,
+            storage,
+            changes,
+        })
     }
 
     /// The preparation for a VM that boots here, or arrives by `migration`, according to the desired state of `revision`.
@@ -106,8 +127,56 @@ impl Volumes {
                     );
                 }
             }
-            Ok((local, attachments))
+            let mut memory = None;
+            volumes.changes.note_start(
+                log,
+                storage,
+                (launch.guest, launch.epoch),
+                migration.is_some(),
+            );
+            if migration.is_none() {
+                memory = volumes.open_memory(launch, dir, &mut attachments)?;
+            }
+            Ok(PreparedDisks {
+                local,
+                attachments,
+                memory,
+            })
         })
+    }
+
+    /// Opens the memory of a snapshot, if this is the start with which a rollback has ended (BAK-05).
+    fn open_memory(
+        &self,
+        launch: &Launch,
+        dir: &Path,
+        attachments: &mut Vec<Attachment>,
+    ) -> Result<Option<File>, CodedError> {
+        let found = self.log.with_state(|state| {
+            let resumes = |job: &&Job| {
+                job.task.guest() == Some(launch.guest) && matches!(&job.phase, JobPhase::Succeeded(result) if result.resumes == Some(launch.epoch))
+            };
+            let snapshot = state.object::<VmSnapshot>(state.objects::<Job>().find(resumes)?.task.snapshot()?)?;
+            let volume = state.volume(snapshot.memory?)?;
+            Some((state.pool(state.pool_for_reading(volume, self.me)?)?.clone(), volume.clone()))
+        });
+        let Some((pool, volume)) = found else {
+            return Ok(None);
+        };
+        // The VM's own directory would make the image one of its disks, whose loss ends it.
+        let dir = dir.join("memory");
+        let failed = |error| {
+            CodedError::new(
+                ErrorCode::Disk,
+                format!("cannot read volume {}: {error}", volume.meta.name),
+            )
+        };
+        std::fs::create_dir_all(&dir).map_err(failed)?;
+        let (file, attachment) = self
+            .storage
+            .volume_file(&pool, &volume, JobAccess::Read, &dir)?;
+        attachments.extend(attachment);
+        file.open(false).map(Some).map_err(failed)
     }
 
     /// Records that the local volumes of a VM leave this node by `migration`. Without that record their files are kept

@@ -233,6 +233,7 @@ mod tests {
             slots: Default::default(),
             uuid: None,
             fallback_firmware: None,
+            guest_agent: false,
         };
         let moves = vec![MigrationId::from_bytes([7; 16])];
         let described = Described { spec, moves };

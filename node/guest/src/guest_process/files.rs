@@ -78,6 +78,7 @@ mod tests {
             slots: Default::default(),
             uuid: None,
             fallback_firmware: None,
+            guest_agent: false,
         }
     }
 

@@ -13,6 +13,7 @@
 //! reported only when the guest and its locks on disks and taps are gone. Requests under way are
 //! completed first, for a limited time.
 
+mod capture;
 mod in_place;
 mod limits;
 mod moving;
@@ -110,6 +111,7 @@ pub struct GuestSlot {
     /// The memory that the daemon has passed for an in-place migration.
     shared_memory: Mutex<Option<std::fs::File>>,
     io_limits: Mutex<guest::IoLimits>,
+    captures: capture::Captures,
     /// Raised when the end is complete.
     ended: Flag,
     /// True when the end has begun.
@@ -170,6 +172,7 @@ impl GuestSlot {
             taps: Taps::default(),
             shared_memory: Mutex::default(),
             io_limits: Mutex::default(),
+            captures: capture::Captures::default(),
             ended,
             ending,
             options,
@@ -311,7 +314,10 @@ impl GuestSlot {
             Request::Start | Request::Resume => self.start(),
             Request::Pause => self.change(Guest::pause),
             Request::Reset => self.change(Guest::reset),
-            Request::PowerButton => self.with_guest(Guest::press_power_button),
+            Request::PowerButton => self.press_power_button(),
+            Request::GuestAgent => {
+                return respond(self.describe_agent(), |agent| Response::Json(json(&agent)));
+            }
             Request::Save => return respond(self.change(Guest::save), Response::Saved),
             Request::Snapshot { dir } => {
                 return respond(self.snapshot(Path::new(&dir)), Response::Snapshot);
@@ -378,6 +384,8 @@ impl GuestSlot {
             | Request::TakeTaps { .. }
             | Request::ShareMemory
             | Request::TakeMemory
+            | Request::Capture { .. }
+            | Request::CreateFromMemory(_)
             | Request::SnapshotInto => {
                 let message = "console and file transfer requests require a stream connection";
                 Err(CodedError::new(ErrorCode::WrongState, message))
@@ -412,14 +420,6 @@ impl GuestSlot {
             CodedError::new(ErrorCode::Console, "cannot send input to the VM's console")
                 .with_fix(error.to_string())
         })
-    }
-
-    /// Presses the power button.
-    ///
-    /// # Errors
-    /// There is no guest, or the VMM's error.
-    pub fn press_power_button(&self) -> Result<(), CodedError> {
-        self.with_guest(Guest::press_power_button)
     }
 
     /// Resets the guest and runs it.
@@ -461,7 +461,11 @@ impl GuestSlot {
             }
             self.ending.send_replace(true);
             drop(self.await_leases());
-            is_gone = Arc::into_inner(present.guest).is_some();
+            let guest = Arc::into_inner(present.guest);
+            is_gone = guest.is_some();
+            if let Some(guest) = &guest {
+                self.record_changes(guest);
+            }
         }
         // A request that still holds the guest may write to a disk.
         if is_gone {

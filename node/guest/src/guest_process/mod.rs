@@ -11,7 +11,10 @@
 //! of clients, each in limited memory, and disconnects a client that stops within a message. It
 //! trusts its user, for whom alone the socket is, but checks every byte.
 
+mod agent;
 pub mod assignment;
+pub mod capture;
+pub mod changes;
 pub mod client;
 pub mod connection;
 pub mod console;

@@ -8,11 +8,11 @@ use godwit_proto::id::MigrationId;
 use godwit_proto::process::{
     ConsoleKind, ExitReason, HandedTap, REQUEST_LIMITS, Request, Response, VERSIONS,
 };
-use godwit_vmm::guest::InheritedResources;
+use godwit_vmm::guest::{InheritedResources, PointInTime};
 
 use super::connection::{Connection, ConnectionError, Received};
 use super::guest_slot::GuestSlot;
-use super::handover;
+use super::{capture, handover};
 
 /// Serves a client until it leaves or the guest ends.
 ///
@@ -30,6 +30,11 @@ pub(super) fn serve(stream: UnixStream, machine: &Arc<GuestSlot>) -> Result<(), 
         Ok(End::Left) => Ok(()),
         Ok(End::Guest(reason)) => respond(&mut connection, version, &Response::Exited(reason)),
         Ok(End::Console(which)) => attach(connection, version, machine, which),
+        Ok(End::Capture(disks)) => Ok(capture::serve(
+            &connection.into_stream().0,
+            &disks,
+            machine.ended(),
+        )?),
         Ok(End::HandOver(inherited, left_by)) => {
             hand_over(connection, version, &inherited, left_by)
         }
@@ -71,6 +76,8 @@ enum End {
     Guest(ExitReason),
     /// The client attaches to a console.
     Console(ConsoleKind),
+    /// The client reads the disks as they were.
+    Capture(Vec<PointInTime>),
     /// The client takes over the guest's memory and taps, or the memory that the guest left by a
     /// migration.
     HandOver(InheritedResources, Option<MigrationId>),
@@ -132,6 +139,31 @@ fn requests(
                 }
                 Err(error) => Response::Error(error),
             },
+            Request::Capture { memory } => match machine.disk_count() {
+                Ok(disks) => {
+                    respond(connection, version, &Response::Ok)?;
+                    let mut files = connection
+                        .aside(|stream| handover::take(stream, disks + usize::from(memory)))?;
+                    let memory = files.split_off(disks);
+                    match machine.capture(files, memory.first()) {
+                        Ok((disks, captured)) => {
+                            let text =
+                                serde_json::to_string(&captured).map_err(std::io::Error::from)?;
+                            respond(connection, version, &Response::Json(text))?;
+                            return Ok(End::Capture(disks));
+                        }
+                        Err(error) => Response::Error(error),
+                    }
+                }
+                Err(error) => Response::Error(error),
+            },
+            Request::CreateFromMemory(spec) => {
+                respond(connection, version, &Response::Ok)?;
+                let files = connection.aside(|stream| handover::take(stream, 1))?;
+                machine
+                    .create_from_memory(&spec, &files[0])
+                    .map_or_else(Response::Error, |()| Response::Ok)
+            }
             request => machine.serve(request),
         };
         if let Response::Exited(reason) = response {

@@ -137,6 +137,7 @@ impl Described {
             ("disks", disks(own) == disks(offered)),
             ("NICs", nets(own) == nets(offered)),
             ("rng", own.rng == offered.rng),
+            ("guest agent", own.guest_agent == offered.guest_agent),
             (
                 "console",
                 own.console.is_some() == offered.console.is_some(),
@@ -189,6 +190,7 @@ mod tests {
             slots: Default::default(),
             uuid: None,
             fallback_firmware: None,
+            guest_agent: false,
         }
     }
 

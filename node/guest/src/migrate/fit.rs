@@ -231,6 +231,7 @@ mod tests {
             slots: Default::default(),
             uuid: None,
             fallback_firmware: None,
+            guest_agent: false,
         }
     }
 

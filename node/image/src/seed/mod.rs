@@ -31,6 +31,8 @@ use yaml::{Node, quoted};
 const STEP: usize = 1 << 20;
 /// Room for the tables of the file system, in bytes.
 const TABLES: usize = 64 << 10;
+/// No seed has more files.
+const MAX_FILES: usize = 16;
 /// The most that `user_data` may have, in bytes.
 const MOST_USER_DATA: usize = 16 << 20;
 
@@ -203,12 +205,7 @@ impl Seed {
         if first.starts_with("#!") && first.ends_with('\r') {
             contents.warn("the user data script has Windows line endings and may not run: convert it with dos2unix");
         }
-        // tiny-cloud and Talos read `hostname`.
-        let (id, name) = (quoted(&self.instance_id), quoted(&self.hostname));
-        contents.add(
-            "meta-data",
-            format!("instance-id: {id}\nlocal-hostname: {name}\nhostname: {name}\n"),
-        );
+        contents.add("meta-data", meta_data(&self.instance_id, &self.hostname));
         if let Some(config) = &self.network_config {
             network_config(config.trim_start_matches('\u{feff}'), &mut contents)?;
         }
@@ -294,6 +291,50 @@ fn hash(password: &str) -> Result<String, SeedError> {
     let hash = ShaCrypt::SHA512.hash_password_with_salt(password.as_bytes(), &salt);
     hash.map(|hash| hash.to_string())
         .map_err(|error| failed(&error))
+}
+
+/// Gives a seed a new instance ID and hostname, so that cloud-init treats a clone as a new machine. Returns false, and the
+/// content must not be used then, if `volume` is not a seed that Godwit has written.
+#[must_use]
+pub fn change_seed_identity(volume: &mut [u8], instance_id: &str, hostname: &str) -> bool {
+    let mut read = || -> io::Result<BTreeMap<String, Vec<u8>>> {
+        let mut left = volume.len() as u64;
+        let system = FileSystem::new(Cursor::new(&mut *volume), FsOptions::new())?;
+        let mut files = BTreeMap::new();
+        for entry in system
+            .root_dir()
+            .iter()
+            .take(MAX_FILES + 1)
+            .filter(|_| system.volume_label() == "cidata")
+        {
+            let (entry, mut content) = (entry?, Vec::new());
+            if !entry.is_file() || files.len() == MAX_FILES {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            left -= io::Read::read_to_end(&mut io::Read::take(entry.to_file(), left), &mut content)?
+                as u64;
+            files.insert(entry.file_name(), content);
+        }
+        Ok(files)
+    };
+    let files = read().unwrap_or_default();
+    let mut files: BTreeMap<&str, Vec<u8>> = files
+        .iter()
+        .map(|(name, content)| (name.as_str(), content.clone()))
+        .collect();
+    let is_own = files
+        .insert("meta-data", meta_data(instance_id, hostname).into())
+        .is_some_and(|old| old.starts_with(b"instance-id: "));
+    let new = write(&files, crc32c::crc32c(instance_id.as_bytes()))
+        .ok()
+        .filter(|new| is_own && new.len() == volume.len());
+    new.map(|new| volume.copy_from_slice(&new)).is_some()
+}
+
+/// tiny-cloud and Talos read `hostname`.
+fn meta_data(instance_id: &str, hostname: &str) -> String {
+    let (id, name) = (quoted(instance_id), quoted(hostname));
+    format!("instance-id: {id}\nlocal-hostname: {name}\nhostname: {name}\n")
 }
 
 /// A file system with `files`.

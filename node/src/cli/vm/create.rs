@@ -93,6 +93,10 @@ pub(super) struct Create {
     /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8 [default: auto; 1 below feature level 3]
     #[arg(long, value_name = "N", value_parser = parse_queues)]
     queues: Option<u16>,
+    /// Add a channel for qemu-guest-agent, which freezes file systems for snapshots and backups, reports addresses and
+    /// shuts the VM down
+    #[arg(long)]
+    guest_agent: bool,
     /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
@@ -230,6 +234,7 @@ impl Create {
             disks: self.disks.iter().map(|disk| disk.0.clone()).collect(),
             networks: self.nets.iter().map(|net| net.0.clone()).collect(),
             queues: self.queues,
+            guest_agent: self.guest_agent,
             rng: !self.no_rng,
             node_selector: map(&self.node_selector),
             failover: self.failover.0,

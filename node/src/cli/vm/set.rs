@@ -37,6 +37,9 @@ pub(super) struct Set {
     /// Change a NIC's filters, as in net0,anti-spoofing=on,host-isolation=off; the VM must be stopped; repeatable
     #[arg(long = "nic", value_name = "ID,OPTION...", value_parser = parse_nic)]
     nics: Vec<SetNic>,
+    /// Add or remove the channel for qemu-guest-agent; the VM must be stopped
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    guest_agent: Option<bool>,
     /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
     /// on another node. PRIORITY is 0 to 255; higher priorities restart first
     #[arg(long, value_name = "POLICY")]
@@ -62,7 +65,12 @@ impl Set {
         let changes_size = self.vcpus.is_some() || self.memory.is_some() || self.queues.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
         let tuning = self.tuning.request();
-        if !changes_size && !changes_policy && self.nics.is_empty() && tuning.is_empty() {
+        if !changes_size
+            && !changes_policy
+            && self.nics.is_empty()
+            && tuning.is_empty()
+            && self.guest_agent.is_none()
+        {
             let error = CodedError::new(ErrorCode::Usage, "no changes specified");
             let fix = "use --vcpus, --memory, --queues, --nic, --failover, --stop-grace, --label, --no-label or a limit; see --help";
             return Err(error.with_fix(fix));
@@ -81,6 +89,9 @@ impl Set {
         }
         for nic in &self.nics {
             changed = session.change(session.client.set_guest_nic(&guest, nic))?;
+        }
+        if let Some(enabled) = self.guest_agent {
+            changed = session.change(session.client.set_guest_agent(&guest, enabled))?;
         }
         if !tuning.is_empty() {
             changed = session.change(session.client.set_guest_tuning(&guest, &tuning))?;

@@ -14,7 +14,7 @@ use godwit_rbd::{AttachOptions, Attachment, Client, Conf, Connection, Key, Keyri
 use godwit_system::random;
 
 use crate::volumes::cloud_init_seed;
-use crate::{InitialContent, LocalCopy, StateReader, Storage};
+use crate::{InitialContent, JobAccess, LocalCopy, StateReader, Storage};
 
 /// The VM process requires whole blocks of this size for direct I/O on a FUSE file.
 const BLOCK_BYTES: u64 = 4096;
@@ -153,6 +153,33 @@ impl Storage {
                 Ok(content.len() as u64)
             }
         }
+    }
+
+    pub(crate) fn attach_for_job(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        access: JobAccess,
+        path: &Path,
+    ) -> Result<Attachment, CodedError> {
+        let token = match access {
+            JobAccess::Create(revision) => Some(revision.get()),
+            JobAccess::Read | JobAccess::Captured => None,
+        };
+        let options = AttachOptions {
+            image: image_name(volume.id),
+            size_bytes: volume.size_bytes.next_multiple_of(BLOCK_BYTES),
+            token: token.unwrap_or(0),
+            read_only: token.is_none(),
+            // Like a migration's target before the handover, a reader takes no lock, and so fences nobody.
+            incoming: token.is_none(),
+            is_blank: token.is_some(),
+        };
+        self.rbd_client(pool)?.attach(options, path)
+    }
+
+    pub(crate) fn has_rbd_image(&self, pool: &Pool, volume: VolumeId) -> Result<bool, CodedError> {
+        Ok(!self.rbd_client(pool)?.list(image_name(volume))?.is_empty())
     }
 
     pub(crate) fn remove_rbd_volume(

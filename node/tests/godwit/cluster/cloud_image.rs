@@ -4,6 +4,7 @@
 
 use std::io::Write;
 use std::net::TcpListener;
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -77,6 +78,14 @@ fn serve(listener: &TcpListener, done: &AtomicBool) -> usize {
     sent
 }
 
+fn create_key(dir: &Path) {
+    let key = Command::new("ssh-keygen")
+        .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+        .arg(dir.join("key"))
+        .status();
+    assert!(key.unwrap().success());
+}
+
 fn lives_through_everything(options: &[&str]) {
     let Some(image) = std::env::var_os("GODWIT_CLOUD_IMAGE") else {
         return say_skipped("GODWIT_CLOUD_IMAGE names no image");
@@ -93,11 +102,7 @@ fn lives_through_everything(options: &[&str]) {
         }
     }
     let dir = cluster.lab.dir().to_owned();
-    let key = Command::new("ssh-keygen")
-        .args(["-q", "-t", "ed25519", "-N", "", "-f"])
-        .arg(dir.join("key"))
-        .status();
-    assert!(key.unwrap().success());
+    create_key(&dir);
     let [pool, key] = ["pool", "key.pub"].map(|file| dir.join(file).to_str().unwrap().to_owned());
     std::fs::create_dir(&pool).unwrap();
     cluster.done(
@@ -201,4 +206,94 @@ fn a_cloud_image_with_cloudhv_firmware_lives_through_everything_long_form() {
         return say_skipped("GODWIT_CLOUDHV names no CLOUDHV.fd");
     };
     lives_through_everything(&["--firmware", &firmware]);
+}
+
+#[test]
+#[ignore = "needs an image, and minutes"]
+fn a_running_debian_vm_is_backed_up_and_restored_into_a_new_cluster_long_form() {
+    let Ok(image) = std::env::var("GODWIT_CLOUD_IMAGE") else {
+        return say_skipped("GODWIT_CLOUD_IMAGE names no image");
+    };
+    if !in_own_namespaces() {
+        return;
+    }
+    make_bridge();
+    let kept = tempfile::tempdir().unwrap();
+    create_key(kept.path());
+    let new_cluster = || {
+        let mut cluster = Cluster::formed(false, Site::apart(2));
+        if let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") {
+            for node in 0..2 {
+                cluster.kill(node);
+                cluster.start_as(node, &["--processor", &processor], &[]);
+            }
+        }
+        cluster.reached_by("default", 2);
+        cluster.create_target(&kept.path().join("backups"));
+        std::fs::copy(kept.path().join("key"), cluster.lab.dir().join("key")).unwrap();
+        cluster
+    };
+    let cluster = new_cluster();
+    cluster.run(0, &format!("image import {image} --name debian"));
+    cluster.run(
+        0,
+        &format!(
+            "vm create web --image debian --guest-agent --node a --ssh-key {}",
+            kept.path().join("key.pub").display()
+        ),
+    );
+    let guest = Guest {
+        cluster: &cluster,
+        ask: 0,
+    };
+    guest.until("systemctl is-active qemu-guest-agent", |_| true);
+    // The agent's channel is part of the migrated state.
+    cluster.run(0, "vm migrate web --to b");
+    let address = cluster.run(0, "vm show web")["networks"][0]["address"].clone();
+    let agent = cluster.api(0).guest_agent("web").wait().unwrap();
+    assert!(
+        agent.interfaces[0]
+            .addresses
+            .iter()
+            .any(|found| address == *found),
+        "{agent:?}"
+    );
+    // Without a sync, only the freeze puts this on the disk.
+    guest.run("echo kept | sudo tee /kept").unwrap();
+    let job = cluster.run(0, "backup create web");
+    assert_eq!(job["result"]["consistency"], "file-system", "{job}");
+    guest
+        .run("echo later | sudo tee /kept && sync")
+        .expect("it is thawed");
+    drop(cluster);
+
+    let cluster = new_cluster();
+    cluster.run(0, "backup verify web --boot --boot-timeout 600");
+    cluster.run(0, "backup restore web");
+    cluster.run(0, "vm start web");
+    let guest = Guest {
+        cluster: &cluster,
+        ask: 0,
+    };
+    assert_eq!(guest.until("cat /kept", |_| true), "kept");
+    let stopped = cluster.answered(0, &["vm", "stop", "web", "--grace", "200"]);
+    assert!(
+        stopped.code == Some(0) && !stopped.stderr.contains("forced"),
+        "{}",
+        stopped.stderr
+    );
+
+    let original = cluster.run(0, "vm show web");
+    cluster.run(0, "vm clone web web-2");
+    cluster.run(0, "vm delete web --volumes");
+    cluster.run(0, "vm clone web-2 web");
+    assert_ne!(
+        cluster.run(0, "vm start web")["networks"][0]["mac"],
+        original["networks"][0]["mac"]
+    );
+    let id = cluster.run(0, "vm show web")["id"].clone();
+    assert_eq!(
+        id,
+        guest.until("cat /var/lib/cloud/data/instance-id", |_| true)
+    );
 }

@@ -1,9 +1,11 @@
 //! Clusters of real nodes, and what becomes of guests when nodes fail.
 
 mod admission;
+mod backups;
 mod boot_source;
 mod cloud_image;
 mod defaults;
+mod disasters;
 mod disk_leases;
 mod drain_of_busy_guests;
 mod drains;
@@ -47,6 +49,7 @@ mod room;
 mod self_test;
 mod service;
 mod sites;
+mod snapshots;
 mod sparse_disks;
 mod stamps;
 mod streams;
@@ -255,6 +258,22 @@ impl Cluster {
         let said = self.answered(index, arguments);
         assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.stderr);
         said.document
+    }
+
+    /// As [`Self::done`], for a command whose arguments have no spaces.
+    fn run(&self, node: usize, command: &str) -> Value {
+        self.done(node, &command.split(' ').collect::<Vec<_>>())
+    }
+
+    /// Runs a command that must fail, and checks its message.
+    fn fails(&self, node: usize, command: &str, reason: &str) {
+        let said = self.answered(node, &command.split(' ').collect::<Vec<_>>());
+        assert!(
+            said.code != Some(0) && said.stderr.contains(reason),
+            "{command}: {:?} {}",
+            said.code,
+            said.stderr
+        );
     }
 
     /// What is said of a command that is refused with `code`.

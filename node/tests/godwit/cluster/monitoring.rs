@@ -161,6 +161,15 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
         "--no-wait",
     ];
     cluster.done(0, &slowly);
+    cluster.create_target(&cluster.lab.dir().join("backups"));
+    cluster.create_with(0, "idle", "never", "", &["--no-start"]);
+    for command in [
+        "backup create idle",
+        "backup verify",
+        "backup schedule nightly --at 02:00 --vms tier=none",
+    ] {
+        cluster.run(0, command);
+    }
 
     let mut samples = Samples::new();
     let deadline = Instant::now() + PATIENCE;

@@ -173,6 +173,12 @@ fn a_client_reaches_only_files_that_the_node_lets_guests_have() {
             cluster.refused(0, &[&create[..], &[&at(path)]].concat(), 65);
         }
     }
+    let repository = cluster.repository(&dir.join("open/out/pool"));
+    cluster.fails(
+        0,
+        &format!("backup target create t {repository}"),
+        "--guest-files",
+    );
     assert_eq!(files(&dir.join("closed/pool")), 0, "something was written");
     let refused = cluster.refused(0, &["vm", "start", "before"], 11);
     assert!(refused.contains("--guest-files"), "{refused}");

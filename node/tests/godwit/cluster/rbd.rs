@@ -228,6 +228,22 @@ fn a_vm_on_rbd_migrates_and_fails_over_with_its_flushed_writes() {
     );
     world.signal(1, None, Signal::CONT);
     world.until_no_helpers(1);
+    world
+        .cluster
+        .create_target(&world.cluster.lab.dir().join("backups"));
+    world.run("vm snapshot db before");
+    world.run("backup create db");
+    world.run("backup restore db --name old");
+    world.run("vm clone db copy --snapshot before");
+    for vm in ["old", "copy"] {
+        assert!(
+            world.cluster.content(&world.cluster.disk_of(vm))[1 << 20..content.len()]
+                == content[1 << 20..]
+        );
+        world.run(&format!("vm delete {vm} --volumes"));
+    }
+    world.run("vm snapshot db before --delete");
+
     world.cluster.kill(home);
     world.cluster.start(home);
     world.writes_on(&[0, 1, 2]);

@@ -13,10 +13,6 @@ use super::{Cluster, NAMES};
 use crate::support::field;
 
 impl Cluster {
-    fn run(&self, node: usize, command: &str) -> Value {
-        self.done(node, &command.split(' ').collect::<Vec<_>>())
-    }
-
     fn replication(&self, node: usize) -> Value {
         self.run(node, "volume show v")["replication"].clone()
     }

@@ -152,6 +152,7 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
             firmware: None,
             slots: Default::default(),
             queues: Default::default(),
+            guest_agent: false,
         },
     }
 }

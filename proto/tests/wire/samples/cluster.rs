@@ -23,6 +23,7 @@ use godwit_proto::migrate::Terms;
 use super::{Sample, coded_error, record};
 
 mod added;
+mod backups;
 mod commands;
 mod rebalancing;
 mod replicas;
@@ -44,6 +45,7 @@ pub(super) fn records() -> Vec<Sample> {
     let mut samples = objects();
     samples.extend(commands::records());
     samples.extend(added::records());
+    samples.extend(backups::records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
@@ -181,6 +183,7 @@ fn template() -> GuestTemplate {
         firmware: None,
         slots: Default::default(),
         queues: Default::default(),
+        guest_agent: false,
     }
 }
 
@@ -208,6 +211,7 @@ fn guest(owner: Owner) -> Guest {
         },
         options: Default::default(),
         tuning: Default::default(),
+        backups: None,
     }
 }
 
@@ -373,6 +377,7 @@ fn objects() -> Vec<Sample> {
                 attached: Some(GUEST),
                 erasing: false,
                 content: None,
+                holder: None,
             },
         ),
         record(
@@ -477,6 +482,7 @@ fn objects() -> Vec<Sample> {
                 id: NODE,
                 name: "node-1".into(),
                 removed: REVISION,
+                by_recovery: false,
             },
         ),
         record(

@@ -91,6 +91,10 @@ fn requests() -> Vec<PeerRequest> {
             guest: Some(GuestId::from_bytes([1; 16])),
         },
         PeerRequest::Restart,
+        PeerRequest::Data(Box::new(godwit_proto::peer::DataRequest::Export(
+            VolumeId::from_bytes([7; 16]),
+        ))),
+        PeerRequest::WasRecovered,
         PeerRequest::WatchProgress { migration },
         PeerRequest::Relay(Box::new(godwit_proto::peer::Relayed {
             origin: NodeId::from_bytes([4; 16]),
@@ -157,6 +161,8 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ReadDiskLease { .. } => "read-disk-lease",
         PeerRequest::History { .. } => "history",
         PeerRequest::Restart => "restart",
+        PeerRequest::Data(_) => "data",
+        PeerRequest::WasRecovered => "was-recovered",
     }
 }
 

@@ -229,7 +229,7 @@ const NO_NODE: char = 'n';
 const NO_CONNECTION: char = '-';
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 34] = [
+const TABLE: [(&str, &str); 36] = [
     ("join", "xxxxx-+"),
     ("raft append", "+vvmm-n"),
     ("raft vote", "+vvmm-n"),
@@ -264,6 +264,9 @@ const TABLE: [(&str, &str); 34] = [
     ("read-ceph-key", "+++mm-n"),
     ("settle-volume", "+++mm-n"),
     ("take-frames", "+++mm-n"),
+    ("data", "+++mm-n"),
+    // A node that a recovery has removed must be able to learn that.
+    ("was-recovered", "+++++-n"),
     // A node that leaves passes the key on after it was removed.
     ("keep-authority-key", "++++m-n"),
     // Must be last: it makes the admitted machine a member.
@@ -409,6 +412,8 @@ fn request(
             created: false,
         },
         "take-frames" => PeerRequest::TakeFrames,
+        "data" => PeerRequest::Data(Box::new(godwit_proto::peer::DataRequest::Revision)),
+        "was-recovered" => PeerRequest::WasRecovered,
         "keep-authority-key" => PeerRequest::KeepAuthorityKey(b"no key".to_vec()),
         name => panic!("{name} is no request"),
     }
@@ -450,6 +455,8 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],
+        PeerRequest::Data(_) => &["data"],
+        PeerRequest::WasRecovered => &["was-recovered"],
         PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],
     }
 }

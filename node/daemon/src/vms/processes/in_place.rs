@@ -69,7 +69,7 @@ impl Guests {
 pub(crate) struct Running {
     pub(crate) guest: GuestId,
     pub(crate) pid: i32,
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     pub(crate) usage: super::Usage,
 }
 

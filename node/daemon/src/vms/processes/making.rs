@@ -19,7 +19,7 @@ use super::control_group::Limits;
 use super::supervisor::{GuestSupervisor, Incoming};
 use super::{end, in_place, net, spec};
 use crate::host::binary;
-use crate::storage::volumes::Preparation;
+use crate::storage::volumes::{Preparation, PreparedDisks};
 use godwit_guest::guest_process::assignment::Assignment;
 use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_guest::guest_process::spawn::GuestProcess;
@@ -50,7 +50,11 @@ impl GuestSupervisor {
                 false => Ok(()),
             }
         };
-        let (local_disks, _attachments) = prepare_volumes(launch, &self.dir, &check_wanted)?;
+        let PreparedDisks {
+            local: local_disks,
+            memory,
+            attachments: _attachments,
+        } = prepare_volumes(launch, &self.dir, &check_wanted)?;
         check_wanted()?;
         let has_replicas = local_disks.values().any(|disk| disk.has_replicas);
         let lease = launch
@@ -100,7 +104,11 @@ impl GuestSupervisor {
             in_place::share_memory(source_dir, &mut client)?;
         }
         match awaited {
-            None => client.create(&spec).map_err(refused)?,
+            None => match &memory {
+                Some(memory) => client.create_from_memory(&spec, memory),
+                None => client.create(&spec),
+            }
+            .map_err(refused)?,
             Some((incoming, address)) => {
                 let (_, token) = await_guest(&mut client, &spec, address, PATIENCE)?;
                 let (migration, token) = (incoming.migration, Some(token));

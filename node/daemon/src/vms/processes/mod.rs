@@ -20,6 +20,7 @@ mod spec;
 pub(crate) mod stall;
 mod supervisor;
 pub(crate) mod usage;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -267,6 +268,7 @@ impl Guests {
             nat_activation: self.nat_activation.clone(),
             groups: self.groups.clone(),
             readings: self.readings.clone(),
+            changes: self.change_records(),
             dir: dir.clone(),
             shared: shared.clone(),
             orders,

@@ -55,6 +55,7 @@ pub(super) fn spec(
         disks,
         nets: net::specs(launch.guest, launch.epoch, &machine.nets),
         rng: machine.rng,
+        guest_agent: machine.guest_agent,
         console: None,
         slots: Default::default(),
         uuid: Some(launch.guest),
@@ -210,6 +211,7 @@ mod tests {
             firmware: None,
             slots: Default::default(),
             queues: Default::default(),
+            guest_agent: false,
         }
     }
 

@@ -192,6 +192,7 @@ pub(super) struct GuestSupervisor {
     pub(super) nat_activation: Arc<NatActivation>,
     pub(super) groups: Option<Arc<ControlGroups>>,
     pub(super) readings: Arc<Readings>,
+    pub(super) changes: crate::jobs::changes::ChangeRecords,
     pub(super) dir: PathBuf,
     pub(super) shared: Arc<Shared>,
     pub(super) orders: Receiver<Order>,
@@ -244,6 +245,9 @@ impl GuestSupervisor {
         }
         if let Some(groups) = &self.groups {
             groups.remove(&self.name());
+        }
+        if let Some(super::ProcessKey(guest, epoch)) = super::ProcessKey::parse(&self.dir) {
+            self.changes.keep(&self.dir, guest, epoch);
         }
         if let Err(error) = fs::remove_dir_all(&self.dir) {
             tracing::warn!(%error, dir = %self.dir.display(), "cannot remove the directory of an exited VM process");

@@ -1,11 +1,14 @@
 //! Snapshots. The guest process writes them to a directory; one in a jail writes them to files that the client
 //! opens.
 
+use std::fs::File;
 use std::os::fd::BorrowedFd;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Instant;
 
 use godwit_proto::codes::ErrorCode;
+use godwit_proto::guest::GuestSpec;
 use godwit_proto::process::{Request, Response, SnapshotReport};
 use godwit_vmm::guest::PartialSnapshot;
 
@@ -39,6 +42,39 @@ impl Client {
             }
             answer => report(&answer?),
         }
+    }
+
+    /// Builds a guest with the memory and the device state that a capture has written to `memory`.
+    ///
+    /// # Errors
+    /// As [`Client::request`].
+    pub fn create_from_memory(
+        &mut self,
+        spec: &GuestSpec,
+        memory: &File,
+    ) -> Result<(), ClientError> {
+        self.request_with_files(
+            &Request::CreateFromMemory(Box::new(spec.clone())),
+            [memory].into_iter(),
+        )
+        .map(drop)
+    }
+
+    /// Sends a request that files follow, and returns the second response.
+    pub(in crate::guest_process) fn request_with_files<'a>(
+        &mut self,
+        request: &Request,
+        files: impl Iterator<Item = &'a File>,
+    ) -> Result<Response, ClientError> {
+        self.done("a request with files", request)?;
+        self.connection
+            .aside(|stream| handover::put(stream, files))
+            .map_err(ConnectionError::from)?;
+        self.response()
+    }
+
+    pub(in crate::guest_process) fn into_stream(self) -> UnixStream {
+        self.connection.into_stream().0
     }
 
     fn snapshot_by_files(

@@ -131,6 +131,8 @@ impl GuestSlot {
             receipt.outcome = Some(Outcome::SourceStuck(stuck));
         }
         if owned && let Some(Outcome::Completed) = outcome {
+            // The daemon kills this process, so it cannot do this later.
+            self.record_changes(&guest);
             // The node's daemon takes the memory, if it is to be kept.
             *self.migration() = Migration::GivenAway { left_by: id };
         } else if let (Some(Outcome::Completed), Ok(receipt)) = (&outcome, &mut moved)

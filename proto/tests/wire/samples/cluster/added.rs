@@ -251,6 +251,7 @@ pub(super) fn volume() -> Volume {
         attached: None,
         erasing: false,
         content: Some(VolumeContent { is_blank: false }),
+        holder: None,
     }
 }
 

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use godwit_proto::PageSet;
 use rustix::fs::{SeekFrom, seek};
-use rustix::io::Errno;
 
 use super::disk::{AlignedBuffer, Disk};
+use super::history::DiskHistory;
 
 /// The unit of the log, bytes.
 const PAGE: u64 = 4096;
@@ -40,20 +40,41 @@ impl Written {
 pub struct DiskContent {
     disk: Arc<Disk>,
     written: Arc<Written>,
+    history: Arc<DiskHistory>,
     mirror: Option<Arc<dyn super::DiskMirror>>,
 }
 
 impl DiskContent {
-    pub(super) fn new(disk: Arc<Disk>, written: Arc<Written>) -> Self {
+    pub(super) fn new(disk: Arc<Disk>, written: Arc<Written>, history: Arc<DiskHistory>) -> Self {
         Self {
             disk,
             written,
+            history,
             mirror: None,
         }
     }
 
     pub(super) fn with_mirror(self, mirror: Option<Arc<dyn super::DiskMirror>>) -> Self {
         Self { mirror, ..self }
+    }
+
+    pub(crate) fn history(&self) -> Arc<DiskHistory> {
+        self.history.clone()
+    }
+
+    /// Returns when the completed writes are durable on all replicas.
+    ///
+    /// # Errors
+    /// The kernel's error, or `give_up` returned true while a replica was awaited.
+    pub fn flush(&self, give_up: &dyn Fn() -> bool) -> io::Result<()> {
+        self.commit(std::iter::empty(), give_up)
+            .inspect_err(|error| {
+                if error.kind() != io::ErrorKind::Interrupted {
+                    self.disk
+                        .has_lost_writes
+                        .store(true, std::sync::atomic::Ordering::Relaxed);
+                }
+            })
     }
 
     /// Writes single pages for the guest, and returns when they are durable on all replicas.
@@ -72,6 +93,10 @@ impl DiskContent {
         };
         let give_up = || give_up() || mirror.is_blocked();
         for (number, bytes) in pages {
+            self.history.before_write(
+                &self.disk,
+                number * PAGE..number * PAGE + bytes.len() as u64,
+            );
             mirror
                 .write(number * PAGE, bytes.to_vec(), &give_up)
                 .ok_or(io::ErrorKind::Interrupted)??;
@@ -115,15 +140,7 @@ impl DiskContent {
     pub fn read(&self, first: u64, bytes: &mut [u8]) -> io::Result<()> {
         let (offset, len) = self.within(first, bytes.len() as u64);
         let (inside, outside) = bytes.split_at_mut(len as usize);
-        if self.disk.direct().is_some() {
-            let mut aligned = AlignedBuffer::new(inside.len());
-            self.disk
-                .file()
-                .read_exact_at(aligned.bytes_mut(), offset)?;
-            inside.copy_from_slice(aligned.bytes());
-        } else {
-            self.disk.file().read_exact_at(inside, offset)?;
-        }
+        self.disk.read_exact_at(inside, offset)?;
         outside.fill(0);
         Ok(())
     }
@@ -135,6 +152,7 @@ impl DiskContent {
     pub fn write(&self, first: u64, bytes: &[u8]) -> io::Result<()> {
         let (offset, len) = self.within(first, bytes.len() as u64);
         let inside = &bytes[..len as usize];
+        self.history.before_write(&self.disk, offset..offset + len);
         let written = if self.disk.direct().is_some() {
             let mut aligned = AlignedBuffer::new(inside.len());
             aligned.bytes_mut().copy_from_slice(inside);
@@ -154,7 +172,10 @@ impl DiskContent {
         let (offset, len) = self.within(first, count.saturating_mul(PAGE));
         match len == 0 || self.is_hole(first, count) {
             true => Ok(()),
-            false => self.disk.write_zeroes(offset, len, true),
+            false => {
+                self.history.before_write(&self.disk, offset..offset + len);
+                self.disk.write_zeroes(offset, len, true)
+            }
         }
     }
 
@@ -162,12 +183,9 @@ impl DiskContent {
     #[must_use]
     pub fn is_hole(&self, first: u64, count: u64) -> bool {
         let (offset, len) = self.within(first, count.saturating_mul(PAGE));
-        match seek(self.disk.file(), SeekFrom::Data(offset)) {
-            Ok(data) => data >= offset + len,
-            // There is no data up to the end.
-            Err(Errno::NXIO) => true,
-            Err(_) => false,
-        }
+        self.disk
+            .next_data(offset)
+            .is_none_or(|data| data >= offset + len)
     }
 
     /// The first extent of data at or after page `from`, as (first page, pages); the pages before it are holes. If the
@@ -175,11 +193,7 @@ impl DiskContent {
     #[must_use]
     pub fn next_data(&self, from: u64) -> Option<(u64, u64)> {
         let (file, offset) = (self.disk.file(), from.saturating_mul(PAGE));
-        let data = match seek(file, SeekFrom::Data(offset)) {
-            Ok(data) => data.max(offset),
-            Err(Errno::NXIO) => return None,
-            Err(_) => offset,
-        };
+        let data = self.disk.next_data(offset)?;
         let hole = seek(file, SeekFrom::Hole(data)).unwrap_or(u64::MAX);
         let first = data / PAGE;
         // The guest may have discarded the data between the two calls.
@@ -243,7 +257,9 @@ mod tests {
         let path = dir.path().join("disk.raw");
         File::create(&path).unwrap().set_len(bytes).unwrap();
         let disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
-        DiskContent::new(Arc::new(disk), Arc::default())
+        let disk = Arc::new(disk);
+        let history = DiskHistory::new(&disk);
+        DiskContent::new(disk, Arc::default(), history)
     }
 
     #[test]

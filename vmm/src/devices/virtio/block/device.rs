@@ -62,13 +62,15 @@ impl Block {
     }
 
     fn over(disk: Disk, config: &BlockConfig) -> Self {
+        let disk = Arc::new(disk);
         Self {
             features: config::features(config),
             config_space: config::config_space(&disk, config),
             queue_sizes: vec![QUEUE_SIZE; config.queues.into()],
             shared: Shared {
                 id: config.id.clone(),
-                disk: Arc::new(disk),
+                history: super::DiskHistory::new(&disk),
+                disk,
                 counters: Arc::default(),
                 fence: Arc::default(),
                 write_cache: Arc::new(AtomicBool::new(true)),
@@ -88,8 +90,12 @@ impl Block {
 
     /// The disk's content, for a move that takes it along.
     pub(crate) fn content(&self) -> DiskContent {
-        DiskContent::new(self.shared.disk.clone(), self.shared.written.clone())
-            .with_mirror(self.shared.mirror.clone())
+        DiskContent::new(
+            self.shared.disk.clone(),
+            self.shared.written.clone(),
+            self.shared.history.clone(),
+        )
+        .with_mirror(self.shared.mirror.clone())
     }
 
     /// Access to the disk for a device of another kind, which has its driver.

@@ -122,6 +122,8 @@ pub(super) struct Disk {
     file: File,
     /// Whether this `Disk` took the lock. Others may share the open file, and with it the lock.
     is_locked: AtomicBool,
+    /// Whether a flush for the host has failed. The kernel reports that only once, and the guest must learn of it too.
+    pub(super) has_lost_writes: AtomicBool,
     /// Whether a file server keeps the locks. It may keep them after this host has died. It may also drop them when
     /// this host is unreachable for a while; reads and writes then fail until the file is closed.
     locks_at_server: bool,
@@ -196,6 +198,7 @@ impl Disk {
         Ok(Self {
             file,
             is_locked: AtomicBool::new(false),
+            has_lost_writes: AtomicBool::new(false),
             locks_at_server,
             is_leased: config.is_leased,
             path: path.into(),
@@ -280,6 +283,25 @@ impl Disk {
     /// The alignment that direct I/O needs; `None` with the page cache, which needs none.
     pub(super) fn direct(&self) -> Option<DirectAlignment> {
         self.direct
+    }
+
+    /// Reads whole blocks into any buffer, also with direct I/O.
+    pub(super) fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+        if self.direct.is_none() {
+            return self.file.read_exact_at(buffer, offset);
+        }
+        let mut aligned = AlignedBuffer::new(buffer.len());
+        self.file.read_exact_at(aligned.bytes_mut(), offset)?;
+        buffer.copy_from_slice(aligned.bytes());
+        Ok(())
+    }
+
+    /// The first offset from `offset` on that may have data; `None` if only a hole follows.
+    pub(super) fn next_data(&self, offset: u64) -> Option<u64> {
+        match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
+            Err(rustix::io::Errno::NXIO) => None,
+            found => Some(found.unwrap_or(offset).max(offset)),
+        }
     }
 
     /// Discards the content of a range, in bytes; its content is undefined afterwards.

@@ -22,6 +22,7 @@ mod counters;
 mod device;
 mod disk;
 mod engine;
+mod history;
 mod mirror;
 mod persist;
 mod queues;
@@ -34,6 +35,7 @@ mod worker;
 mod tests;
 
 pub use content::DiskContent;
+pub use history::{DiskHistory, PointInTime};
 pub use mirror::DiskMirror;
 
 pub(crate) use config::{BlockConfig, CacheMode, ID_BYTES};

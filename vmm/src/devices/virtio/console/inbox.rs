@@ -55,6 +55,17 @@ impl Inbox {
         self.state().open = false;
     }
 
+    /// Appends all of `bytes` or nothing, even while the queue is closed.
+    pub(super) fn push(&self, bytes: &[u8]) -> bool {
+        let mut state = self.state();
+        let fits = state.bytes.len() + bytes.len() <= CAPACITY;
+        if fits {
+            state.bytes.extend(bytes);
+            signal(&self.arrived);
+        }
+        fits
+    }
+
     /// Moves up to `limit` bytes of the content to the end of `into`.
     pub(super) fn take(&self, limit: usize, into: &mut Vec<u8>) {
         let mut state = self.state();

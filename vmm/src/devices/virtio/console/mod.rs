@@ -11,6 +11,7 @@
 //!
 //! There is one port: no multiport, no hot plug, no emergency write.
 
+mod agent_port;
 mod device;
 mod inbox;
 mod persist;
@@ -18,4 +19,6 @@ mod persist;
 mod tests;
 mod worker;
 
+pub use agent_port::AgentChannel;
+pub(crate) use agent_port::AgentPort;
 pub use device::{Console, ConsoleHandle, WindowSize};

@@ -25,7 +25,7 @@ const PIECE: usize = 4096;
 
 /// Why the rings cannot be served; the device then needs a reset.
 #[derive(Debug, thiserror::Error)]
-enum ServeError {
+pub(super) enum ServeError {
     #[error(transparent)]
     Chain(#[from] ChainError),
     #[error("ring: {0}")]
@@ -35,15 +35,15 @@ enum ServeError {
 }
 
 /// A ring with buffers that are reused for each chain.
-struct Port {
-    active: ActiveQueue,
-    chain: Chain,
+pub(super) struct Port {
+    pub(super) active: ActiveQueue,
+    pub(super) chain: Chain,
     used: UsedChains,
     bytes: Vec<u8>,
 }
 
 impl Port {
-    fn new(active: ActiveQueue) -> Self {
+    pub(super) fn new(active: ActiveQueue) -> Self {
         Self {
             active,
             chain: Chain::default(),
@@ -56,7 +56,20 @@ impl Port {
         &mut self.active.queue
     }
 
-    fn give_back(&mut self, memory: &GuestMemory, written: u32) -> Result<(), ServeError> {
+    /// Raises an interrupt, if the driver wants one.
+    pub(super) fn signal(&mut self, memory: &GuestMemory, interrupt: &dyn VirtioInterrupt) {
+        if self.used.wants_interrupt(&self.active.queue, memory)
+            && let Err(error) = interrupt.used(self.active.index)
+        {
+            tracing::warn!(%error, "cannot notify the guest's console driver");
+        }
+    }
+
+    pub(super) fn give_back(
+        &mut self,
+        memory: &GuestMemory,
+        written: u32,
+    ) -> Result<(), ServeError> {
         let head = self.chain.head;
         Ok(self
             .used
@@ -166,11 +179,7 @@ impl ConsoleWorker {
     /// Raises one interrupt per ring and batch, if the driver wants one.
     fn signal(&mut self) {
         for port in [&mut self.receive, &mut self.transmit] {
-            if port.used.wants_interrupt(&port.active.queue, &self.memory)
-                && let Err(error) = self.interrupt.used(port.active.index)
-            {
-                tracing::warn!(%error, "cannot notify the guest's console driver");
-            }
+            port.signal(&self.memory, &*self.interrupt);
         }
     }
 }

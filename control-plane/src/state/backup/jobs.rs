@@ -1,0 +1,453 @@
+//! The life of a job. The log has its volumes before they are written, so a failure never leaves a file behind (BAK-04).
+
+use godwit_proto::cluster::{
+    BackupTarget, EventKind, Job, JobPhase, JobResult, ObjectRef, Owner, PlannedVolume, PoolKind,
+    Replication, Task, Tracking, VmSnapshot, Volume, VolumeContent, limits,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
+
+use super::{JobPlace, derive_id};
+use crate::state::resource::new_meta;
+use crate::state::{Context, Refusal, State, check, check_new_guest, truncate_error};
+
+const MAX_ATTEMPTS: u32 = 5;
+const MAX_NOTES: usize = 16;
+/// What a volume with a VM's memory has in addition, for the digests and the device state.
+const MEMORY_TRAILER_BYTES: u64 = 32 << 20;
+
+impl State {
+    /// The jobs that are queued or running.
+    pub fn unfinished_jobs(&self) -> impl Iterator<Item = &Job> {
+        self.objects::<Job>().filter(|job| !job.phase.is_finished())
+    }
+
+    pub(super) fn create_job(
+        &mut self,
+        context: &Context<'_>,
+        id: JobId,
+        task: &Task,
+    ) -> Result<ObjectRef, Refusal> {
+        self.check_task(task)?;
+        if let JobPlace::Nowhere(reason) = self.place_of_task(id, task) {
+            return Err(Refusal::Unavailable {
+                task: task.name(),
+                reason,
+            });
+        }
+        self.queue_job(context, id, task.clone())
+    }
+
+    fn check_task(&self, task: &Task) -> Result<(), Refusal> {
+        let guest = task
+            .guest()
+            .map(|guest| self.guests.want(guest))
+            .transpose()?;
+        task.target()
+            .map(|target| self.table::<BackupTarget>().want(target))
+            .transpose()?;
+        let snapshot = task
+            .snapshot()
+            .map(|snapshot| self.table::<VmSnapshot>().want(snapshot))
+            .transpose()?;
+        if snapshot.is_some_and(|snapshot| Some(snapshot.guest) != task.guest()) {
+            return Err(Refusal::invalid("snapshot", "belongs to another VM"));
+        }
+        if let Some(new) = task.new_guest() {
+            check_new_guest(new).map_err(|error| {
+                Refusal::invalid("the new VM", format!("is invalid: {}", error.message))
+            })?;
+            self.guests.check_new(new.id, &new.name)?;
+        }
+        let is_same = |other: &Task| match (task, other) {
+            (
+                Task::Snapshot { guest, name, .. },
+                Task::Snapshot {
+                    guest: other,
+                    name: taken,
+                    ..
+                },
+            ) => (guest, name) == (other, taken),
+            (Task::Rollback { guest, .. }, Task::Rollback { guest: other, .. }) => guest == other,
+            _ => task
+                .new_guest()
+                .zip(other.new_guest())
+                .is_some_and(|(new, other)| new.name == other.name),
+        };
+        if let Some(job) = self.unfinished_jobs().find(|job| is_same(&job.task)) {
+            let name = task
+                .new_guest()
+                .map(|new| &new.name)
+                .or(guest.map(|guest| &guest.meta.name));
+            return Err(Refusal::InUse {
+                object: format!("VM {}", name.cloned().unwrap_or_default()),
+                user: format!("job {}", job.meta.name),
+            });
+        }
+        match (task, guest) {
+            (Task::Snapshot { name, memory, .. }, Some(guest)) => {
+                let refuse = |found: &str, fix| {
+                    Err(Refusal::GuestState {
+                        name: guest.meta.name.clone(),
+                        found: found.into(),
+                        fix,
+                    })
+                };
+                self.check_new_snapshot(guest, name)?;
+                if guest.template.volumes.is_empty() {
+                    return refuse(
+                        "has no disks",
+                        "a snapshot is stored in the pools of the VM's disks",
+                    );
+                }
+                if *memory && guest.ownership.owner == Owner::Nobody {
+                    return refuse(
+                        "is not running",
+                        "start it, or take the snapshot without memory",
+                    );
+                }
+            }
+            (
+                Task::Restore {
+                    backup, new, disks, ..
+                },
+                _,
+            ) => {
+                check::text("backup", backup)?;
+                if disks.len() != new.template.volumes.len() {
+                    return Err(Refusal::invalid("disks", "must match those of the VM"));
+                }
+                for disk in disks {
+                    if self.pools.want(disk.pool)?.kind == PoolKind::Local {
+                        self.check_replica_count(disk.pool, disk.replicas)?;
+                    }
+                    check_size(disk.size_bytes)?;
+                }
+            }
+            (Task::Verify { vm, backup, .. }, _) => vm
+                .iter()
+                .chain(backup)
+                .try_for_each(|text| check::text("backup", text))?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn queue_job(
+        &mut self,
+        context: &Context<'_>,
+        id: JobId,
+        task: Task,
+    ) -> Result<ObjectRef, Refusal> {
+        let subject = match (task.new_guest(), task.guest(), task.target()) {
+            (Some(new), ..) => Some(&new.name),
+            (_, Some(guest), _) => self.guest(guest).map(|guest| &guest.meta.name),
+            (.., target) => {
+                target.and_then(|target| Some(&self.object::<BackupTarget>(target)?.meta.name))
+            }
+        };
+        let meta = new_meta(
+            context,
+            &format!("{}-{}", task.name(), subject.map_or("", String::as_str)),
+        );
+        self.table::<Job>().check_new(id, &meta.name)?;
+        let job = Job {
+            id,
+            meta,
+            task,
+            phase: JobPhase::Queued,
+            attempt: 0,
+            node: None,
+            since: context.now,
+            source: None,
+            volumes: Vec::new(),
+        };
+        Ok(self.put_job(context, job))
+    }
+
+    pub(super) fn begin_job(
+        &mut self,
+        context: &Context<'_>,
+        id: JobId,
+        node: NodeId,
+    ) -> Result<ObjectRef, Refusal> {
+        let mut job = self.want_attempt(id, None)?;
+        if job.phase != JobPhase::Queued || self.place_of(&job) != JobPlace::On(node) {
+            return Err(Refusal::Unavailable {
+                task: job.task.name(),
+                reason: "it is not this node's turn".into(),
+            });
+        }
+        let planned = self.planned_volumes(&job.task);
+        if self.volumes.len() + planned.len() > limits::MAX_VOLUMES {
+            return Err(Refusal::Limit {
+                what: "volumes",
+                max: limits::MAX_VOLUMES,
+            });
+        }
+        (job.phase, job.node, job.attempt) = (JobPhase::Running, Some(node), job.attempt + 1);
+        let guest = job
+            .task
+            .guest()
+            .filter(|_| job.task.snapshot().is_none())
+            .and_then(|guest| self.guest(guest))
+            .cloned();
+        job.source = guest
+            .as_ref()
+            .and_then(|guest| self.source_of(guest))
+            .map(Box::new);
+        if let (Task::Backup { .. }, Some(mut guest), Some(source)) =
+            (&job.task, guest, &job.source)
+        {
+            let tracking = &mut guest.backups.get_or_insert_default().tracking;
+            if tracking.is_none() {
+                let chain = JobId::from_bytes(derive_id(&[
+                    id.as_bytes(),
+                    &context.revision.get().to_be_bytes(),
+                ]));
+                *tracking = Some(Tracking {
+                    chain,
+                    complete_from: source.epoch,
+                    runs: Vec::new(),
+                });
+                self.put_guest(context, guest);
+            }
+        }
+        for (index, planned) in (0..).zip(planned) {
+            let volume = VolumeId::from_bytes(derive_id(&[
+                id.as_bytes(),
+                &job.attempt.to_be_bytes(),
+                &[index],
+            ]));
+            let home = self
+                .pool(planned.pool)
+                .filter(|pool| pool.kind == PoolKind::Local)
+                .map(|_| node);
+            self.volumes.put(Volume {
+                id: volume,
+                // Users cannot take a name with a dot.
+                meta: new_meta(context, &format!("job.{volume}")),
+                pool: planned.pool,
+                node: home,
+                size_bytes: planned.size_bytes,
+                attached: None,
+                erasing: false,
+                content: Some(VolumeContent { is_blank: false }),
+                replication: home
+                    .map(|node| Box::new(Replication::new(node, planned.pool, 1, context.now))),
+                holder: Some(ObjectRef::Job(id)),
+            });
+            self.changed(context, ObjectRef::Volume(volume));
+            job.volumes.push(volume);
+        }
+        Ok(self.put_job(context, job))
+    }
+
+    /// The volumes that a task creates, in the order of its disks.
+    #[must_use]
+    pub fn planned_volumes(&self, task: &Task) -> Vec<PlannedVolume> {
+        let copy = |volume: &Volume| PlannedVolume {
+            pool: volume.pool,
+            size_bytes: volume.size_bytes,
+            data_bytes: 0,
+            replicas: volume.replication.as_ref().map_or(1, |found| found.wanted),
+        };
+        let mut planned: Vec<_> = self.volumes_read_by(task).into_iter().map(copy).collect();
+        match task {
+            Task::Backup { .. } => planned.clear(),
+            Task::Restore { disks, .. } => planned.clone_from(disks),
+            Task::Snapshot {
+                guest,
+                memory: true,
+                ..
+            } => {
+                let size_bytes = self
+                    .guest(*guest)
+                    .map_or(0, |guest| guest.template.memory_bytes)
+                    + MEMORY_TRAILER_BYTES;
+                planned.extend(planned.first().map(|first| PlannedVolume {
+                    size_bytes,
+                    ..*first
+                }));
+            }
+            _ => {}
+        }
+        planned
+    }
+
+    pub(super) fn finish_job(
+        &mut self,
+        context: &Context<'_>,
+        id: JobId,
+        attempt: u32,
+        sizes: &[u64],
+        result: &JobResult,
+    ) -> Result<ObjectRef, Refusal> {
+        let mut job = self.want_attempt(id, Some(attempt))?;
+        if job.phase != JobPhase::Running
+            || sizes.len() != job.volumes.len()
+            || result.notes.len() > MAX_NOTES
+        {
+            return Err(Refusal::invalid("result", "does not fit the job"));
+        }
+        sizes.iter().try_for_each(|size| check_size(*size))?;
+        result
+            .notes
+            .iter()
+            .chain(&result.backup)
+            .try_for_each(|text| check::text("result", text))?;
+        let mut result = JobResult {
+            resumes: None,
+            ..result.clone()
+        };
+        let message = self.apply_result(context, &job, sizes, &mut result)?;
+        (job.phase, job.source) = (JobPhase::Succeeded(Box::new(result)), None);
+        let subject = job
+            .task
+            .guest()
+            .map_or(ObjectRef::Job(id), ObjectRef::Guest);
+        self.happened(context, subject, EventKind::Operation, message);
+        Ok(self.put_job(context, job))
+    }
+
+    pub(super) fn fail_job(
+        &mut self,
+        context: &Context<'_>,
+        mut job: Job,
+        error: CodedError,
+        is_transient: bool,
+    ) -> ObjectRef {
+        for volume in std::mem::take(&mut job.volumes) {
+            self.discard_volume(context, volume);
+        }
+        let error = truncate_error(error);
+        // Another attempt would show a later moment than the one that the user has asked for.
+        let may_repeat = !matches!(
+            job.task,
+            Task::Snapshot { .. } | Task::Clone { .. } | Task::Rollback { .. }
+        );
+        let (object, name) = (ObjectRef::Job(job.id), &job.meta.name);
+        job.source = None;
+        if is_transient
+            && may_repeat
+            && job.phase == JobPhase::Running
+            && job.attempt < MAX_ATTEMPTS
+        {
+            self.happened(
+                context,
+                object,
+                EventKind::Updated,
+                format!("job {name} starts again: {}", error.message),
+            );
+            job.phase = JobPhase::Queued;
+            return self.put_job(context, job);
+        }
+        match job.task {
+            Task::Backup { guest, .. } => {
+                self.note_failed_backup(context, guest, &error.to_string());
+            }
+            _ => self.happened(
+                context,
+                object,
+                EventKind::Failed,
+                format!("job {name} failed: {error}"),
+            ),
+        }
+        job.phase = JobPhase::Failed(Box::new(error));
+        self.put_job(context, job)
+    }
+
+    /// Cancels the jobs of a VM that is being deleted, unless it has snapshots.
+    pub(in crate::state) fn release_from_jobs(
+        &mut self,
+        context: &Context<'_>,
+        guest: GuestId,
+    ) -> Result<(), Refusal> {
+        if let Some(snapshot) = self.snapshots_of(guest).next() {
+            return Err(self.in_use(
+                ObjectRef::Guest(guest),
+                format!("snapshot {}", snapshot.meta.name),
+            ));
+        }
+        let jobs: Vec<Job> = self
+            .unfinished_jobs()
+            .filter(|job| job.task.guest() == Some(guest))
+            .cloned()
+            .collect();
+        for job in jobs {
+            self.fail_job(
+                context,
+                job,
+                CodedError::new(ErrorCode::Cancelled, "the VM was deleted"),
+                false,
+            );
+        }
+        Ok(())
+    }
+
+    /// Turns the volumes of a job into ordinary ones.
+    pub(in crate::state) fn keep_volumes_of(&mut self, context: &Context<'_>, id: JobId) {
+        let Some(mut job) = self.object::<Job>(id).cloned() else {
+            return;
+        };
+        for id in std::mem::take(&mut job.volumes) {
+            if let Some(volume) = self.volume(id).cloned() {
+                self.volumes.put(Volume {
+                    holder: None,
+                    ..volume
+                });
+            }
+        }
+        self.put_job(context, job);
+    }
+
+    /// An unfinished job, which must be at `attempt` if that is given.
+    pub(super) fn want_attempt(&self, id: JobId, attempt: Option<u32>) -> Result<Job, Refusal> {
+        let job = self.table::<Job>().want(id)?;
+        match job.phase.is_finished() || attempt.is_some_and(|attempt| attempt != job.attempt) {
+            true => Err(Refusal::OperationEnded),
+            false => Ok(job.clone()),
+        }
+    }
+
+    fn put_job(&mut self, context: &Context<'_>, mut job: Job) -> ObjectRef {
+        (job.meta.revision, job.since) = (context.revision, context.now);
+        let (object, is_finished) = (ObjectRef::Job(job.id), job.phase.is_finished());
+        self.table_mut::<Job>().put(job);
+        self.changed(context, object);
+        let finished = || self.objects::<Job>().filter(|job| job.phase.is_finished());
+        if is_finished
+            && finished().count() > limits::MAX_FINISHED_JOBS
+            && let Some(oldest) = finished()
+                .min_by_key(|job| job.meta.revision)
+                .map(|job| job.id)
+        {
+            self.table_mut::<Job>().remove(oldest);
+            self.deleted(context, ObjectRef::Job(oldest));
+        }
+        object
+    }
+
+    /// Takes a volume from its job, snapshot or VM, and has its files deleted.
+    pub(super) fn discard_volume(&mut self, context: &Context<'_>, id: VolumeId) {
+        if let Some(volume) = self.volume(id).cloned() {
+            self.volumes.put(Volume {
+                holder: None,
+                attached: None,
+                ..volume
+            });
+            // It exists, and nothing uses it.
+            let _ = self.erase_volume(context, id);
+        }
+    }
+}
+
+fn check_size(size_bytes: u64) -> Result<(), Refusal> {
+    match size_bytes > 0 && size_bytes.is_multiple_of(512) {
+        true => Ok(()),
+        false => Err(Refusal::invalid(
+            "size",
+            "must be a nonzero multiple of 512 bytes",
+        )),
+    }
+}

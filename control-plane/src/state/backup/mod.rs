@@ -1,0 +1,108 @@
+//! Commands about snapshots, backups and their jobs (`docs/spec/backup.md`).
+//!
+//! | module | job |
+//! |---|---|
+//! | `targets` | targets and schedules |
+//! | `jobs` | the life of a job, and of the volumes that it writes |
+//! | `results` | what a job that has succeeded changes |
+//! | `sources` | where a job can run, and whether what it has read is valid |
+//! | `snapshots` | deletes snapshots, and keeps them with their VM |
+
+mod jobs;
+mod results;
+mod snapshots;
+mod sources;
+mod targets;
+
+use godwit_proto::cluster::{BackupCommand, Guest, ObjectRef};
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+pub use self::sources::{JobPlace, VolumeSource};
+use super::{Context, Refusal, State};
+
+/// A VM that starts or migrates more often between two backups is read completely.
+const MAX_RUNS: usize = 64;
+
+impl State {
+    pub(super) fn apply_backup(
+        &mut self,
+        context: &Context<'_>,
+        command: &BackupCommand,
+    ) -> Result<ObjectRef, Refusal> {
+        match command {
+            BackupCommand::PutTarget { id, name, access } => {
+                self.put_target(context, *id, name, access)
+            }
+            BackupCommand::DeleteTarget(id) => self.delete_target(context, *id),
+            BackupCommand::PutSchedule { id, name, plan } => {
+                self.put_schedule(context, *id, name, plan)
+            }
+            BackupCommand::DeleteSchedule(id) => {
+                self.delete_object::<godwit_proto::cluster::BackupSchedule>(context, *id)
+            }
+            BackupCommand::Trigger {
+                schedule,
+                due,
+                missed,
+            } => self.trigger(context, *schedule, *due, *missed),
+            BackupCommand::DeleteSnapshot(id) => self.delete_snapshot(context, *id),
+            BackupCommand::CreateJob(id, task) => self.create_job(context, *id, task),
+            BackupCommand::BeginJob(id, node) => self.begin_job(context, *id, *node),
+            BackupCommand::FinishJob {
+                job,
+                attempt,
+                sizes,
+                result,
+            } => self.finish_job(context, *job, *attempt, sizes, result),
+            BackupCommand::FailJob {
+                job,
+                attempt,
+                error,
+                is_transient,
+            } => {
+                let job = self.want_attempt(*job, Some(*attempt))?;
+                Ok(self.fail_job(context, job, (**error).clone(), *is_transient))
+            }
+            BackupCommand::CancelJob(id) => {
+                let job = self.want_attempt(*id, None)?;
+                Ok(self.fail_job(
+                    context,
+                    job,
+                    CodedError::new(ErrorCode::Cancelled, "the job was canceled"),
+                    false,
+                ))
+            }
+        }
+    }
+}
+
+/// Records the processes that may write to the VM's disks from now on (BAK-08).
+pub(super) fn track_runs(guest: &mut Guest) {
+    let Some(tracking) = guest
+        .backups
+        .as_mut()
+        .and_then(|backups| backups.tracking.as_mut())
+    else {
+        return;
+    };
+    for run in guest.ownership.runners() {
+        if !tracking.runs.contains(&run) {
+            tracking.runs.push(run);
+        }
+    }
+    if tracking.runs.len() > MAX_RUNS {
+        tracking.complete_from = tracking.runs.remove(0).1.next();
+    }
+}
+
+/// Makes the next backup read everything, because the disks may differ from what their processes wrote.
+pub(super) fn end_tracking(guest: &mut Guest) {
+    if let Some(backups) = &mut guest.backups {
+        backups.tracking = None;
+    }
+}
+
+/// An ID that every replica derives alike.
+fn derive_id(parts: &[&[u8]]) -> [u8; 16] {
+    xxhash_rust::xxh3::xxh3_128(&parts.concat()).to_be_bytes()
+}

@@ -1,0 +1,291 @@
+//! What a job that has succeeded changes. One entry turns its volumes into a snapshot or into the disks of a VM.
+
+use godwit_proto::cluster::{
+    CpuChoice, FailoverPolicy, GuestTemplate, Job, JobResult, NewGuest, ObjectRef, RunIntent, Task,
+    VmSnapshot, Volume, limits,
+};
+use godwit_proto::id::{GuestId, SnapshotId, Timestamp, VolumeId};
+
+use super::end_tracking;
+use crate::state::guest::check_gone;
+use crate::state::resource::new_meta;
+use crate::state::{Context, Refusal, State};
+
+impl State {
+    /// Returns the text of the event. Nothing changes if it fails.
+    pub(super) fn apply_result(
+        &mut self,
+        context: &Context<'_>,
+        job: &Job,
+        sizes: &[u64],
+        result: &mut JobResult,
+    ) -> Result<String, Refusal> {
+        // The node of a backup has checked this before it made the backup visible.
+        if !matches!(job.task, Task::Backup { .. }) && !self.is_source_intact(job) {
+            return Err(Refusal::Unavailable {
+                task: job.task.name(),
+                reason: "the VM was started, stopped, changed or migrated meanwhile".into(),
+            });
+        }
+        let taken = result.taken_ms.map_or(context.now, Timestamp::from_millis);
+        match &job.task {
+            Task::Snapshot { guest, name, .. } => {
+                let name = self.check_new_snapshot(self.guests.want(*guest)?, name)?;
+                let source = job.source.as_ref().ok_or(Refusal::OperationEnded)?;
+                let id = SnapshotId::from_bytes(*job.id.as_bytes());
+                self.table::<VmSnapshot>().check_new(id, &name)?;
+                let disks = source
+                    .template
+                    .volumes
+                    .iter()
+                    .map(|disk| format!("{name}.{}", disk.id));
+                let names = disks.chain([format!("{name}..memory")]).collect();
+                self.release_volumes(context, job, sizes, names, Some(ObjectRef::Snapshot(id)));
+                let mut meta = new_meta(context, &name);
+                meta.created = taken;
+                let snapshot = VmSnapshot {
+                    id,
+                    meta,
+                    guest: *guest,
+                    template: with_volumes(&source.template, job),
+                    memory: job.volumes.get(source.template.volumes.len()).copied(),
+                    baseline: source.baseline,
+                    result: result.clone(),
+                };
+                self.table_mut::<VmSnapshot>().put(snapshot);
+                self.changed(context, ObjectRef::Snapshot(id));
+                Ok(format!("created snapshot {name}"))
+            }
+            Task::Rollback {
+                guest,
+                snapshot,
+                start,
+            } => self.roll_back(context, job, sizes, (*guest, *snapshot, *start), result),
+            Task::Clone { new, .. } | Task::Restore { new, .. } => {
+                self.create_copy(context, job, sizes, new, result)?;
+                Ok(format!(
+                    "finished the {} of VM {}",
+                    job.task.name(),
+                    new.name
+                ))
+            }
+            Task::Backup { guest, .. } => {
+                let mut guest = self.guests.want(*guest)?.clone();
+                let backups = guest.backups.get_or_insert_default();
+                (backups.last_success, backups.last_error) =
+                    (backups.last_success.max(Some(taken)), None);
+                let notes: String = result.notes.iter().flat_map(|note| ["; ", note]).collect();
+                let message = format!("backed up VM {}{notes}", guest.meta.name);
+                self.put_guest(context, guest);
+                Ok(message)
+            }
+            Task::Verify { .. } | Task::Prune { .. } => {
+                Ok(format!("job {} has succeeded", job.meta.name))
+            }
+        }
+    }
+
+    /// Replaces the VM's volumes with the job's, which take over their names (BAK-05).
+    fn roll_back(
+        &mut self,
+        context: &Context<'_>,
+        job: &Job,
+        sizes: &[u64],
+        (id, snapshot, start): (GuestId, SnapshotId, bool),
+        result: &mut JobResult,
+    ) -> Result<String, Refusal> {
+        let mut guest =
+            self.want_stopped(id, None, "it was started during the rollback; try again")?;
+        check_gone(&guest)?;
+        let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
+        let volume_node = self.volume_node(&guest);
+        self.detach(context, &guest);
+        let (mut names, mut counts) = (Vec::new(), Vec::new());
+        for disk in &snapshot.template.volumes {
+            let current = guest
+                .template
+                .volumes
+                .iter()
+                .find(|current| current.id == disk.id);
+            counts.push(
+                current
+                    .and_then(|current| self.volume(current.volume)?.replication.as_ref())
+                    .map_or(1, |found| found.wanted),
+            );
+            names.push(
+                match current
+                    .and_then(|current| self.volume(current.volume))
+                    .cloned()
+                {
+                    Some(old) => {
+                        self.rename_volume(context, old.clone(), format!("replaced.{}", old.id));
+                        self.discard_volume(context, old.id);
+                        old.meta.name
+                    }
+                    None => format!("{}-{}", guest.meta.name, disk.id),
+                },
+            );
+        }
+        self.release_volumes(context, job, sizes, names, None);
+        for (volume, wanted) in job.volumes.iter().zip(counts) {
+            self.raise_replica_count(context, *volume, wanted);
+        }
+        // Where the VM may run and what it may send are policies, which a rollback must not undo.
+        let mut template = with_volumes(&snapshot.template, job);
+        template.node_selector = guest.template.node_selector;
+        let networks = |template: &GuestTemplate| {
+            Vec::from_iter(template.networks.iter().map(|nic| nic.id.clone()))
+        };
+        let before = networks(&template);
+        template.networks = guest.template.networks;
+        if networks(&template) != before {
+            template.slots = template
+                .device_set()
+                .keep(template.slots.stored())
+                .unwrap_or_default();
+        }
+        let resumes = start && snapshot.memory.is_some();
+        if resumes || template.cpu != guest.template.cpu {
+            let is_promised = resumes || template.cpu == CpuChoice::Cluster;
+            guest.baseline = snapshot
+                .baseline
+                .filter(|baseline| is_promised && self.baseline(*baseline).is_some());
+        }
+        (guest.template, guest.intent, guest.meta.generation) =
+            (template, RunIntent::Stopped, guest.meta.generation.next());
+        end_tracking(&mut guest);
+        let message = format!(
+            "rolled VM {} back to snapshot {}",
+            guest.meta.name, snapshot.meta.name
+        );
+        self.attach(context, &guest);
+        self.put_guest(context, guest);
+        self.end_drains(context, volume_node.as_slice());
+        if let Some(node) = job.node.filter(|_| start) {
+            match self.start(context, id, node, None) {
+                Ok(_) => {
+                    result.resumes = self
+                        .guest(id)
+                        .map(|guest| guest.ownership.highest)
+                        .filter(|_| resumes);
+                }
+                Err(refusal) => result.notes.push(format!(
+                    "the VM was not started: {}",
+                    refusal.to_coded_error()
+                )),
+            }
+        }
+        Ok(message)
+    }
+
+    fn create_copy(
+        &mut self,
+        context: &Context<'_>,
+        job: &Job,
+        sizes: &[u64],
+        new: &NewGuest,
+        result: &mut JobResult,
+    ) -> Result<(), Refusal> {
+        let mut new = NewGuest {
+            template: with_volumes(&new.template, job),
+            ..new.clone()
+        };
+        let without_disks = GuestTemplate {
+            volumes: Vec::new(),
+            slots: Default::default(),
+            ..new.template.clone()
+        };
+        self.guests.check_new(new.id, &new.name)?;
+        self.check_template(new.id, &without_disks, new.failover)?;
+        self.check_nat_addresses(&new.template)?;
+        if new.template.volumes.len() != job.volumes.len() {
+            return Err(Refusal::invalid("disks", "of the VM have changed"));
+        }
+        let mut local = job
+            .volumes
+            .iter()
+            .filter_map(|id| self.volume(*id))
+            .filter(|volume| volume.node.is_some());
+        if new.failover != FailoverPolicy::Never
+            && local.any(|volume| self.check_replica_count(volume.pool, 2).is_err())
+        {
+            new.failover = FailoverPolicy::Never;
+            result
+                .notes
+                .push("failover is off, because only one node has the VM's pool".into());
+        }
+        let names = new
+            .template
+            .volumes
+            .iter()
+            .map(|disk| format!("{}-{}", new.name, disk.id))
+            .collect();
+        self.release_volumes(context, job, sizes, names, None);
+        // Everything that could reject the VM was checked above.
+        self.create_guest(context, &new).map(drop)
+    }
+
+    /// Gives the job's volumes their names, sizes, replicas and new holder.
+    fn release_volumes(
+        &mut self,
+        context: &Context<'_>,
+        job: &Job,
+        sizes: &[u64],
+        names: Vec<String>,
+        holder: Option<ObjectRef>,
+    ) {
+        let planned = self.planned_volumes(&job.task);
+        for (index, ((id, size_bytes), name)) in
+            job.volumes.iter().zip(sizes).zip(names).enumerate()
+        {
+            let Some(volume) = self.volume(*id).cloned() else {
+                continue;
+            };
+
+            let name = self.free_name(name, *id);
+            self.rename_volume(
+                context,
+                Volume {
+                    holder,
+                    size_bytes: *size_bytes,
+                    ..volume
+                },
+                name,
+            );
+            self.raise_replica_count(
+                context,
+                *id,
+                planned.get(index).map_or(1, |planned| planned.replicas),
+            );
+        }
+    }
+
+    fn free_name(&self, name: String, id: VolumeId) -> String {
+        match self.volumes.by_name(&name).is_none()
+            && (name.len() <= limits::MAX_NAME_BYTES || name.contains('.'))
+        {
+            true => name,
+            false => format!(
+                "{}-{id}",
+                &name[..name.floor_char_boundary(limits::MAX_NAME_BYTES - 37)]
+            ),
+        }
+    }
+
+    fn rename_volume(&mut self, context: &Context<'_>, mut volume: Volume, name: String) {
+        self.volumes.remove(volume.id);
+        (volume.meta.name, volume.meta.revision) = (name, context.revision);
+        self.changed(context, ObjectRef::Volume(volume.id));
+        self.volumes.put(volume);
+    }
+}
+
+fn with_volumes(template: &GuestTemplate, job: &Job) -> GuestTemplate {
+    let mut template = template.clone();
+    template
+        .volumes
+        .iter_mut()
+        .zip(&job.volumes)
+        .for_each(|(disk, volume)| disk.volume = *volume);
+    template
+}

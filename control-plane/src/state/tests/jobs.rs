@@ -1,0 +1,289 @@
+//! Snapshots, rollbacks, schedules and recoveries in the state.
+
+use godwit_proto::cluster::{
+    BackupCommand, BackupSchedule, Command, FailoverPolicy, Job, JobPhase, Labels, ObservedState,
+    ReplicaChange, SchedulePlan, TargetAccess, Task, VmSnapshot,
+};
+use godwit_proto::id::{JobId, ScheduleId, SnapshotId, TargetId, Timestamp};
+
+use super::replicated::{Cluster, VM, node, volume};
+use super::restored;
+use crate::state::{JobPlace, Refusal};
+
+impl Cluster {
+    /// The VM runs on node 1, without failover, on a volume with one replica.
+    fn unreplicated() -> Self {
+        let mut this = Self::new(3);
+        this.failover = FailoverPolicy::Never;
+        this.create_volume(1, &[1]);
+        this.create_vm(&[1]);
+        this.start(1).unwrap();
+        this
+    }
+
+    fn job(&self, id: JobId) -> &Job {
+        self.state().object(id).unwrap()
+    }
+
+    fn begin(&mut self, task: Task) -> Result<JobId, Refusal> {
+        let id = JobId::from_bytes(self.new_id());
+        self.apply(Command::Backup(BackupCommand::CreateJob(
+            id,
+            Box::new(task),
+        )))?;
+        let JobPlace::On(node) = self.state().place_of(self.job(id)) else {
+            panic!("the job has no node")
+        };
+        self.apply(Command::Backup(BackupCommand::BeginJob(id, node)))
+            .map(|()| id)
+    }
+
+    fn finish(&mut self, job: JobId) -> Result<(), Refusal> {
+        let sizes = vec![1 << 30; self.job(job).volumes.len()];
+        self.apply(Command::Backup(BackupCommand::FinishJob {
+            job,
+            attempt: 1,
+            sizes,
+            result: Box::default(),
+        }))
+    }
+
+    fn begin_snapshot(&mut self) -> JobId {
+        self.begin(Task::Snapshot {
+            guest: VM,
+            name: "before".into(),
+            memory: false,
+        })
+        .unwrap()
+    }
+
+    fn snapshot(&mut self) -> SnapshotId {
+        let job = self.begin_snapshot();
+        self.finish(job).unwrap();
+        self.state().snapshots_of(VM).next().unwrap().id
+    }
+
+    fn wanted(&self, volume: godwit_proto::id::VolumeId) -> u8 {
+        self.state()
+            .volume(volume)
+            .unwrap()
+            .replication
+            .as_ref()
+            .unwrap()
+            .wanted
+    }
+
+    fn copy_in(&self, snapshot: SnapshotId) -> godwit_proto::id::VolumeId {
+        self.state()
+            .object::<VmSnapshot>(snapshot)
+            .unwrap()
+            .volumes()
+            .next()
+            .unwrap()
+    }
+}
+
+#[test]
+fn a_snapshot_that_a_restart_has_overtaken_is_rejected_and_leaves_no_volume() {
+    let mut cluster = Cluster::unreplicated();
+    let job = cluster.begin_snapshot();
+    let partial = cluster.job(job).volumes[0];
+    cluster.observe(ObservedState::Stopped).unwrap();
+    cluster.start(1).unwrap();
+    assert!(matches!(
+        cluster.finish(job),
+        Err(Refusal::Unavailable { .. })
+    ));
+    cluster
+        .apply(Command::Backup(BackupCommand::CancelJob(job)))
+        .unwrap();
+    assert!(cluster.state().volume(partial).unwrap().erasing);
+    assert_eq!(cluster.state().snapshots_of(VM).count(), 0);
+}
+
+#[test]
+fn a_rollback_discards_the_old_volume_only_when_the_vm_is_off_and_keeps_its_replica_count() {
+    let mut cluster = Cluster::unreplicated();
+    let snapshot = cluster.snapshot();
+    cluster.change(1, ReplicaChange::SetWanted(3)).unwrap();
+    assert_eq!(cluster.wanted(cluster.copy_in(snapshot)), 3);
+    let job = cluster
+        .begin(Task::Rollback {
+            guest: VM,
+            snapshot,
+            start: true,
+        })
+        .unwrap();
+    assert!(
+        cluster
+            .apply(Command::Backup(BackupCommand::DeleteSnapshot(snapshot)))
+            .is_err()
+    );
+    assert!(cluster.finish(job).is_err());
+    assert!(!cluster.state().volume(volume(1)).unwrap().erasing);
+    cluster.observe(ObservedState::Stopped).unwrap();
+    cluster.finish(job).unwrap();
+    let new = cluster
+        .state()
+        .volumes()
+        .find(|found| found.meta.name == "v1")
+        .unwrap();
+    assert_eq!((new.attached, cluster.wanted(new.id)), (Some(VM), 3));
+    assert!(cluster.state().volume(volume(1)).unwrap().erasing);
+    assert!(
+        restored(cluster.state())
+            .objects::<VmSnapshot>()
+            .eq(cluster.state().objects::<VmSnapshot>())
+    );
+}
+
+#[test]
+fn a_vm_whose_node_is_down_is_not_rolled_back() {
+    let mut cluster = Cluster::running(3);
+    let snapshot = cluster.snapshot();
+    cluster.lapse(1).unwrap();
+    let refusal = cluster
+        .begin(Task::Rollback {
+            guest: VM,
+            snapshot,
+            start: true,
+        })
+        .unwrap_err();
+    assert!(
+        refusal.to_coded_error().message.contains("the node of VM"),
+        "{refusal:?}"
+    );
+}
+
+#[test]
+fn a_drain_does_not_wait_for_a_snapshot_that_is_beside_a_replica_of_its_vm() {
+    let mut cluster = Cluster::new(3);
+    cluster.failover = FailoverPolicy::Never;
+    cluster.create_volume(1, &[1, 2]);
+    cluster.create_volume(2, &[1]);
+    cluster.create_vm(&[1, 2]);
+    cluster.start(1).unwrap();
+    cluster.sync();
+    let snapshot = cluster.snapshot();
+    cluster.migrate(2).unwrap();
+    cluster.sync();
+    cluster.open_window().unwrap();
+    cluster.complete().unwrap();
+    cluster.sync();
+    let state = cluster.state();
+    let mut copies = state.object::<VmSnapshot>(snapshot).unwrap().volumes();
+    assert!(copies.all(|copy| !state.is_left_behind(state.volume(copy).unwrap(), node(1))));
+}
+
+#[test]
+fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
+    let mut cluster = Cluster::unreplicated();
+    let (target, schedule) = (
+        TargetId::from_bytes([1; 16]),
+        ScheduleId::from_bytes([1; 16]),
+    );
+    let access = Box::new(TargetAccess {
+        location: "/backups".into(),
+        endpoint: None,
+        region: None,
+        repository: "1".into(),
+        secret_digest: [0; 32],
+    });
+    let plan = Box::new(SchedulePlan {
+        target,
+        guests: Labels::none(),
+        minutes: vec![120],
+        weekdays: 0x7f,
+        time_zone: "UTC".into(),
+        keep: [0; 6],
+    });
+    cluster
+        .apply(Command::Backup(BackupCommand::PutTarget {
+            id: target,
+            name: "offsite".into(),
+            access,
+        }))
+        .unwrap();
+    cluster
+        .apply(Command::Backup(BackupCommand::PutSchedule {
+            id: schedule,
+            name: "nightly".into(),
+            plan,
+        }))
+        .unwrap();
+    let created = cluster
+        .state()
+        .object::<BackupSchedule>(schedule)
+        .unwrap()
+        .last_due
+        .as_millis();
+    let mut trigger = |after: u64| {
+        cluster
+            .apply(Command::Backup(BackupCommand::Trigger {
+                schedule,
+                due: Timestamp::from_millis(created + after),
+                missed: None,
+            }))
+            .is_ok()
+    };
+    assert_eq!(
+        [1000, 1000, 2000, 1000].map(&mut trigger),
+        [true, false, true, false]
+    );
+    assert!(
+        cluster
+            .state()
+            .objects::<Job>()
+            .map(|job| &job.phase)
+            .eq([&JobPhase::Queued])
+    );
+    assert!(
+        cluster
+            .vm()
+            .backups
+            .as_ref()
+            .unwrap()
+            .last_error
+            .as_ref()
+            .unwrap()
+            .contains("has not finished")
+    );
+    assert!(
+        cluster
+            .apply(Command::Backup(BackupCommand::DeleteTarget(target)))
+            .is_err()
+    );
+}
+
+#[test]
+fn a_later_recovery_of_the_same_state_skips_what_the_first_one_has_used() {
+    let cluster = Cluster::running(3);
+    let [first, second] = [1_800_000_000_000, 1_800_000_060_000].map(|now| {
+        let mut state = cluster.state().clone();
+        state
+            .recover(
+                &[node(1), node(3)].into(),
+                false,
+                Timestamp::from_millis(now),
+            )
+            .unwrap();
+        assert_eq!(crate::invariants::check(&state), []);
+        [
+            state.revision().get(),
+            state.guest(VM).unwrap().ownership.highest.get(),
+            state
+                .volume(volume(1))
+                .unwrap()
+                .mirrored()
+                .unwrap()
+                .last_term,
+        ]
+    });
+    assert!(
+        first
+            .iter()
+            .zip(second)
+            .all(|(first, second)| first + 50 < second),
+        "{first:?} {second:?}"
+    );
+}

@@ -1,0 +1,48 @@
+//! The interface of the daemon to the API for backups, jobs and the content of VMs.
+
+use godwit_backup::Id;
+use godwit_proto::api::{BackupList, CreateBackupTarget, GuestAgent, JobProgress, VmDefinition};
+use godwit_proto::cluster::TargetAccess;
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
+
+use super::cluster::{BoxFuture, Stream};
+
+/// What the daemon does with repositories and VMs for the API. The methods that use a repository may take minutes.
+pub trait Backups: Send + Sync + 'static {
+    /// Opens or creates a repository, and stores its key and credentials on this node. Returns what the log may contain.
+    fn register_target(
+        &self,
+        request: CreateBackupTarget,
+    ) -> BoxFuture<'_, Result<TargetAccess, CodedError>>;
+
+    /// The backups in a repository.
+    fn list_backups(&self, target: TargetId) -> BoxFuture<'_, Result<BackupList, CodedError>>;
+
+    /// The VM in a backup.
+    fn describe_backup(
+        &self,
+        target: TargetId,
+        backup: Id,
+    ) -> BoxFuture<'_, Result<VmDefinition, CodedError>>;
+
+    /// Deletes a backup.
+    fn delete_backup(&self, target: TargetId, backup: Id) -> BoxFuture<'_, Result<(), CodedError>>;
+
+    /// The progress of a job; `None` if its node does not respond immediately.
+    fn job_progress(&self, node: NodeId, job: JobId) -> BoxFuture<'_, Option<JobProgress>>;
+
+    /// Queries the guest agent of a VM on `node`.
+    fn guest_agent(
+        &self,
+        node: NodeId,
+        guest: GuestId,
+    ) -> BoxFuture<'_, Result<GuestAgent, CodedError>>;
+
+    /// The content of a volume, which `node` can read.
+    fn export_volume(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+    ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>>;
+}

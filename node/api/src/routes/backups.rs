@@ -1,0 +1,313 @@
+//! Backups: make, list, restore, verify, delete, prune; and the dump of the cluster's own state.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_backup::Id;
+use godwit_control_plane::scheduler::Purpose;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{
+    BackupId, BackupList, ClusterDump, CreateBackup, CreateGuest, Failover, RestoreBackup,
+    VerifyBackups, VmDefinition,
+};
+use godwit_proto::cluster::{
+    BackupTarget, NewGuest, Node, PlannedVolume, Pool, PoolKind, Scheduling, Task,
+};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{
+    self, AlreadyExists, Busy, Disk, InUse, NotFound, SnapshotInvalid, SnapshotNewer, TimedOut,
+    Unschedulable,
+};
+use godwit_proto::id::{GuestId, NodeId, TargetId};
+use godwit_system::random;
+
+use super::super::connection::Connection;
+use super::super::definition::{remove_identity, without_volumes};
+use super::super::error::ApiError;
+use super::super::extract::{Json, Name, NoBody, NoQuery};
+use super::super::idempotency::Requester;
+use super::super::openapi::{Routes, answers};
+use super::super::response::json;
+use super::super::service::Api;
+use super::super::time_limit::TimeLimit;
+use super::super::{find, placing, view};
+use super::jobs::{queue, queues};
+
+const TARGET_ERRORS: &[ErrorCode] = &[Disk, Busy, InUse, TimedOut, SnapshotInvalid];
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    let path = |action: &str| format!("/v1/backup-targets/{{backup-target}}/{action}");
+    routes
+        .post("/v1/guests/{guest}/backups", create, queues("createBackup", "Backs up a VM."))
+        .get(&path("backups"), list, answers::<BackupList>(200, "listBackups", "Lists the backups in a target.").reads())
+        .fails(TARGET_ERRORS)
+        .post(&path("forget"), forget, answers::<BackupId>(200, "deleteBackup", "Deletes a backup. A prune frees its space.").reads())
+        .fails(TARGET_ERRORS)
+        .post(&path("restore"), restore, queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS))
+        .note("The VM gets a new ID. It keeps its MAC addresses and published ports unless it gets another name or they are in use.")
+        .fails(&[SnapshotNewer, Unschedulable])
+        .post(&path("verify"), verify, queues("verifyBackups", "Reads the data of backups back."))
+        .note("The job fails if data is missing or damaged, and names the backups that need it.")
+        .post(&path("prune"), prune, queues("pruneBackups", "Frees the space of deleted backups."))
+        .get("/v1/cluster/state", dump, answers::<ClusterDump>(200, "dumpCluster", "Dumps the cluster state, for `godwit cluster backup`.").reads())
+        .note("This is available only on the local socket.")
+        .fails(&[ErrorCode::CertificateInvalid])
+}
+
+fn parse(backup: &str) -> Result<Id, ApiError> {
+    backup
+        .parse()
+        .map_err(|why| ApiError::invalid(format!("invalid backup ID: {why}")))
+}
+
+/// Finds a target whose repository the request will use.
+async fn open(api: &Api, time: &TimeLimit, name: &str) -> Result<TargetId, CodedError> {
+    api.refresh(false).await?;
+    time.lift();
+    api.look(|state| state.resolve::<BackupTarget>(name).map(|target| target.id))
+}
+
+async fn create(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<CreateBackup>,
+) -> Result<Response, ApiError> {
+    queue(&api, &requester.request(&request), |state| {
+        let (guest, target) = (
+            find::guest(state, &name)?.id,
+            state.resolve::<BackupTarget>(&request.target)?.id,
+        );
+        Ok(Task::Backup {
+            guest,
+            target,
+            schedule: None,
+            full: request.full,
+        })
+    })
+    .await
+}
+
+async fn list(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    _: NoQuery,
+) -> Result<Response, ApiError> {
+    Ok(json(
+        StatusCode::OK,
+        &api.cluster
+            .list_backups(open(&api, &time, &name).await?)
+            .await?,
+    ))
+}
+
+async fn forget(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    _: NoQuery,
+    Json(request): Json<BackupId>,
+) -> Result<Response, ApiError> {
+    let backup = parse(&request.backup)?;
+    api.cluster
+        .delete_backup(open(&api, &time, &name).await?, backup)
+        .await?;
+    Ok(json(StatusCode::OK, &request))
+}
+
+async fn verify(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<VerifyBackups>,
+) -> Result<Response, ApiError> {
+    request.backup.as_deref().map(parse).transpose()?;
+    queue(&api, &requester.request(&request), |state| {
+        Ok(Task::Verify {
+            target: state.resolve::<BackupTarget>(&name)?.id,
+            vm: request.vm.clone(),
+            backup: request.backup.clone(),
+        })
+    })
+    .await
+}
+
+async fn prune(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    queue(&api, &requester.request(&()), |state| {
+        Ok(Task::Prune {
+            target: state.resolve::<BackupTarget>(&name)?.id,
+        })
+    })
+    .await
+}
+
+async fn restore(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<RestoreBackup>,
+) -> Result<Response, ApiError> {
+    let backup = parse(&request.backup)?;
+    let target = open(&api, &time, &name).await?;
+    let definition = api.cluster.describe_backup(target, backup).await?;
+    // What a repository says is only a claim.
+    placing::boot(&api, &definition.guest).await?;
+    let id = GuestId::from_bytes(random::id()?);
+    queue(&api, &requester.request(&request), |state| {
+        let new = restored_guest(state, definition.guest.clone(), &request, id)?;
+        let disks = restored_disks(state, &definition, &request)?;
+        let node = restoring_node(state, &new, &disks, &request)?;
+        Ok(Task::Restore {
+            target,
+            backup: request.backup.clone(),
+            new: Box::new(new),
+            disks,
+            node,
+        })
+    })
+    .await
+}
+
+fn restored_guest(
+    state: &State,
+    mut guest: CreateGuest,
+    request: &RestoreBackup,
+    id: GuestId,
+) -> Result<NewGuest, CodedError> {
+    let original = guest.name.clone();
+    guest.name = request.name.clone().unwrap_or(guest.name);
+    if state.guest_named(&guest.name).is_some() {
+        return Err(
+            CodedError::new(AlreadyExists, format!("VM {} exists", guest.name)).with_fix(
+                "restore the backup under another name with --name, or delete that VM first",
+            ),
+        );
+    }
+    if request.isolated {
+        (guest.networks, guest.labels, guest.failover) =
+            (Vec::new(), Default::default(), Failover::Never);
+    }
+    for nic in &mut guest.networks {
+        if let Some(network) = request
+            .network
+            .as_ref()
+            .filter(|network| **network != nic.network)
+        {
+            (nic.network, nic.host_isolation) = (network.clone(), None);
+        }
+    }
+    let taken = state
+        .guests()
+        .flat_map(|other| &other.template.networks)
+        .map(|nic| Some(view::mac(nic.mac)));
+    let is_taken = taken
+        .into_iter()
+        .any(|mac| guest.networks.iter().any(|nic| nic.mac == mac));
+    if guest.name == original
+        && !is_taken
+        && let Ok(new) = without_volumes(state, &guest, id)
+    {
+        return Ok(new);
+    }
+    remove_identity(&mut guest);
+    without_volumes(state, &guest, id).map_err(|error| match error.code() {
+        NotFound => error.with_fix("create it, or choose another one with --network"),
+        _ => error,
+    })
+}
+
+fn restored_disks(
+    state: &State,
+    definition: &VmDefinition,
+    request: &RestoreBackup,
+) -> Result<Vec<PlannedVolume>, CodedError> {
+    let disks = definition.disks.iter().map(|disk| {
+        let pool = state.resolve::<Pool>(request.pool.as_ref().unwrap_or(&disk.pool));
+        let pool =
+            pool.map_err(|error| error.with_fix("create it, or choose another one with --pool"))?;
+        let nodes = state
+            .nodes()
+            .filter(|node| node.pools.contains(&pool.id))
+            .count();
+        let replicas = match pool.kind == PoolKind::Local && !request.isolated {
+            true => request
+                .replicas
+                .unwrap_or(disk.replicas.min(nodes.clamp(1, 3) as u8)),
+            false => 1,
+        };
+        Ok(PlannedVolume {
+            pool: pool.id,
+            size_bytes: disk.size_bytes,
+            data_bytes: disk.data_bytes,
+            replicas,
+        })
+    });
+    disks.collect()
+}
+
+/// A node that has the pools, and preferably the one where the VM would start.
+fn restoring_node(
+    state: &State,
+    new: &NewGuest,
+    disks: &[PlannedVolume],
+    request: &RestoreBackup,
+) -> Result<NodeId, CodedError> {
+    if let Some(name) = &request.node {
+        return Ok(find::node(state, name)?.id);
+    }
+    let mut preview = state.preview(new);
+    preview.template.volumes.clear();
+    let best = placing::node(state, &preview, Purpose::Start, None).ok();
+    let is_able = |node: &&Node| {
+        state.holds_lease(node.id) && disks.iter().all(|disk| node.pools.contains(&disk.pool))
+    };
+    let found = state.hosts().filter(is_able).min_by_key(|node| {
+        (
+            Some(node.id) != best,
+            node.scheduling != Scheduling::Enabled,
+        )
+    });
+    found.map(|node| node.id).ok_or_else(|| {
+        CodedError::new(
+            Unschedulable,
+            "no node that is up has the pools of all disks",
+        )
+        .with_fix("choose another pool with --pool")
+    })
+}
+
+async fn dump(api: Api, connection: Connection, _: NoQuery) -> Result<Response, ApiError> {
+    if connection.caller.certificate.is_some() {
+        return Err(CodedError::new(
+            ErrorCode::CertificateInvalid,
+            "the cluster state is available only on a node's local socket",
+        )
+        .into());
+    }
+    api.refresh(false).await?;
+    let frozen = api.look(State::freeze);
+    let chunks = tokio::task::spawn_blocking(move || frozen.snapshot()).await;
+    let failed = |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Other, error);
+    let chunks = chunks
+        .map_err(|error| failed(&error))?
+        .map_err(|error| failed(&error))?;
+    Ok(json(
+        StatusCode::OK,
+        &ClusterDump {
+            chunks: chunks
+                .iter()
+                .map(|chunk| data_encoding::BASE64.encode(chunk))
+                .collect(),
+        },
+    ))
+}

@@ -1,0 +1,136 @@
+//! Jobs: list, show, cancel.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{self, JobState};
+use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase, Task};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::JobId;
+use godwit_system::random;
+
+use super::super::collection::Collection;
+use super::super::error::ApiError;
+use super::super::extract::{Name, NoBody, NoQuery, Query};
+use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::openapi::{About, Routes, changes, commits, shows};
+use super::super::service::{Api, Decision, ReadQuery, shown};
+use super::super::view::{named_guest, named_node};
+
+impl Collection for Job {
+    fn view(&self, state: &State) -> api::Job {
+        let (phase, result, failure) = match &self.phase {
+            JobPhase::Queued => (JobState::Queued, None, None),
+            JobPhase::Running => (JobState::Running, None, None),
+            JobPhase::Succeeded(result) => (JobState::Succeeded, Some(result), None),
+            JobPhase::Failed(error) => (JobState::Failed, None, Some((&**error).into())),
+        };
+        api::Job {
+            id: self.id.to_string(),
+            name: self.meta.name.clone(),
+            revision: self.meta.revision.get(),
+            created: self.meta.created.into(),
+            kind: self.task.name().into(),
+            guest: self.task.guest().map(|guest| named_guest(state, guest)),
+            node: self.node.map(|node| named_node(state, node)),
+            state: phase,
+            since: self.since.into(),
+            attempts: self.attempt,
+            progress: None,
+            result: result.map(|result| api::JobResult {
+                consistency: result.consistency,
+                pause_us: result.pause_us,
+                read_bytes: result.read_bytes,
+                stored_bytes: result.stored_bytes,
+                backup: result.backup.clone(),
+                notes: result.notes.clone(),
+            }),
+            failure,
+        }
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .list_objects::<Job>("Lists jobs.")
+        .note("The cluster keeps the last 1000 finished jobs.")
+        .get(
+            "/v1/jobs/{job}",
+            show,
+            shows::<api::Job>("showJob", "Shows a job and its progress."),
+        )
+        .post(
+            "/v1/jobs/{job}/cancel",
+            cancel,
+            changes::<api::Job>(
+                "cancelJob",
+                "Cancels a job, and deletes what it has written.",
+            ),
+        )
+        .fails(&[ErrorCode::WrongState, ErrorCode::FeatureLevel])
+}
+
+/// Describes a route that queues a job.
+pub(super) fn queues(id: &str, summary: &'static str) -> About {
+    use ErrorCode::{AlreadyExists, FeatureLevel, InUse, LimitReached, NotFound, WrongState};
+    commits::<api::Job>(202, id, summary).fails(&[
+        NotFound,
+        AlreadyExists,
+        InUse,
+        WrongState,
+        LimitReached,
+        FeatureLevel,
+    ])
+}
+
+/// Queues the job that `decide` derives from the state.
+pub(super) async fn queue(
+    api: &Api,
+    asked: &ChangeRequest,
+    decide: impl Fn(&State) -> Result<Task, CodedError>,
+) -> Result<Response, ApiError> {
+    let id = JobId::from_bytes(random::id()?);
+    let create = |state: &State| {
+        Ok(Decision::again(Command::Backup(BackupCommand::CreateJob(
+            id,
+            Box::new(decide(state)?),
+        ))))
+    };
+    let applied = api.commit(asked, 0, create).await?;
+    Ok(api
+        .written_object::<Job>(StatusCode::ACCEPTED, applied)
+        .await)
+}
+
+async fn show(
+    api: Api,
+    Query(query): Query<ReadQuery>,
+    Name(name): Name,
+) -> Result<Response, ApiError> {
+    let find = |state: &State| {
+        state
+            .resolve::<Job>(&name)
+            .map(|job| (job.id, job.node, job.view(state)))
+    };
+    let (revision, (id, node, mut job)) = api.read(query, find).await?;
+    if let Some(node) = node.filter(|_| job.state == JobState::Running && !query.stale) {
+        job.progress = api.cluster.job_progress(node, id).await;
+    }
+    Ok(shown(query, revision, job))
+}
+
+async fn cancel(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    let decide = |state: &State| {
+        Ok(Decision::again(Command::Backup(BackupCommand::CancelJob(
+            state.resolve::<Job>(&name)?.id,
+        ))))
+    };
+    let applied = api.commit(&requester.request(&()), 0, decide).await?;
+    Ok(api.written_object::<Job>(StatusCode::OK, applied).await)
+}

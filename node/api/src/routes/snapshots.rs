@@ -1,0 +1,250 @@
+//! Snapshots, rollbacks, clones, exports and the guest agent.
+
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::{JobPlace, State};
+use godwit_proto::api::{
+    self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, GuestAgent, Rollback,
+    SetGuestAgent,
+};
+use godwit_proto::cluster::{
+    BackupCommand, Command, Guest, ObjectRef, RunIntent, Task, VmSnapshot, Volume,
+};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{
+    self, Busy, Conflict, Disk, FeatureLevel, InUse, NodeNotReady, PeerProtocol, WrongState,
+};
+use godwit_proto::id::GuestId;
+use godwit_system::random;
+
+use super::super::collection::{Collection, Deletable};
+use super::super::connection::Connection;
+use super::super::definition::{definition, remove_identity, without_volumes};
+use super::super::error::ApiError;
+use super::super::extract::{Json, Name, NoQuery};
+use super::super::find;
+use super::super::idempotency::Requester;
+use super::super::openapi::{About, Routes, answers, changes};
+use super::super::response::json;
+use super::super::service::Api;
+use super::super::time_limit::TimeLimit;
+use super::super::view::{named_guest, named_node, named_volume};
+use super::jobs::{queue, queues};
+use super::{console, guests};
+
+impl Collection for VmSnapshot {
+    fn view(&self, state: &State) -> api::Snapshot {
+        let volumes: Vec<&Volume> = self.volumes().filter_map(|id| state.volume(id)).collect();
+        let is_degraded = |volume: &&Volume| {
+            let found = volume.replication.as_deref();
+            found.is_some_and(|found| {
+                found
+                    .in_sync()
+                    .filter(|replica| state.is_replica_working(replica))
+                    .count()
+                    < found.wanted.into()
+            })
+        };
+        api::Snapshot {
+            id: self.id.to_string(),
+            name: self.meta.name.clone(),
+            revision: self.meta.revision.get(),
+            created: self.meta.created.into(),
+            guest: named_guest(state, self.guest),
+            consistency: self.result.consistency.unwrap_or(Consistency::Crash),
+            stored_bytes: self.result.stored_bytes,
+            volumes: self
+                .volumes()
+                .map(|volume| named_volume(state, volume))
+                .collect(),
+            nodes: state
+                .readers_of(&volumes)
+                .map(|node| named_node(state, node.id))
+                .collect(),
+            degraded: volumes.iter().any(is_degraded),
+        }
+    }
+}
+
+impl Deletable for VmSnapshot {
+    fn delete_command(&self) -> Command {
+        Command::Backup(BackupCommand::DeleteSnapshot(self.id))
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .list_objects::<VmSnapshot>("Lists the snapshots of all VMs.")
+        .show_object::<VmSnapshot>("Shows a snapshot.")
+        .delete_object::<VmSnapshot>("Deletes a snapshot and its volumes.")
+        .fails(&[InUse, FeatureLevel])
+        .post("/v1/guests/{guest}/snapshots", create, queues("createSnapshot", "Takes a snapshot of a VM."))
+        .note("The snapshot exists once the job has succeeded.")
+        .post("/v1/snapshots/{snapshot}/rollback", roll_back, queues("rollBack", "Returns a VM to a snapshot."))
+        .note("The VM is forced off once its new disks are complete. Its current volumes are then deleted.")
+        .post("/v1/guests/{guest}/clone", clone, queues("cloneGuest", "Creates a copy of a VM or of one of its snapshots."))
+        .note("The copy has new MAC addresses, a new UUID and a new cloud-init instance ID, and publishes no ports.")
+        .get("/v1/guests/{guest}/agent", show_agent, answers::<GuestAgent>(200, "showGuestAgent", "Queries a VM's guest agent.").reads())
+        .fails(&[NodeNotReady, PeerProtocol, Busy])
+        .put("/v1/guests/{guest}/agent", set_agent, changes::<api::Guest>("setGuestAgent", "Adds or removes the guest agent channel of a stopped VM."))
+        .fails(&[Conflict, WrongState, FeatureLevel])
+        .get("/v1/volumes/{volume}/export", export, About::new("exportVolume", "Reads a volume as it is at one moment.").upgrades(CONSOLE_PROTOCOL).reads())
+        .note(
+            "The stream consists of parts: an offset (8 bytes), a length (4 bytes, at most 1 MiB), both little-endian, and the data. What no \
+             part covers is zero. The last part has the length 0, and the volume's size as its offset. Without it the data is invalid: \
+             the length 0xffffffff is followed by an error in JSON.",
+        )
+        .fails(&[WrongState, Disk, Busy, PeerProtocol])
+}
+
+async fn create(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<CreateSnapshot>,
+) -> Result<Response, ApiError> {
+    let task = |state: &State| {
+        Ok(Task::Snapshot {
+            guest: find::guest(state, &name)?.id,
+            name: request.name.clone(),
+            memory: request.memory,
+        })
+    };
+    queue(&api, &requester.request(&request), task).await
+}
+
+async fn roll_back(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<Rollback>,
+) -> Result<Response, ApiError> {
+    if !request.discard_changes {
+        return Err(ApiError::invalid(
+            "a rollback discards everything that the VM has written since the snapshot; confirm that with discard_changes",
+        ));
+    }
+    queue(&api, &requester.request(&request), |state| {
+        let snapshot = state.resolve::<VmSnapshot>(&name)?;
+        let is_running = state
+            .guest(snapshot.guest)
+            .is_some_and(|guest| guest.intent == RunIntent::Running);
+        let start = request
+            .start
+            .unwrap_or(is_running || snapshot.memory.is_some());
+        Ok(Task::Rollback {
+            guest: snapshot.guest,
+            snapshot: snapshot.id,
+            start,
+        })
+    })
+    .await
+}
+
+async fn clone(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<CloneGuest>,
+) -> Result<Response, ApiError> {
+    let id = GuestId::from_bytes(random::id()?);
+    queue(&api, &requester.request(&request), |state| {
+        let guest = find::guest(state, &name)?;
+        let snapshot = request
+            .snapshot
+            .as_ref()
+            .map(|snapshot| state.resolve::<VmSnapshot>(&format!("{}.{snapshot}", guest.meta.name)))
+            .transpose()?;
+        let mut copy = definition(
+            state,
+            guest,
+            snapshot.map_or(&guest.template, |snapshot| &snapshot.template),
+        )
+        .guest;
+        copy.name.clone_from(&request.name);
+        remove_identity(&mut copy);
+        Ok(Task::Clone {
+            guest: guest.id,
+            snapshot: snapshot.map(|snapshot| snapshot.id),
+            new: Box::new(without_volumes(state, &copy, id)?),
+        })
+    })
+    .await
+}
+
+async fn show_agent(api: Api, Name(name): Name, _: NoQuery) -> Result<Response, ApiError> {
+    api.refresh(false).await?;
+    let place = api.look(|state| {
+        find::guest(state, &name).map(|guest| {
+            guest
+                .ownership
+                .hosts()
+                .next()
+                .filter(|_| guest.template.guest_agent)
+                .map(|node| (node, guest.id))
+        })
+    })?;
+    let agent = match place {
+        Some((node, guest)) => api.cluster.guest_agent(node, guest).await?,
+        None => GuestAgent::default(),
+    };
+    Ok(json(StatusCode::OK, &agent))
+}
+
+async fn set_agent(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetGuestAgent>,
+) -> Result<Response, ApiError> {
+    let decide = |state: &State| {
+        guests::update(state, &name, None, |template| {
+            let invalid = |error| CodedError::from_error(ErrorCode::RequestInvalid, &error);
+            let before = template.devices().map_err(invalid)?;
+            template.guest_agent = request.enabled;
+            template.slots = template.device_set().keep(&before).map_err(invalid)?;
+            Ok(())
+        })
+    };
+    let applied = api.commit(&requester.request(&request), 0, decide).await?;
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+}
+
+async fn export(
+    api: Api,
+    connection: Connection,
+    time: TimeLimit,
+    Name(name): Name,
+    _: NoQuery,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let upgrade = console::upgrade(&mut request)?;
+    connection.stream()?;
+    api.refresh(false).await?;
+    let (node, volume) = api.look(|state| {
+        let volume = state.resolve::<Volume>(&name)?;
+        let reason = match state.place_of_volume(volume) {
+            _ if volume.erasing || matches!(volume.holder, Some(ObjectRef::Job(_))) => {
+                "it is being written or deleted".into()
+            }
+            JobPlace::On(node) => return Ok((node, volume.id)),
+            JobPlace::Later => "its VM is starting or migrating".into(),
+            JobPlace::Nowhere(reason) => reason,
+        };
+        Err(CodedError::new(
+            WrongState,
+            format!("cannot export volume {}: {reason}", volume.meta.name),
+        ))
+    })?;
+    time.lift();
+    Ok(console::switch(
+        upgrade,
+        api.cluster.export_volume(node, volume).await?,
+        connection,
+    ))
+}

@@ -1,0 +1,71 @@
+//! The names of files and chunks in a repository.
+
+use std::fmt;
+use std::str::FromStr;
+
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+/// The SHA-256 of a file or a chunk.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Id(pub(crate) [u8; 32]);
+
+impl Id {
+    pub(crate) fn of(bytes: &[u8]) -> Self {
+        let mut id = Self::default();
+        id.0.copy_from_slice(digest(&SHA256, bytes).as_ref());
+        id
+    }
+
+    /// The first eight digits, as restic shows them.
+    #[must_use]
+    pub fn short(&self) -> String {
+        HEXLOWER.encode(&self.0[..4])
+    }
+
+    /// The first half, which halves the memory of a set of IDs and still has no second preimage within reach.
+    pub(crate) fn prefix(&self) -> u128 {
+        self.0[..16]
+            .iter()
+            .fold(0, |all, byte| all << 8 | u128::from(*byte))
+    }
+}
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&HEXLOWER.encode(&self.0))
+    }
+}
+
+impl fmt::Debug for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.short())
+    }
+}
+
+impl FromStr for Id {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut id = Self::default();
+        match text.len() == 64 && HEXLOWER.decode_mut(text.as_bytes(), &mut id.0).is_ok() {
+            true => Ok(id),
+            false => Err("expected 64 hexadecimal digits"),
+        }
+    }
+}
+
+impl Serialize for Id {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Id {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(de::Error::custom)
+    }
+}

@@ -1,0 +1,92 @@
+//! restic's snapshots. Each backup is one.
+
+use std::sync::Mutex;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::parallel::{for_each, locked};
+use crate::store::Folder;
+use crate::{Error, Id, Repository};
+
+/// A backup, or a snapshot that restic has written.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The name of its file.
+    #[serde(skip)]
+    pub id: Id,
+    /// The moment that it shows.
+    pub time: Timestamp,
+    /// For a backup, the name of the VM.
+    #[serde(default)]
+    pub hostname: String,
+    /// For a backup, `KEY=VALUE` each.
+    #[serde(default)]
+    pub tags: Vec<String>,
+    pub(crate) tree: Id,
+    #[serde(default)]
+    pub(crate) paths: Vec<String>,
+}
+
+impl Snapshot {
+    /// The value of the tag `key=VALUE`.
+    #[must_use]
+    pub fn tag(&self, key: &str) -> Option<&str> {
+        self.tags
+            .iter()
+            .find_map(|tag| tag.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    /// How messages name it.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!(
+            "{} ({}, {:.0})",
+            self.id.short(),
+            self.hostname.escape_debug(),
+            self.time
+        )
+    }
+}
+
+impl Repository {
+    /// The snapshots, oldest first, and the IDs of those whose file is damaged.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn snapshots(&self) -> Result<(Vec<Snapshot>, Vec<Id>), Error> {
+        let found = Mutex::new((Vec::new(), Vec::new()));
+        for_each(self.store.list(Folder::Snapshots)?, |(id, _)| {
+            match self.snapshot(id) {
+                Ok(snapshot) => locked(&found).0.push(snapshot),
+                Err(Error::Damaged(_)) => locked(&found).1.push(id),
+                // It was deleted meanwhile.
+                Err(Error::Missing(_)) => {}
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        })?;
+        let (mut snapshots, damaged) = std::mem::take(&mut *locked(&found));
+        snapshots.sort_by_key(|snapshot| (snapshot.time, snapshot.id));
+        Ok((snapshots, damaged))
+    }
+
+    /// One snapshot.
+    ///
+    /// # Errors
+    /// It is missing or damaged, or the target fails.
+    pub fn snapshot(&self, id: Id) -> Result<Snapshot, Error> {
+        Ok(Snapshot {
+            id,
+            ..self.load(Folder::Snapshots, id)?
+        })
+    }
+
+    /// Deletes a snapshot. [`Repository::prune`] frees its space. This needs no lock, so it works on a full target.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub fn forget(&self, id: Id) -> Result<(), Error> {
+        self.store.remove(&Folder::Snapshots.path(id))
+    }
+}

@@ -1,0 +1,175 @@
+//! A repository in a directory.
+
+use std::fs::{self, DirBuilder, DirEntry, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, AtFlags, Mode, OFlags, fadvise};
+
+use super::{Folder, MAX_FILE_BYTES, Store};
+use crate::{Error, Id};
+
+const PARTIAL: &str = ".partial-";
+
+pub(super) struct Directory(pub(super) PathBuf);
+
+fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
+    let path = path.display().to_string();
+    move |source| Error::Io {
+        operation,
+        path,
+        source,
+    }
+}
+
+/// Creates one level only: a repository whose file system was unmounted must not reappear below the mount point.
+fn create_directory(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created.and_then(|()| sync_parent(path)),
+    }
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent()
+        .map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+impl Directory {
+    fn entries(&self, folder: Folder) -> io::Result<Vec<DirEntry>> {
+        let entries = match fs::read_dir(self.0.join(folder.name())) {
+            // Copying a repository may drop its empty folders.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.is_dir() => {
+                return Ok(Vec::new());
+            }
+            entries => entries?.collect::<io::Result<Vec<_>>>()?,
+        };
+        if folder != Folder::Data {
+            return Ok(entries);
+        }
+        let mut files = Vec::new();
+        for entry in entries.iter().filter(|entry| entry.file_name().len() == 2) {
+            for file in fs::read_dir(entry.path())? {
+                files.push(file?);
+            }
+        }
+        Ok(files)
+    }
+
+    /// Follows no link below the repository, which could lead to the files of another one.
+    fn unlink(&self, path: &Path) -> io::Result<()> {
+        let mut folder = File::open(&self.0)?;
+        for name in path.parent().into_iter().flatten() {
+            let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            folder = rustix::fs::openat(&folder, name, flags, Mode::empty())?.into();
+        }
+        rustix::fs::unlinkat(
+            &folder,
+            path.file_name().unwrap_or_default(),
+            AtFlags::empty(),
+        )?;
+        folder.sync_all()
+    }
+
+    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let folder = path.parent().unwrap_or(&self.0);
+        if !folder.is_dir() {
+            fs::metadata(self.0.join("config"))?;
+            create_directory(folder.parent().unwrap_or(&self.0))?;
+            create_directory(folder)?;
+        }
+        let mut file = tempfile::Builder::new()
+            .prefix(PARTIAL)
+            .tempfile_in(folder)?;
+        file.as_file_mut().write_all(bytes)?;
+        file.as_file().sync_all()?;
+        // The page cache is for the VMs, and a verification should read what the disk has.
+        let _ = fadvise(file.as_file(), 0, None, Advice::DontNeed);
+        match path.ends_with("config") {
+            true => file.persist_noclobber(path)?,
+            false => file.persist(path)?,
+        };
+        sync_parent(path)
+    }
+}
+
+fn read(path: &Path, range: Range<u64>) -> io::Result<Vec<u8>> {
+    // Whoever can write to the target could leave a link or a pipe there.
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let mut file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let length = range
+        .end
+        .min(file.metadata()?.len())
+        .saturating_sub(range.start);
+    let mut bytes = Vec::with_capacity(length as usize);
+    file.seek(SeekFrom::Start(range.start))?;
+    file.take(length).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+impl Store for Directory {
+    fn create(&self) -> Result<(), Error> {
+        let folders = Folder::ALL.map(|folder| self.0.join(folder.name()));
+        let mut all = [&self.0].into_iter().chain(&folders);
+        all.try_for_each(|path| create_directory(path).map_err(failed("create", path)))
+    }
+
+    fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
+        let path = self.0.join(path);
+        self.write(&path, bytes).map_err(failed("write", &path))
+    }
+
+    fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
+        let path = self.0.join(name);
+        read(&path, range.unwrap_or(0..MAX_FILE_BYTES)).map_err(|error| match error.kind() {
+            // Without its config file, the whole repository is gone, which says nothing about this file.
+            io::ErrorKind::NotFound if name == "config" || self.0.join("config").exists() => {
+                Error::Missing(name.into())
+            }
+            _ => failed("read", &path)(error),
+        })
+    }
+
+    fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
+        let mut files = Vec::new();
+        for entry in self
+            .entries(folder)
+            .map_err(failed("list", &self.0.join(folder.name())))?
+        {
+            let Some(Ok(id)) = entry.file_name().to_str().map(str::parse) else {
+                continue;
+            };
+            match entry.metadata() {
+                Ok(found) => files.push((id, found.len())),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(failed("inspect", &entry.path())(error)),
+            }
+        }
+        Ok(files)
+    }
+
+    fn remove(&self, path: &str) -> Result<(), Error> {
+        match self.unlink(Path::new(path)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.map_err(failed("remove", &self.0.join(path))),
+        }
+    }
+
+    fn clean(&self) {
+        for entry in [Folder::Data, Folder::Index]
+            .into_iter()
+            .flat_map(|folder| self.entries(folder))
+            .flatten()
+        {
+            if entry.file_name().to_string_lossy().starts_with(PARTIAL) {
+                // The next prune tries again.
+                let _ = entry
+                    .path()
+                    .strip_prefix(&self.0)
+                    .map(|path| self.unlink(path));
+            }
+        }
+    }
+}

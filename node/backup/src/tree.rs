@@ -1,0 +1,128 @@
+//! Trees, which list the files of a snapshot and their blobs.
+
+use std::collections::HashSet;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::index::Index;
+use crate::pack::Kind;
+use crate::repository::json;
+use crate::{Error, Id, Repository};
+
+/// A file of a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredFile {
+    /// Its name.
+    pub name: String,
+    /// Its length.
+    pub size_bytes: u64,
+    /// Its chunks, in order.
+    pub chunks: Vec<Id>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Tree<N> {
+    nodes: Vec<N>,
+}
+
+#[derive(Serialize)]
+struct NewNode<'a> {
+    name: &'a str,
+    #[serde(rename = "type")]
+    kind: &'static str,
+    mode: u32,
+    mtime: Timestamp,
+    atime: Timestamp,
+    ctime: Timestamp,
+    uid: u32,
+    gid: u32,
+    size: u64,
+    content: &'a [Id],
+}
+
+/// Any node, including those that restic has written.
+#[derive(Deserialize)]
+struct Node {
+    name: String,
+    #[serde(default)]
+    size: u64,
+    #[serde(default)]
+    content: Option<Vec<Id>>,
+    #[serde(default)]
+    subtree: Option<Id>,
+}
+
+/// The blob for a directory of `files`.
+pub(crate) fn encode(files: &[StoredFile], time: Timestamp) -> Vec<u8> {
+    let mut nodes: Vec<_> = files
+        .iter()
+        .map(|file| NewNode {
+            name: &file.name,
+            kind: "file",
+            mode: 0o600,
+            mtime: time,
+            atime: time,
+            ctime: time,
+            uid: 0,
+            gid: 0,
+            size: file.size_bytes,
+            content: &file.chunks,
+        })
+        .collect();
+    nodes.sort_by_key(|node| node.name);
+    let mut blob = json(&Tree { nodes });
+    blob.push(b'\n');
+    blob
+}
+
+impl Index {
+    fn nodes(&self, repository: &Repository, tree: Id) -> Result<Vec<Node>, Error> {
+        let parsed =
+            serde_json::from_slice::<Tree<Node>>(&self.read(repository, Kind::Tree, tree)?);
+        Ok(parsed
+            .map_err(|_| Error::Damaged(format!("tree {}", tree.short())))?
+            .nodes)
+    }
+
+    /// The files at the top of a tree.
+    pub(crate) fn files(
+        &self,
+        repository: &Repository,
+        tree: Id,
+    ) -> Result<Vec<StoredFile>, Error> {
+        let file = |node: Node| {
+            Some(StoredFile {
+                chunks: node.content?,
+                name: node.name,
+                size_bytes: node.size,
+            })
+        };
+        Ok(self
+            .nodes(repository, tree)?
+            .into_iter()
+            .filter_map(file)
+            .collect())
+    }
+
+    /// Calls `found` for every blob that `root` needs, including itself.
+    pub(crate) fn walk(
+        &self,
+        repository: &Repository,
+        root: Id,
+        mut found: impl FnMut(Kind, Id),
+    ) -> Result<(), Error> {
+        let (mut open, mut seen) = (vec![root], HashSet::from([root]));
+        while let Some(tree) = open.pop() {
+            found(Kind::Tree, tree);
+            for node in self.nodes(repository, tree)? {
+                node.content
+                    .into_iter()
+                    .flatten()
+                    .for_each(|id| found(Kind::Data, id));
+                open.extend(node.subtree.filter(|subtree| seen.insert(*subtree)));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,91 @@
+//! The API operations on snapshots and backups. Most of them queue a [`Job`], whose `state` shows when it has finished.
+
+use godwit_proto::api::{
+    BackupId, BackupList, BackupTarget, CloneGuest, ClusterDump, CreateBackup, CreateSnapshot,
+    Guest, GuestAgent, Job, RestoreBackup, Rollback, SetGuestAgent, Snapshot, VerifyBackups,
+    Written,
+};
+use hyper::Method;
+
+use crate::{Call, Client};
+
+/// Snapshots, clones and the guest agent.
+impl Client {
+    /// Takes a snapshot of a VM.
+    pub fn create_snapshot(&self, guest: &str, request: &CreateSnapshot) -> Call<Written<Job>> {
+        self.action::<Guest, _>(Method::POST, guest, "snapshots")
+            .json(request)
+    }
+
+    /// Returns a VM to a snapshot, given by ID or as `VM.NAME`.
+    pub fn roll_back(&self, snapshot: &str, request: &Rollback) -> Call<Written<Job>> {
+        self.action::<Snapshot, _>(Method::POST, snapshot, "rollback")
+            .json(request)
+    }
+
+    /// Creates a copy of a VM or of one of its snapshots.
+    pub fn clone_guest(&self, guest: &str, request: &CloneGuest) -> Call<Written<Job>> {
+        self.action::<Guest, _>(Method::POST, guest, "clone")
+            .json(request)
+    }
+
+    /// Queries a VM's guest agent.
+    pub fn guest_agent(&self, guest: &str) -> Call<GuestAgent> {
+        self.action::<Guest, _>(Method::GET, guest, "agent")
+    }
+
+    /// Adds or removes the guest agent channel of a stopped VM.
+    pub fn set_guest_agent(&self, guest: &str, enabled: bool) -> Call<Written<Guest>> {
+        self.action::<Guest, _>(Method::PUT, guest, "agent")
+            .json(&SetGuestAgent { enabled })
+    }
+
+    /// Cancels a job.
+    pub fn cancel_job(&self, job: &str) -> Call<Written<Job>> {
+        self.action::<Job, _>(Method::POST, job, "cancel")
+    }
+}
+
+/// Backups. The calls that read a repository may need a longer [timeout](Client::with_timeout).
+impl Client {
+    /// Backs up a VM.
+    pub fn create_backup(&self, guest: &str, request: &CreateBackup) -> Call<Written<Job>> {
+        self.action::<Guest, _>(Method::POST, guest, "backups")
+            .json(request)
+    }
+
+    /// Lists the backups in a target.
+    pub fn list_backups(&self, target: &str) -> Call<BackupList> {
+        self.action::<BackupTarget, _>(Method::GET, target, "backups")
+    }
+
+    /// Deletes a backup. A prune frees its space.
+    pub fn delete_backup(&self, target: &str, backup: &str) -> Call<BackupId> {
+        self.action::<BackupTarget, _>(Method::POST, target, "forget")
+            .json(&BackupId {
+                backup: backup.into(),
+            })
+    }
+
+    /// Creates a VM from a backup.
+    pub fn restore_backup(&self, target: &str, request: &RestoreBackup) -> Call<Written<Job>> {
+        self.action::<BackupTarget, _>(Method::POST, target, "restore")
+            .json(request)
+    }
+
+    /// Reads the data of backups back.
+    pub fn verify_backups(&self, target: &str, request: &VerifyBackups) -> Call<Written<Job>> {
+        self.action::<BackupTarget, _>(Method::POST, target, "verify")
+            .json(request)
+    }
+
+    /// Frees the space of deleted backups.
+    pub fn prune_backups(&self, target: &str) -> Call<Written<Job>> {
+        self.action::<BackupTarget, _>(Method::POST, target, "prune")
+    }
+
+    /// Dumps the cluster state. This works only on a node's local socket.
+    pub fn dump_cluster(&self) -> Call<ClusterDump> {
+        self.call(Method::GET, &["cluster", "state"])
+    }
+}

@@ -1,0 +1,114 @@
+//! Implements the API's operations on backups, jobs and the content of VMs.
+
+use std::time::Duration;
+
+use godwit_api::{Backups, BoxFuture, Stream};
+use godwit_backup::Id;
+use godwit_proto::api::{BackupList, CreateBackupTarget, GuestAgent, JobProgress, VmDefinition};
+use godwit_proto::cluster::TargetAccess;
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
+use godwit_proto::peer::{DataRequest, PeerRequest};
+
+use super::protocol::Order;
+use crate::rpc::api_backend::ApiBackend;
+use crate::rpc::peer::peer_of;
+
+/// A job is shown without its progress after this time.
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// An export may have to attach an RBD image first.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Backups for ApiBackend {
+    fn register_target(
+        &self,
+        request: CreateBackupTarget,
+    ) -> BoxFuture<'_, Result<TargetAccess, CodedError>> {
+        Box::pin(self.0.jobs.register(request))
+    }
+
+    fn list_backups(&self, target: TargetId) -> BoxFuture<'_, Result<BackupList, CodedError>> {
+        Box::pin(async move {
+            self.0
+                .jobs
+                .query(&Order::List(self.0.jobs.access(target).await?))
+                .await
+        })
+    }
+
+    fn describe_backup(
+        &self,
+        target: TargetId,
+        backup: Id,
+    ) -> BoxFuture<'_, Result<VmDefinition, CodedError>> {
+        Box::pin(async move {
+            self.0
+                .jobs
+                .query(&Order::Describe(self.0.jobs.access(target).await?, backup))
+                .await
+        })
+    }
+
+    fn delete_backup(&self, target: TargetId, backup: Id) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(async move {
+            self.0
+                .jobs
+                .query(&Order::Forget(self.0.jobs.access(target).await?, backup))
+                .await
+        })
+    }
+
+    fn job_progress(&self, node: NodeId, job: JobId) -> BoxFuture<'_, Option<JobProgress>> {
+        let jobs = &self.0.jobs;
+        Box::pin(async move {
+            match node == jobs.me {
+                true => jobs.active().get(&job).cloned(),
+                false => tokio::time::timeout(
+                    PROGRESS_TIMEOUT,
+                    jobs.ask(node, DataRequest::Progress(job)),
+                )
+                .await
+                .ok()?
+                .ok()?,
+            }
+        })
+    }
+
+    fn guest_agent(
+        &self,
+        node: NodeId,
+        guest: GuestId,
+    ) -> BoxFuture<'_, Result<GuestAgent, CodedError>> {
+        let jobs = &self.0.jobs;
+        Box::pin(async move {
+            match node == jobs.me {
+                true => jobs.guest_agent(guest).await,
+                false => jobs.ask(node, DataRequest::GuestAgent(guest)).await,
+            }
+        })
+    }
+
+    fn export_volume(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+    ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>> {
+        let jobs = &self.0.jobs;
+        Box::pin(async move {
+            let stream = match node == jobs.me {
+                true => jobs.export(volume).await?,
+                false => {
+                    let peer = jobs.log.with_state(|state| peer_of(state, node))?;
+                    jobs.peers
+                        .stream(
+                            &peer,
+                            &PeerRequest::Data(Box::new(DataRequest::Export(volume))),
+                            EXPORT_TIMEOUT,
+                        )
+                        .await?
+                }
+            };
+            Ok(Box::new(stream) as Box<dyn Stream>)
+        })
+    }
+}

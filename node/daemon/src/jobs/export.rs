@@ -1,0 +1,123 @@
+//! Streams the content of a volume at one moment. The stream ends with the volume's size only if all of it was valid.
+
+use std::sync::Arc;
+
+use godwit_control_plane::state::{JobPlace, State, VolumeSource};
+use godwit_peers::peers::Duplex;
+use godwit_proto::api::{EXPORT_FAILED, Failure};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::VolumeId;
+use godwit_storage::JobAccess;
+use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
+use tokio::net::unix::pipe;
+
+use super::attempt::interrupted;
+use super::protocol::{Order, Outcome};
+use super::worker_process::Worker;
+use super::{Jobs, other_error};
+
+const BUFFER_BYTES: usize = 1 << 20;
+
+fn source_of(state: &State, volume: VolumeId) -> Option<VolumeSource> {
+    state.source_of_volume(state.volume(volume)?)
+}
+
+impl Jobs {
+    pub(super) async fn export(
+        self: &Arc<Self>,
+        volume: VolumeId,
+    ) -> Result<Box<dyn Duplex>, CodedError> {
+        let permit = self.permit()?;
+        self.log.linearize().await?;
+        let source = self.log.with_state(|state| {
+            state
+                .volume(volume)
+                .filter(|volume| state.place_of_volume(volume) == JobPlace::On(self.me))?;
+            source_of(state, volume)
+        });
+        let source = source.ok_or_else(interrupted)?;
+        let mut workspace = self.workspace()?;
+        let order = match &source.guest {
+            Some((guest, state)) if state.is_running => {
+                let index = state
+                    .template
+                    .volumes
+                    .iter()
+                    .position(|disk| disk.volume == volume)
+                    .ok_or_else(interrupted)?;
+                Order::Export(
+                    self.disks_of_guest(*guest, state, &mut workspace).await?,
+                    index,
+                )
+            }
+            _ => Order::Export(
+                self.disks(
+                    vec![(String::new(), volume)],
+                    JobAccess::Read,
+                    &mut workspace,
+                )
+                .await?,
+                0,
+            ),
+        };
+        let worker = Worker::start(self, &order).await?;
+        let (jobs, (mut own, other)) = (self.clone(), duplex(BUFFER_BYTES));
+        tokio::spawn(async move {
+            let end = match jobs.pass_on(worker, &mut own, volume, &source).await {
+                Ok(size) => [&size.to_le_bytes()[..], &[0; 4]].concat(),
+                Err(error) => {
+                    let text = serde_json::to_vec(&Failure::from(&error)).unwrap_or_default();
+                    [&[0; 8][..], &EXPORT_FAILED.to_le_bytes(), &text].concat()
+                }
+            };
+            // The client may have left.
+            let _ = own.write_all(&end).await;
+            drop((permit, workspace));
+        });
+        Ok(Box::new(other))
+    }
+
+    /// Returns the size of the volume.
+    async fn pass_on(
+        &self,
+        mut worker: Worker,
+        to: &mut DuplexStream,
+        volume: VolumeId,
+        source: &VolumeSource,
+    ) -> Result<u64, CodedError> {
+        let output = worker
+            .take_output()
+            .ok_or_else(|| CodedError::new(ErrorCode::Other, "the worker has no output"))?;
+        let mut output = pipe::Receiver::from_owned_fd(output).map_err(other_error)?;
+        let (copied, outcome) = tokio::join!(
+            // Closing the pipe ends the worker.
+            async move { copy_parts(&mut output, to).await },
+            worker.result::<Outcome>()
+        );
+        let size = outcome?.sizes.first().copied().unwrap_or_default();
+        copied.map_err(other_error)?;
+        self.log.linearize().await?;
+        match self
+            .log
+            .with_state(|state| source_of(state, volume))
+            .as_ref()
+            == Some(source)
+        {
+            true => Ok(size),
+            false => Err(interrupted().into()),
+        }
+    }
+}
+
+/// Copies only whole parts, so that the end of the stream is never taken for the data of a worker that has died.
+async fn copy_parts(from: &mut pipe::Receiver, to: &mut DuplexStream) -> std::io::Result<()> {
+    use tokio::io::AsyncReadExt;
+    let mut part = vec![0; 12];
+    while from.read_exact(&mut part[..12]).await.is_ok() {
+        let length = u32::from_le_bytes([part[8], part[9], part[10], part[11]]);
+        part.resize(12 + length as usize, 0);
+        from.read_exact(&mut part[12..]).await?;
+        to.write_all(&part).await?;
+    }
+    Ok(())
+}

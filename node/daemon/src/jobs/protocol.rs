@@ -1,0 +1,220 @@
+//! The messages between the daemon and a worker, each a line of JSON. Both are the same binary.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+
+use godwit_backup::{Id, Location, MasterKey};
+use godwit_guest::guest_process::changes::Changes;
+use godwit_guest::guest_process::client::ClientError;
+use godwit_proto::api::{Failure, JobProgress, VmDefinition};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_storage::VolumeFile;
+use serde::{Deserialize, Serialize};
+
+/// The first message to a worker.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Order {
+    /// Open or create a repository. The result is its ID and its key.
+    Connect(Location, String),
+    /// The result is a `BackupList`.
+    List(Access),
+    /// The result is a `VmDefinition`.
+    Describe(Access, Id),
+    Forget(Access, Id),
+    /// The result of this and the following orders is an [`Outcome`].
+    Backup(Access, Disks, Box<BackupOrder>),
+    Restore(Access, Id, Vec<(String, Output)>),
+    Verify {
+        access: Access,
+        vm: Option<String>,
+        backup: Option<Id>,
+    },
+    Prune(Access),
+    /// Copy each disk to an output, and the memory to one more if there is one.
+    Copy {
+        disks: Disks,
+        outputs: Vec<Output>,
+        identity: Option<Identity>,
+    },
+    /// Write the disk with this index to standard output.
+    Export(Disks, usize),
+}
+
+/// How to open a repository.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Access {
+    pub(super) location: Location,
+    pub(super) key: MasterKey,
+}
+
+/// The disks of a VM or a snapshot.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Disks {
+    /// The socket of the VM's process, if it has one.
+    pub(super) socket: Option<PathBuf>,
+    /// The ID and the file of each disk.
+    pub(super) files: Vec<(String, VolumeFile)>,
+    /// A directory on this node for the scratch files of disks that are not in a local pool.
+    pub(super) scratch: PathBuf,
+}
+
+/// A volume to fill.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Output {
+    pub(super) file: VolumeFile,
+    /// The space that it needs, if that is known.
+    pub(super) data_bytes: u64,
+}
+
+/// What makes a clone a new machine to cloud-init.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Identity {
+    pub(super) instance_id: String,
+    pub(super) hostname: String,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct BackupOrder {
+    pub(super) vm_id: String,
+    /// Without the sizes of the disks.
+    pub(super) definition: VmDefinition,
+    /// The chain of the backups that can be the parent.
+    pub(super) chain: Option<String>,
+    pub(super) full: bool,
+    pub(super) schedule: Option<Retain>,
+}
+
+/// The schedule of a backup.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Retain {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) keep: [u32; 6],
+    pub(super) time_zone: String,
+}
+
+/// A message from a worker.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Report {
+    Progress(JobProgress),
+    Question(Question),
+    Done(serde_json::Value),
+    Failed(JobError),
+}
+
+/// What only the daemon knows.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Question {
+    /// What has changed since the backup with this point? The answer is an `Option` of [`KnownChanges`].
+    ChangesSince(String),
+    /// The disks are read, from the capture with this number. The answer is an `Option` of the backup's point. There is no
+    /// answer if what was read is not valid.
+    MayCommit(Option<u32>),
+}
+
+/// Where to find all writes since a backup.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct KnownChanges {
+    /// Those of each process that has exited, by disk ID.
+    pub(super) exited: Vec<BTreeMap<String, Changes>>,
+    /// The capture after which the writes of the running process count.
+    pub(super) since: u32,
+}
+
+/// The result of a job.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Outcome {
+    pub(super) result: godwit_proto::cluster::JobResult,
+    /// The size of each output.
+    pub(super) sizes: Vec<u64>,
+}
+
+/// Why an attempt has failed.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct JobError {
+    pub(super) error: Failure,
+    /// Whether another attempt may succeed.
+    pub(super) is_transient: bool,
+}
+
+impl JobError {
+    pub(super) fn transient(error: CodedError) -> Self {
+        Self {
+            is_transient: true,
+            ..error.into()
+        }
+    }
+}
+
+impl From<CodedError> for JobError {
+    fn from(error: CodedError) -> Self {
+        Self {
+            error: (&error).into(),
+            is_transient: false,
+        }
+    }
+}
+
+impl From<JobError> for CodedError {
+    fn from(failure: JobError) -> Self {
+        failure.error.into()
+    }
+}
+
+impl From<io::Error> for JobError {
+    fn from(error: io::Error) -> Self {
+        godwit_backup::Error::Disk(error).into()
+    }
+}
+
+impl From<godwit_backup::Error> for JobError {
+    fn from(error: godwit_backup::Error) -> Self {
+        use godwit_backup::Error;
+        if let Error::Disk(cause) = &error
+            && cause.kind() == io::ErrorKind::ConnectionAborted
+        {
+            return Self::transient(
+                CodedError::new(ErrorCode::WrongState, cause.to_string()).with_fix("try again"),
+            );
+        }
+        Self {
+            is_transient: matches!(error, Error::Locked(_) | Error::LockLost),
+            ..coded(&error).into()
+        }
+    }
+}
+
+impl From<ClientError> for JobError {
+    fn from(error: ClientError) -> Self {
+        match error.coded() {
+            error if error.code() == ErrorCode::PeerProtocol => error
+                .causing("the VM's process is too old for this")
+                .with_fix("restart the VM, or run `godwit cluster upgrade`")
+                .into(),
+            error => Self {
+                is_transient: matches!(error.code(), ErrorCode::WrongState | ErrorCode::Other),
+                ..error.into()
+            },
+        }
+    }
+}
+
+/// The error of a repository, for users.
+#[must_use]
+pub fn coded(error: &godwit_backup::Error) -> CodedError {
+    use godwit_backup::Error;
+    let code = match error {
+        Error::Location(_) | Error::WrongPassword(_) | Error::Incomplete(_) | Error::Version(_) => {
+            ErrorCode::RequestInvalid
+        }
+        Error::Missing(_) | Error::Damaged(_) | Error::Lost(_) => ErrorCode::SnapshotInvalid,
+        Error::Locked(_) | Error::LockLost => ErrorCode::InUse,
+        Error::NoRepository(_)
+        | Error::OtherRepository(_)
+        | Error::Io { .. }
+        | Error::S3 { .. }
+        | Error::Disk(_) => ErrorCode::Disk,
+    };
+    CodedError::from_error(code, error).with_fix(error.fix())
+}

@@ -1,0 +1,249 @@
+//! Backs up a VM.
+
+use std::sync::Arc;
+
+use godwit_backup::calendar::{retained, time_zone};
+use godwit_backup::{DiskPlan, Parent, Repository, Snapshot, StoredFile, Writer};
+use godwit_system::size::bytes;
+use jiff::{SignedDuration, Timestamp};
+
+use super::Daemon;
+use super::disks::Moment;
+use super::repository::{DEFINITION, tags};
+use crate::jobs::other_error;
+use crate::jobs::protocol::{
+    BackupOrder, Disks, JobError, KnownChanges, Outcome, Question, Retain,
+};
+
+/// After this time a backup reads everything, which finds the changes that no process has recorded.
+const FULL_READ_INTERVAL: SignedDuration = SignedDuration::from_hours(30 * 24);
+
+pub(super) fn run(
+    daemon: &Arc<Daemon>,
+    repository: &Repository,
+    disks: &Disks,
+    order: BackupOrder,
+) -> Result<Outcome, JobError> {
+    daemon.begin_step("reading the repository's index", 0);
+    let writer = Writer::begin(repository)?;
+    write(daemon, repository, &writer, disks, order).inspect_err(|_| writer.abandon())
+}
+
+fn write(
+    daemon: &Arc<Daemon>,
+    repository: &Repository,
+    writer: &Writer,
+    disks: &Disks,
+    mut order: BackupOrder,
+) -> Result<Outcome, JobError> {
+    let is_in_chain = |snapshot: &Snapshot| {
+        order
+            .chain
+            .as_ref()
+            .zip(snapshot.tag(tags::POINT))
+            .is_some_and(|(chain, point)| point.starts_with(chain))
+    };
+    let parent = writer.parent(is_in_chain)?;
+    let known: Option<KnownChanges> = match parent
+        .as_ref()
+        .and_then(|parent| parent.snapshot.tag(tags::POINT))
+    {
+        Some(point) => daemon.ask(Question::ChangesSince(point.into()))?,
+        None => None,
+    };
+    let last_full: Option<Timestamp> = parent
+        .as_ref()
+        .and_then(|parent| parent.snapshot.tag(tags::FULL)?.parse().ok());
+    let last_full = last_full.filter(|time| {
+        !order.full
+            && known.is_some()
+            && Timestamp::now().duration_since(*time) < FULL_READ_INTERVAL
+    });
+
+    let mut moment = Moment::take(daemon, disks, None)?;
+    let mut result = moment.result.clone();
+    let time = Timestamp::from_millisecond(result.taken_ms.unwrap_or_default().cast_signed())
+        .map_err(other_error)?;
+    let plans = plan(
+        writer,
+        &mut moment,
+        (disks, &order),
+        parent.zip(known),
+        last_full.is_none(),
+    )?;
+    daemon.begin_step(
+        if last_full.is_some() {
+            "backing up changes"
+        } else {
+            "backing up everything"
+        },
+        plans.iter().map(DiskPlan::bytes_to_read).sum(),
+    );
+    let (mut files, mut untracked_bytes) = (Vec::new(), 0);
+    for (index, (plan, disk)) in plans
+        .into_iter()
+        .zip(&mut order.definition.disks)
+        .enumerate()
+    {
+        let written = writer.write_disk(plan, &mut moment.disk(index), &|bytes| {
+            daemon.advance(bytes);
+        })?;
+        (disk.size_bytes, disk.data_bytes) = (moment.sizes[index], written.data_bytes);
+        result.read_bytes += written.read_bytes;
+        untracked_bytes += written.untracked_bytes;
+        files.push(StoredFile {
+            name: disk.file.clone(),
+            size_bytes: disk.size_bytes,
+            chunks: written.chunks,
+        });
+    }
+    let capture = moment.captured().map(|captured| captured.number);
+    drop(moment);
+    let point: Option<String> = daemon.ask(Question::MayCommit(capture))?;
+
+    let definition = &order.definition;
+    files.push(writer.write_file(
+        DEFINITION,
+        &serde_json::to_vec_pretty(definition).map_err(other_error)?,
+    )?);
+    let values = [
+        (tags::VM, Some(order.vm_id.clone())),
+        (tags::POINT, point),
+        (tags::FULL, Some(last_full.unwrap_or(time).to_string())),
+        (
+            tags::CONSISTENCY,
+            result
+                .consistency
+                .map(|consistency| consistency.name().into()),
+        ),
+        (
+            tags::SIZE,
+            Some(
+                definition
+                    .disks
+                    .iter()
+                    .map(|disk| disk.size_bytes)
+                    .sum::<u64>()
+                    .to_string(),
+            ),
+        ),
+        (
+            tags::DATA,
+            Some(
+                definition
+                    .disks
+                    .iter()
+                    .map(|disk| disk.data_bytes)
+                    .sum::<u64>()
+                    .to_string(),
+            ),
+        ),
+        (
+            tags::SCHEDULE,
+            order
+                .schedule
+                .as_ref()
+                .map(|schedule| schedule.name.clone()),
+        ),
+        (
+            tags::SCHEDULE_ID,
+            order.schedule.as_ref().map(|schedule| schedule.id.clone()),
+        ),
+    ];
+    let tags = values
+        .into_iter()
+        .filter_map(|(key, value)| Some(format!("{key}={}", value?)))
+        .collect();
+    let snapshot = writer.commit(&definition.guest.name, time, tags, &files)?;
+    (result.backup, result.stored_bytes) = (Some(snapshot.id.to_string()), writer.stored_bytes());
+    if untracked_bytes > 0 {
+        result.notes.push(format!(
+            "{} had changed outside of the VM, so earlier backups may lack those changes",
+            bytes(untracked_bytes)
+        ));
+    }
+    if let Some(Err(error)) = order
+        .schedule
+        .map(|schedule| expire(repository, &snapshot, &schedule))
+    {
+        result.notes.push(format!(
+            "old backups were not deleted: {}",
+            error.error.message.chars().take(500).collect::<String>()
+        ));
+    }
+    Ok(Outcome {
+        result,
+        sizes: Vec::new(),
+    })
+}
+
+/// Decides what to read of each disk, and releases the rest, which the VM then need not keep.
+fn plan(
+    writer: &Writer,
+    moment: &mut Moment,
+    (disks, order): (&Disks, &BackupOrder),
+    mut base: Option<(Parent, KnownChanges)>,
+    reads_all: bool,
+) -> Result<Vec<DiskPlan>, JobError> {
+    let mut plans = Vec::new();
+    for (index, ((id, _), disk)) in disks.files.iter().zip(&order.definition.disks).enumerate() {
+        let size_bytes = moment.sizes[index];
+        let (mut file, mut lookups) = (None, Vec::new());
+        if let Some((parent, known)) = &mut base
+            && let Some(exited) = known
+                .exited
+                .iter()
+                .map(|record| record.get(id))
+                .collect::<Option<Vec<_>>>()
+        {
+            let own = moment.changes(index, known.since)?;
+            lookups.extend(
+                exited
+                    .into_iter()
+                    .chain(&own)
+                    .map(|changes| changes.lookup(size_bytes)),
+            );
+            file = parent
+                .files
+                .extract_if(.., |file| file.name == disk.file)
+                .next();
+        }
+        let plan = writer.plan(
+            size_bytes,
+            file,
+            |range| lookups.iter().any(|has_changed| has_changed(&range)),
+            reads_all,
+        );
+        plan.skipped()
+            .try_for_each(|range| moment.skip(index, range))?;
+        plans.push(plan);
+    }
+    Ok(plans)
+}
+
+/// Deletes the backups of the same VM and schedule that the schedule does not keep (BAK-17).
+fn expire(repository: &Repository, new: &Snapshot, schedule: &Retain) -> Result<(), JobError> {
+    let zone = time_zone(&schedule.time_zone).ok_or_else(|| {
+        other_error(std::io::Error::other(
+            "this node lacks the schedule's time zone",
+        ))
+    })?;
+    let mut own = repository.snapshots()?.0;
+    // A backup from the future, made with a wrong clock, must not use up the counts.
+    own.retain(|other| {
+        other.time <= new.time
+            && [tags::VM, tags::SCHEDULE_ID]
+                .iter()
+                .all(|key| other.tag(key) == new.tag(key))
+    });
+    let is_kept = retained(
+        &Vec::from_iter(own.iter().map(|snapshot| snapshot.time)),
+        schedule.keep,
+        &zone,
+    );
+    let mut expired = own
+        .iter()
+        .zip(is_kept)
+        .filter(|(snapshot, is_kept)| !is_kept && snapshot.id != new.id);
+    Ok(expired.try_for_each(|(snapshot, _)| repository.forget(snapshot.id))?)
+}

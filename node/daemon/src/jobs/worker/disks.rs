@@ -1,0 +1,226 @@
+//! Reads the disks of a VM or a snapshot at one moment: from their files, or through the VM's process.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use godwit_backup::{Chunk, Source};
+use godwit_guest::guest_process::capture::{CaptureReader, Captured};
+use godwit_guest::guest_process::changes::Changes;
+use godwit_guest::guest_process::client::Client;
+use godwit_proto::api::Consistency;
+use godwit_proto::cluster::JobResult;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_storage::VolumeFile;
+use rustix::fs::SeekFrom;
+
+use super::{Daemon, space};
+use crate::jobs::now;
+use crate::jobs::protocol::{Disks, JobError};
+
+const SECTOR_BYTES: u64 = 512;
+
+/// Reads a file as a disk that may be longer.
+pub(super) fn read_file(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result<Chunk> {
+    let data = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
+        Err(rustix::io::Errno::NXIO) => u64::MAX,
+        found => found.unwrap_or(offset),
+    };
+    if data >= offset + buffer.len() as u64 {
+        return Ok(Chunk::ZerosUntil(data));
+    }
+    let (inside, outside) = buffer.split_at_mut(
+        file.metadata()?
+            .len()
+            .saturating_sub(offset)
+            .min(buffer.len() as u64) as usize,
+    );
+    outside.fill(0);
+    file.read_exact_at(inside, offset).map(|()| Chunk::Data)
+}
+
+enum Reader {
+    /// `None` for a blank volume without a file.
+    Files(Vec<Option<File>>),
+    Process(CaptureReader, Captured),
+}
+
+/// The disks at one moment.
+pub(super) struct Moment {
+    daemon: Arc<Daemon>,
+    reader: Reader,
+    pub(super) sizes: Vec<u64>,
+    /// When it was taken, and how.
+    pub(super) result: JobResult,
+}
+
+impl Moment {
+    /// A running VM writes its memory to `memory`, if that is given.
+    pub(super) fn take(
+        daemon: &Arc<Daemon>,
+        disks: &Disks,
+        memory: Option<&File>,
+    ) -> Result<Self, JobError> {
+        let mut result = JobResult {
+            consistency: Some(Consistency::Stopped),
+            ..JobResult::default()
+        };
+        let (reader, sizes) = match &disks.socket {
+            None if memory.is_some() => {
+                return Err(CodedError::new(
+                    ErrorCode::WrongState,
+                    "the VM has stopped, so it has no memory",
+                )
+                .into());
+            }
+            None => {
+                let (files, sizes) = disks
+                    .files
+                    .iter()
+                    .map(|(_, file)| open_stopped(file))
+                    .collect::<Result<_, _>>()?;
+                (Reader::Files(files), sizes)
+            }
+            Some(socket) => {
+                let mut scratch = Vec::new();
+                for (_, file) in &disks.files {
+                    let pool = file.path.parent().filter(|_| !file.is_shared);
+                    let file = tempfile::tempfile_in(pool.unwrap_or(&disks.scratch))?;
+                    space::watch(
+                        daemon,
+                        &file,
+                        "the old content of the blocks that the VM has overwritten meanwhile",
+                    )?;
+                    scratch.push(file);
+                }
+                let (reader, captured) =
+                    CaptureReader::begin(Client::connect(socket)?, &scratch, memory)?;
+                if !captured
+                    .disks
+                    .iter()
+                    .map(|disk| &disk.id)
+                    .eq(disks.files.iter().map(|(id, _)| id))
+                {
+                    return Err(CodedError::new(
+                        ErrorCode::WrongState,
+                        "the VM's process has other disks than its configuration",
+                    )
+                    .into());
+                }
+                (result.consistency, result.pause_us) =
+                    (Some(captured.consistency), Some(captured.pause_us));
+                let reason = captured.unfrozen.iter().map(|reason| {
+                    reason
+                        .chars()
+                        .filter(|c| !c.is_control())
+                        .take(200)
+                        .collect::<String>()
+                });
+                result
+                    .notes
+                    .extend(reason.map(|reason| format!("crash-consistent, because {reason}")));
+                result.notes.extend(captured.may_be_frozen.then(|| "warning: the guest agent has not confirmed the thaw; if the VM hangs, run `fsfreeze --unfreeze` in it".into()));
+                // The process's word is only a claim, and a size determines how much memory this process needs.
+                let sizes = captured
+                    .disks
+                    .iter()
+                    .zip(&disks.files)
+                    .map(|(disk, (_, file))| {
+                        let limit = std::fs::metadata(&file.path)
+                            .map_or(0, |found| found.len())
+                            .max(file.size_bytes.next_multiple_of(4096));
+                        (disk.size_bytes <= limit)
+                            .then_some(disk.size_bytes)
+                            .ok_or_else(|| io::Error::other("the disk is larger than its file"))
+                    });
+                let sizes = sizes.collect::<Result<_, _>>()?;
+                (Reader::Process(reader, captured), sizes)
+            }
+        };
+        result.taken_ms = Some(now().as_millis());
+        Ok(Self {
+            daemon: daemon.clone(),
+            reader,
+            sizes,
+            result,
+        })
+    }
+
+    /// What the process has captured, if the VM is running.
+    pub(super) const fn captured(&self) -> Option<&Captured> {
+        match &self.reader {
+            Reader::Files(_) => None,
+            Reader::Process(_, captured) => Some(captured),
+        }
+    }
+
+    pub(super) fn read(
+        &mut self,
+        disk: usize,
+        offset: u64,
+        buffer: &mut [u8],
+    ) -> io::Result<Chunk> {
+        self.daemon.check()?;
+        match &mut self.reader {
+            Reader::Files(files) => files[disk]
+                .as_ref()
+                .map_or(Ok(Chunk::ZerosUntil(u64::MAX)), |file| {
+                    read_file(file, offset, buffer)
+                }),
+            Reader::Process(reader, _) => Ok(reader
+                .read(disk, offset, buffer)?
+                .map_or(Chunk::Data, Chunk::ZerosUntil)),
+        }
+    }
+
+    pub(super) fn skip(&mut self, disk: usize, range: Range<u64>) -> io::Result<()> {
+        match &mut self.reader {
+            Reader::Files(_) => Ok(()),
+            Reader::Process(reader, _) => reader.skip(disk, range),
+        }
+    }
+
+    /// What the running process has written after the capture with this number; `None` if there is no process.
+    pub(super) fn changes(&mut self, disk: usize, since: u32) -> io::Result<Option<Changes>> {
+        match &mut self.reader {
+            Reader::Files(_) => Ok(None),
+            Reader::Process(reader, _) => reader.changes(disk, since).map(Some),
+        }
+    }
+
+    pub(super) const fn disk(&mut self, index: usize) -> Disk<'_> {
+        Disk(self, index)
+    }
+}
+
+/// A file that was enlarged by hand counts with its real size, as it does for a VM.
+fn open_stopped(volume: &VolumeFile) -> io::Result<(Option<File>, u64)> {
+    let file = match volume.open(false) {
+        Err(error) if volume.is_blank && error.kind() == io::ErrorKind::NotFound => {
+            return Ok((None, volume.size_bytes));
+        }
+        file => file?,
+    };
+    let length = file.metadata()?.len();
+    if length < volume.size_bytes && !volume.is_blank && !volume.is_rbd {
+        return Err(io::Error::other(format!(
+            "{} is shorter than its volume",
+            volume.path.display()
+        )));
+    }
+    Ok((
+        Some(file),
+        (length - length % SECTOR_BYTES).max(volume.size_bytes),
+    ))
+}
+
+/// One disk of a [`Moment`].
+pub(super) struct Disk<'a>(&'a mut Moment, usize);
+
+impl Source for Disk<'_> {
+    fn read(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<Chunk> {
+        self.0.read(self.1, offset, buffer)
+    }
+}

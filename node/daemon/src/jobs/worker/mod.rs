@@ -1,0 +1,171 @@
+//! The worker process, which moves the data of one job. Its standard input is a socket to the daemon.
+
+mod backup;
+mod copy;
+mod disks;
+mod output;
+mod repository;
+mod space;
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_backup::Repository;
+use godwit_proto::api::JobProgress;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+pub use super::protocol::coded;
+use super::protocol::{Access, JobError, Order, Question, Report};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the work may take to stop and release its lock, once the daemon has hung up.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// VMs get the CPUs first.
+const NICENESS: i32 = 10;
+
+/// The connection to the daemon.
+struct Daemon {
+    socket: Mutex<UnixStream>,
+    messages: Mutex<mpsc::Receiver<String>>,
+    is_gone: AtomicBool,
+    progress: Mutex<(JobProgress, Instant)>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Carries out the order that arrives on standard input.
+#[must_use]
+pub fn main() -> ExitCode {
+    // Without the permission, the worker only competes a little more.
+    let _ = rustix::process::setpriority_process(None, NICENESS);
+    let Ok(daemon) = Daemon::connect() else {
+        return ExitCode::FAILURE;
+    };
+    let result = daemon.receive().and_then(|order| carry_out(&daemon, order));
+    daemon.send(&result.map_or_else(Report::Failed, Report::Done));
+    ExitCode::SUCCESS
+}
+
+fn open(access: Access) -> Result<Repository, JobError> {
+    Ok(Repository::open(&access.location, access.key)?)
+}
+
+fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
+    Ok(match order {
+        Order::Connect(location, password) => {
+            let (repository, _) = Repository::open_or_create(&location, &password)?;
+            json!((repository.id(), repository.key()))
+        }
+        Order::List(access) => json!(repository::list(&open(access)?)?),
+        Order::Describe(access, backup) => json!(repository::describe(&open(access)?, backup)?),
+        Order::Forget(access, backup) => json!(repository::forget(&open(access)?, backup)?),
+        Order::Backup(access, disks, order) => {
+            json!(backup::run(daemon, &open(access)?, &disks, *order)?)
+        }
+        Order::Restore(access, backup, outputs) => json!(repository::restore(
+            daemon,
+            &open(access)?,
+            backup,
+            &outputs
+        )?),
+        Order::Verify { access, vm, backup } => json!(repository::verify(
+            daemon,
+            &open(access)?,
+            vm.as_deref(),
+            backup
+        )?),
+        Order::Prune(access) => json!(repository::prune(daemon, &open(access)?)?),
+        Order::Copy {
+            disks,
+            outputs,
+            identity,
+        } => json!(copy::run(daemon, &disks, &outputs, identity.as_ref())?),
+        Order::Export(disks, index) => json!(copy::export(daemon, &disks, index)?),
+    })
+}
+
+impl Daemon {
+    fn connect() -> io::Result<Arc<Self>> {
+        let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+        let (reader, (sender, messages)) = (BufReader::new(socket.try_clone()?), mpsc::channel());
+        let daemon = Arc::new(Self {
+            socket: socket.into(),
+            messages: messages.into(),
+            is_gone: AtomicBool::new(false),
+            progress: Mutex::new((JobProgress::default(), Instant::now())),
+        });
+        let own = daemon.clone();
+        thread::Builder::new()
+            .name("daemon".into())
+            .spawn(move || {
+                reader
+                    .lines()
+                    .map_while(Result::ok)
+                    .for_each(|line| drop(sender.send(line)));
+                own.is_gone.store(true, Ordering::Relaxed);
+                drop(sender);
+                thread::sleep(EXIT_TIMEOUT);
+                std::process::exit(1);
+            })?;
+        Ok(daemon)
+    }
+
+    fn send(&self, report: &Report) {
+        // If the daemon is gone, the other thread notices that.
+        let _ = locked(&self.socket).write_all(format!("{}\n", json!(report)).as_bytes());
+    }
+
+    fn receive<T: DeserializeOwned>(&self) -> Result<T, JobError> {
+        let message = locked(&self.messages)
+            .recv()
+            .ok()
+            .and_then(|line| serde_json::from_str(&line).ok());
+        Ok(message.ok_or_else(|| CodedError::new(ErrorCode::Cancelled, "the job was canceled"))?)
+    }
+
+    fn ask<T: DeserializeOwned>(&self, question: Question) -> Result<T, JobError> {
+        self.send(&Report::Question(question));
+        self.receive()
+    }
+
+    /// Fails once the job is no longer wanted.
+    fn check(&self) -> io::Result<()> {
+        match self.is_gone.load(Ordering::Relaxed) {
+            true => Err(io::Error::other("the job was canceled")),
+            false => Ok(()),
+        }
+    }
+
+    fn begin_step(&self, step: &str, total_bytes: u64) {
+        let progress = JobProgress {
+            step: step.into(),
+            done_bytes: 0,
+            total_bytes,
+        };
+        *locked(&self.progress) = (progress.clone(), Instant::now());
+        self.send(&Report::Progress(progress));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut JobProgress)) {
+        let (progress, sent) = &mut *locked(&self.progress);
+        change(progress);
+        if sent.elapsed() >= PROGRESS_INTERVAL {
+            *sent = Instant::now();
+            self.send(&Report::Progress(progress.clone()));
+        }
+    }
+
+    fn advance(&self, bytes: u64) {
+        self.update(|progress| progress.done_bytes += bytes);
+    }
+}

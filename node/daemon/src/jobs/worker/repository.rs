@@ -1,0 +1,200 @@
+//! Lists, restores, verifies and prunes the backups in a repository.
+
+use std::sync::Arc;
+
+use godwit_backup::{Error, Id, Reader, Repository, Snapshot};
+use godwit_proto::api::{Backup, BackupList, VmDefinition};
+use godwit_proto::cluster::JobResult;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::Timestamp;
+use godwit_system::size::bytes;
+
+use super::output::NewVolume;
+use super::{Daemon, space};
+use crate::jobs::protocol::{JobError, Outcome, Output};
+
+/// The file of a backup that has the VM's configuration.
+pub(super) const DEFINITION: &str = "vm.json";
+/// The most backups and files that an error names.
+const MAX_NAMED: usize = 12;
+
+/// The keys of a backup's tags (`docs/spec/backup.md`).
+pub(super) mod tags {
+    pub(in super::super) const VM: &str = "godwit-vm";
+    pub(in super::super) const POINT: &str = "point";
+    pub(in super::super) const FULL: &str = "full";
+    pub(in super::super) const CONSISTENCY: &str = "consistency";
+    pub(in super::super) const SIZE: &str = "size";
+    pub(in super::super) const DATA: &str = "data";
+    pub(in super::super) const SCHEDULE: &str = "schedule";
+    pub(in super::super) const SCHEDULE_ID: &str = "schedule-id";
+}
+
+pub(super) fn list(repository: &Repository) -> Result<BackupList, JobError> {
+    let (snapshots, damaged) = repository.snapshots()?;
+    let backups = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.tag(tags::VM).is_some())
+        .map(|snapshot| {
+            let number = |key| {
+                snapshot
+                    .tag(key)
+                    .and_then(|text| text.parse().ok())
+                    .unwrap_or(0)
+            };
+            Backup {
+                id: snapshot.id.to_string(),
+                vm: snapshot.hostname.clone(),
+                time: Timestamp::from_millis(snapshot.time.as_millisecond().max(0).cast_unsigned())
+                    .into(),
+                consistency: snapshot
+                    .tag(tags::CONSISTENCY)
+                    .and_then(|name| serde_json::from_value(name.into()).ok()),
+                size_bytes: number(tags::SIZE),
+                data_bytes: number(tags::DATA),
+                schedule: snapshot.tag(tags::SCHEDULE).map(Into::into),
+            }
+        });
+    Ok(BackupList {
+        items: backups.collect(),
+        damaged: damaged.iter().map(Id::to_string).collect(),
+    })
+}
+
+/// Fails unless `backup` is that of a VM, or is damaged.
+fn check_exists(repository: &Repository, backup: Id) -> Result<(), JobError> {
+    match repository.snapshot(backup) {
+        Ok(snapshot) if snapshot.tag(tags::VM).is_some() => Ok(()),
+        Err(Error::Damaged(_)) => Ok(()),
+        Ok(_) | Err(Error::Missing(_)) => Err(CodedError::new(
+            ErrorCode::NotFound,
+            format!("backup {} not found", backup.short()),
+        )
+        .into()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub(super) fn forget(repository: &Repository, backup: Id) -> Result<(), JobError> {
+    check_exists(repository, backup)?;
+    Ok(repository.forget(backup)?)
+}
+
+pub(super) fn describe(repository: &Repository, backup: Id) -> Result<VmDefinition, JobError> {
+    check_exists(repository, backup)?;
+    serde_json::from_slice(&Reader::open(repository, backup)?.read_file(DEFINITION)?).map_err(|error| {
+        CodedError::new(ErrorCode::SnapshotNewer, format!("cannot read {DEFINITION} of backup {}: {error}", backup.short()))
+            .with_fix("use the version of Godwit that made it, or restore its disks with `restic restore`")
+            .into()
+    })
+}
+
+pub(super) fn restore(
+    daemon: &Arc<Daemon>,
+    repository: &Repository,
+    backup: Id,
+    outputs: &[(String, Output)],
+) -> Result<Outcome, JobError> {
+    let volumes = outputs
+        .iter()
+        .map(|(_, output)| NewVolume::open(daemon, output))
+        .collect::<Result<Vec<_>, _>>()?;
+    let needs = volumes
+        .iter()
+        .zip(outputs)
+        .filter(|(_, (_, output))| !output.file.is_rbd);
+    space::check(&Vec::from_iter(
+        needs.map(|(volume, (_, output))| (&volume.file, output.data_bytes)),
+    ))?;
+    let reader = Reader::open(repository, backup)?;
+    let files = outputs
+        .iter()
+        .map(|(name, _)| reader.file(name))
+        .collect::<Result<Vec<_>, _>>()?;
+    let mut outcome = Outcome {
+        sizes: files.iter().map(|file| file.size_bytes).collect(),
+        ..Outcome::default()
+    };
+    daemon.begin_step("restoring", outcome.sizes.iter().sum());
+    for (file, volume) in files.into_iter().zip(volumes) {
+        volume.set_size(file.size_bytes)?;
+        reader.restore(
+            file,
+            &|offset, bytes| daemon.check().and_then(|()| volume.write(offset, bytes)),
+            &|bytes| daemon.advance(bytes),
+        )?;
+        outcome.result.stored_bytes += volume.finish()?;
+    }
+    Ok(outcome)
+}
+
+pub(super) fn verify(
+    daemon: &Daemon,
+    repository: &Repository,
+    vm: Option<&str>,
+    backup: Option<Id>,
+) -> Result<Outcome, JobError> {
+    let is_selected = |snapshot: &Snapshot| {
+        vm.is_none_or(|vm| snapshot.hostname == vm) && backup.is_none_or(|id| snapshot.id == id)
+    };
+    let (snapshots, damaged) = repository.snapshots()?;
+    let count = snapshots
+        .iter()
+        .filter(|snapshot| is_selected(snapshot))
+        .count();
+    if count == 0 && damaged.is_empty() {
+        return Err(
+            CodedError::new(ErrorCode::NotFound, "there is no such backup")
+                .with_fix("see `godwit backup list`")
+                .into(),
+        );
+    }
+    daemon.begin_step("verifying", 0);
+    let verified = repository.verify(is_selected, &|done, total| {
+        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
+    })?;
+    let some = |names: &[String]| match names.split_at_checked(MAX_NAMED) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    };
+    let files = (!verified.bad_files.is_empty())
+        .then(|| format!("missing or damaged files: {}", some(&verified.bad_files)));
+    if !verified.affected.is_empty() {
+        let mut error = super::coded(&Error::Lost(some(&verified.affected)));
+        error.causes.extend(files);
+        return Err(error.with_fix("make a new backup of each VM, which stores the affected data again if the VM still has it; then verify again, and delete the backups that remain damaged").into());
+    }
+    let notes = [format!("backups verified: {count}")]
+        .into_iter()
+        .chain(files)
+        .collect();
+    Ok(Outcome {
+        result: JobResult {
+            read_bytes: verified.read_bytes,
+            notes,
+            ..JobResult::default()
+        },
+        sizes: Vec::new(),
+    })
+}
+
+pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome, JobError> {
+    daemon.begin_step("pruning", 0);
+    let pruned = repository.prune(&|done, total| {
+        daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
+    })?;
+    let notes = vec![format!(
+        "the repository now has {}",
+        bytes(pruned.stored_bytes)
+    )];
+    Ok(Outcome {
+        result: JobResult {
+            stored_bytes: pruned.freed_bytes,
+            notes,
+            ..JobResult::default()
+        },
+        sizes: Vec::new(),
+    })
+}

@@ -1,0 +1,84 @@
+//! Keeps a job from filling a file system, which would pause the VMs on it.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_storage::reserve_bytes;
+use godwit_system::size::bytes;
+
+use super::Daemon;
+use crate::jobs::protocol::{JobError, Report};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A file this small is not why a pool is nearly full.
+const NEGLIGIBLE_BYTES: u64 = 64 << 20;
+
+/// The free bytes of a file's file system, and its reserve. `None` if it does not report them.
+fn free(file: &File) -> Option<(u64, u64)> {
+    let found = rustix::fs::fstatvfs(file)
+        .ok()
+        .filter(|found| found.f_blocks > 0)?;
+    Some((
+        found.f_bavail.saturating_mul(found.f_frsize),
+        reserve_bytes(found.f_blocks.saturating_mul(found.f_frsize)),
+    ))
+}
+
+pub(super) fn allocated(file: &File) -> u64 {
+    file.metadata().map_or(0, |found| found.blocks() * 512)
+}
+
+/// Checks that each file can grow by its number of bytes.
+pub(super) fn check(needs: &[(&File, u64)]) -> Result<(), JobError> {
+    let device = |file: &File| file.metadata().ok().map(|found| found.dev());
+    for (file, _) in needs {
+        let needed: u64 = needs
+            .iter()
+            .filter(|(other, _)| device(other) == device(file))
+            .map(|(_, bytes)| bytes)
+            .sum();
+        if let Some((free, reserve)) =
+            free(file).filter(|(free, reserve)| needed > free.saturating_sub(*reserve))
+        {
+            let text = format!(
+                "the copy needs {}, but its pool has {} free, of which {} is reserved for running VMs",
+                bytes(needed),
+                bytes(free),
+                bytes(reserve)
+            );
+            return Err(CodedError::new(ErrorCode::Disk, text)
+                .with_fix("free up space, or use another pool or node")
+                .into());
+        }
+    }
+    Ok(())
+}
+
+/// Ends the process when `file` has grown into the reserve. The other threads may be waiting for a slow target.
+pub(super) fn watch(daemon: &Arc<Daemon>, file: &File, what: &'static str) -> std::io::Result<()> {
+    let (daemon, file) = (daemon.clone(), file.try_clone()?);
+    let watch = move || {
+        while free(&file).is_none_or(|(free, reserve)| {
+            free >= reserve || allocated(&file) <= free.min(NEGLIGIBLE_BYTES)
+        }) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        let error = CodedError::new(
+            ErrorCode::Disk,
+            format!("there is too little free space for {what}"),
+        );
+        daemon.send(&Report::Failed(
+            error
+                .with_fix("free up space in the pool and in the node's data directory")
+                .into(),
+        ));
+        std::process::exit(1);
+    };
+    std::thread::Builder::new()
+        .name("space".into())
+        .spawn(watch)
+        .map(drop)
+}

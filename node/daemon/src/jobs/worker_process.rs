@@ -1,0 +1,144 @@
+//! Starts a worker process and talks to it.
+
+use std::os::fd::OwnedFd;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::task::block_in_place;
+
+use super::protocol::{JobError, Order, Report};
+use super::{Jobs, other_error};
+use crate::vms::processes::Guests;
+
+/// How long a worker may take to release its lock once the daemon has hung up.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a target may take for an API request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A worker process. Dropping it ends it.
+pub(super) struct Worker {
+    control: BufReader<UnixStream>,
+    child: Option<Child>,
+    guests: Arc<Guests>,
+}
+
+impl Worker {
+    pub(super) async fn start(jobs: &Jobs, order: &Order) -> Result<Self, CodedError> {
+        let (own, other) = std::os::unix::net::UnixStream::pair().map_err(other_error)?;
+        // The daemon's own version, even after an upgrade has replaced the file.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg("job-worker").stdin(OwnedFd::from(other));
+        command.stdout(if matches!(order, Order::Export(..)) {
+            Stdio::piped()
+        } else {
+            Stdio::null()
+        });
+        let control = own
+            .set_nonblocking(true)
+            .and_then(|()| UnixStream::from_std(own))
+            .map_err(other_error)?;
+        let child = command.spawn().map_err(other_error)?;
+        block_in_place(|| jobs.guests.confine_worker(child.id()));
+        let mut worker = Self {
+            control: BufReader::new(control),
+            child: Some(child),
+            guests: jobs.guests.clone(),
+        };
+        worker.send(order).await?;
+        Ok(worker)
+    }
+
+    pub(super) fn take_output(&mut self) -> Option<OwnedFd> {
+        self.child.as_mut()?.stdout.take().map(OwnedFd::from)
+    }
+
+    pub(super) async fn send(&mut self, message: &impl Serialize) -> Result<(), CodedError> {
+        let mut line = serde_json::to_vec(message).map_err(other_error)?;
+        line.push(b'\n');
+        self.control.write_all(&line).await.map_err(other_error)
+    }
+
+    pub(super) async fn receive(&mut self) -> Result<Report, JobError> {
+        let mut line = String::new();
+        let report = self
+            .control
+            .read_line(&mut line)
+            .await
+            .ok()
+            .and_then(|_| serde_json::from_str(&line).ok());
+        match report {
+            Some(Report::Failed(error)) => Err(error),
+            Some(report) => Ok(report),
+            None => {
+                let error = CodedError::new(
+                    ErrorCode::Other,
+                    "the worker process has exited unexpectedly",
+                );
+                Err(JobError::transient(
+                    error.with_fix("check the node's log and its free memory"),
+                ))
+            }
+        }
+    }
+
+    /// The result of an order that asks no questions.
+    pub(super) async fn result<T: DeserializeOwned>(&mut self) -> Result<T, CodedError> {
+        loop {
+            if let Report::Done(value) = self.receive().await? {
+                return serde_json::from_value(value).map_err(other_error);
+            }
+        }
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let (Some(mut child), guests) = (self.child.take(), self.guests.clone()) else {
+            return;
+        };
+        let reap = move || {
+            let deadline = Instant::now() + EXIT_TIMEOUT;
+            while matches!(child.try_wait(), Ok(None)) && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            // It has usually exited.
+            let _ = child.kill().and_then(|()| child.wait());
+            guests.release_worker(child.id());
+        };
+        if let Err(error) = std::thread::Builder::new().name("reap".into()).spawn(reap) {
+            tracing::warn!(%error, "cannot wait for a worker process");
+        }
+    }
+}
+
+impl Jobs {
+    pub(super) fn permit(&self) -> Result<tokio::sync::OwnedSemaphorePermit, CodedError> {
+        self.requests.clone().try_acquire_owned().map_err(|_| {
+            CodedError::new(
+                ErrorCode::Busy,
+                "this node is serving too many backup listings and exports",
+            )
+            .with_fix("try again later")
+        })
+    }
+
+    /// Has a worker serve an API request.
+    pub(super) async fn query<T: DeserializeOwned>(&self, order: &Order) -> Result<T, CodedError> {
+        let _permit = self.permit()?;
+        let mut worker = Worker::start(self, order).await?;
+        tokio::time::timeout(REQUEST_TIMEOUT, worker.result())
+            .await
+            .unwrap_or_else(|_| {
+                Err(
+                    CodedError::new(ErrorCode::TimedOut, "the backup target does not respond")
+                        .with_fix("check its server or its mount"),
+                )
+            })
+    }
+}

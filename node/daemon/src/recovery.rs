@@ -1,0 +1,518 @@
+//! Disaster recovery of the cluster itself, while this node's daemon is stopped (CLU-67 to CLU-69).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use data_encoding::BASE64;
+use godwit_control_plane::raft::recovery;
+use godwit_control_plane::state::State;
+use godwit_peers::identity::Credentials;
+use godwit_peers::peers::Peers;
+use godwit_proto::api::ClusterDump;
+use godwit_proto::cluster::{FeatureLevel, Node};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{NodeId, Timestamp};
+use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
+use godwit_proto::raft::{Member, StoreIdentity};
+use godwit_storage::Storage;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::{Deserialize, Serialize};
+
+use crate::config::{DataDir, NodeConfig};
+use crate::rpc::peer::peer_of;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The directories of a node that a cluster backup has, besides its configuration.
+const SECRET_DIRS: [&str; 3] = ["identity", Storage::CEPH_KEYS, Storage::BACKUP_SECRETS];
+const CONFIG: &str = "config.json";
+
+/// The cluster's state, and the identity and keys of the node that took the backup.
+#[derive(Serialize, Deserialize)]
+pub struct ClusterBackup {
+    state: ClusterDump,
+    /// In Base64, by their path in the data directory.
+    files: BTreeMap<String, String>,
+}
+
+/// A recovery that has been checked, and has changed nothing yet.
+pub struct Recovery {
+    data: DataDir,
+    identity: StoreIdentity,
+    address: String,
+    state: State,
+    _lock: File,
+    /// What it does, for the operator.
+    pub summary: Vec<String>,
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> CodedError {
+    move |error| {
+        CodedError::new(
+            ErrorCode::Other,
+            format!("cannot access {}: {error}", path.display()),
+        )
+        .with_fix("run this as root on the node, and check its free space")
+    }
+}
+
+fn load_identity(data: &DataDir) -> Result<(Credentials, bool), CodedError> {
+    let (credentials, authority) =
+        Credentials::load(&data.identity()).map_err(|error| error.coded())?;
+    Ok((credentials, authority.is_some()))
+}
+
+fn decode(text: &str) -> Result<Vec<u8>, CodedError> {
+    BASE64
+        .decode(text.as_bytes())
+        .map_err(|error| CodedError::from_error(ErrorCode::SnapshotInvalid, &error))
+}
+
+impl ClusterBackup {
+    /// Adds the files of the node in `data` to a `state` that its daemon has dumped.
+    ///
+    /// # Errors
+    /// The node is not a member of that cluster, or does not have the CA key.
+    pub fn new(data: &DataDir, state: ClusterDump) -> Result<Self, CodedError> {
+        let (credentials, has_ca_key) = load_identity(data)?;
+        let mut backup = Self {
+            state,
+            files: BTreeMap::new(),
+        };
+        if !has_ca_key
+            || backup
+                .state()?
+                .node(credentials.node)
+                .is_none_or(Node::is_witness)
+        {
+            return Err(CodedError::new(
+                ErrorCode::WrongState,
+                "this node lacks the CA key, is a witness, or is not the daemon's",
+            )
+            .with_fix("run this on a voter that can run VMs, with its --data-dir and --socket"));
+        }
+        let mut names = vec![CONFIG.to_owned()];
+        for dir in SECRET_DIRS
+            .into_iter()
+            .filter(|dir| data.path().join(dir).exists())
+        {
+            for entry in fs::read_dir(data.path().join(dir)).map_err(failed(data.path()))? {
+                names.push(format!(
+                    "{dir}/{}",
+                    entry
+                        .map_err(failed(data.path()))?
+                        .file_name()
+                        .to_string_lossy()
+                ));
+            }
+        }
+        for name in names {
+            let path = data.path().join(&name);
+            backup.files.insert(
+                name,
+                BASE64.encode(&fs::read(&path).map_err(failed(&path))?),
+            );
+        }
+        Ok(backup)
+    }
+
+    fn state(&self) -> Result<State, CodedError> {
+        recovery::decode(
+            &self
+                .state
+                .chunks
+                .iter()
+                .map(|chunk| decode(chunk))
+                .collect::<Result<Vec<_>, _>>()?,
+        )
+    }
+
+    /// The name of the cluster.
+    ///
+    /// # Errors
+    /// The state is damaged.
+    pub fn cluster_name(&self) -> Result<String, CodedError> {
+        Ok(self.state()?.settings().meta.name.clone())
+    }
+
+    /// Recreates the node in `data` as the cluster's only one, with all VMs stopped. No volume or image is deleted.
+    ///
+    /// # Errors
+    /// The directory has a cluster state or another node, or cannot be written.
+    pub async fn restore(&self, data: &DataDir) -> Result<Vec<String>, CodedError> {
+        let (mut state, lock) = (self.state()?, crate::lock(data)?);
+        let is_other_node = self.files.iter().any(|(name, content)| {
+            name.starts_with("identity/")
+                && name.ends_with("key")
+                && fs::read(data.path().join(name))
+                    .is_ok_and(|found| BASE64.encode(&found) != *content)
+        });
+        if data.replica().exists() || is_other_node {
+            return Err(CodedError::new(ErrorCode::AlreadyExists, format!("{} has a cluster state, or belongs to another node", data.path().display()))
+                .with_fix("if its state is intact, use `godwit cluster recover`; otherwise move its `replica` directory away, or use an empty data directory"));
+        }
+        // The configuration comes last: without it, no daemon starts with an empty state.
+        let staging = data.path().join("restore.partial");
+        let _ = fs::remove_dir_all(&staging);
+        for (name, content) in &self.files {
+            let is_known = name == CONFIG
+                || name
+                    .split_once('/')
+                    .is_some_and(|(dir, file)| SECRET_DIRS.contains(&dir) && !file.contains('/'));
+            let path = staging.join(name);
+            is_known
+                .then(|| write_secret(&path, &decode(content)?).map_err(failed(&path)))
+                .transpose()?;
+        }
+        let staged = DataDir::untouched(&staging);
+        let (credentials, _) = load_identity(&staged)?;
+        let config = NodeConfig::load(if data.config().exists() {
+            data
+        } else {
+            &staged
+        })?;
+        let lost = state
+            .nodes()
+            .map(|node| node.id)
+            .filter(|id| *id != credentials.node)
+            .collect();
+        let responses = probe(&config, &credentials, &state).await;
+        let checked = responses.and_then(|responses| check_off(&state, &lost, &responses, "the cluster still exists: join this host to it as a new node, or use `godwit cluster recover` there"));
+        // It has the CA key.
+        checked.inspect_err(|_| drop(fs::remove_dir_all(&staging)))?;
+        let mut summary = remove(&mut state, &lost, true)?;
+        if let Some(kept) = set_images_aside(data, &state).map_err(failed(&data.images()))? {
+            summary.push(format!(
+                "images that are newer than the backup were moved to {}; import them again",
+                kept.display()
+            ));
+        }
+        let identity = StoreIdentity {
+            cluster: credentials.cluster(),
+            node: credentials.node,
+        };
+        for name in self
+            .files
+            .keys()
+            .filter(|name| *name != CONFIG && staging.join(name).is_file())
+        {
+            let path = data.path().join(name);
+            if !path.exists() {
+                fs::read(staging.join(name))
+                    .and_then(|content| write_secret(&path, &content))
+                    .map_err(failed(&path))?;
+            }
+        }
+        Recovery {
+            data: data.clone(),
+            identity,
+            address: config.address(),
+            state,
+            _lock: lock,
+            summary: Vec::new(),
+        }
+        .apply()
+        .await?;
+        config.save(data)?;
+        fs::remove_dir_all(&staging).map_err(failed(&staging))?;
+        Ok(summary)
+    }
+}
+
+fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
+    let dir = path.parent().unwrap_or(path);
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    File::open(dir)?.sync_all()
+}
+
+/// The other nodes that respond, each with the revision of its state if it reports that.
+async fn probe(
+    config: &NodeConfig,
+    credentials: &Credentials,
+    state: &State,
+) -> Result<BTreeMap<NodeId, Option<u64>>, CodedError> {
+    let any = SocketAddr::new(
+        if config.listen.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        },
+        0,
+    );
+    let peers = Peers::bind(any, credentials)?.with_renumbering(config.renumbered.clone());
+    let others = state
+        .nodes()
+        .filter(|node| node.id != credentials.node)
+        .map(|node| peer_of(state, node.id))
+        .collect::<Result<Vec<_>, _>>()?;
+    let probes = others.iter().map(async |peer| {
+        // Every release knows the first request.
+        peers
+            .call(peer, &PeerRequest::NodeUsage, PROBE_TIMEOUT)
+            .await
+            .ok()?;
+        match peers
+            .call(
+                peer,
+                &PeerRequest::Data(Box::new(DataRequest::Revision)),
+                PROBE_TIMEOUT,
+            )
+            .await
+        {
+            Ok(PeerResponse::Text(Some(text))) => Some((peer.id, text.parse().ok())),
+            _ => Some((peer.id, None)),
+        }
+    });
+    Ok(futures_util::future::join_all(probes)
+        .await
+        .into_iter()
+        .flatten()
+        .collect())
+}
+
+fn check_off(
+    state: &State,
+    lost: &BTreeSet<NodeId>,
+    responses: &BTreeMap<NodeId, Option<u64>>,
+    fix: &str,
+) -> Result<(), CodedError> {
+    let alive = state
+        .nodes()
+        .filter(|node| lost.contains(&node.id) && responses.contains_key(&node.id));
+    match Vec::from_iter(alive.map(|node| &*node.meta.name)).join(", ") {
+        names if names.is_empty() => Ok(()),
+        names => Err(CodedError::new(
+            ErrorCode::WrongState,
+            format!("these nodes would be removed, but they respond: {names}"),
+        )
+        .with_fix(fix)),
+    }
+}
+
+/// Moves the images that `state` lacks to where the daemon does not delete them, and returns that directory if there are any.
+fn set_images_aside(data: &DataDir, state: &State) -> io::Result<Option<PathBuf>> {
+    let (kept, mut has_moved) = (data.previous_stores().join("images"), false);
+    for entry in fs::read_dir(data.images()).into_iter().flatten() {
+        let entry = entry?;
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .parse()
+            .is_ok_and(|id| state.image(id).is_none())
+        {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&kept)?;
+            fs::rename(entry.path(), kept.join(entry.file_name()))?;
+            has_moved = true;
+        }
+    }
+    Ok(has_moved.then_some(kept))
+}
+
+/// Removes the `lost` nodes from `state`, and describes the consequences.
+fn remove(
+    state: &mut State,
+    lost: &BTreeSet<NodeId>,
+    stops_vms: bool,
+) -> Result<Vec<String>, CodedError> {
+    let list = |what: &str, names: Vec<&str>| {
+        (!names.is_empty()).then(|| format!("{what}: {}", names.join(", ")))
+    };
+    let nodes = state.nodes().filter(|node| lost.contains(&node.id));
+    let guests = state.guests().filter(|guest| {
+        guest
+            .ownership
+            .hosts()
+            .any(|node| stops_vms || lost.contains(&node))
+    });
+    let volumes = state.volumes().filter(|volume| {
+        volume.node.is_some() && volume.current_nodes().all(|node| lost.contains(&node))
+    });
+    let summary = [
+        list(
+            "nodes that are removed for good",
+            nodes.map(|node| &*node.meta.name).collect(),
+        ),
+        list(
+            "VMs that count as stopped",
+            guests.map(|guest| &*guest.meta.name).collect(),
+        ),
+        list(
+            "volumes with no current copy on the remaining nodes",
+            volumes.map(|volume| &*volume.meta.name).collect(),
+        ),
+    ];
+    let now = SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    state
+        .recover(
+            lost,
+            stops_vms,
+            Timestamp::from_millis(now.as_millis() as u64),
+        )
+        .map_err(|refusal| refusal.to_coded_error())?;
+    Ok(summary.into_iter().flatten().collect())
+}
+
+impl Recovery {
+    /// Plans the recovery of the cluster on the node in `data`, without the nodes with these names.
+    ///
+    /// # Errors
+    /// The daemon is running, a lost node responds, or the cluster does not need a recovery.
+    pub async fn plan(data: &DataDir, lost: &[String]) -> Result<Self, CodedError> {
+        let lock = crate::lock(data)?;
+        crate::membership::lockout::check(data)?;
+        let (config, (credentials, has_ca_key)) = (NodeConfig::load(data)?, load_identity(data)?);
+        let identity = StoreIdentity {
+            cluster: credentials.cluster(),
+            node: credentials.node,
+        };
+        let (mut state, voters) = recovery::read(&data.replica(), identity).await?;
+        let refuse = |text: String, fix: &str| {
+            Err(CodedError::new(ErrorCode::WrongState, text).with_fix(fix))
+        };
+        let lost: BTreeSet<NodeId> = lost
+            .iter()
+            .map(|name| state.resolve::<Node>(name).map(|node| node.id))
+            .collect::<Result<_, _>>()?;
+        let names = |ids: &mut dyn Iterator<Item = &NodeId>| {
+            Vec::from_iter(ids.filter_map(|id| Some(&*state.node(*id)?.meta.name))).join(", ")
+        };
+        if lost.contains(&identity.node)
+            || !voters.contains(&identity.node) && state.nodes().len() > lost.len() + 1
+        {
+            return refuse(
+                format!(
+                    "this node is named as lost, or is not one of the voters ({})",
+                    names(&mut voters.iter())
+                ),
+                "run this on a voter that has survived; if none has, name all other nodes as lost",
+            );
+        }
+        if voters
+            .iter()
+            .filter(|voter| state.node(**voter).is_some() && !lost.contains(voter))
+            .count()
+            * 2
+            > voters.len()
+        {
+            return refuse(
+                format!(
+                    "a majority of the voters ({}) is not named as lost",
+                    names(&mut voters.iter())
+                ),
+                "start those voters, and then remove the lost nodes with `godwit node remove --force`",
+            );
+        }
+        let responses = probe(&config, &credentials, &state).await?;
+        check_off(
+            &state,
+            &lost,
+            &responses,
+            "power them off, or start this node's daemon again: the cluster may not need a recovery",
+        )?;
+        let mut doubts = Vec::new();
+        for node in state
+            .nodes()
+            .filter(|node| node.id != identity.node && !lost.contains(&node.id))
+        {
+            let (name, is_voter) = (&node.meta.name, voters.contains(&node.id));
+            match responses.get(&node.id) {
+                None => {
+                    return refuse(
+                        format!("node {name} is not named as lost, but does not respond"),
+                        "start its daemon, because it may know more than this node; or name it as lost",
+                    );
+                }
+                Some(Some(revision)) if *revision <= state.revision().get() => {}
+                // Its replicas may have writes that this node's state would overwrite.
+                Some(Some(_)) if is_voter => {
+                    return refuse(
+                        format!("node {name} has a newer state than this node"),
+                        "run this command there; if that was done, just start this node's daemon",
+                    );
+                }
+                Some(_) => doubts.push(format!(
+                    "node {name} may have a newer state, which is discarded"
+                )),
+            }
+        }
+
+        let mut summary = vec![format!(
+            "this node's state is at revision {}",
+            state.revision()
+        )];
+        summary.extend(remove(&mut state, &lost, false)?);
+        summary.extend(doubts);
+        if !has_ca_key {
+            summary.push("this node lacks the CA key, so no new node can join; `godwit cluster restore` brings the key back".into());
+        }
+        if state.feature_level() < FeatureLevel::COMMITTED {
+            summary.push(
+                "removed nodes that run an earlier release do not lock themselves out".into(),
+            );
+        }
+        Ok(Self {
+            data: data.clone(),
+            identity,
+            address: config.address(),
+            state,
+            _lock: lock,
+            summary,
+        })
+    }
+
+    /// Replaces the node's store, and returns where the previous one is kept.
+    ///
+    /// # Errors
+    /// The new store cannot be written. The previous one is still in place.
+    pub async fn apply(self) -> Result<PathBuf, CodedError> {
+        let (store, kept) = (self.data.replica(), self.data.previous_stores());
+        let new = kept.join(format!(
+            "{}-{}",
+            self.state.now().as_millis(),
+            std::process::id()
+        ));
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&kept)
+            .map_err(failed(&kept))?;
+        recovery::write(
+            &new,
+            self.identity,
+            &self.state,
+            Member {
+                id: self.identity.node,
+                address: self.address,
+            },
+        )
+        .await?;
+        let flags = if store.exists() {
+            RenameFlags::EXCHANGE
+        } else {
+            RenameFlags::NOREPLACE
+        };
+        renameat_with(CWD, &new, CWD, &store, flags)
+            .map_err(|error| failed(&store)(error.into()))?;
+        [&kept, self.data.path()]
+            .into_iter()
+            .try_for_each(|dir| File::open(dir)?.sync_all())
+            .map_err(failed(&kept))?;
+        Ok(new)
+    }
+}

@@ -1,0 +1,285 @@
+//! Talks to `qemu-guest-agent` (BAK-09). The guest may respond with anything, or not at all.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use godwit_proto::api::{GuestAgent, GuestInterface};
+use godwit_vmm::guest::AgentChannel;
+use serde_json::{Value, json};
+
+/// How long an agent may take for a request that does no I/O.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 300 } else { 3000 });
+/// How long the guest may take to flush and freeze its file systems, and again to thaw them.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Resets the agent's parser, and precedes its response to `guest-sync-delimited`. JSON never contains it.
+const DELIMITER: u8 = 0xff;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// The most interfaces, addresses of each, and characters of a text that are passed on.
+const MAX_ITEMS: usize = 64;
+
+/// The connection to an agent.
+pub(super) trait Channel {
+    fn is_open(&self) -> bool;
+    fn send(&self, bytes: &[u8]) -> bool;
+    fn receive(&self, deadline: Instant) -> Vec<u8>;
+}
+
+impl Channel for AgentChannel {
+    fn is_open(&self) -> bool {
+        self.is_open()
+    }
+
+    fn send(&self, bytes: &[u8]) -> bool {
+        self.send(bytes)
+    }
+
+    fn receive(&self, deadline: Instant) -> Vec<u8> {
+        self.receive(deadline)
+    }
+}
+
+/// A conversation with the agent. There must be only one at a time.
+pub(super) struct Agent<'a, C> {
+    channel: &'a C,
+    unread: Vec<u8>,
+}
+
+impl<'a, C: Channel> Agent<'a, C> {
+    /// Discards what earlier conversations have left, and checks that the agent responds.
+    pub(super) fn connect(channel: Option<&'a C>) -> Result<Self, String> {
+        let channel = channel
+            .ok_or("the VM has no guest agent channel (see `godwit vm set --guest-agent`)")?;
+        if !channel.is_open() {
+            return Err("qemu-guest-agent is not running in the VM".into());
+        }
+        let mut agent = Self {
+            channel,
+            unread: Vec::new(),
+        };
+        let id = u32::from_le_bytes(godwit_system::random::bytes().map_err(|error| error.message)?);
+        agent.send(&json!({"execute": "guest-sync-delimited", "arguments": {"id": id}}))?;
+        let deadline = Instant::now() + QUERY_TIMEOUT;
+        while agent.receive(deadline)?["return"] != id {}
+        Ok(agent)
+    }
+
+    /// Runs `act` while the guest's file systems are frozen. If they cannot be, it runs anyway, and the reason is returned.
+    /// Otherwise the result tells whether the guest has confirmed the thaw.
+    pub(super) fn frozen<T>(
+        channel: Option<&'a C>,
+        act: impl FnOnce() -> T,
+    ) -> (T, Result<bool, String>) {
+        let mut agent = match Self::connect(channel) {
+            Ok(agent) => agent,
+            Err(reason) => return (act(), Err(reason)),
+        };
+        let frozen = agent
+            .call("guest-fsfreeze-freeze", FREEZE_TIMEOUT)
+            .and_then(|count| match count.as_u64() {
+                Some(1..) => Ok(()),
+                _ => Err("the guest has no file system that can be frozen".into()),
+            });
+        let result = act();
+        // Also after a timeout: the agent handles requests in order, so this follows a freeze that completes late. The
+        // request is part of the device's state, and so survives a migration.
+        let timeout = if frozen.is_ok() {
+            QUERY_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
+        let mut is_thawed = agent.call("guest-fsfreeze-thaw", timeout).is_ok();
+        // An agent that was restarted meanwhile has not received it.
+        let deadline = Instant::now() + FREEZE_TIMEOUT;
+        while frozen.is_ok() && !is_thawed && Instant::now() < deadline {
+            std::thread::sleep(RETRY_INTERVAL);
+            is_thawed = Self::connect(channel)
+                .and_then(|mut agent| agent.call("guest-fsfreeze-thaw", QUERY_TIMEOUT))
+                .is_ok();
+        }
+        (result, frozen.map(|()| is_thawed))
+    }
+
+    /// Asks the guest to power off. The agent sends no response.
+    pub(super) fn shut_down(channel: &C) {
+        if channel.is_open() {
+            // The power button is pressed too.
+            let _ = Agent {
+                channel,
+                unread: Vec::new(),
+            }
+            .send(&json!({"execute": "guest-shutdown"}));
+        }
+    }
+
+    pub(super) fn describe(channel: Option<&'a C>) -> GuestAgent {
+        let Ok(mut agent) = Self::connect(channel) else {
+            return GuestAgent::default();
+        };
+        let found = agent
+            .call("guest-network-get-interfaces", QUERY_TIMEOUT)
+            .unwrap_or_default();
+        let interfaces = items(&found).map(|interface| {
+            let addresses = items(&interface["ip-addresses"])
+                .filter_map(|one| one["ip-address"].as_str()?.parse::<IpAddr>().ok());
+            GuestInterface {
+                name: printable(&interface["name"]),
+                mac: printable(&interface["hardware-address"]),
+                addresses: addresses
+                    .filter(|address| !address.is_loopback())
+                    .map(|address| address.to_string())
+                    .collect(),
+            }
+        });
+        GuestAgent {
+            responding: true,
+            interfaces: interfaces
+                .filter(|interface| interface.name != "lo")
+                .collect(),
+        }
+    }
+
+    fn call(&mut self, command: &str, timeout: Duration) -> Result<Value, String> {
+        self.send(&json!({"execute": command}))?;
+        let deadline = Instant::now() + timeout;
+        loop {
+            let mut response = self.receive(deadline)?;
+            // The delimiter itself causes this error.
+            let is_parse_error = response["error"]["desc"]
+                .as_str()
+                .is_some_and(|text| text.starts_with("JSON parse error"));
+            let is_null = response.is_null();
+            match response.get_mut("return") {
+                Some(value) => return Ok(value.take()),
+                None if is_parse_error || is_null => {}
+                None => {
+                    return Err(format!(
+                        "the guest agent reports: {}",
+                        printable(&response["error"]["desc"])
+                    ));
+                }
+            }
+        }
+    }
+
+    fn send(&self, request: &Value) -> Result<(), String> {
+        match self
+            .channel
+            .send(&[&[DELIMITER], request.to_string().as_bytes(), b"\n"].concat())
+        {
+            true => Ok(()),
+            false => Err("the guest agent does not read its requests".into()),
+        }
+    }
+
+    /// The next line, or null if it is not a JSON object.
+    fn receive(&mut self, deadline: Instant) -> Result<Value, String> {
+        while Instant::now() < deadline && self.unread.len() <= MAX_RESPONSE_BYTES {
+            let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') else {
+                self.unread.extend(self.channel.receive(deadline));
+                continue;
+            };
+            let line: Vec<u8> = self.unread.drain(..=end).collect();
+            let text = line
+                .rsplit(|byte| *byte == DELIMITER)
+                .next()
+                .unwrap_or_default();
+            return Ok(serde_json::from_slice(text)
+                .ok()
+                .filter(Value::is_object)
+                .unwrap_or_default());
+        }
+        Err("the guest agent did not respond in time".into())
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten().take(MAX_ITEMS)
+}
+
+fn printable(text: &Value) -> String {
+    let characters = text.as_str().unwrap_or_default().chars();
+    characters
+        .filter(|c| *c == ' ' || c.is_ascii_graphic())
+        .take(MAX_ITEMS * 2)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    /// An agent that gives these responses to freezes and thaws, in order. An empty one is none.
+    struct Scripted {
+        responses: RefCell<Vec<&'static str>>,
+        output: RefCell<Vec<u8>>,
+        requests: RefCell<Vec<String>>,
+    }
+
+    impl Channel for Scripted {
+        fn is_open(&self) -> bool {
+            true
+        }
+
+        fn send(&self, bytes: &[u8]) -> bool {
+            let request: Value = serde_json::from_slice(&bytes[1..]).unwrap();
+            let response = match request["execute"]
+                .as_str()
+                .unwrap()
+                .strip_prefix("guest-fsfreeze-")
+            {
+                None => json!({"return": request["arguments"]["id"]}).to_string(),
+                Some(verb) => {
+                    self.requests.borrow_mut().push(verb.into());
+                    self.responses.borrow_mut().remove(0).into()
+                }
+            };
+            self.output
+                .borrow_mut()
+                .extend(format!("{response}\n").bytes());
+            true
+        }
+
+        fn receive(&self, _: Instant) -> Vec<u8> {
+            std::thread::sleep(Duration::from_millis(1));
+            self.output.take()
+        }
+    }
+
+    #[test]
+    fn a_guest_is_thawed_whatever_its_agent_responds() {
+        let (one, error) = (
+            r#"{"return": 1}"#,
+            r#"{"error": {"desc": "no\u001b[2J way"}}"#,
+        );
+        for (responses, expected, requests) in [
+            (vec![one, one], Ok(true), "freeze copy thaw"),
+            (vec![one, "", one], Ok(true), "freeze copy thaw thaw"),
+            (
+                vec!["", ""],
+                Err("the guest agent did not respond in time"),
+                "freeze copy thaw",
+            ),
+            (
+                vec![error, one],
+                Err("the guest agent reports: no[2J way"),
+                "freeze copy thaw",
+            ),
+        ] {
+            let agent = Scripted {
+                responses: responses.into(),
+                output: b"left over\n{\"return\": 7}\n".to_vec().into(),
+                requests: RefCell::default(),
+            };
+            let ((), frozen) = Agent::frozen(Some(&agent), || {
+                agent.requests.borrow_mut().push("copy".into())
+            });
+            assert_eq!(
+                (frozen, agent.requests.take().join(" ")),
+                (expected.map_err(Into::into), requests.into())
+            );
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Captures the VM for snapshots and backups, records its writes for the next backup, and talks to its guest agent.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use godwit_proto::api::{Consistency, GuestAgent};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::GuestSpec;
+use godwit_vmm::guest::{Guest, PointInTime};
+
+use super::GuestSlot;
+use crate::guest_process::agent::Agent;
+use crate::guest_process::capture::{Captured, CapturedDisk};
+use crate::guest_process::changes::ChangeRecord;
+
+/// How long the replicas may take to confirm the writes before a capture.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What captures need besides the VM.
+#[derive(Default)]
+pub(super) struct Captures {
+    /// Held during a conversation with the guest agent.
+    agent: Mutex<()>,
+    /// The file for the [`ChangeRecord`], until that is written.
+    record: Mutex<Option<File>>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl GuestSlot {
+    /// The number of scratch files that a capture needs.
+    ///
+    /// # Errors
+    /// There is no VM.
+    pub fn disk_count(&self) -> Result<usize, CodedError> {
+        Ok(self.lease()?.spec().disks.len())
+    }
+
+    /// See [`Guest::capture`]. The file systems are frozen meanwhile, unless the memory is included.
+    ///
+    /// # Errors
+    /// The VM is migrating, or the VMM's error.
+    pub fn capture(
+        &self,
+        scratch: Vec<File>,
+        memory: Option<&File>,
+    ) -> Result<(Vec<PointInTime>, Captured), CodedError> {
+        let (capture, frozen) = self.change(|guest| {
+            let _agent = locked(&self.captures.agent);
+            let (capture, frozen) = match memory {
+                Some(_) => (guest.capture(scratch, memory), Ok(true)),
+                None => Agent::frozen(guest.agent(), || guest.capture(scratch, None)),
+            };
+            Ok((capture?, frozen))
+        })?;
+        let guest = self.lease()?;
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        let mut disks = Vec::new();
+        for (disk, point) in guest.spec().disks.iter().zip(&capture.disks) {
+            // The next backup reuses what this one reads, so a power cut must not undo a write from before the capture.
+            let give_up = || Instant::now() >= deadline || *self.ending.borrow();
+            if let Some(content) = guest.disk_content(&disk.id).filter(|_| !disk.read_only) {
+                content.flush(&give_up).map_err(|error| {
+                    CodedError::new(
+                        ErrorCode::DiskIo,
+                        format!("cannot flush disk {}: {error}", disk.id),
+                    )
+                })?;
+            }
+            let (size_bytes, stamp) = (point.history().size_bytes(), point.history().file_stamp());
+            disks.push(CapturedDisk {
+                id: disk.id.clone(),
+                size_bytes,
+                inode: stamp.map(|(inode, _)| inode),
+            });
+        }
+        let captured = Captured {
+            number: capture.disks.first().map_or(0, PointInTime::number),
+            disks,
+            pause_us: capture.pause.as_micros() as u64,
+            consistency: match (memory, &frozen) {
+                (Some(_), _) => Consistency::Memory,
+                (None, Ok(_)) => Consistency::FileSystem,
+                (None, Err(_)) => Consistency::Crash,
+            },
+            may_be_frozen: frozen == Ok(false),
+            unfrozen: frozen.err(),
+        };
+        Ok((capture.disks, captured))
+    }
+
+    /// As [`GuestSlot::create`], with the memory and device state that a capture has written to `memory`.
+    ///
+    /// # Errors
+    /// As [`GuestSlot::create`], or the file is damaged or belongs to another machine.
+    pub fn create_from_memory(
+        self: &Arc<Self>,
+        spec: &GuestSpec,
+        memory: &File,
+    ) -> Result<(), CodedError> {
+        self.build(|| {
+            self.options.mirrors.wait_open()?;
+            let (ends, attachments) = self.open_ends(spec)?;
+            Ok((
+                Guest::build_from_memory(spec, attachments, memory)
+                    .map_err(|error| error.coded())?,
+                ends,
+            ))
+        })?;
+        self.cluster.holder().built();
+        Ok(())
+    }
+
+    /// Presses the power button, and asks the guest agent to shut the guest down.
+    ///
+    /// # Errors
+    /// There is no guest, or the VMM's error.
+    pub fn press_power_button(&self) -> Result<(), CodedError> {
+        self.with_guest(|guest| {
+            // During a conversation the file systems may be frozen. The daemon presses the button again.
+            if let (Some(channel), Ok(_agent)) = (guest.agent(), self.captures.agent.try_lock()) {
+                Agent::shut_down(channel);
+            }
+            guest.press_power_button()
+        })
+    }
+
+    pub(super) fn describe_agent(&self) -> Result<GuestAgent, CodedError> {
+        let guest = self.lease()?;
+        let busy = || {
+            CodedError::new(ErrorCode::Busy, "the guest agent is busy")
+                .with_fix("try again in a moment")
+        };
+        let _agent = self.captures.agent.try_lock().map_err(|_| busy())?;
+        Ok(Agent::describe(guest.agent()))
+    }
+
+    /// Sets the file in which the VM's writes are recorded once it can write no more.
+    pub fn record_changes_in(&self, file: File) {
+        *locked(&self.captures.record) = Some(file);
+    }
+
+    /// The VM must never run in this process again.
+    pub(super) fn record_changes(&self, guest: &Guest) {
+        let Some(file) = locked(&self.captures.record).take() else {
+            return;
+        };
+        // Its disks may still be taking requests.
+        if guest.is_running() && guest.pause().is_err() {
+            return;
+        }
+        let record = super::json(&ChangeRecord::of(&guest.disk_histories()));
+        if let Err(error) = file.write_all_at(record.as_bytes(), 0) {
+            tracing::warn!(%error, "cannot record which blocks have changed; the next backup will read all of them");
+        }
+    }
+}

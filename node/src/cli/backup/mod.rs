@@ -1,0 +1,311 @@
+//! `godwit backup`.
+
+mod boot_test;
+mod schedule;
+mod select;
+mod target;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use godwit_proto::api::{Backup, BackupList, CreateBackup, Guest, RestoreBackup, VerifyBackups};
+use godwit_proto::codes::CodedError;
+use godwit_system::size::bytes;
+use serde_json::json;
+
+use self::select::{Which, local_time, short};
+use super::confirm::Confirm;
+use super::find::Purpose;
+use super::job::{self, quality};
+use super::session::{Reach, Session};
+use super::table::Table;
+use super::waiting::Wait;
+
+pub(super) use self::select::parse_time;
+pub(super) use self::target::RepositoryArgs;
+
+/// How long a node may take to read the list of backups, or the index of a large repository.
+const REPOSITORY_TIMEOUT: Duration = Duration::from_mins(15);
+
+/// Back up and restore VMs, in a directory or an S3 bucket that restic can read too
+#[derive(Args, Debug)]
+pub(super) struct BackupArgs {
+    #[command(flatten)]
+    reach: Reach,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Manage the repositories that hold backups
+    #[command(subcommand)]
+    Target(target::Command),
+    Schedule(schedule::Schedule),
+    /// Back up a running or stopped VM now
+    Create {
+        /// VM name or ID
+        vm: String,
+        #[command(flatten)]
+        target: target::Choice,
+        /// Read all data, not only what has changed; only new data is stored either way
+        #[arg(long)]
+        full: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// List backups, oldest first
+    #[command(visible_alias = "ls")]
+    List {
+        /// List only those of the VM with this name
+        vm: Option<String>,
+        #[command(flatten)]
+        target: target::Choice,
+    },
+    Restore(Restore),
+    Verify(Verify),
+    /// Delete a backup; `godwit backup prune` frees its space
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Backup ID, or its first 8 digits
+        backup: String,
+        #[command(flatten)]
+        target: target::Choice,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+    /// Free the space of deleted backups
+    Prune {
+        #[command(flatten)]
+        target: target::Choice,
+        #[command(flatten)]
+        wait: Wait,
+    },
+}
+
+/// Create a stopped VM from a backup; this never overwrites a VM
+#[derive(Args, Debug)]
+struct Restore {
+    /// Name that the VM had
+    vm: String,
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    target: target::Choice,
+    /// Name of the new VM, which then gets new MAC addresses [default: the original name]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Pool for all disks [default: the pools with the original names]
+    #[arg(long, value_name = "POOL")]
+    pool: Option<String>,
+    /// Network for all NICs [default: the networks with the original names]
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+    /// Omit the NICs, labels, replicas and failover policy, to look at the backup safely
+    #[arg(long, conflicts_with_all = ["network", "replicas"])]
+    isolated: bool,
+    /// Node that writes the disks [default: chosen by the scheduler]
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Number of replicas in a local pool [default: the original number, as far as there are nodes]
+    #[arg(long, value_name = "N")]
+    replicas: Option<u8>,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+/// Read the data of backups back, and optionally boot them
+#[derive(Args, Debug)]
+struct Verify {
+    /// Verify only the backups of the VM with this name
+    vm: Option<String>,
+    #[command(flatten)]
+    which: Which,
+    #[command(flatten)]
+    target: target::Choice,
+    #[command(flatten)]
+    boot: boot_test::BootTest,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl BackupArgs {
+    pub(super) fn execute(&self) -> ExitCode {
+        self.reach.run(|session| {
+            session.client = session.client.with_timeout(REPOSITORY_TIMEOUT);
+            self.command.run(session)
+        })
+    }
+}
+
+impl Command {
+    fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        match self {
+            Self::Target(command) => command.run(session),
+            Self::Schedule(schedule) => schedule.run(session),
+            Self::Create {
+                vm,
+                target,
+                full,
+                wait,
+            } => {
+                let vm = session.find::<Guest>(vm, Purpose::Use)?;
+                let call = session.client.create_backup(
+                    &vm,
+                    &CreateBackup {
+                        target: target.find(session)?,
+                        full: *full,
+                    },
+                );
+                job::run(session, call, *wait, |result| {
+                    let (id, read, stored) = (
+                        short(result.backup.as_deref().unwrap_or_default()),
+                        bytes(result.read_bytes),
+                        bytes(result.stored_bytes),
+                    );
+                    format!(
+                        "created backup {id} of VM {vm}: read {read}, stored {stored}, {}",
+                        quality(result)
+                    )
+                })
+            }
+            Self::List { vm, target } => {
+                let mut list = backups(session, &target.find(session)?)?;
+                list.items
+                    .retain(|backup| vm.as_ref().is_none_or(|vm| backup.vm == *vm));
+                session.done(&list, &table(&list.items))
+            }
+            Self::Restore(restore) => restore.run(session),
+            Self::Verify(verify) => verify.run(session),
+            Self::Delete {
+                backup,
+                target,
+                confirm,
+            } => {
+                let target = target.find(session)?;
+                let list = session.client.list_backups(&target).wait()?;
+                let id = select::by_prefix(
+                    list.items
+                        .iter()
+                        .map(|backup| &backup.id)
+                        .chain(&list.damaged),
+                    backup,
+                )?;
+                let found = list.items.iter().find(|backup| backup.id == *id);
+                let what =
+                    found.map_or_else(|| format!("damaged backup {}", short(id)), select::describe);
+                confirm.ask(&format!("Delete {what}?"))?;
+                session.done(
+                    &session.client.delete_backup(&target, id).wait()?,
+                    &format!("deleted {what}"),
+                )
+            }
+            Self::Prune { target, wait } => {
+                let call = session.client.prune_backups(&target.find(session)?);
+                job::run(session, call, *wait, |result| {
+                    format!("freed {}", bytes(result.stored_bytes))
+                })
+            }
+        }
+    }
+}
+
+impl Restore {
+    fn run(&self, session: &Session) -> Result<(), CodedError> {
+        let target = self.target.find(session)?;
+        let list = backups(session, &target)?;
+        let backup = self.which.find(&list.items, Some(&self.vm))?;
+        let request = RestoreBackup {
+            backup: backup.id.clone(),
+            name: self.name.clone(),
+            pool: self.pool.clone(),
+            network: self.network.clone(),
+            node: self.node.clone(),
+            replicas: self.replicas,
+            isolated: self.isolated,
+        };
+        let name = self.name.as_ref().unwrap_or(&self.vm);
+        job::run(
+            session,
+            session.client.restore_backup(&target, &request),
+            self.wait,
+            |_| {
+                format!(
+                    "created VM {name} from {}; start it with `godwit vm start {name}`",
+                    select::describe(backup)
+                )
+            },
+        )
+    }
+}
+
+impl Verify {
+    fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        let (target, vm) = (self.target.find(session)?, self.vm.as_deref());
+        let list = backups(session, &target)?;
+        let only = self
+            .which
+            .is_given()
+            .then(|| self.which.find(&list.items, vm))
+            .transpose()?;
+        let call = session.client.verify_backups(
+            &target,
+            &VerifyBackups {
+                vm: self.vm.clone(),
+                backup: only.map(|backup| backup.id.clone()),
+            },
+        );
+        if !self.boot.is_wanted() {
+            return job::run(session, call, self.wait, |result| {
+                format!("the backups are intact; read {}", bytes(result.read_bytes))
+            });
+        }
+        let verified = job::complete(session, call)?;
+        let booted = only.map_or_else(
+            || select::latest_of_each(&list.items, vm),
+            |backup| vec![backup],
+        );
+        self.boot.run(session, &target, &booted)?;
+        let ids = Vec::from_iter(booted.iter().map(|backup| &backup.id));
+        session.done(
+            &json!({"job": verified, "booted": ids}),
+            &format!("the backups are intact; backups that booted: {}", ids.len()),
+        )
+    }
+}
+
+fn backups(session: &Session, target: &str) -> Result<BackupList, CodedError> {
+    let list = session.client.list_backups(target).wait()?;
+    session.warn(&Vec::from_iter(list.damaged.iter().map(|id| {
+        format!("backup {} is damaged, and cannot be listed", short(id))
+    })));
+    Ok(list)
+}
+
+fn table(backups: &[Backup]) -> String {
+    let mut table = Table::new(&[
+        "ID",
+        "VM",
+        "TIME",
+        "SIZE",
+        "DATA",
+        "CONSISTENCY",
+        "SCHEDULE",
+    ]);
+    for backup in backups {
+        table.row(vec![
+            short(&backup.id),
+            backup.vm.clone(),
+            local_time(backup.time),
+            bytes(backup.size_bytes),
+            bytes(backup.data_bytes),
+            backup
+                .consistency
+                .map_or("", |consistency| consistency.name())
+                .into(),
+            backup.schedule.clone().unwrap_or_default(),
+        ]);
+    }
+    table.to_string()
+}

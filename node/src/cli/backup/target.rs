@@ -1,0 +1,226 @@
+//! `godwit backup target`.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use godwit_backup::{Location, S3Credentials};
+use godwit_proto::api::{BackupTarget, CreateBackupTarget};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::encoding;
+
+use super::super::confirm::Confirm;
+use super::super::find::Purpose;
+use super::super::resource::{Listed, list};
+use super::super::session::Session;
+use super::super::text::age;
+use super::super::vm::absolute;
+
+const MAX_PASSWORD_BYTES: u64 = 4096;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create a target with a new or an existing repository, or replace the location and credentials of a target
+    ///
+    /// Keep the password outside the cluster: without it, nobody can read the backups once the cluster is gone.
+    Create {
+        /// Target name: a-z, 0-9 and dashes
+        name: String,
+        #[command(flatten)]
+        repository: RepositoryArgs,
+    },
+    /// List targets
+    #[command(visible_alias = "ls")]
+    List,
+    /// Delete a target; its repository and backups are kept
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Target name or ID
+        target: String,
+        #[command(flatten)]
+        confirm: Confirm,
+    },
+}
+
+/// Where a repository is, and how to open it.
+#[derive(Args, Debug)]
+pub(in super::super) struct RepositoryArgs {
+    /// s3://BUCKET/PATH, with credentials from $AWS_ACCESS_KEY_ID and $AWS_SECRET_ACCESS_KEY; or a directory, which for a
+    /// target must be the same on every node
+    location: String,
+    /// File with the password of the repository, or - for stdin
+    #[arg(long, value_name = "FILE")]
+    password_file: PathBuf,
+    /// URL of an S3 server other than AWS [default: $AWS_ENDPOINT_URL]
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// S3 region [default: $AWS_REGION, $AWS_DEFAULT_REGION or us-east-1]
+    #[arg(long, value_name = "REGION")]
+    region: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub(super) struct Choice {
+    /// Backup target (name or ID) [default: the only one]
+    #[arg(long, value_name = "TARGET")]
+    target: Option<String>,
+}
+
+impl Command {
+    pub(super) fn run(&self, session: &Session) -> Result<(), CodedError> {
+        match self {
+            Self::Create { name, repository } => {
+                let Location {
+                    url,
+                    endpoint,
+                    region,
+                    credentials,
+                } = repository.location()?;
+                let (access_key, secret_key) = credentials
+                    .map(|keys| (keys.access_key, keys.secret_key))
+                    .unzip();
+                let request = CreateBackupTarget {
+                    name: name.clone(),
+                    location: url,
+                    endpoint,
+                    region,
+                    password: repository.password()?,
+                    access_key,
+                    secret_key,
+                };
+                let created = session.change(session.client.create(&request))?;
+                session.done(
+                    &created,
+                    &format!("created backup target {name}; keep its password outside the cluster"),
+                )
+            }
+            Self::List => list(session, session.client.list::<BackupTarget>()),
+            Self::Delete { target, confirm } => {
+                let target = session.find::<BackupTarget>(target, Purpose::End)?;
+                confirm.ask(&format!("Delete backup target {target}? Its backups can then be read only with its password."))?;
+                let deleted = session.change(session.client.delete::<BackupTarget>(&target))?;
+                session.done(
+                    &deleted,
+                    &format!("deleted backup target {target}; its backups are kept"),
+                )
+            }
+        }
+    }
+}
+
+impl Listed for BackupTarget {
+    const COLUMNS: &[&str] = &["NAME", "LOCATION", "ENDPOINT", "AGE"];
+
+    fn row(&self) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.location.clone(),
+            self.endpoint.clone().unwrap_or_default(),
+            age(self.created),
+        ]
+    }
+}
+
+fn usage(text: String, fix: &str) -> CodedError {
+    CodedError::new(ErrorCode::Usage, text).with_fix(fix)
+}
+
+impl RepositoryArgs {
+    pub(in super::super) fn location(&self) -> Result<Location, CodedError> {
+        let (url, variable) = (&self.location, |name| {
+            std::env::var(name).ok().filter(|value| !value.is_empty())
+        });
+        if url.starts_with("s3://") {
+            let keys = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
+            return Ok(Location {
+                url: url.clone(),
+                endpoint: self
+                    .endpoint
+                    .clone()
+                    .or_else(|| variable("AWS_ENDPOINT_URL")),
+                region: self
+                    .region
+                    .clone()
+                    .or_else(|| variable("AWS_REGION"))
+                    .or_else(|| variable("AWS_DEFAULT_REGION")),
+                credentials: keys.map(|(access_key, secret_key)| S3Credentials {
+                    access_key,
+                    secret_key,
+                }),
+            });
+        }
+        // restic's locations, such as `sftp:host:/path`, must not become local directories.
+        if url
+            .split('/')
+            .next()
+            .is_some_and(|first| first.contains(':'))
+            || self.endpoint.is_some()
+            || self.region.is_some()
+        {
+            return Err(usage(
+                format!("unsupported backup location {url:?}"),
+                "use a directory, or s3://BUCKET/PATH with --endpoint for servers other than AWS",
+            ));
+        }
+        Ok(Location::directory(absolute(url)?))
+    }
+
+    /// Like restic, ignores a byte-order mark and white space at both ends.
+    pub(in super::super) fn password(&self) -> Result<String, CodedError> {
+        let failed = |why: String| {
+            usage(
+                format!(
+                    "cannot read a password from {}: {why}",
+                    self.password_file.display()
+                ),
+                "use a text file that has only the password",
+            )
+        };
+        let source: Box<dyn Read> = match self.password_file == Path::new("-") {
+            true => Box::new(io::stdin()),
+            false => Box::new(
+                File::open(&self.password_file).map_err(|error| failed(error.to_string()))?,
+            ),
+        };
+        let mut content = Vec::new();
+        source
+            .take(MAX_PASSWORD_BYTES + 1)
+            .read_to_end(&mut content)
+            .map_err(|error| failed(error.to_string()))?;
+        if content.len() as u64 > MAX_PASSWORD_BYTES {
+            return Err(failed(format!(
+                "it has more than {MAX_PASSWORD_BYTES} bytes"
+            )));
+        }
+        match encoding::decode(&content)
+            .map_err(|error| failed(error.to_string()))?
+            .trim()
+        {
+            "" => Err(failed("it is empty".into())),
+            password => Ok(password.into()),
+        }
+    }
+}
+
+impl Choice {
+    pub(super) fn find(&self, session: &Session) -> Result<String, CodedError> {
+        if let Some(target) = &self.target {
+            return session.find::<BackupTarget>(target, Purpose::Use);
+        }
+        match &session.client.list::<BackupTarget>().wait()?.items[..] {
+            [only] => Ok(only.id.clone()),
+            [] => Err(
+                CodedError::new(ErrorCode::NotFound, "the cluster has no backup target")
+                    .with_fix("create one with `godwit backup target create`"),
+            ),
+            all => Err(usage(
+                format!(
+                    "there are several backup targets: {}",
+                    Vec::from_iter(all.iter().map(|target| &*target.name)).join(", ")
+                ),
+                "choose one with --target",
+            )),
+        }
+    }
+}

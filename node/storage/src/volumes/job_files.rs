@@ -1,0 +1,128 @@
+//! Locates and creates the files that jobs read and write.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use godwit_proto::cluster::{Pool, PoolKind, Volume};
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::Revision;
+use godwit_rbd::Attachment;
+use rustix::fs::{Advice, Mode, OFlags};
+use serde::{Deserialize, Serialize};
+
+use super::unusable;
+use crate::Storage;
+
+/// The file of a volume, for another process.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VolumeFile {
+    /// Its path. Only that of an RBD volume is a symlink.
+    pub path: PathBuf,
+    /// Whether it presents an RBD image.
+    pub is_rbd: bool,
+    /// Whether other nodes write to it.
+    pub is_shared: bool,
+    /// Whether it may be missing or too short, because the volume has never been used.
+    pub is_blank: bool,
+    /// The size that the cluster state has.
+    pub size_bytes: u64,
+}
+
+impl VolumeFile {
+    /// Opens the file for reading, and perhaps for writing.
+    ///
+    /// # Errors
+    /// It is missing, or is not a regular file.
+    pub fn open(&self, is_writable: bool) -> io::Result<File> {
+        let access = if is_writable {
+            OFlags::RDWR
+        } else {
+            OFlags::RDONLY
+        };
+        // Other users may be able to write to a pool's directory.
+        let flags = access
+            | OFlags::CLOEXEC
+            | OFlags::NONBLOCK
+            | if self.is_rbd {
+                OFlags::empty()
+            } else {
+                OFlags::NOFOLLOW
+            };
+        let failed = |error: io::Error| {
+            io::Error::new(error.kind(), format!("{}: {error}", self.path.display()))
+        };
+        let file = File::from(
+            rustix::fs::open(&self.path, flags, Mode::empty())
+                .map_err(|error| failed(error.into()))?,
+        );
+        if !file.metadata()?.is_file() {
+            return Err(failed(io::Error::other("not a regular file")));
+        }
+        if self.is_shared {
+            // This host's page cache does not see what another host has written.
+            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+        }
+        Ok(file)
+    }
+}
+
+/// What a job does with a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobAccess {
+    /// A VM process has it open, and serves the reads.
+    Captured,
+    /// It reads the file.
+    Read,
+    /// It writes the file of a new volume. The revision is the fencing token of an RBD image.
+    Create(Revision),
+}
+
+impl Storage {
+    /// The file of `volume` in `pool`. An RBD image is attached in `dir`, until the attachment is dropped and the file closed.
+    ///
+    /// # Errors
+    /// The pool is unavailable, or the file cannot be created.
+    pub fn volume_file(
+        &self,
+        pool: &Pool,
+        volume: &Volume,
+        access: JobAccess,
+        dir: &Path,
+    ) -> Result<(VolumeFile, Option<Attachment>), CodedError> {
+        let (name, is_rbd) = (volume.id.to_string(), pool.kind == PoolKind::Rbd);
+        let is_blank = volume.content.is_some_and(|content| content.is_blank);
+        let (path, attachment) = match access {
+            JobAccess::Captured if is_rbd => (dir.join(name), None),
+            // Its image may not exist yet.
+            JobAccess::Read if is_rbd && is_blank && !self.has_rbd_image(pool, volume.id)? => {
+                (dir.join(name), None)
+            }
+            _ if is_rbd => {
+                let path = dir.join(name);
+                let attachment = self.attach_for_job(pool, volume, access, &path)?;
+                (path, Some(attachment))
+            }
+            _ => {
+                let directory = self.require_pool(pool)?;
+                if let JobAccess::Create(_) = access {
+                    directory
+                        .open_or_create(&name)
+                        .and_then(|_| directory.sync())
+                        .map_err(|error| unusable(volume, &directory, &error))?;
+                }
+                (directory.path().join(name), None)
+            }
+        };
+        Ok((
+            VolumeFile {
+                path,
+                is_rbd,
+                is_shared: pool.kind != PoolKind::Local,
+                is_blank,
+                size_bytes: volume.size_bytes,
+            },
+            attachment,
+        ))
+    }
+}

@@ -1,0 +1,350 @@
+//! Backups of VMs, with restic and SeaweedFS as counterparts.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+
+use godwit_lab::S3Server;
+use godwit_testkit::skipped;
+use serde_json::Value;
+
+use super::Cluster;
+use super::full_disks::fill;
+use super::full_pools::SmallPool;
+use super::snapshots::FAST_WRITES;
+use super::volume_safety::WRITES;
+use crate::reach::{in_own_namespaces, shell};
+
+const PASSWORD: &str = "correct horse";
+
+impl Cluster {
+    /// The arguments that name a repository. The password file is saved as Windows would.
+    pub(super) fn repository(&self, location: &Path) -> String {
+        let file = self.lab.dir().join("password");
+        fs::write(&file, format!("\u{feff}{PASSWORD}\r\n")).unwrap();
+        format!("{} --password-file {}", location.display(), file.display())
+    }
+
+    pub(super) fn create_target(&self, location: &Path) {
+        self.run(
+            0,
+            &format!("backup target create offsite {}", self.repository(location)),
+        );
+    }
+
+    /// Backs `g` up, and returns the job's result.
+    fn back_up(&self) -> Value {
+        self.run(0, "backup create g")["result"].clone()
+    }
+
+    /// The disk of the latest backup of `g`.
+    fn restored(&self) -> Vec<u8> {
+        self.run(0, "backup restore g --name restored");
+        let content = self.content(&self.disk_of("restored"));
+        self.run(0, "vm delete restored --volumes");
+        content
+    }
+}
+
+/// `None` if restic is not installed.
+fn restic(repository: &str, arguments: &str) -> Option<Vec<u8>> {
+    let mut command = Command::new("restic");
+    command
+        .env("RESTIC_PASSWORD", PASSWORD)
+        .envs(S3Server::CREDENTIALS)
+        .args(["--no-cache", "-r", repository]);
+    let output = command
+        .args(arguments.split(' '))
+        .output()
+        .inspect_err(|_| skipped!("restic is not installed"))
+        .ok()?;
+    assert!(
+        output.status.success(),
+        "restic {arguments}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    Some(output.stdout)
+}
+
+#[test]
+fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_cluster() {
+    let target = tempfile::tempdir().unwrap();
+    let cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    cluster.create_target(target.path());
+    let (volume, _) = cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    assert_eq!(cluster.back_up()["read_bytes"], 4 << 20);
+    // The guest writes only to the first MiB.
+    for (commands, node) in [
+        (&[][..], 0),
+        (&["vm stop g --force", "vm start g"], 0),
+        (&["vm migrate g --to b"], 1),
+    ] {
+        commands
+            .iter()
+            .for_each(|command| drop(cluster.run(0, command)));
+        cluster.await_flush(node);
+        assert_eq!(
+            cluster.back_up()["read_bytes"],
+            1 << 20,
+            "after {commands:?}"
+        );
+    }
+    cluster.await_flush(1);
+    cluster.run(0, "vm stop g --force");
+    assert_eq!(cluster.back_up()["read_bytes"], 1 << 20);
+    assert!(cluster.restored() == cluster.content("v"));
+
+    // What no process has recorded is found too, whether or not the VM boots before the backup.
+    let file = File::options()
+        .write(true)
+        .open(cluster.default_pool(1).join(&volume))
+        .unwrap();
+    file.write_all_at(b"edited", 3 << 20).unwrap();
+    cluster.back_up();
+    assert!(cluster.restored() == cluster.content("v"));
+    cluster.run(0, "vm start g");
+    assert_eq!(cluster.back_up()["read_bytes"], 4 << 20);
+    cluster.run(0, "vm stop g --force");
+    let (last, content) = (cluster.back_up(), cluster.content("v"));
+    assert!(cluster.run(0, "vm list --backups")["items"][0]["backup"]["last_success"].is_string());
+    drop(cluster);
+
+    let repository = target.path().to_str().unwrap();
+    if restic(repository, "forget --keep-last 1 --prune").is_some() {
+        restic(repository, "check --read-data");
+        let dumped = restic(
+            repository,
+            &format!("dump {} /disk0.raw", last["backup"].as_str().unwrap()),
+        );
+        assert!(dumped.unwrap() == content);
+    }
+    let cluster = Cluster::with_default_pool(1);
+    let wrong = cluster.lab.dir().join("wrong");
+    fs::write(&wrong, "incorrect horse").unwrap();
+    cluster.fails(
+        0,
+        &format!(
+            "backup target create offsite {repository} --password-file {}",
+            wrong.display()
+        ),
+        "wrong password",
+    );
+    cluster.create_target(target.path());
+    cluster.fails(0, "backup restore g --at 2001-01-05", "the oldest is");
+    cluster.run(0, "backup verify g --boot --expect blk-verify");
+    cluster.fails(
+        0,
+        "backup verify g --boot --boot-timeout 1",
+        "did not come up",
+    );
+    cluster.run(0, "backup restore g --at 2999-01-05");
+    assert!(cluster.content(&cluster.disk_of("g")) == content);
+    assert_eq!(
+        cluster.run(0, "volume list")["items"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
+    cluster.fails(0, "backup restore g", "--name");
+    cluster.run(0, "vm start g");
+    cluster.found_after_boot(0);
+    cluster.back_up();
+}
+
+#[test]
+fn a_vm_keeps_writing_while_its_s3_target_hangs_and_the_backup_shows_one_moment() {
+    if !S3Server::is_installed() {
+        return skipped!("SeaweedFS (weed) is not installed");
+    }
+    let cluster = Cluster::with_default_pool(1);
+    let server = S3Server::start(&cluster.lab.dir().join("s3")).unwrap();
+    let location = format!("s3://{}/a b/vms", S3Server::BUCKET);
+    let create = |secret: &str| {
+        let mut command = cluster.lab.operator_command(0);
+        command.args([
+            "backup",
+            "target",
+            "create",
+            "offsite",
+            &location,
+            "--endpoint",
+            &format!("http://{}", server.address()),
+        ]);
+        command.args(cluster.repository(Path::new("")).split_whitespace());
+        command
+            .envs(S3Server::CREDENTIALS)
+            .env("AWS_SECRET_ACCESS_KEY", secret)
+            .output()
+            .unwrap()
+    };
+    assert!(String::from_utf8_lossy(&create("wrong").stderr).contains("credentials"));
+    let created = create(S3Server::CREDENTIALS[1].1);
+    assert!(created.status.success(), "{created:?}");
+
+    // The guest's region comes last, behind more data than the worker can hold.
+    let image = cluster.lab.dir().join("data.raw");
+    fs::write(
+        &image,
+        Vec::from_iter((1..12_u64 << 20).flat_map(|word| {
+            word.pow(2)
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .to_le_bytes()
+        })),
+    )
+    .unwrap();
+    cluster.run(0, &format!("volume create data --from {}", image.display()));
+    cluster.run(0, "volume create v --size 32M");
+    cluster.create_with(
+        0,
+        "g",
+        "never",
+        &FAST_WRITES.replace("blk=", "blk=1,"),
+        &["--disk", "data", "--disk", "v"],
+    );
+    let before = cluster.await_flush(0);
+    cluster.run(0, "backup create g --detach");
+    while cluster
+        .api(0)
+        .show::<godwit_proto::api::Job>("backup-g")
+        .wait()
+        .unwrap()
+        .progress
+        .is_none_or(|progress| !progress.step.starts_with("backing up"))
+    {
+        assert_ne!(cluster.run(0, "job show backup-g")["state"], "failed");
+    }
+    server.set_frozen(true);
+    cluster.await_flush(0);
+    let during = cluster.await_flush(0);
+    assert_eq!(cluster.run(0, "job show backup-g")["state"], "running");
+    server.set_frozen(false);
+    cluster.run(0, "job wait backup-g");
+    cluster.run(0, "backup restore g --name old");
+    let moment = cluster.moment_of("old-disk1");
+    assert!(
+        (before..during).contains(&moment),
+        "{before} {moment} {during}"
+    );
+    restic(
+        &format!(
+            "s3:http://{}/{}/a b/vms",
+            server.address(),
+            S3Server::BUCKET
+        ),
+        "check --read-data",
+    );
+
+    let id = cluster.run(0, "backup list")["items"][0]["id"]
+        .as_str()
+        .unwrap()[..8]
+        .to_owned();
+    cluster.run(0, &format!("backup delete {id}"));
+    assert!(cluster.run(0, "backup prune")["result"]["stored_bytes"].as_u64() > Some(50 << 20));
+}
+
+#[test]
+fn a_full_or_missing_target_and_a_small_pool_fail_with_their_cause() {
+    if !in_own_namespaces() {
+        return;
+    }
+    let target = tempfile::tempdir().unwrap();
+    let dir = target.path().display();
+    shell(&format!(
+        "ip link set lo up; mount -t tmpfs -o size=16m none {dir}"
+    ));
+    let cluster = Cluster::of(1);
+    let _pool = SmallPool::mount(&cluster, 0, 16);
+    cluster.create_target(target.path());
+    cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    fill(&target.path().join("filler"));
+    cluster.fails(0, "backup create g", "No space left");
+    cluster.await_event("backup of VM g failed");
+    assert_eq!(
+        cluster.metric(0, r#"godwit_backup_failed{guest="g"}"#),
+        Some(1.0)
+    );
+    cluster.await_flush(0);
+    fs::remove_file(target.path().join("filler")).unwrap();
+    cluster.back_up();
+    assert_eq!(
+        cluster.metric(0, r#"godwit_backup_failed{guest="g"}"#),
+        Some(0.0)
+    );
+
+    shell(&format!("mount -o remount,ro {dir}"));
+    cluster.fails(0, "backup create g", "Read-only");
+    cluster.run(0, "backup verify");
+    fs::write(cluster.default_pool(0).join("filler"), vec![1; 9 << 20]).unwrap();
+    cluster.fails(0, "backup restore g --name old", "the copy needs 4 MiB");
+    cluster.fails(0, "vm snapshot g before", "the copy needs 4 MiB");
+    shell(&format!("umount {dir}"));
+    cluster.fails(0, "backup create g", "there is no repository");
+    assert_eq!(fs::read_dir(target.path()).unwrap().count(), 0);
+    cluster.until("no job has left a volume", |cluster| {
+        (cluster.run(0, "volume list")["items"].as_array()?.len() == 1).then_some(())
+    });
+}
+
+#[test]
+#[ignore = "waits for the clock for three minutes"]
+fn a_schedule_runs_once_per_time_across_a_leader_change_and_applies_its_retention() {
+    let mut cluster = Cluster::with_default_pool(3);
+    cluster.create_target(&cluster.lab.dir().join("backups"));
+    cluster.import_volume();
+    cluster.create_with(
+        0,
+        "g",
+        "never",
+        WRITES,
+        &["--disk", "v", "--label", "tier=prod"],
+    );
+    cluster.create(0, "other", "never");
+    let now = jiff::Timestamp::now();
+    let [first, second, end] =
+        [70, 130, 150].map(|seconds| now + jiff::SignedDuration::from_secs(seconds));
+    cluster.run(
+        0,
+        &format!(
+            "backup schedule often --vms tier=prod --at {},{} --time-zone UTC --keep last=1",
+            first.strftime("%H:%M"),
+            second.strftime("%H:%M")
+        ),
+    );
+    let leader = cluster.run(0, "cluster status")["leader"]["name"].clone();
+    let leader = super::NAMES
+        .iter()
+        .position(|name| leader == *name)
+        .unwrap();
+    for time in [first, end] {
+        std::thread::sleep(jiff::Timestamp::now().duration_until(time).unsigned_abs());
+        cluster.kill(leader);
+        std::thread::sleep(std::time::Duration::from_secs(4));
+        cluster.start(leader);
+    }
+    let jobs = cluster.run(0, "job list");
+    let count = |name: &str| {
+        jobs["items"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|job| job["name"] == name && job["state"] == "succeeded")
+            .count()
+    };
+    assert_eq!(
+        ["backup-g", "backup-other", "prune-offsite"].map(count),
+        [2, 0, 2],
+        "{jobs}"
+    );
+    assert_eq!(
+        cluster.run(0, "backup list")["items"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
+}

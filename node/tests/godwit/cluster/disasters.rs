@@ -1,0 +1,140 @@
+//! Clusters that have lost their majority, or all of their state.
+
+use std::fs;
+use std::process::Command;
+
+use super::volume_safety::WRITES;
+use super::{CHECKS_MEMORY, Cluster};
+use crate::support::GODWIT;
+
+impl Cluster {
+    /// Runs `godwit cluster` on a node's directory. Returns whether it succeeded, and its messages.
+    fn offline(&self, node: usize, command: &str) -> (bool, String) {
+        let output = Command::new(GODWIT)
+            .arg("cluster")
+            .args(command.split(' '))
+            .arg("--data-dir")
+            .arg(&self.nodes[node].dir)
+            .output()
+            .unwrap();
+        (
+            output.status.success(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    }
+
+    fn offline_fails(&self, node: usize, command: &str, reason: &str) {
+        let (is_done, said) = self.offline(node, command);
+        assert!(!is_done && said.contains(reason), "{command}: {said}");
+    }
+
+    fn offline_works(&self, node: usize, command: &str) -> String {
+        let (is_done, said) = self.offline(node, command);
+        assert!(is_done, "{command}: {said}");
+        said
+    }
+}
+
+#[test]
+fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
+    let mut cluster = Cluster::with_default_pool(5);
+    cluster.create_with(0, "kept", "never", CHECKS_MEMORY, &["--node", "a"]);
+    cluster.create_with(0, "ha", "restart", CHECKS_MEMORY, &["--node", "c"]);
+    cluster.create_with(0, "zombie", "never", CHECKS_MEMORY, &["--node", "d"]);
+    let kept = cluster.process_ids(0);
+    cluster.kill(1);
+    cluster.offline_fails(1, "recover --lost c,d,e --yes", "but they respond: ");
+    cluster.run(0, "volume create late --size 1M");
+    cluster.lab.kill_node(2);
+    cluster.kill(3);
+    cluster.kill(4);
+    cluster.offline_fails(1, "recover --lost c,d,e --yes", "node a has a newer state");
+    cluster.offline_fails(0, "recover --lost c,d,e --yes", "daemon");
+    cluster.kill(0);
+    cluster.offline_fails(
+        0,
+        "recover --lost c,d,e --yes",
+        "node b is not named as lost",
+    );
+    cluster.start(1);
+    cluster.offline_fails(0, "recover --lost e --yes", "majority");
+    cluster.offline_fails(0, "recover --lost c,d,e", "--yes");
+    assert!(
+        cluster
+            .offline_works(0, "recover --lost c,d,e --yes")
+            .contains("zombie")
+    );
+    cluster.start(0);
+    cluster.until("both survivors are ready", |cluster| {
+        (cluster.ask(1, &["cluster", "status"]).document["nodes"]
+            == serde_json::json!({"ready": 2}))
+        .then_some(())
+    });
+    cluster.run(1, "volume show late");
+    assert!(cluster.until("the HA VM runs again", |cluster| cluster.runs_on(1, "ha")) < 2);
+    assert!(
+        cluster.process_ids(0).contains(&kept[0]),
+        "a VM on a survivor was restarted"
+    );
+
+    for node in 2..5 {
+        cluster.lab.start(node).unwrap();
+    }
+    for node in 2..5 {
+        assert_ne!(cluster.ended(node), Some(0));
+        assert!(
+            fs::read_to_string(cluster.lab.log(node))
+                .unwrap()
+                .contains("recovered without it")
+        );
+        cluster.until("its VMs are off", |cluster| {
+            cluster.process_ids(node).is_empty().then_some(())
+        });
+    }
+    cluster.run(0, "vm migrate kept --to b");
+}
+
+#[test]
+fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
+    let mut cluster = Cluster::with_default_pool(2);
+    let repository = cluster.repository(&cluster.lab.dir().join("backups"));
+    cluster.create_target(&cluster.lab.dir().join("backups"));
+    cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    let dir = cluster.nodes[0].dir.clone();
+    cluster.run(
+        0,
+        &format!("cluster backup {repository} --data-dir {}", dir.display()),
+    );
+    cluster.run(0, "image create newer --from-vm g");
+    let restore = format!("restore {repository} --yes");
+    // The second time, the counters must not fall back to those of the first.
+    let mut epoch = 0;
+    for round in 0..2 {
+        let flushed = cluster.await_flush(0);
+        cluster.lab.kill_node(0);
+        cluster.offline_fails(0, &restore, "has a cluster state");
+        ["replica", "identity"]
+            .iter()
+            .for_each(|name| fs::remove_dir_all(dir.join(name)).unwrap());
+        if round == 0 {
+            cluster.offline_fails(0, &restore, "but they respond: b");
+            cluster.lab.kill_node(1);
+        }
+        assert_eq!(
+            cluster
+                .offline_works(0, &restore)
+                .contains("images that are newer"),
+            round == 0
+        );
+        cluster.start(0);
+        cluster.until("the VM starts", |cluster| {
+            (cluster.ask(0, &["vm", "start", "g"]).code == Some(0)).then_some(())
+        });
+        assert!(cluster.found_after_boot(0) >= flushed);
+        let now = cluster.run(0, "vm show g")["epoch"].as_u64().unwrap();
+        assert!(std::mem::replace(&mut epoch, now) < now);
+    }
+    cluster.run(0, "backup create g");
+    cluster.token();
+}

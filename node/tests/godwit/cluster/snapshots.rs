@@ -1,0 +1,208 @@
+//! Snapshots, rollbacks, clones and exports. `chaos-tests/scenarios/backups.chaos` has the faults.
+
+use std::fs;
+use std::process::Command;
+
+use godwit_chaos::canary_disk::CanaryDisk;
+use godwit_testkit::skipped;
+use rustix::mount::{UnmountFlags, unmount};
+
+use super::Cluster;
+use super::volume_safety::WRITES;
+use crate::support::field;
+
+/// Writes so quickly to 16 regions that a copy without copy-before-write would mix moments.
+pub(super) const FAST_WRITES: &str =
+    "heartbeat=20 every=200 blk=rate:2000,size:16M,stride:64K,flush:64";
+const BLOCKS: u64 = 256;
+
+impl Cluster {
+    /// Checks that a volume has the writes of a canary with 256 blocks up to one moment, and returns the last one.
+    pub(super) fn moment_of(&self, volume: &str) -> u64 {
+        let disk = CanaryDisk::export(&self.api(0), volume).unwrap();
+        assert_eq!(
+            (disk.torn, disk.missing(BLOCKS)),
+            (0, Vec::new()),
+            "{volume}"
+        );
+        disk.last()
+    }
+
+    /// The content of a volume, from `volume export`.
+    pub(super) fn content(&self, volume: &str) -> Vec<u8> {
+        let file = self.lab.dir().join("export.raw");
+        self.run(0, &format!("volume export {volume} {}", file.display()));
+        let content = fs::read(&file).unwrap();
+        fs::remove_file(file).unwrap();
+        content
+    }
+
+    /// The ID of the first volume of a VM.
+    pub(super) fn disk_of(&self, vm: &str) -> String {
+        self.run(0, &format!("vm show {vm}"))["disks"][0]["volume"]["id"]
+            .as_str()
+            .unwrap()
+            .into()
+    }
+
+    /// The ID of the first volume of the latest snapshot.
+    pub(super) fn latest_snapshot(&self) -> String {
+        self.run(0, "vm snapshots")["items"]
+            .as_array()
+            .unwrap()
+            .last()
+            .unwrap()["volumes"][0]["id"]
+            .as_str()
+            .unwrap()
+            .into()
+    }
+}
+
+#[test]
+fn a_snapshot_follows_its_vm_and_a_rollback_returns_to_it_with_or_without_memory() {
+    let cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    cluster.run(0, "volume create v --size 32M");
+    cluster.run_with_volume(FAST_WRITES);
+    let flushed = cluster.await_flush(0);
+    let job = cluster.run(1, "vm snapshot g disks");
+    assert!(
+        job["result"]["consistency"] == "crash"
+            && job["result"]["notes"][0]
+                .as_str()
+                .unwrap()
+                .contains("guest agent"),
+        "{job}"
+    );
+    assert!(
+        job["result"]["stored_bytes"].as_u64() < Some(2 << 20),
+        "only the written blocks take space: {job}"
+    );
+    let moment = cluster.moment_of(&cluster.latest_snapshot());
+    assert!(moment >= flushed);
+    cluster.fails(0, "vm snapshot g disks", "already");
+    cluster.fails(
+        0,
+        &format!("volume delete {}", cluster.latest_snapshot()),
+        "snapshot g.disks",
+    );
+    cluster.await_flush(0);
+    cluster.run(0, "vm snapshot g warm --memory");
+    let warm = cluster.moment_of(&cluster.latest_snapshot());
+
+    cluster.run(0, "node drain a --wait");
+    cluster.until("the drained node has no data", |cluster| {
+        cluster
+            .copies(0, "")
+            .iter()
+            .all(|name| name.contains("pool"))
+            .then_some(())
+    });
+    cluster.fails(0, "vm rollback g disks", "--yes");
+    cluster.run(0, "vm rollback g disks --yes");
+    assert_eq!(cluster.found_after_boot(1), moment);
+
+    // The guest compares its disk with what its memory says.
+    let before = cluster.sockets(1);
+    cluster.run(0, "vm rollback g warm --yes");
+    cluster.until("it has one new process", |cluster| {
+        (cluster.sockets(1).len() == 1 && cluster.sockets(1) != before).then_some(())
+    });
+    assert!(cluster.await_flush(1) > warm);
+    assert_eq!(
+        (
+            cluster.last_line(1, "blk-verify "),
+            field(&cluster.last_line(1, "blk ").unwrap(), "run")
+        ),
+        (None, 1)
+    );
+
+    cluster.fails(0, "vm delete g --volumes --yes", "stop");
+    cluster.run(0, "vm snapshot g warm --delete");
+    cluster.run(0, "vm stop g --force");
+    cluster.fails(0, "vm delete g --yes", "snapshot g.disks");
+    cluster.run(0, "vm delete g --volumes --yes");
+    cluster.until("no volume is left", |cluster| {
+        cluster.run(0, "volume list")["items"]
+            .as_array()?
+            .is_empty()
+            .then_some(())
+    });
+}
+
+#[test]
+fn clones_images_and_exports_have_the_content_of_their_vm() {
+    let cluster = Cluster::with_default_pool(1);
+    let (_, original) = cluster.import_volume();
+    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    assert_eq!(
+        cluster.run(0, "vm snapshot g cold")["result"]["consistency"],
+        "stopped"
+    );
+    cluster.fails(0, "vm snapshot g warm --memory", "not running");
+    cluster.run(0, "vm start g");
+    cluster.await_flush(0);
+    cluster.run(0, "vm clone g old --snapshot cold");
+    cluster.run(0, "vm clone g new");
+    cluster.fails(0, "vm clone g new", "already");
+    assert!(cluster.content(&cluster.disk_of("old")) == original);
+    let new = cluster.content(&cluster.disk_of("new"));
+    assert!(new[..1 << 20] != original[..1 << 20] && new[1 << 20..] == original[1 << 20..]);
+
+    cluster.run(0, "image create template --from-vm old");
+    cluster.run(0, "volume create from-template --image template");
+    assert!(cluster.content("from-template") == original);
+
+    let [image, raw] =
+        ["disk.qcow2", "image"].map(|name| cluster.lab.dir().join(name).display().to_string());
+    cluster.run(0, &format!("volume export from-template {image}"));
+    cluster.fails(0, &format!("volume export v {image}"), "not a new file");
+    for arguments in [
+        &["check", "-f", "qcow2", &image][..],
+        &["compare", &image, &raw],
+    ] {
+        let Ok(output) = Command::new("qemu-img").args(arguments).output() else {
+            return skipped!("qemu-img is not installed");
+        };
+        assert!(output.status.success(), "{output:?}");
+    }
+}
+
+#[test]
+fn on_xfs_a_snapshot_of_a_busy_vm_shares_its_extents() {
+    if !godwit_testkit::in_own_process_under(&["unshare", "--mount"]) {
+        return;
+    }
+    let cluster = Cluster::with_default_pool(1);
+    let script =
+        "truncate -s 1G xfs.img && mkfs.xfs -q xfs.img && mkdir xfs && mount -o loop xfs.img xfs";
+    if !Command::new("sh")
+        .args(["-c", script])
+        .current_dir(cluster.lab.dir())
+        .output()
+        .unwrap()
+        .status
+        .success()
+    {
+        return skipped!("needs mkfs.xfs and loop devices");
+    }
+    let pool = cluster.lab.dir().join("xfs");
+    cluster.run(
+        0,
+        &format!("pool create xfs --kind local --path {}", pool.display()),
+    );
+    cluster.run(0, "volume create v --size 32M --pool xfs");
+    cluster.run_with_volume(FAST_WRITES);
+    for name in ["one", "two", "three"] {
+        let flushed = cluster.await_flush(0);
+        cluster.run(0, &format!("vm snapshot g {name}"));
+        assert!(cluster.moment_of(&cluster.latest_snapshot()) >= flushed);
+    }
+    cluster.run(0, "vm stop g --force");
+    assert_eq!(
+        cluster.run(0, "vm snapshot g cold")["result"]["read_bytes"],
+        0
+    );
+    assert!(cluster.content(&cluster.latest_snapshot()) == cluster.content("v"));
+    unmount(&pool, UnmountFlags::DETACH).unwrap();
+}

@@ -1,0 +1,194 @@
+//! Snapshots of VMs, backup targets and schedules, and the commands about them (`docs/spec/backup.md`).
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{GuestTemplate, JobResult, Labels, Meta, Task};
+use crate::codes::CodedError;
+use crate::id::{
+    BaselineId, Epoch, GuestId, JobId, NodeId, ScheduleId, SnapshotId, TargetId, Timestamp,
+    VolumeId,
+};
+use crate::record;
+use crate::record::Kind;
+
+/// A copy of a VM at one moment. Its name is `VM.NAME`.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct VmSnapshot {
+    /// Its ID.
+    pub id: SnapshotId,
+    /// Name and age.
+    pub meta: Meta,
+    /// The VM.
+    pub guest: GuestId,
+    /// The VM's configuration, with the snapshot's own volumes.
+    pub template: GuestTemplate,
+    /// The volume with the VM's memory and device state.
+    pub memory: Option<VolumeId>,
+    /// The CPU features that the VM ran with.
+    pub baseline: Option<BaselineId>,
+    /// What was taken.
+    pub result: JobResult,
+}
+
+record!(VmSnapshot, Kind::VmSnapshot, version = 1);
+
+impl VmSnapshot {
+    /// Its disks in order, then its memory.
+    pub fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.template
+            .volumes
+            .iter()
+            .map(|disk| disk.volume)
+            .chain(self.memory)
+    }
+}
+
+/// A restic repository. Its key and credentials are not part of the cluster state.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BackupTarget {
+    /// Its ID.
+    pub id: TargetId,
+    /// Name and age.
+    pub meta: Meta,
+    /// Where it is.
+    pub access: TargetAccess,
+}
+
+record!(BackupTarget, Kind::BackupTarget, version = 1);
+
+/// How nodes reach a repository.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct TargetAccess {
+    /// An absolute path, or `s3://BUCKET/PATH`.
+    pub location: String,
+    /// The URL of an S3 server other than AWS.
+    pub endpoint: Option<String>,
+    /// The S3 region.
+    pub region: Option<String>,
+    /// The ID in the repository's config file.
+    pub repository: String,
+    /// The SHA-256 of the key and the credentials, with which a node verifies what it receives.
+    pub secret_digest: [u8; 32],
+}
+
+/// Backs up VMs at fixed times.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BackupSchedule {
+    /// Its ID.
+    pub id: ScheduleId,
+    /// Name and age.
+    pub meta: Meta,
+    /// What it does.
+    pub plan: SchedulePlan,
+    /// The time of its last run, or of its last change. No run is due until after it.
+    pub last_due: Timestamp,
+}
+
+record!(BackupSchedule, Kind::BackupSchedule, version = 1);
+
+/// What a schedule does.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SchedulePlan {
+    /// The target.
+    pub target: TargetId,
+    /// The labels that select the VMs; none for all VMs.
+    pub guests: Labels,
+    /// The times of day, in minutes after midnight.
+    pub minutes: Vec<u16>,
+    /// One bit for each day of the week, Monday first.
+    pub weekdays: u8,
+    /// The IANA name of the time zone.
+    pub time_zone: String,
+    /// How many latest, hourly, daily, weekly, monthly and yearly backups to keep. If all are 0, all are kept.
+    pub keep: [u32; 6],
+}
+
+/// The backup status of a VM.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct GuestBackups {
+    /// The moment that its last good backup shows.
+    pub last_success: Option<Timestamp>,
+    /// Why a backup has failed or was missed since.
+    pub last_error: Option<String>,
+    /// `None` if its disks may have changed in ways that no process has recorded.
+    pub tracking: Option<Tracking>,
+}
+
+/// The processes whose records together cover all writes to a VM's disks (BAK-08).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Tracking {
+    /// The job with which it began. A backup can only count from another one with the same value.
+    pub chain: JobId,
+    /// The lowest epoch from which on `runs` is complete.
+    pub complete_from: Epoch,
+    /// The node and epoch of each process that may have written, in order.
+    pub runs: Vec<(NodeId, Epoch)>,
+}
+
+/// Commands about snapshots, backups and their jobs. They require feature level 3.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum BackupCommand {
+    /// Register a target, or replace the location and secret of the one with this name.
+    PutTarget {
+        /// Its ID, if it is new.
+        id: TargetId,
+        /// Its name.
+        name: String,
+        /// How to reach it. The repository must stay the same.
+        access: Box<TargetAccess>,
+    },
+    /// Forget a target. Its backups stay.
+    DeleteTarget(TargetId),
+    /// Create a schedule, or replace the plan of the one with this name.
+    PutSchedule {
+        /// Its ID, if it is new.
+        id: ScheduleId,
+        /// Its name.
+        name: String,
+        /// What it does.
+        plan: Box<SchedulePlan>,
+    },
+    /// Delete a schedule. Its backups stay.
+    DeleteSchedule(ScheduleId),
+    /// From the leader: queue the jobs of a schedule, unless it has run at or after this time.
+    Trigger {
+        /// The schedule.
+        schedule: ScheduleId,
+        /// When the run was due.
+        due: Timestamp,
+        /// When the first run was due that did not start in time.
+        missed: Option<Timestamp>,
+    },
+    /// Delete a snapshot and its volumes.
+    DeleteSnapshot(SnapshotId),
+    /// Queue a job.
+    CreateJob(JobId, Box<Task>),
+    /// From a node: it runs this job now.
+    BeginJob(JobId, NodeId),
+    /// From the job's node: this attempt has succeeded, and its volumes are durable.
+    FinishJob {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The size of each of its volumes.
+        sizes: Vec<u64>,
+        /// What it has done.
+        result: Box<JobResult>,
+    },
+    /// From the job's node, or from the leader: this attempt has failed.
+    FailJob {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The cause.
+        error: Box<CodedError>,
+        /// Whether another attempt may succeed.
+        is_transient: bool,
+    },
+    /// Cancel a job.
+    CancelJob(JobId),
+}
+
+record!(BackupCommand, Kind::BackupCommand, version = 1);

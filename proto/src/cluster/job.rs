@@ -1,0 +1,248 @@
+//! Jobs: work on the content of disks, which one node carries out (`docs/spec/backup.md`).
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{GuestTemplate, Meta, NewGuest};
+use crate::api::Consistency;
+use crate::codes::CodedError;
+use crate::id::{
+    BaselineId, Epoch, GuestId, JobId, NodeId, PoolId, ScheduleId, SnapshotId, TargetId, Timestamp,
+    VolumeId,
+};
+use crate::record;
+use crate::record::Kind;
+
+/// A job.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct Job {
+    /// Its ID.
+    pub id: JobId,
+    /// Name and age.
+    pub meta: Meta,
+    /// What it does.
+    pub task: Task,
+    /// How far it is.
+    pub phase: JobPhase,
+    /// How often it has begun.
+    pub attempt: u32,
+    /// The node of its last attempt.
+    pub node: Option<NodeId>,
+    /// When `phase` last changed.
+    pub since: Timestamp,
+    /// The VM that the attempt reads.
+    pub source: Option<Box<JobSource>>,
+    /// The volumes that the attempt writes. They are deleted unless it succeeds.
+    pub volumes: Vec<VolumeId>,
+}
+
+record!(Job, Kind::Job, version = 1);
+
+/// How far a job is.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum JobPhase {
+    /// It waits for its node.
+    Queued,
+    /// Its node works on it.
+    Running,
+    /// It has succeeded.
+    Succeeded(Box<JobResult>),
+    /// It has failed or was canceled.
+    Failed(Box<CodedError>),
+}
+
+impl JobPhase {
+    /// Whether the job has succeeded or failed.
+    #[must_use]
+    pub const fn is_finished(&self) -> bool {
+        matches!(self, Self::Succeeded(_) | Self::Failed(_))
+    }
+}
+
+/// What a job does.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum Task {
+    /// Take a snapshot.
+    Snapshot {
+        /// The VM.
+        guest: GuestId,
+        /// The snapshot's name, without that of the VM.
+        name: String,
+        /// Whether to include the memory.
+        memory: bool,
+    },
+    /// Replace the disks of a VM with copies of a snapshot's.
+    Rollback {
+        /// The VM.
+        guest: GuestId,
+        /// The snapshot.
+        snapshot: SnapshotId,
+        /// Whether to start the VM afterwards.
+        start: bool,
+    },
+    /// Create a VM with copies of another one's disks.
+    Clone {
+        /// The other VM.
+        guest: GuestId,
+        /// Its snapshot to copy instead.
+        snapshot: Option<SnapshotId>,
+        /// The new VM, whose disks name the volumes to copy.
+        new: Box<NewGuest>,
+    },
+    /// Back up a VM.
+    Backup {
+        /// The VM.
+        guest: GuestId,
+        /// The target.
+        target: TargetId,
+        /// The schedule whose retention applies.
+        schedule: Option<ScheduleId>,
+        /// Whether to read all data, even if the changes are known.
+        full: bool,
+    },
+    /// Create a VM from a backup.
+    Restore {
+        /// The target.
+        target: TargetId,
+        /// The backup's ID.
+        backup: String,
+        /// The new VM, whose disks have no volumes yet.
+        new: Box<NewGuest>,
+        /// The volume for each disk.
+        disks: Vec<PlannedVolume>,
+        /// The node that writes them.
+        node: NodeId,
+    },
+    /// Read backups back.
+    Verify {
+        /// The target.
+        target: TargetId,
+        /// Only the backups of the VM with this name.
+        vm: Option<String>,
+        /// Only the backup with this ID.
+        backup: Option<String>,
+    },
+    /// Free the space of deleted backups.
+    Prune {
+        /// The target.
+        target: TargetId,
+    },
+}
+
+impl Task {
+    /// Its name in the API.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Snapshot { .. } => "snapshot",
+            Self::Rollback { .. } => "rollback",
+            Self::Clone { .. } => "clone",
+            Self::Backup { .. } => "backup",
+            Self::Restore { .. } => "restore",
+            Self::Verify { .. } => "verify",
+            Self::Prune { .. } => "prune",
+        }
+    }
+
+    /// The existing VM that it concerns.
+    #[must_use]
+    pub const fn guest(&self) -> Option<GuestId> {
+        match self {
+            Self::Snapshot { guest, .. }
+            | Self::Rollback { guest, .. }
+            | Self::Clone { guest, .. }
+            | Self::Backup { guest, .. } => Some(*guest),
+            Self::Restore { .. } | Self::Verify { .. } | Self::Prune { .. } => None,
+        }
+    }
+
+    /// The VM that it creates.
+    #[must_use]
+    pub fn new_guest(&self) -> Option<&NewGuest> {
+        match self {
+            Self::Clone { new, .. } | Self::Restore { new, .. } => Some(new),
+            _ => None,
+        }
+    }
+
+    /// The snapshot that it reads.
+    #[must_use]
+    pub const fn snapshot(&self) -> Option<SnapshotId> {
+        match self {
+            Self::Rollback { snapshot, .. } => Some(*snapshot),
+            Self::Clone { snapshot, .. } => *snapshot,
+            _ => None,
+        }
+    }
+
+    /// The target that it uses.
+    #[must_use]
+    pub const fn target(&self) -> Option<TargetId> {
+        match self {
+            Self::Backup { target, .. }
+            | Self::Restore { target, .. }
+            | Self::Verify { target, .. }
+            | Self::Prune { target } => Some(*target),
+            Self::Snapshot { .. } | Self::Rollback { .. } | Self::Clone { .. } => None,
+        }
+    }
+}
+
+/// A volume that a job will create.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlannedVolume {
+    /// Its pool.
+    pub pool: PoolId,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The space that its data needs; 0 if that is unknown.
+    pub data_bytes: u64,
+    /// Its number of replicas, if the pool is local.
+    pub replicas: u8,
+}
+
+/// The state of a VM when a job began to read it. What was read is valid only while this stays the same (BAK-03).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct JobSource {
+    /// The epoch of its process or, if it is stopped, its highest one.
+    pub epoch: Epoch,
+    /// Whether it has a process.
+    pub is_running: bool,
+    /// Its configuration.
+    pub template: GuestTemplate,
+    /// The CPU features that it was promised.
+    pub baseline: Option<BaselineId>,
+    /// If it is stopped, the pool and the writer's term of each volume.
+    pub writers: Vec<(PoolId, u64)>,
+}
+
+/// What a job has done.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    Clone,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct JobResult {
+    /// The moment that the copy shows, in milliseconds since 1970.
+    pub taken_ms: Option<u64>,
+    /// How consistent the copy is.
+    pub consistency: Option<Consistency>,
+    /// How long the VM was paused, in microseconds.
+    pub pause_us: Option<u64>,
+    /// The bytes that were read.
+    pub read_bytes: u64,
+    /// The bytes that were written or, by a prune, freed.
+    pub stored_bytes: u64,
+    /// The ID of the new backup.
+    pub backup: Option<String>,
+    /// What the user should know.
+    pub notes: Vec<String>,
+    /// The epoch in which the VM continues from the snapshot's memory. The state sets this.
+    pub resumes: Option<Epoch>,
+}

@@ -1,0 +1,133 @@
+//! Samples of the records about snapshots, backups and their jobs.
+
+use godwit_proto::api::Consistency;
+use godwit_proto::cluster::{
+    BackupCommand, BackupSchedule, BackupTarget, GuestBackups, Job, JobPhase, JobResult, JobSource,
+    SchedulePlan, TargetAccess, Task, Tracking, VmSnapshot,
+};
+use godwit_proto::id::{JobId, ScheduleId, SnapshotId, TargetId};
+use godwit_proto::state::console::AgentPortState;
+
+use super::*;
+
+const JOB: JobId = JobId::from_bytes([0x91; 16]);
+const TARGET: TargetId = TargetId::from_bytes([0x92; 16]);
+const SCHEDULE: ScheduleId = ScheduleId::from_bytes([0x93; 16]);
+
+pub(super) fn records() -> Vec<Sample> {
+    let result = JobResult {
+        taken_ms: Some(NOW.as_millis()),
+        consistency: Some(Consistency::FileSystem),
+        pause_us: Some(900),
+        read_bytes: 3 << 20,
+        stored_bytes: 1 << 20,
+        backup: Some("ab".repeat(32)),
+        notes: vec!["a note".into()],
+        resumes: Some(Epoch::new(8)),
+    };
+    let task = Task::Backup {
+        guest: GUEST,
+        target: TARGET,
+        schedule: Some(SCHEDULE),
+        full: true,
+    };
+    let template = GuestTemplate {
+        guest_agent: true,
+        ..template()
+    };
+    let source = JobSource {
+        epoch: Epoch::new(7),
+        is_running: false,
+        template: template.clone(),
+        baseline: None,
+        writers: vec![(POOL, 3)],
+    };
+    let access = TargetAccess {
+        location: "s3://bucket/path".into(),
+        endpoint: Some("https://s3.example".into()),
+        region: None,
+        repository: "cd".repeat(32),
+        secret_digest: [7; 32],
+    };
+    let plan = SchedulePlan {
+        target: TARGET,
+        guests: labels(),
+        minutes: vec![120],
+        weekdays: 0x7f,
+        time_zone: "Europe/Berlin".into(),
+        keep: [0, 0, 7, 4, 0, 0],
+    };
+    let backups = GuestBackups {
+        last_success: Some(NOW),
+        last_error: Some("the target is full".into()),
+        tracking: Some(Tracking {
+            chain: JOB,
+            complete_from: Epoch::new(6),
+            runs: vec![(NODE, Epoch::new(7))],
+        }),
+    };
+    vec![
+        record(
+            "backup-command",
+            BackupCommand::CreateJob(JOB, Box::new(task.clone())),
+        ),
+        record(
+            "job",
+            Job {
+                id: JOB,
+                meta: meta("backup-web"),
+                task,
+                phase: JobPhase::Succeeded(Box::new(result.clone())),
+                attempt: 2,
+                node: Some(NODE),
+                since: NOW,
+                source: Some(Box::new(source)),
+                volumes: vec![VOLUME],
+            },
+        ),
+        record(
+            "vm-snapshot",
+            VmSnapshot {
+                id: SnapshotId::from_bytes([0x94; 16]),
+                meta: meta("web.before"),
+                guest: GUEST,
+                template,
+                memory: Some(VOLUME),
+                baseline: None,
+                result,
+            },
+        ),
+        record(
+            "backup-target",
+            BackupTarget {
+                id: TARGET,
+                meta: meta("offsite"),
+                access,
+            },
+        ),
+        record(
+            "backup-schedule",
+            BackupSchedule {
+                id: SCHEDULE,
+                meta: meta("nightly"),
+                plan,
+                last_due: NOW,
+            },
+        ),
+        record(
+            "guest-with-backups",
+            Guest {
+                backups: Some(Box::new(backups)),
+                ..guest(Owner::Nobody)
+            },
+        ),
+        record(
+            "agent-port",
+            AgentPortState {
+                pending: vec![1, 6],
+                is_open: true,
+                input: b"{}".to_vec(),
+            },
+        ),
+    ]
+}

@@ -1,0 +1,375 @@
+//! What a disk remembers about writes: which regions have changed since when (BAK-07), and what they contained at the
+//! moments that are being read (BAK-02).
+//!
+//! The guest never waits for a reader. Before it overwrites a block that a reader still needs, the block is copied to that
+//! reader's scratch file. If that fails, the reader fails.
+
+#[cfg(test)]
+mod tests;
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use godwit_proto::PageSet;
+use rustix::fs::{FallocateFlags, fallocate};
+
+use super::disk::Disk;
+
+const MIN_REGION_BYTES: u64 = 1 << 20;
+/// Bounds the table of changes to 1 MiB.
+const MAX_REGIONS: u64 = 1 << 18;
+/// The unit that is copied before a write.
+const BLOCK_BYTES: u64 = 64 << 10;
+const MAX_READERS: usize = 8;
+
+/// The history of one disk in this process.
+#[derive(Debug)]
+pub struct DiskHistory {
+    /// Weak, so that no reader keeps the disk locked after its VM has ended.
+    disk: Weak<Disk>,
+    size_bytes: u64,
+    region_bytes: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// One more than the number of the last capture.
+    generation: u32,
+    /// The generation of each region's last write, or 0.
+    written: Vec<u32>,
+    moments: Vec<Moment>,
+}
+
+/// The blocks of one capture.
+#[derive(Debug)]
+struct Moment {
+    number: u32,
+    scratch: Arc<File>,
+    /// The blocks that the reader has yet to read, and that are still on the disk.
+    on_disk: PageSet,
+    /// Those that are in the scratch file instead. Blocks of zeros are holes there.
+    saved: PageSet,
+    failure: Option<String>,
+}
+
+/// A disk as it was at one moment. Each block can be read once. Dropping it ends the copying.
+#[derive(Debug)]
+pub struct PointInTime {
+    history: Arc<DiskHistory>,
+    number: u32,
+}
+
+fn blocks(range: &Range<u64>) -> Range<u64> {
+    range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES)
+}
+
+/// The runs of `set` within `blocks`.
+fn runs_in(set: &PageSet, blocks: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let first_from = move |from: u64| {
+        let first = (from..blocks.end).find(|block| set.contains(*block))?;
+        Some(
+            first
+                ..(first..blocks.end)
+                    .find(|block| !set.contains(*block))
+                    .unwrap_or(blocks.end),
+        )
+    };
+    std::iter::successors(first_from(blocks.start), move |run| first_from(run.end))
+}
+
+impl DiskHistory {
+    pub(super) fn new(disk: &Arc<Disk>) -> Arc<Self> {
+        let size_bytes = disk.bytes();
+        let region_bytes = size_bytes
+            .div_ceil(MAX_REGIONS)
+            .next_power_of_two()
+            .max(MIN_REGION_BYTES);
+        let written = vec![0; size_bytes.div_ceil(region_bytes) as usize];
+        let state = Mutex::new(State {
+            generation: 1,
+            written,
+            moments: Vec::new(),
+        });
+        Arc::new(Self {
+            disk: Arc::downgrade(disk),
+            size_bytes,
+            region_bytes,
+            state,
+        })
+    }
+
+    /// The size of the disk.
+    #[must_use]
+    pub const fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    /// The size of the regions of [`DiskHistory::generations`].
+    #[must_use]
+    pub const fn region_bytes(&self) -> u64 {
+        self.region_bytes
+    }
+
+    /// For each region, 0 if it was never written, or else one more than the number of the last capture before its last
+    /// write. So it has changed since capture `n` if its value is above `n`.
+    #[must_use]
+    pub fn generations(&self) -> Vec<u32> {
+        self.state().written.clone()
+    }
+
+    /// The inode of the disk's file and the time of its last change, in nanoseconds.
+    #[must_use]
+    pub fn file_stamp(&self) -> Option<(u64, i128)> {
+        let found = self.disk.upgrade()?.file().metadata().ok()?;
+        Some((
+            found.ino(),
+            i128::from(found.mtime()) * 1_000_000_000 + i128::from(found.mtime_nsec()),
+        ))
+    }
+
+    /// Must precede every change of the disk.
+    pub(super) fn before_write(&self, disk: &Disk, range: Range<u64>) {
+        let mut state = self.state();
+        self.mark(&mut state, &range);
+        for moment in &mut state.moments {
+            if let Err(error) = moment.save(disk, &range) {
+                moment.fail(format!(
+                    "cannot keep the old content of a block that the VM overwrites: {error}"
+                ));
+            }
+        }
+    }
+
+    /// Returns false if a reader needs part of the range. A discard is only a hint, and copying up to 1 GiB would stall the
+    /// guest.
+    pub(super) fn may_discard(&self, range: Range<u64>) -> bool {
+        let mut state = self.state();
+        let is_needed = state
+            .moments
+            .iter()
+            .any(|moment| runs_in(&moment.on_disk, blocks(&range)).next().is_some());
+        if !is_needed {
+            self.mark(&mut state, &range);
+        }
+        !is_needed
+    }
+
+    fn mark(&self, state: &mut State, range: &Range<u64>) {
+        let regions = (range.start / self.region_bytes) as usize
+            ..range.end.div_ceil(self.region_bytes) as usize;
+        if let Some(regions) = state.written.get_mut(regions) {
+            regions.fill(state.generation);
+        }
+    }
+
+    /// Whether another capture is possible.
+    pub(crate) fn has_room(&self) -> bool {
+        let state = self.state();
+        state.moments.len() < MAX_READERS && state.generation < u32::MAX - 1
+    }
+
+    /// Keeps the disk readable as it is now. No write may be in progress. `scratch` must be a hole as long as the disk.
+    pub(crate) fn capture(self: &Arc<Self>, scratch: File) -> PointInTime {
+        let count = self.size_bytes.div_ceil(BLOCK_BYTES);
+        let mut state = self.state();
+        let number = state.generation;
+        state.generation += 1;
+        let (on_disk, saved) = (PageSet::full(count), PageSet::empty(count));
+        state.moments.push(Moment {
+            number,
+            scratch: Arc::new(scratch),
+            on_disk,
+            saved,
+            failure: None,
+        });
+        PointInTime {
+            history: self.clone(),
+            number,
+        }
+    }
+
+    /// Fails the readers, because another process may write to the disk from now on.
+    pub(crate) fn abandon(&self) {
+        for moment in &mut self.state().moments {
+            moment.on_disk.clear();
+            moment.failure = Some("the VM was migrated".into());
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Moment {
+    fn save(&mut self, disk: &Disk, range: &Range<u64>) -> io::Result<()> {
+        const STEP: u64 = 16;
+        let mut buffer = Vec::new();
+        for run in Vec::from_iter(runs_in(&self.on_disk, blocks(range))) {
+            for first in run.clone().step_by(STEP as usize) {
+                let (count, offset) = ((run.end - first).min(STEP), first * BLOCK_BYTES);
+                buffer.resize((count * BLOCK_BYTES).min(disk.bytes() - offset) as usize, 0);
+                disk.read_exact_at(&mut buffer, offset)?;
+                if buffer.iter().any(|byte| *byte != 0) {
+                    self.scratch.write_all_at(&buffer, offset)?;
+                }
+                self.on_disk.remove_run(first, count);
+                self.saved.insert_run(first, count);
+            }
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, reason: String) {
+        self.on_disk.clear();
+        self.failure = Some(reason);
+        // The guest may need the space.
+        free(&self.scratch, &(0..self.saved.capacity() * BLOCK_BYTES));
+    }
+}
+
+fn free(scratch: &File, range: &Range<u64>) {
+    // Otherwise the space is freed when the file is closed.
+    let _ = fallocate(
+        scratch,
+        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+        range.start,
+        range.end - range.start,
+    );
+}
+
+impl PointInTime {
+    /// The unit of reads, except at the end of the disk.
+    pub const BLOCK_BYTES: u64 = BLOCK_BYTES;
+
+    /// The number of this capture in this process, from 1.
+    #[must_use]
+    pub const fn number(&self) -> u32 {
+        self.number
+    }
+
+    /// The history of the disk.
+    #[must_use]
+    pub fn history(&self) -> &DiskHistory {
+        &self.history
+    }
+
+    /// The end of the zeros at `offset` that need not be read; `offset` if there may be data.
+    ///
+    /// # Errors
+    /// The moment is lost.
+    pub fn zeros_until(&self, offset: u64) -> io::Result<u64> {
+        // In this order: a block is saved before it can become a hole.
+        let data = self.disk()?.next_data(offset).unwrap_or(u64::MAX);
+        let saved = self.with_moment(|moment| Ok(moment.saved.next_run(offset / BLOCK_BYTES)))?;
+        Ok(saved
+            .map_or(data, |(block, _)| data.min(block * BLOCK_BYTES))
+            .min(self.history.size_bytes)
+            .max(offset))
+    }
+
+    /// Reads whole blocks.
+    ///
+    /// # Errors
+    /// A block was read before, the moment is lost, or a file cannot be read.
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        let range = self.check(offset..offset.saturating_add(buffer.len() as u64))?;
+        // Without the lock, which would stall the guest. A block that is overwritten meanwhile was saved first.
+        self.disk()?.read_exact_at(buffer, offset)?;
+        let (scratch, saved) = self.with_moment(|moment| {
+            match blocks(&range)
+                .all(|block| moment.on_disk.contains(block) || moment.saved.contains(block))
+            {
+                true => Ok((moment.scratch.clone(), moment.release(&range))),
+                false => Err(io::Error::other("a block was read twice")),
+            }
+        })?;
+        for run in saved {
+            let run = run.start * BLOCK_BYTES..(run.end * BLOCK_BYTES).min(range.end);
+            scratch.read_exact_at(
+                &mut buffer[(run.start - offset) as usize..(run.end - offset) as usize],
+                run.start,
+            )?;
+            free(&scratch, &run);
+        }
+        // A failure meanwhile has emptied the scratch file.
+        self.with_moment(|_| Ok(()))
+    }
+
+    /// Declares that whole blocks will not be read.
+    ///
+    /// # Errors
+    /// The range is invalid, or the moment is lost.
+    pub fn skip(&self, range: Range<u64>) -> io::Result<()> {
+        let range = self.check(range)?;
+        self.with_moment(|moment| {
+            let blocks = blocks(&range);
+            moment
+                .on_disk
+                .remove_run(blocks.start, blocks.end - blocks.start);
+            Ok(())
+        })
+    }
+
+    fn check(&self, range: Range<u64>) -> io::Result<Range<u64>> {
+        let size = self.history.size_bytes;
+        let is_boundary =
+            |offset: u64| offset == size || offset < size && offset.is_multiple_of(BLOCK_BYTES);
+        match range.start < range.end && is_boundary(range.start) && is_boundary(range.end) {
+            true => Ok(range),
+            false => Err(io::Error::other(
+                "the range does not consist of whole blocks of the disk",
+            )),
+        }
+    }
+
+    fn disk(&self) -> io::Result<Arc<Disk>> {
+        self.history
+            .disk
+            .upgrade()
+            .ok_or_else(|| io::Error::other("the VM has stopped"))
+    }
+
+    fn with_moment<T>(&self, act: impl FnOnce(&mut Moment) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.history.state();
+        let moment = state
+            .moments
+            .iter_mut()
+            .find(|moment| moment.number == self.number);
+        let moment = moment.expect("only dropping the reader removes its moment");
+        match &moment.failure {
+            Some(reason) => Err(io::Error::other(reason.clone())),
+            None => act(moment),
+        }
+    }
+}
+
+impl Moment {
+    /// Forgets the blocks of `range`, and returns those that were saved.
+    fn release(&mut self, range: &Range<u64>) -> Vec<Range<u64>> {
+        let blocks = blocks(range);
+        let saved = runs_in(&self.saved, blocks.clone()).collect();
+        self.on_disk
+            .remove_run(blocks.start, blocks.end - blocks.start);
+        self.saved
+            .remove_run(blocks.start, blocks.end - blocks.start);
+        saved
+    }
+}
+
+impl Drop for PointInTime {
+    fn drop(&mut self) {
+        let ended: Vec<_> = self
+            .history
+            .state()
+            .moments
+            .extract_if(.., |moment| moment.number == self.number)
+            .collect();
+        // Closing a large scratch file takes long, so the lock is released first.
+        drop(ended);
+    }
+}

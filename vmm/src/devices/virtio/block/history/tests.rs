@@ -1,0 +1,156 @@
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use proptest::prelude::*;
+use tempfile::NamedTempFile;
+
+use super::super::config::BlockConfig;
+use super::*;
+use crate::opened::OpenedFiles;
+
+/// Ends within a block.
+const SIZE: u64 = (3 << 20) + 4096;
+
+struct Tracked {
+    _file: NamedTempFile,
+    disk: Arc<Disk>,
+    history: Arc<DiskHistory>,
+}
+
+impl Tracked {
+    fn new() -> Self {
+        let file = NamedTempFile::new().unwrap();
+        file.as_file().set_len(SIZE).unwrap();
+        let disk = Arc::new(
+            Disk::open(
+                &BlockConfig::writable(file.path().into()),
+                &OpenedFiles::default(),
+            )
+            .unwrap(),
+        );
+        Self {
+            _file: file,
+            history: DiskHistory::new(&disk),
+            disk,
+        }
+    }
+
+    /// Zeros become a hole.
+    fn write(&self, range: Range<u64>, byte: u8) {
+        self.history.before_write(&self.disk, range.clone());
+        let length = range.end - range.start;
+        match byte {
+            0 => self.disk.write_zeroes(range.start, length, true).unwrap(),
+            _ => self
+                .disk
+                .file()
+                .write_all_at(&vec![byte; length as usize], range.start)
+                .unwrap(),
+        }
+    }
+
+    fn content(&self) -> Vec<u8> {
+        let mut content = vec![0; SIZE as usize];
+        self.disk.read_exact_at(&mut content, 0).unwrap();
+        content
+    }
+
+    fn capture(&self) -> PointInTime {
+        let scratch = tempfile::tempfile().unwrap();
+        scratch.set_len(SIZE).unwrap();
+        self.history.capture(scratch)
+    }
+}
+
+/// Reads the next two blocks, as the session of a capture does.
+fn read_on(point: &PointInTime, copy: &mut Vec<u8>) {
+    let range = copy.len() as u64..(copy.len() as u64 + 2 * BLOCK_BYTES).min(SIZE);
+    copy.resize(range.end as usize, 0);
+    if !range.is_empty() && point.zeros_until(range.start).unwrap() < range.end {
+        point
+            .read(range.start, &mut copy[range.start as usize..])
+            .unwrap();
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn every_reader_sees_its_moment_and_every_change_since_is_tracked(
+        steps in prop::collection::vec((0..12_u8, 0..SIZE / 512, 1..600_u64), 1..120),
+    ) {
+        let tracked = Tracked::new();
+        let mut readers = Vec::new();
+        for (kind, sector, sectors) in steps {
+            let range = sector * 512..((sector + sectors) * 512).min(SIZE);
+            match kind {
+                0..4 => tracked.write(range, kind),
+                4 if tracked.history.may_discard(range.clone()) => tracked.disk.discard(range.start, range.end - range.start).unwrap(),
+                5 if readers.len() < 3 => readers.push((tracked.capture(), tracked.content(), Vec::new())),
+                _ => readers.iter_mut().skip(usize::from(kind % 3)).for_each(|(point, _, copy)| read_on(point, copy)),
+            }
+        }
+        let (now, generations) = (tracked.content(), tracked.history.generations());
+        for (point, then, mut copy) in readers {
+            while copy.len() < then.len() {
+                read_on(&point, &mut copy);
+            }
+            prop_assert!(copy == then);
+            for ((now, then), generation) in now.chunks(1 << 20).zip(then.chunks(1 << 20)).zip(&generations) {
+                prop_assert!(now == then || *generation > point.number());
+            }
+        }
+    }
+}
+
+#[test]
+fn a_concurrent_writer_never_shows_through() {
+    let (tracked, is_done) = (Tracked::new(), AtomicBool::new(false));
+    tracked.write(0..SIZE, 1);
+    let (point, mut copy) = (tracked.capture(), Vec::new());
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let offsets = (0..SIZE)
+                .step_by(4096)
+                .cycle()
+                .take_while(|_| !is_done.load(Ordering::Relaxed));
+            offsets.for_each(|offset| {
+                tracked.write(offset..offset + 4096, (offset / 4096 % 2 * 2) as u8);
+            });
+        });
+        while copy.len() < SIZE as usize {
+            read_on(&point, &mut copy);
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert!(copy.iter().all(|byte| *byte == 1));
+}
+
+#[test]
+fn a_full_scratch_file_or_a_migration_fails_the_reader_and_not_the_guest() {
+    let tracked = Tracked::new();
+    tracked.write(0..SIZE, 1);
+    let full = tracked
+        .history
+        .capture(File::options().write(true).open("/dev/full").unwrap());
+    let other = tracked.capture();
+    tracked.write(0..512, 2);
+    assert_eq!(tracked.content()[0], 2);
+    let mut block = vec![0; BLOCK_BYTES as usize];
+    assert!(
+        full.read(BLOCK_BYTES, &mut block)
+            .unwrap_err()
+            .to_string()
+            .contains("No space left")
+    );
+    other.read(0, &mut block).unwrap();
+    assert!(block[0] == 1 && other.read(0, &mut block).is_err());
+    tracked.history.abandon();
+    assert!(
+        other
+            .read(BLOCK_BYTES, &mut block)
+            .unwrap_err()
+            .to_string()
+            .contains("migrated")
+    );
+}

@@ -1,0 +1,150 @@
+//! How the worker completes requests.
+
+use virtio_queue::QueueT;
+
+use super::*;
+use crate::devices::virtio::block::config::BlockConfig;
+use crate::devices::virtio::testing::{Recorder, TestRing, writable};
+use crate::opened::OpenedFiles;
+
+fn worker(dir: &tempfile::TempDir, features: u64) -> (BlockWorker, GuestMemory) {
+    let path = dir.path().join("disk.raw");
+    std::fs::write(&path, [0; 4096]).unwrap();
+    let disk = Disk::open(&BlockConfig::writable(path), &OpenedFiles::default()).unwrap();
+    let disk = Arc::new(disk);
+    let shared = Shared {
+        mirror: None,
+        account: Account::default(),
+        id: "vda".into(),
+        history: super::super::DiskHistory::new(&disk),
+        disk,
+        counters: Arc::default(),
+        fence: Arc::default(),
+        write_cache: Arc::default(),
+        written: Arc::default(),
+    };
+    let memory = GuestMemory::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
+    let queues = vec![
+        TestRing::new(&memory, 0, 16).active(0, false),
+        TestRing::new(&memory, 0x4000, 16).active(1, false),
+    ];
+    let interrupt = Arc::new(Recorder::default());
+    let worker = BlockWorker::new(shared, queues, memory.clone(), interrupt, features, false);
+    (worker, memory)
+}
+
+#[test]
+fn a_flush_on_a_full_host_is_an_io_error_with_its_own_count_and_an_unsupported_discard_is_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut worker, memory) = worker(&dir, 0);
+    let counters = worker.shared.counters.clone();
+    let status = GuestAddress(0x8000);
+    for (kind, errno, expected, io_errors, no_space) in [
+        (Kind::Flush, libc::ENOSPC, Status::IoError, 1, 1),
+        (Kind::Flush, libc::EDQUOT, Status::IoError, 2, 2),
+        (Kind::Read, libc::EIO, Status::IoError, 3, 2),
+        (Kind::Discard, libc::EOPNOTSUPP, Status::Unsupported, 4, 2),
+        (Kind::Read, libc::EOPNOTSUPP, Status::IoError, 5, 2),
+    ] {
+        let pending = Pending {
+            ticket: None,
+            bypass: None,
+            origin: Origin::default(),
+            status,
+            kind,
+            offset: 0,
+            bytes: 512,
+        };
+        let failed = Err(io::Error::from_raw_os_error(errno));
+        worker.conclude(&pending, failed).unwrap();
+        assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
+        assert_eq!(counters.io_errors(), io_errors);
+        assert_eq!(counters.no_space(), no_space);
+    }
+    assert_eq!(worker.finish()[0].queue.next_used(), 5);
+}
+
+#[test]
+fn writes_without_space_stall_the_vcpus_and_return_to_the_ring_in_their_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut worker, memory) = worker(&dir, 0);
+    let (fence, counters) = (worker.shared.fence.clone(), worker.shared.counters.clone());
+    let mut ring = TestRing::new(&memory, 0x4000, 16);
+    let heads: Vec<u16> = (0..5).map(|_| ring.post(&[writable(0x8000, 1)])).collect();
+    let origins = [(); 4].map(|()| worker.queues.pop(&mut worker.chain).unwrap().unwrap());
+    // As with io_uring: out of order, and some of them succeed.
+    for (index, errno) in [(2, libc::EDQUOT), (1, 0), (0, libc::ENOSPC), (3, 0)] {
+        let pending = Pending {
+            ticket: None,
+            bypass: None,
+            origin: origins[index],
+            status: GuestAddress(0x8000),
+            kind: Kind::Write,
+            offset: 0,
+            bytes: 512,
+        };
+        let result = match errno {
+            0 => Ok(()),
+            errno => Err(io::Error::from_raw_os_error(errno)),
+        };
+        worker.conclude(&pending, result).unwrap();
+        assert!(fence.is_stalled());
+    }
+    assert_eq!((counters.io_errors(), counters.space_waits()), (0, 1));
+
+    let mut queue = worker.finish().remove(1).queue;
+    assert!(!fence.is_stalled());
+    assert_eq!(counters.space_waits_ended(), 1);
+    assert_eq!(queue.next_used(), 2);
+    let mut chain = Chain::default();
+    let left = std::iter::from_fn(|| {
+        let found = chain.pop(&mut queue, &memory).unwrap();
+        found.then_some(chain.head)
+    });
+    assert_eq!(left.collect::<Vec<_>>(), [heads[0], heads[2], heads[4]]);
+}
+
+#[test]
+fn writes_are_durable_unless_the_driver_can_flush_and_wants_a_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let flush = 1u64 << VIRTIO_BLK_F_FLUSH;
+    let optional = 1u64 << VIRTIO_BLK_F_CONFIG_WCE;
+    for (features, cache, durable) in [
+        (0, true, true),
+        (0, false, true),
+        (optional, true, true),
+        (flush, true, false),
+        (flush, false, false),
+        (flush | optional, true, false),
+        (flush | optional, false, true),
+    ] {
+        let (worker, _) = worker(&dir, features);
+        worker.shared.write_cache.store(cache, Ordering::Relaxed);
+        assert_eq!(worker.durable(), durable, "{features:#x} {cache}");
+    }
+}
+
+#[test]
+fn the_next_flush_of_the_guest_fails_after_one_for_the_host_has() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut worker, memory) = worker(&dir, 0);
+    worker
+        .shared
+        .disk
+        .has_lost_writes
+        .store(true, Ordering::Relaxed);
+    let status = GuestAddress(0x8000);
+    for expected in [Status::IoError, Status::Ok] {
+        let pending = Pending {
+            ticket: None,
+            bypass: None,
+            origin: Origin::default(),
+            status,
+            kind: Kind::Flush,
+            offset: 0,
+            bytes: 0,
+        };
+        worker.conclude(&pending, Ok(())).unwrap();
+        assert_eq!(memory.read_obj::<u8>(status).unwrap(), expected as u8);
+    }
+}

@@ -1,0 +1,318 @@
+//! A virtio console with one named port (virtio 1.2, 5.3.6.2), which `qemu-guest-agent` opens.
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use godwit_proto::record::Record;
+use godwit_proto::state::console::AgentPortState;
+use virtio_queue::QueueT;
+
+use super::inbox::{CAPACITY, Inbox};
+use super::worker::{ConsoleWorker, Port, ServeError};
+use crate::devices::terminal::Sink;
+use crate::devices::virtio::worker::{Handler, Poller, Source, Worker};
+use crate::devices::virtio::{
+    ActivateError, Activation, ActiveQueue, DeviceType, RestoreError, VirtioDevice,
+    VirtioInterrupt, chain,
+};
+use crate::memory::GuestMemory;
+
+/// The name by which udev starts the agent.
+const PORT_NAME: &[u8] = b"org.qemu.guest_agent.0";
+const F_MULTIPORT: u64 = 1 << 1;
+/// Receive and transmit of the port, then of the control messages.
+const QUEUE_SIZES: [u16; 4] = [128, 128, 32, 32];
+/// The offset of `max_nr_ports` in the configuration space.
+const PORTS_OFFSET: u64 = 4;
+/// Output beyond this is dropped until the rest is read.
+const MAX_OUTPUT_BYTES: usize = 1 << 20;
+const MAX_PENDING: usize = 8;
+const CONTROL: u64 = 16;
+
+const DEVICE_READY: u16 = 0;
+const DEVICE_ADD: u16 = 1;
+const PORT_READY: u16 = 3;
+const PORT_OPEN: u16 = 6;
+const PORT_NAME_EVENT: u16 = 7;
+
+#[derive(Default)]
+struct State {
+    pending: VecDeque<u16>,
+    is_open: bool,
+    output: Vec<u8>,
+}
+
+/// The host's end of the channel to the guest agent.
+pub struct AgentChannel {
+    inbox: Arc<Inbox>,
+    state: Mutex<State>,
+    arrived: Condvar,
+}
+
+impl AgentChannel {
+    /// Whether a program in the guest has the port open.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.state().is_open
+    }
+
+    /// Queues bytes for the guest, even while it is paused. Returns false, and queues nothing, if too many are waiting.
+    #[must_use]
+    pub fn send(&self, bytes: &[u8]) -> bool {
+        self.inbox.push(bytes)
+    }
+
+    /// What the guest has sent since the last call. It is empty only at the deadline.
+    #[must_use]
+    pub fn receive(&self, deadline: Instant) -> Vec<u8> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let waited = self
+            .arrived
+            .wait_timeout_while(self.state(), timeout, |state| state.output.is_empty());
+        std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.output)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Output(Arc<AgentChannel>);
+
+impl Sink for Output {
+    fn write(&mut self, bytes: &[u8]) {
+        let output = &mut self.0.state().output;
+        output.extend(bytes.iter().take(MAX_OUTPUT_BYTES - output.len()));
+        self.0.arrived.notify_all();
+    }
+}
+
+/// The device. Idle until a driver activates it.
+pub(crate) struct AgentPort {
+    channel: Arc<AgentChannel>,
+    worker: Option<Worker<PortWorker>>,
+}
+
+impl AgentPort {
+    pub(crate) fn new() -> io::Result<(Self, Arc<AgentChannel>)> {
+        let channel = Arc::new(AgentChannel {
+            inbox: Arc::new(Inbox::new()?),
+            state: Mutex::default(),
+            arrived: Condvar::new(),
+        });
+        Ok((
+            Self {
+                channel: channel.clone(),
+                worker: None,
+            },
+            channel,
+        ))
+    }
+}
+
+impl VirtioDevice for AgentPort {
+    fn device_type(&self) -> DeviceType {
+        DeviceType::Console
+    }
+
+    fn features(&self) -> u64 {
+        F_MULTIPORT
+    }
+
+    fn queue_sizes(&self) -> &[u16] {
+        &QUEUE_SIZES
+    }
+
+    fn read_config(&self, offset: u64, data: &mut [u8]) {
+        for (index, byte) in (0..).zip(data) {
+            *byte = u8::from(offset.checked_add(index) == Some(PORTS_OFFSET));
+        }
+    }
+
+    fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
+
+    fn activate(&mut self, activation: Activation) -> Result<(), ActivateError> {
+        let Activation {
+            memory,
+            queues,
+            interrupt,
+            ..
+        } = activation;
+        let device = DeviceType::Console;
+        let enabled = queues.iter().map(|queue| queue.index).collect();
+        let Ok([receive, transmit, control_receive, control_transmit]) =
+            <[ActiveQueue; 4]>::try_from(queues)
+        else {
+            return Err(ActivateError::Queues {
+                device,
+                enabled,
+                need: "the two queues of the port and the two control queues",
+            });
+        };
+        let sink: Box<dyn Sink> = Box::new(Output(self.channel.clone()));
+        let (inbox, sink) = (self.channel.inbox.clone(), Arc::new(Mutex::new(sink)));
+        let worker = PortWorker {
+            data: ConsoleWorker::new(
+                [receive, transmit],
+                memory.clone(),
+                interrupt.clone(),
+                inbox,
+                sink,
+            ),
+            receive: Port::new(control_receive),
+            transmit: Port::new(control_transmit),
+            memory,
+            interrupt,
+            channel: self.channel.clone(),
+        };
+        self.worker = Some(
+            Worker::spawn("guest-agent", worker)
+                .map_err(|source| ActivateError::Worker { device, source })?,
+        );
+        Ok(())
+    }
+
+    fn request_quiesce(&self) {
+        if let Some(worker) = &self.worker {
+            worker.request_stop();
+        }
+    }
+
+    fn quiesce(&mut self) -> Vec<ActiveQueue> {
+        let Some(worker) = self.worker.take().map(Worker::stop) else {
+            return Vec::new();
+        };
+        worker
+            .data
+            .into_queues()
+            .into_iter()
+            .chain([worker.receive.active, worker.transmit.active])
+            .collect()
+    }
+
+    fn reset(&mut self) {
+        *self.channel.state() = State::default();
+        self.channel.inbox.set_content(Vec::new());
+    }
+
+    fn save(&self) -> Vec<u8> {
+        let state = self.channel.state();
+        let saved = AgentPortState {
+            pending: state.pending.clone().into(),
+            is_open: state.is_open,
+            input: self.channel.inbox.content(),
+        };
+        saved
+            .encode()
+            .expect("64 KiB are far below the limit of a record")
+    }
+
+    fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
+        let invalid = |source| RestoreError {
+            device: DeviceType::Console,
+            source,
+        };
+        let AgentPortState {
+            pending,
+            is_open,
+            input,
+        } = AgentPortState::decode(state).map_err(|error| invalid(error.into()))?;
+        if pending.len() > MAX_PENDING || input.len() > CAPACITY {
+            return Err(invalid(
+                "the guest agent's port has too much pending input".into(),
+            ));
+        }
+        *self.channel.state() = State {
+            pending: pending.into(),
+            is_open,
+            output: Vec::new(),
+        };
+        self.channel.inbox.set_content(input);
+        Ok(())
+    }
+}
+
+struct PortWorker {
+    data: ConsoleWorker,
+    receive: Port,
+    transmit: Port,
+    memory: GuestMemory,
+    interrupt: Arc<dyn VirtioInterrupt>,
+    channel: Arc<AgentChannel>,
+}
+
+impl PortWorker {
+    /// Takes the driver's control messages, and passes it the responses.
+    fn exchange(&mut self, poller: &mut Poller) -> Result<(), ServeError> {
+        let memory = &self.memory;
+        let mut state = self.channel.state();
+        let mut budget = QUEUE_SIZES[3];
+        while budget > 0 && next(&mut self.transmit, memory)? {
+            budget -= 1;
+            // `struct virtio_console_control`: the port, the event and a value.
+            let message = chain::take_front::<8>(memory, &mut self.transmit.chain.readable)?;
+            match message
+                .map(|[.., e0, e1, v0, v1]| (u16::from_le_bytes([e0, e1]), [v0, v1] != [0, 0]))
+            {
+                Some((DEVICE_READY, true)) => state.pending.push_back(DEVICE_ADD),
+                Some((PORT_READY, true)) => state.pending.extend([PORT_NAME_EVENT, PORT_OPEN]),
+                Some((PORT_OPEN, is_open)) => state.is_open = is_open,
+                _ => {}
+            }
+            state.pending.truncate(MAX_PENDING);
+            self.transmit.give_back(memory, 0)?;
+        }
+        if budget == 0 {
+            poller.again(CONTROL);
+        }
+        while let Some(event) = state.pending.front().copied()
+            && next(&mut self.receive, memory)?
+        {
+            state.pending.pop_front();
+            let name = if event == PORT_NAME_EVENT {
+                PORT_NAME
+            } else {
+                &[]
+            };
+            let message = [&[0; 4], &event.to_le_bytes()[..], &[1, 0], name].concat();
+            let written = chain::scatter(memory, &self.receive.chain.writable, &message)?;
+            self.receive.give_back(memory, written as u32)?;
+        }
+        Ok(())
+    }
+}
+
+/// Takes the next chain. If there is none, the driver will notify the device of it.
+fn next(port: &mut Port, memory: &GuestMemory) -> Result<bool, ServeError> {
+    let queue = &mut port.active.queue;
+    Ok(port.chain.pop(queue, memory)?
+        || queue.enable_notification(memory)? && port.chain.pop(queue, memory)?)
+}
+
+impl Handler for PortWorker {
+    fn sources(&self) -> Vec<Source> {
+        let control =
+            [&self.receive, &self.transmit].map(|port| Source::kick(&port.active.kick, CONTROL));
+        self.data.sources().into_iter().chain(control).collect()
+    }
+
+    fn handle(&mut self, token: u64, poller: &mut Poller) -> ControlFlow<()> {
+        if token != CONTROL {
+            return self.data.handle(token, poller);
+        }
+        let exchanged = self.exchange(poller);
+        for port in [&mut self.receive, &mut self.transmit] {
+            port.signal(&self.memory, &*self.interrupt);
+        }
+        match exchanged {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(error) => {
+                self.interrupt.needs_reset(&error.to_string());
+                ControlFlow::Break(())
+            }
+        }
+    }
+}
