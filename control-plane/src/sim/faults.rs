@@ -81,7 +81,7 @@ impl World {
             }
             Fault::User if !self.healing => {
                 self.user();
-                let delay = self.between(100, 2_500);
+                let delay = self.between(100, if self.setup.has_jobs { 600 } else { 2_500 });
                 self.after(delay, Event::Fault(Fault::User));
             }
             Fault::Some | Fault::User => {}

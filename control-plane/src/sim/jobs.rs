@@ -37,7 +37,7 @@ impl World {
             .filter(|guest| !guest.template.volumes.is_empty());
         let guest = self
             .random
-            .one_of(&Vec::from_iter(with_disks.map(|guest| guest.id)));
+            .one_of(&Vec::from_iter(with_disks.map(|guest| guest.id).take(3)));
         let snapshot = self
             .truth
             .snapshots_of(guest)

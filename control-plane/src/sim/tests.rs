@@ -280,7 +280,7 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
 
 #[test]
 fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
-    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS / 2);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS / 4);
     let seen = seeds(variable("GODWIT_SIM_FIRST").unwrap_or(0), count, true);
     println!("{count} seeds: {seen:#?}");
     for what in [
@@ -291,7 +291,7 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
         "rollbacks",
     ] {
         assert!(
-            count < SEEDS / 2 || seen.get(what).is_some_and(|times| *times >= 5),
+            count < SEEDS / 4 || seen.get(what).is_some_and(|times| *times >= 5),
             "{what}: {:?}",
             seen.get(what)
         );

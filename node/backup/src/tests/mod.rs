@@ -358,7 +358,7 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
     let mut disk = disk(4);
     let mut backups = vec![(back_up(&repository, &disk, 0..0).0, disk.clone())];
     let mut outcomes = Vec::new();
-    for left in 0..16 {
+    for left in (0..15).chain([1000]) {
         let kind = [
             std::io::ErrorKind::StorageFull,
             std::io::ErrorKind::BrokenPipe,
@@ -440,12 +440,12 @@ impl Store for Full {
 #[test]
 fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
     let (_dir, mut repository) = repository();
-    let mut disk = disk(4);
+    let mut disk = disk(20);
     let old = back_up(&repository, &disk, 0..0).0;
     fill(&mut disk, 2);
     let new = back_up(&repository, &disk, 0..disk.len()).0;
     repository.forget(old).unwrap();
     repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 4 << 20);
+    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 10 << 20);
     assert!(restore(&repository, new).unwrap() == disk);
 }

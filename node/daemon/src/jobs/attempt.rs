@@ -137,7 +137,7 @@ impl Jobs {
             .await
             .map_err(stalled)??;
         let mut worker = Worker::start(self, &order).await?;
-        let outcome = loop {
+        let mut outcome: Outcome = loop {
             match timeout(limit, worker.receive()).await.map_err(stalled)?? {
                 Report::Progress(progress) => drop(self.active().insert(job.id, progress)),
                 Report::Question(Question::ChangesSince(point)) => {
@@ -155,6 +155,11 @@ impl Jobs {
             }
         };
         drop((worker, workspace));
+        if let Some(snapshot) = job.task.snapshot() {
+            outcome.result.consistency = self
+                .log
+                .with_state(|state| state.object::<VmSnapshot>(snapshot)?.result.consistency);
+        }
         if let Task::Rollback { guest, .. } = job.task {
             self.power_off(guest).await?;
         }

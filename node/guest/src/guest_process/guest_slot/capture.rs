@@ -62,7 +62,7 @@ impl GuestSlot {
         let mut disks = Vec::new();
         for (disk, point) in guest.spec().disks.iter().zip(&capture.disks) {
             // The next backup reuses what this one reads, so a power cut must not undo a write from before the capture.
-            let give_up = || Instant::now() >= deadline || *self.ending.borrow();
+            let give_up = || Instant::now() >= deadline || self.is_ending();
             if let Some(content) = guest.disk_content(&disk.id).filter(|_| !disk.read_only) {
                 content.flush(&give_up).map_err(|error| {
                     CodedError::new(
@@ -91,6 +91,10 @@ impl GuestSlot {
             unfrozen: frozen.err(),
         };
         Ok((capture.disks, captured))
+    }
+
+    fn is_ending(&self) -> bool {
+        *self.ending.borrow()
     }
 
     /// As [`GuestSlot::create`], with the memory and device state that a capture has written to `memory`.
