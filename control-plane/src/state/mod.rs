@@ -70,7 +70,7 @@ use journal::Journal;
 use table::{AnyTable, Table};
 
 pub use admission::TIME_TO_JOIN;
-pub use backup::{JobPlace, VolumeSource};
+pub use backup::{JobPlace, NO_BACKUP_LABEL, VolumeSource};
 pub use disk_copy::CopiedDisks;
 pub use guest::check_new_guest;
 pub use image::check_image_name;

@@ -91,7 +91,7 @@ impl Error {
             }
             Self::Io { source, .. } => match source.kind() {
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                    "free up space on the target, for example with `godwit backup delete` and `godwit backup prune`"
+                    "free up space on the target, for example with `godwit backup delete` and `godwit backup prune`; a prune itself needs a few KiB"
                 }
                 _ => "check that the target is mounted and writable on every node",
             },

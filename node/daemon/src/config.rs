@@ -255,6 +255,8 @@ impl DataDir {
             self.replica_servers(),
             self.tokens(),
             self.0.join(godwit_storage::Storage::CEPH_KEYS),
+            self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
+            self.change_records(),
             self.identity(),
         ] {
             is_gone(fs::remove_dir_all(&dir)).map_err(|error| failed(&dir, &error))?;

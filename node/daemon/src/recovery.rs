@@ -446,6 +446,12 @@ impl Recovery {
                         "run this command there; if that was done, just start this node's daemon",
                     );
                 }
+                Some(None) if is_voter && state.feature_level() >= FeatureLevel::COMMITTED => {
+                    return refuse(
+                        format!("node {name} has not reported its state"),
+                        "try again, or check its log",
+                    );
+                }
                 Some(_) => doubts.push(format!(
                     "node {name} may have a newer state, which is discarded"
                 )),

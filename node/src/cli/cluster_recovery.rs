@@ -1,5 +1,6 @@
 //! `godwit cluster backup`, `restore` and `recover`.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,7 +12,10 @@ use godwit_backup::{Chunk, Error, Reader, Repository, Snapshot, Source, StoredFi
 use godwit_daemon::config::DataDir;
 use godwit_daemon::jobs::worker::coded;
 use godwit_daemon::recovery::{ClusterBackup, Recovery};
+use godwit_peers::identity::Credentials;
+use godwit_proto::api::BackupTarget;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::ClusterId;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -24,16 +28,21 @@ use super::session::Reach;
 const FILE: &str = "cluster.json";
 /// The tag of a cluster backup. Its value is the name of the cluster.
 const TAG: &str = "godwit-cluster";
+const ID_TAG: &str = "cluster-id";
 const MAX_BYTES: u64 = 4 << 30;
 const DUMP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Back up the cluster's state, its CA and its keys, without the disks of VMs
 ///
-/// Run this as root on a voter. The repository may be that of a backup target.
+/// Run this as root on a voter. Give it a repository of its own: every host can read that of a backup target, and so
+/// would get the CA key.
 #[derive(Args, Debug)]
 pub(super) struct Backup {
     #[command(flatten)]
     repository: RepositoryArgs,
+    /// Create the repository if there is none. Without this, a directory that is not mounted is an error
+    #[arg(long)]
+    init: bool,
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
@@ -51,9 +60,9 @@ pub(super) struct Restore {
     /// Use the last backup up to this local date or time, such as 2027-01-05 or "2027-01-05 14:30"
     #[arg(long, value_name = "DATE", value_parser = parse_time)]
     at: Option<Timestamp>,
-    /// Name of the cluster, if the repository has backups of several
-    #[arg(long, value_name = "NAME")]
-    cluster_name: Option<String>,
+    /// Name or ID of the cluster, if the repository has backups of several
+    #[arg(long, value_name = "CLUSTER")]
+    cluster: Option<String>,
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: PathBuf,
@@ -94,7 +103,11 @@ impl Source for InMemory<'_> {
     }
 }
 
-fn store(repository: &Repository, cluster: &str, content: &[u8]) -> Result<Snapshot, Error> {
+fn store(
+    repository: &Repository,
+    (cluster, id): (&str, ClusterId),
+    content: &[u8],
+) -> Result<Snapshot, Error> {
     let (writer, size_bytes) = (Writer::begin(repository)?, content.len() as u64);
     let chunks = writer
         .write_disk(
@@ -107,7 +120,7 @@ fn store(repository: &Repository, cluster: &str, content: &[u8]) -> Result<Snaps
     writer.commit(
         &format!("{cluster}.cluster"),
         Timestamp::now(),
-        vec![format!("{TAG}={cluster}")],
+        vec![format!("{TAG}={cluster}"), format!("{ID_TAG}={id}")],
         &[StoredFile {
             name: FILE.into(),
             size_bytes,
@@ -153,13 +166,42 @@ impl Backup {
                 .with_timeout(DUMP_TIMEOUT)
                 .dump_cluster()
                 .wait()?;
-            let backup = ClusterBackup::new(&DataDir::existing(&self.data_dir)?, dump)?;
-            let cluster = backup.cluster_name()?;
-            let stored =
-                Repository::open_or_create(&location, &password).and_then(|(repository, _)| {
-                    store(&repository, &cluster, json!(backup).to_string().as_bytes())
-                });
-            let id = stored.map_err(|error| coded(&error))?.id;
+            let data = DataDir::existing(&self.data_dir)?;
+            let (backup, (credentials, _)) = (
+                ClusterBackup::new(&data, dump)?,
+                Credentials::load(&data.identity()).map_err(|error| error.coded())?,
+            );
+            let repository = match Repository::unlock(&location, &password) {
+                Err(Error::NoRepository(_)) if self.init => {
+                    Repository::open_or_create(&location, &password).map(|(new, _)| new)
+                }
+                Err(error @ Error::NoRepository(_)) => {
+                    return Err(coded(&error)
+                        .with_fix("check that it is mounted, or create it with --init"));
+                }
+                opened => opened,
+            };
+            let (repository, cluster) = (
+                repository.map_err(|error| coded(&error))?,
+                backup.cluster_name()?,
+            );
+            let targets = session.client.list::<BackupTarget>().wait()?.items;
+            let shared = targets
+                .iter()
+                .filter(|target| target.repository == repository.id().to_string());
+            session.warn(&Vec::from_iter(shared.map(|target| {
+                format!(
+                    "every host has the key of backup target {}, and so can read the CA key there",
+                    target.name
+                )
+            })));
+            let id = store(
+                &repository,
+                (&cluster, credentials.cluster()),
+                json!(backup).to_string().as_bytes(),
+            )
+            .map_err(|error| coded(&error))?
+            .id;
             session.done(
                 &json!({"backup": id, "cluster": cluster}),
                 &format!("created backup {} of cluster {cluster}", id.short()),
@@ -176,9 +218,9 @@ impl Restore {
         let (mut all, _) = repository.snapshots().map_err(|error| coded(&error))?;
         all.retain(|found| {
             found.tag(TAG).is_some_and(|name| {
-                self.cluster_name
-                    .as_ref()
-                    .is_none_or(|wanted| wanted == name)
+                self.cluster
+                    .as_deref()
+                    .is_none_or(|wanted| wanted == name || Some(wanted) == found.tag(ID_TAG))
             }) && self.at.is_none_or(|at| found.time <= at)
         });
         let latest = all.last().ok_or_else(|| {
@@ -188,12 +230,21 @@ impl Restore {
             )
             .with_fix("restore the VMs into a new cluster with `godwit backup restore`")
         })?;
-        if all.iter().any(|other| other.tag(TAG) != latest.tag(TAG)) {
-            return Err(CodedError::new(
-                ErrorCode::Usage,
-                "the repository has backups of several clusters",
-            )
-            .with_fix("choose one with --cluster-name"));
+        let clusters = BTreeMap::from_iter(
+            all.iter()
+                .map(|found| (found.tag(ID_TAG).unwrap_or_default(), found)),
+        );
+        if clusters.len() > 1 {
+            let each = clusters
+                .iter()
+                .map(|(id, last)| format!("{id} ({})", last.label()));
+            let text = format!(
+                "the repository has backups of several clusters: {}",
+                Vec::from_iter(each).join(", ")
+            );
+            return Err(
+                CodedError::new(ErrorCode::Usage, text).with_fix("choose one with --cluster")
+            );
         }
         let backup = load(&repository, latest).map_err(|error| coded(&error))?;
         let (name, time) = (

@@ -10,6 +10,7 @@ use godwit_client::Part;
 use godwit_image::DiskWriter;
 use godwit_proto::api::Volume;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::interrupt::LastWords;
 use godwit_system::size::bytes;
 use serde_json::json;
 
@@ -65,6 +66,8 @@ impl Export {
             .prefix(".export-")
             .tempfile_in(dir)
             .map_err(failed)?;
+        let hidden = partial.path().to_owned();
+        let _cleanup = LastWords::new(move || drop(std::fs::remove_file(hidden)));
         let file = partial.as_file().try_clone().map_err(failed)?;
         let has_qcow2_name = self
             .file

@@ -196,11 +196,12 @@ impl State {
             .as_ref()
             .and_then(|guest| self.source_of(guest))
             .map(Box::new);
-        if let (Task::Backup { .. }, Some(mut guest), Some(source)) =
+        if let (Task::Backup { full, .. }, Some(mut guest), Some(source)) =
             (&job.task, guest, &job.source)
         {
             let tracking = &mut guest.backups.get_or_insert_default().tracking;
-            if tracking.is_none() {
+            // The user asks for a full read after a change that nothing has recorded. Earlier backups lack it, in every target.
+            if tracking.is_none() || *full {
                 let chain = JobId::from_bytes(derive_id(&[
                     id.as_bytes(),
                     &context.revision.get().to_be_bytes(),

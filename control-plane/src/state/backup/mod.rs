@@ -18,6 +18,7 @@ use godwit_proto::cluster::{BackupCommand, Guest, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 pub use self::sources::{JobPlace, VolumeSource};
+pub use self::targets::NO_BACKUP_LABEL;
 use super::{Context, Refusal, State};
 
 /// A VM that starts or migrates more often between two backups is read completely.

@@ -21,6 +21,24 @@ impl Cluster {
         this
     }
 
+    fn create_target(&mut self) -> TargetId {
+        let id = TargetId::from_bytes([1; 16]);
+        let access = Box::new(TargetAccess {
+            location: "/backups".into(),
+            endpoint: None,
+            region: None,
+            repository: "1".into(),
+            secret_digest: [0; 32],
+        });
+        self.apply(Command::Backup(BackupCommand::PutTarget {
+            id,
+            name: "offsite".into(),
+            access,
+        }))
+        .unwrap();
+        id
+    }
+
     fn job(&self, id: JobId) -> &Job {
         self.state().object(id).unwrap()
     }
@@ -178,17 +196,7 @@ fn a_drain_does_not_wait_for_a_snapshot_that_is_beside_a_replica_of_its_vm() {
 #[test]
 fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
     let mut cluster = Cluster::unreplicated();
-    let (target, schedule) = (
-        TargetId::from_bytes([1; 16]),
-        ScheduleId::from_bytes([1; 16]),
-    );
-    let access = Box::new(TargetAccess {
-        location: "/backups".into(),
-        endpoint: None,
-        region: None,
-        repository: "1".into(),
-        secret_digest: [0; 32],
-    });
+    let (target, schedule) = (cluster.create_target(), ScheduleId::from_bytes([1; 16]));
     let plan = Box::new(SchedulePlan {
         target,
         guests: Labels::none(),
@@ -197,13 +205,6 @@ fn a_schedule_runs_once_for_each_time_and_reports_a_vm_that_it_skips() {
         time_zone: "UTC".into(),
         keep: [0; 6],
     });
-    cluster
-        .apply(Command::Backup(BackupCommand::PutTarget {
-            id: target,
-            name: "offsite".into(),
-            access,
-        }))
-        .unwrap();
     cluster
         .apply(Command::Backup(BackupCommand::PutSchedule {
             id: schedule,
@@ -286,4 +287,31 @@ fn a_later_recovery_of_the_same_state_skips_what_the_first_one_has_used() {
             .all(|(first, second)| first + 50 < second),
         "{first:?} {second:?}"
     );
+}
+
+#[test]
+fn no_backup_builds_on_one_from_before_a_full_read() {
+    let mut cluster = Cluster::unreplicated();
+    let target = cluster.create_target();
+    let [first, second, third] = [false, false, true].map(|full| {
+        let job = cluster
+            .begin(Task::Backup {
+                guest: VM,
+                target,
+                schedule: None,
+                full,
+            })
+            .unwrap();
+        cluster.finish(job).unwrap();
+        cluster
+            .vm()
+            .backups
+            .as_ref()
+            .unwrap()
+            .tracking
+            .as_ref()
+            .unwrap()
+            .chain
+    });
+    assert!(first == second && second != third);
 }

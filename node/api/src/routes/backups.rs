@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
-use godwit_control_plane::state::State;
+use godwit_control_plane::state::{NO_BACKUP_LABEL, State};
 use godwit_proto::api::{
     BackupId, BackupList, ClusterDump, CreateBackup, CreateGuest, Failover, RestoreBackup,
     VerifyBackups, VmDefinition,
@@ -194,8 +194,11 @@ fn restored_guest(
         );
     }
     if request.isolated {
-        (guest.networks, guest.labels, guest.failover) =
-            (Vec::new(), Default::default(), Failover::Never);
+        (guest.networks, guest.labels, guest.failover) = (
+            Vec::new(),
+            [(NO_BACKUP_LABEL.into(), "true".into())].into(),
+            Failover::Never,
+        );
     }
     for nic in &mut guest.networks {
         if let Some(network) = request

@@ -102,7 +102,7 @@ struct Restore {
     /// Network for all NICs [default: the networks with the original names]
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
-    /// Omit the NICs, labels, replicas and failover policy, to look at the backup safely
+    /// Omit the NICs, labels, replicas and failover policy, and keep the VM out of schedules, to look at the backup safely
     #[arg(long, conflicts_with_all = ["network", "replicas"])]
     isolated: bool,
     /// Node that writes the disks [default: chosen by the scheduler]

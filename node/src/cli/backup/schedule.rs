@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use godwit_backup::calendar::local_zone_name;
 use godwit_proto::api::{BackupSchedule, CreateBackupSchedule, Retention};
-use godwit_proto::codes::CodedError;
+use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::super::confirm::Confirm;
 use super::super::find::Purpose;
@@ -104,6 +104,13 @@ impl Schedule {
     }
 
     fn create(&self, session: &Session) -> Result<(), CodedError> {
+        if map(&self.vms).len() < self.vms.len() {
+            return Err(CodedError::new(
+                ErrorCode::Usage,
+                "--vms has a label twice, but a VM must have all of its labels",
+            )
+            .with_fix("create one schedule for each value"));
+        }
         let zone = self.time_zone.clone().unwrap_or_else(local_zone_name);
         let request = CreateBackupSchedule {
             name: self.name.clone().unwrap_or_default(),
@@ -115,10 +122,13 @@ impl Schedule {
             keep: self.keep.unwrap_or_default(),
         };
         let created = session.change(session.client.create(&request))?;
+        let selected = created["object"]["selected"]
+            .as_u64()
+            .map_or_else(String::new, |count| format!("; VMs selected now: {count}"));
         session.done(
             &created,
             &format!(
-                "schedule {} runs at {} ({zone})",
+                "schedule {} runs at {} ({zone}){selected}",
                 request.name,
                 self.at.join(", ")
             ),

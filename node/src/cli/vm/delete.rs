@@ -1,7 +1,7 @@
 //! `godwit vm delete`.
 
 use clap::Args;
-use godwit_proto::api::{Guest, Snapshot};
+use godwit_proto::api::{Guest, Job, JobState, Snapshot};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
@@ -50,14 +50,8 @@ impl Delete {
                 false => format!("Delete VM {name}?"),
             },
         )?;
-        // The deletion of a running VM is rejected, and must not cost it its snapshots.
-        if session
-            .get::<Guest>(&guest.id)
-            .is_ok_and(|now| now.node.is_none() && now.intent == godwit_proto::api::Intent::Stopped)
-        {
-            for snapshot in &snapshots {
-                session.client.delete::<Snapshot>(&snapshot.id).wait()?;
-            }
+        if !snapshots.is_empty() {
+            delete_snapshots(session, &guest, &snapshots)?;
         }
         let deleted = match self.volumes {
             true => delete_with_volumes(session, &guest)?,
@@ -72,6 +66,38 @@ impl Delete {
         };
         session.done(&deleted, &line)
     }
+}
+
+/// A deletion that is rejected must not cost the VM its snapshots. The cluster checks for those last.
+fn delete_snapshots(
+    session: &Session,
+    guest: &Guest,
+    snapshots: &[Snapshot],
+) -> Result<(), CodedError> {
+    let jobs = session.client.list::<Job>().wait()?.items.into_iter();
+    let mut jobs = jobs.filter(|job| matches!(job.state, JobState::Queued | JobState::Running));
+    if let Some(job) = jobs.find(|job| job.guest.as_ref().is_some_and(|found| found.id == guest.id))
+    {
+        let text = format!("VM {} is in use by job {}", guest.name, job.name);
+        return Err(CodedError::new(ErrorCode::InUse, text)
+            .with_fix("wait for it, or cancel it with `godwit job cancel`"));
+    }
+    match session.client.delete::<Guest>(&guest.id).wait() {
+        Err(error)
+            if snapshots.iter().any(|snapshot| {
+                error
+                    .message
+                    .contains(&format!("snapshot {}", snapshot.name))
+            }) => {}
+        other => return Ok(other.map(drop)?),
+    }
+    Ok(snapshots.iter().try_for_each(|snapshot| {
+        session
+            .client
+            .delete::<Snapshot>(&snapshot.id)
+            .wait()
+            .map(drop)
+    })?)
 }
 
 fn snapshots_of(session: &Session, guest: &Guest) -> Result<Vec<Snapshot>, CodedError> {

@@ -97,15 +97,14 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
 #[test]
 fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
     let mut cluster = Cluster::with_default_pool(2);
-    let repository = cluster.repository(&cluster.lab.dir().join("backups"));
+    let repository = cluster.repository(&cluster.lab.dir().join("state"));
     cluster.create_target(&cluster.lab.dir().join("backups"));
     cluster.import_volume();
     cluster.run_with_volume(WRITES);
     let dir = cluster.nodes[0].dir.clone();
-    cluster.run(
-        0,
-        &format!("cluster backup {repository} --data-dir {}", dir.display()),
-    );
+    let back_up = format!("cluster backup {repository} --data-dir {}", dir.display());
+    cluster.fails(0, &back_up, "--init");
+    cluster.run(0, &format!("{back_up} --init"));
     cluster.run(0, "image create newer --from-vm g");
     let restore = format!("restore {repository} --yes");
     // The second time, the counters must not fall back to those of the first.
