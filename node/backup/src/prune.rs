@@ -48,8 +48,15 @@ impl Repository {
                 .filter(|blob| !is_used(blob))
                 .map(|blob| u64::from(blob.length))
                 .sum();
+            // Concurrent backups and interrupted prunes store a blob twice. Only reading tells which copy is intact.
+            let has_duplicates = pack
+                .blobs
+                .iter()
+                .any(|blob| is_used(blob) && index.find(blob.kind, blob.id).len() > 1);
             match pack.blobs.iter().any(is_used) {
-                true if unused * 100 < size(&pack) * REPACK_PERCENT => kept.push(pack),
+                true if unused * 100 < size(&pack) * REPACK_PERCENT && !has_duplicates => {
+                    kept.push(pack);
+                }
                 true => repacked.push(pack),
                 false => {}
             }
@@ -69,9 +76,13 @@ impl Repository {
         if !is_tidy {
             let packer = Packer::new(self);
             let (total, done) = (repacked.iter().map(size).sum(), AtomicU64::new(0));
-            let kept = Mutex::new(kept);
+            let (kept, written) = (Mutex::new(kept), Mutex::new(HashSet::new()));
+            let is_first = |blob: &Blob| locked(&written).insert((blob.kind as usize, blob.id));
             let copied = for_each(&repacked, |pack| {
-                if !self.copy_blobs(pack, &packer, is_used)?.is_empty() {
+                if !self
+                    .copy_blobs(pack, &packer, is_used, is_first)?
+                    .is_empty()
+                {
                     locked(&kept).push(pack.clone());
                 }
                 progress(done.fetch_add(size(pack), Ordering::Relaxed), total);

@@ -99,7 +99,7 @@ impl Repository {
             .iter()
             .filter(|pack| bad.packs.contains(&pack.id))
         {
-            let lost = match self.copy_blobs(pack, &packer, |_| true) {
+            let lost = match self.copy_blobs(pack, &packer, |_| true, |_| true) {
                 // A backup notices that by itself, and the pack may return.
                 Err(Error::Missing(_)) => continue,
                 lost => lost?,
@@ -115,12 +115,13 @@ impl Repository {
         index.drop_packs(self, |pack| dropped.contains(&pack.id))
     }
 
-    /// Adds the wanted blobs of `pack` to `packer`. Returns those that are damaged.
+    /// Adds the wanted blobs of `pack` to `packer`, and returns those that are damaged. `is_first` is asked about each intact one.
     pub(crate) fn copy_blobs(
         &self,
         pack: &Pack,
         packer: &Packer,
         is_wanted: impl Fn(&Blob) -> bool,
+        is_first: impl Fn(&Blob) -> bool,
     ) -> Result<Vec<Blob>, Error> {
         let bytes = self.store.get(&Folder::Data.path(pack.id), None)?;
         let mut lost = Vec::new();
@@ -129,7 +130,8 @@ impl Repository {
                 .slice(&bytes, 0)
                 .filter(|sealed| self.decode(blob, sealed).is_some())
             {
-                Some(sealed) => packer.add_sealed(*blob, sealed)?,
+                Some(sealed) if is_first(blob) => packer.add_sealed(*blob, sealed)?,
+                Some(_) => {}
                 None => lost.push(*blob),
             }
         }

@@ -274,7 +274,7 @@ mod tests {
                 requests: RefCell::default(),
             };
             let ((), frozen) = Agent::frozen(Some(&agent), || {
-                agent.requests.borrow_mut().push("copy".into())
+                agent.requests.borrow_mut().push("copy".into());
             });
             assert_eq!(
                 (frozen, agent.requests.take().join(" ")),
