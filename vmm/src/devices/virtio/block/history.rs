@@ -1,12 +1,13 @@
 //! What a disk remembers about writes: which regions have changed since when (BAK-07), and what they contained at the
 //! moments that are being read (BAK-02).
 //!
-//! The guest never waits for a reader. Before it overwrites a block that a reader still needs, the block is copied to that
+//! The guest never waits for a reader. Before it overwrites a page that a reader still needs, the page is copied to that
 //! reader's scratch file. If that fails, the reader fails.
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
@@ -21,8 +22,12 @@ use super::disk::Disk;
 const MIN_REGION_BYTES: u64 = 1 << 20;
 /// Bounds the table of changes to 1 MiB.
 const MAX_REGIONS: u64 = 1 << 18;
-/// The unit that is copied before a write.
+/// The unit of a reader.
 const BLOCK_BYTES: u64 = 64 << 10;
+/// The unit that is copied before a write. A block has one for each bit of a `u16`.
+const PAGE_BYTES: u64 = BLOCK_BYTES / u16::BITS as u64;
+/// Bounds a reader's table of such blocks to about 10 MiB. Further blocks are copied whole.
+const MAX_PARTLY_SAVED: usize = if cfg!(test) { 4 } else { 1 << 19 };
 const MAX_READERS: usize = 8;
 
 /// The history of one disk in this process.
@@ -49,10 +54,12 @@ struct State {
 struct Moment {
     number: u32,
     scratch: Arc<File>,
-    /// The blocks that the reader has yet to read, and that are still on the disk.
+    /// The blocks that the reader has yet to read, and that have a page still on the disk.
     on_disk: PageSet,
-    /// Those that are in the scratch file instead. Blocks of zeros are holes there.
+    /// Those that have a page in the scratch file instead. Pages of zeros are holes there.
     saved: PageSet,
+    /// For each block that is in both, the pages in the scratch file.
+    partly_saved: BTreeMap<u64, u16>,
     failure: Option<String>,
 }
 
@@ -79,6 +86,28 @@ fn runs_in(set: &PageSet, blocks: Range<u64>) -> impl Iterator<Item = Range<u64>
         )
     };
     std::iter::successors(first_from(blocks.start), move |run| first_from(run.end))
+}
+
+/// The pages of `block` that `range` touches.
+fn pages_in(block: u64, range: &Range<u64>) -> u16 {
+    let within = |offset: u64| offset.saturating_sub(block * BLOCK_BYTES).min(BLOCK_BYTES);
+    let below = |page: u64| ((1_u32 << page) - 1) as u16;
+    below(within(range.end).div_ceil(PAGE_BYTES)) & !below(within(range.start) / PAGE_BYTES)
+}
+
+/// Appends the bytes of some pages of `block` to `ranges`, and joins those that touch.
+fn append_pages(ranges: &mut Vec<Range<u64>>, block: u64, mut pages: u16) {
+    while pages != 0 {
+        let first = pages.trailing_zeros();
+        let end = first + (pages >> first).trailing_ones();
+        pages &= u16::MAX.checked_shl(end).unwrap_or(0);
+        let [start, end] =
+            [first, end].map(|page| block * BLOCK_BYTES + u64::from(page) * PAGE_BYTES);
+        match ranges.last_mut() {
+            Some(last) if last.end == start => last.end = end,
+            _ => ranges.push(start..end),
+        }
+    }
 }
 
 impl DiskHistory {
@@ -184,6 +213,7 @@ impl DiskHistory {
             scratch: Arc::new(scratch),
             on_disk,
             saved,
+            partly_saved: BTreeMap::new(),
             failure: None,
         });
         PointInTime {
@@ -206,22 +236,61 @@ impl DiskHistory {
 }
 
 impl Moment {
+    /// An error leaves the tables wrong, so it must fail the moment.
     fn save(&mut self, disk: &Disk, range: &Range<u64>) -> io::Result<()> {
-        const STEP: u64 = 16;
+        const STEP_BYTES: u64 = 1 << 20;
+        let reads_pages = disk
+            .direct()
+            .is_none_or(|needed| u64::from(needed.offset) <= PAGE_BYTES);
+        let mut copies = Vec::new();
+        for block in blocks(range) {
+            if !self.on_disk.contains(block) {
+                continue;
+            }
+            let before = self.partly_saved.get(&block).copied().unwrap_or(0);
+            let is_table_full = before == 0 && self.partly_saved.len() >= MAX_PARTLY_SAVED;
+            let after = match is_table_full || !reads_pages {
+                true => u16::MAX,
+                false => before | pages_in(block, range),
+            };
+            append_pages(&mut copies, block, after & !before);
+            self.saved.insert_run(block, 1);
+            if after == u16::MAX {
+                self.on_disk.remove_run(block, 1);
+                self.partly_saved.remove(&block);
+            } else {
+                self.partly_saved.insert(block, after);
+            }
+        }
         let mut buffer = Vec::new();
-        for run in Vec::from_iter(runs_in(&self.on_disk, blocks(range))) {
-            for first in run.clone().step_by(STEP as usize) {
-                let (count, offset) = ((run.end - first).min(STEP), first * BLOCK_BYTES);
-                buffer.resize((count * BLOCK_BYTES).min(disk.bytes() - offset) as usize, 0);
+        for copy in copies {
+            let end = copy.end.min(disk.bytes());
+            for offset in (copy.start..end).step_by(STEP_BYTES as usize) {
+                buffer.resize((end - offset).min(STEP_BYTES) as usize, 0);
                 disk.read_exact_at(&mut buffer, offset)?;
                 if buffer.iter().any(|byte| *byte != 0) {
                     self.scratch.write_all_at(&buffer, offset)?;
                 }
-                self.on_disk.remove_run(first, count);
-                self.saved.insert_run(first, count);
             }
         }
         Ok(())
+    }
+
+    /// Forgets the blocks of `range`, and returns the bytes that were saved.
+    fn release(&mut self, range: &Range<u64>) -> Vec<Range<u64>> {
+        let (blocks, mut saved) = (blocks(range), Vec::new());
+        for block in runs_in(&self.saved, blocks.clone()).flatten() {
+            append_pages(
+                &mut saved,
+                block,
+                self.partly_saved.remove(&block).unwrap_or(u16::MAX),
+            );
+        }
+        self.on_disk
+            .remove_run(blocks.start, blocks.end - blocks.start);
+        self.saved
+            .remove_run(blocks.start, blocks.end - blocks.start);
+        saved
     }
 
     fn fail(&mut self, reason: String) {
@@ -278,7 +347,7 @@ impl PointInTime {
     /// A block was read before, the moment is lost, or a file cannot be read.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let range = self.check(offset..offset.saturating_add(buffer.len() as u64))?;
-        // Without the lock, which would stall the guest. A block that is overwritten meanwhile was saved first.
+        // Without the lock, which would stall the guest. A page that is overwritten meanwhile was saved first.
         self.disk()?.read_exact_at(buffer, offset)?;
         let (scratch, saved) = self.with_moment(|moment| {
             match blocks(&range)
@@ -288,13 +357,15 @@ impl PointInTime {
                 false => Err(io::Error::other("a block was read twice")),
             }
         })?;
-        for run in saved {
-            let run = run.start * BLOCK_BYTES..(run.end * BLOCK_BYTES).min(range.end);
+        for run in &saved {
+            let run = run.start.min(range.end)..run.end.min(range.end);
             scratch.read_exact_at(
                 &mut buffer[(run.start - offset) as usize..(run.end - offset) as usize],
                 run.start,
             )?;
-            free(&scratch, &run);
+        }
+        if !saved.is_empty() {
+            free(&scratch, &range);
         }
         // A failure meanwhile has emptied the scratch file.
         self.with_moment(|_| Ok(()))
@@ -308,9 +379,13 @@ impl PointInTime {
         let range = self.check(range)?;
         self.with_moment(|moment| {
             let blocks = blocks(&range);
+            let count = blocks.end - blocks.start;
+            moment.on_disk.remove_run(blocks.start, count);
+            moment.saved.remove_run(blocks.start, count);
             moment
-                .on_disk
-                .remove_run(blocks.start, blocks.end - blocks.start);
+                .partly_saved
+                .extract_if(blocks, |_, _| true)
+                .for_each(drop);
             Ok(())
         })
     }
@@ -345,19 +420,6 @@ impl PointInTime {
             Some(reason) => Err(io::Error::other(reason.clone())),
             None => act(moment),
         }
-    }
-}
-
-impl Moment {
-    /// Forgets the blocks of `range`, and returns those that were saved.
-    fn release(&mut self, range: &Range<u64>) -> Vec<Range<u64>> {
-        let blocks = blocks(range);
-        let saved = runs_in(&self.saved, blocks.clone()).collect();
-        self.on_disk
-            .remove_run(blocks.start, blocks.end - blocks.start);
-        self.saved
-            .remove_run(blocks.start, blocks.end - blocks.start);
-        saved
     }
 }
 

@@ -77,7 +77,7 @@ proptest! {
 
     #[test]
     fn every_reader_sees_its_moment_and_every_change_since_is_tracked(
-        steps in prop::collection::vec((0..12_u8, 0..SIZE / 512, 1..600_u64), 1..120),
+        steps in prop::collection::vec((0..12_u8, 0..SIZE / 512, prop_oneof![1..20_u64, 1..600_u64]), 1..120),
     ) {
         let tracked = Tracked::new();
         let mut readers = Vec::new();
@@ -153,4 +153,31 @@ fn a_full_scratch_file_or_a_migration_fails_the_reader_and_not_the_guest() {
             .to_string()
             .contains("migrated")
     );
+}
+
+#[test]
+fn a_small_write_copies_only_its_pages_until_too_many_blocks_are_partly_saved() {
+    let tracked = Tracked::new();
+    tracked.write(0..SIZE, 1);
+    let scratch = tempfile::tempfile().unwrap();
+    scratch.set_len(SIZE).unwrap();
+    let point = tracked.history.capture(scratch.try_clone().unwrap());
+    let saved_bytes = || {
+        let mut content = vec![0; SIZE as usize];
+        scratch.read_exact_at(&mut content, 0).unwrap();
+        content.iter().map(|byte| u64::from(*byte)).sum::<u64>()
+    };
+    let limit = MAX_PARTLY_SAVED as u64;
+    for block in (0..limit).chain(0..limit) {
+        tracked.write(block * BLOCK_BYTES + 4608..block * BLOCK_BYTES + 8704, 2);
+    }
+    assert_eq!(saved_bytes(), limit * 2 * PAGE_BYTES);
+    tracked.write(limit * BLOCK_BYTES..limit * BLOCK_BYTES + 512, 2);
+    assert_eq!(saved_bytes(), limit * 2 * PAGE_BYTES + BLOCK_BYTES);
+
+    point.skip(0..BLOCK_BYTES).unwrap();
+    assert!(point.read(0, &mut vec![0; BLOCK_BYTES as usize]).is_err());
+    let mut rest = vec![0; (SIZE - BLOCK_BYTES) as usize];
+    point.read(BLOCK_BYTES, &mut rest).unwrap();
+    assert!(rest.iter().all(|byte| *byte == 1));
 }
