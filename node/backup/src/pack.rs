@@ -1,7 +1,7 @@
 //! Packs: files of compressed and encrypted blobs, followed by a header that lists them.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +13,8 @@ use crate::{Error, Id, Repository};
 
 /// restic's default.
 const PACK_BYTES: usize = 16 << 20;
+/// The most packs that wait for the target, which bounds the memory.
+const MAX_WRITES: usize = 4;
 /// Keeps an index file below the 8 MiB that restic recommends.
 pub(crate) const INDEX_BLOBS: usize = 20_000;
 /// A backup that is killed loses the packs since its last index.
@@ -94,6 +96,11 @@ pub(crate) struct Packer {
     open: [Mutex<OpenPack>; 2],
     /// The packs that are in no index yet, and the time of the last index.
     unindexed: Mutex<(Vec<Pack>, Instant)>,
+    /// Whether new packs stay out of the index, so that they can still be deleted.
+    is_tentative: bool,
+    /// The number of full packs that are being written.
+    writes: Mutex<usize>,
+    write_ended: Condvar,
     stored_bytes: AtomicU64,
 }
 
@@ -103,8 +110,23 @@ impl Packer {
             repository: repository.clone(),
             open: Default::default(),
             unindexed: Mutex::new((Vec::new(), Instant::now())),
+            is_tentative: false,
+            writes: Mutex::new(0),
+            write_ended: Condvar::new(),
             stored_bytes: AtomicU64::new(0),
         }
+    }
+
+    /// A packer that writes no index. [`Packer::take_unindexed`] returns its packs.
+    pub(crate) fn tentative(repository: &Repository) -> Self {
+        Self {
+            is_tentative: true,
+            ..Self::new(repository)
+        }
+    }
+
+    pub(crate) fn take_unindexed(&self) -> Vec<Pack> {
+        std::mem::replace(&mut *locked(&self.unindexed), (Vec::new(), Instant::now())).0
     }
 
     pub(crate) fn stored_bytes(&self) -> u64 {
@@ -166,8 +188,16 @@ impl Packer {
             return Ok(());
         }
         let full = std::mem::take(&mut *open);
+        // While this waits, no other thread begins a new pack.
+        let waited = self
+            .write_ended
+            .wait_while(locked(&self.writes), |writes| *writes == MAX_WRITES);
+        *waited.unwrap_or_else(PoisonError::into_inner) += 1;
         drop(open);
-        self.write_pack(full)
+        let written = self.write_pack(full);
+        *locked(&self.writes) -= 1;
+        self.write_ended.notify_one();
+        written
     }
 
     /// Makes every blob durable, and lists it in an index.
@@ -183,8 +213,10 @@ impl Packer {
 
     /// Lists the packs that were written in an index.
     pub(crate) fn write_index(&self) -> Result<(), Error> {
-        let (packs, _) =
-            std::mem::replace(&mut *locked(&self.unindexed), (Vec::new(), Instant::now()));
+        if self.is_tentative {
+            return Ok(());
+        }
+        let packs = self.take_unindexed();
         match packs.is_empty() {
             true => Ok(()),
             false => self
@@ -198,6 +230,9 @@ impl Packer {
     pub(crate) fn list(&self, pack: Pack) -> Result<(), Error> {
         let mut unindexed = locked(&self.unindexed);
         unindexed.0.push(pack);
+        if self.is_tentative {
+            return Ok(());
+        }
         let blobs: usize = unindexed.0.iter().map(|pack| pack.blobs.len()).sum();
         let is_due = blobs >= INDEX_BLOBS || unindexed.1.elapsed() >= INDEX_INTERVAL;
         drop(unindexed);

@@ -1,14 +1,13 @@
 //! Runs work on several threads.
 
-use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use crate::Error;
 
-/// Each thread may hold a pack, so this bounds the memory.
-const MAX_THREADS: usize = 6;
+/// Some of them wait for the target. Each holds a few chunks, so the number does not grow with the host's cores.
+const THREADS: usize = 6;
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -18,9 +17,6 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) fn repeat<S: Default>(
     step: impl Fn(&mut S) -> Result<bool, Error> + Sync,
 ) -> Result<(), Error> {
-    // Two more than cores, which wait for the target meanwhile.
-    let threads =
-        (thread::available_parallelism().map_or(1, NonZeroUsize::get) + 2).min(MAX_THREADS);
     let has_failed = AtomicBool::new(false);
     let run = || {
         let mut state = S::default();
@@ -32,7 +28,7 @@ pub(crate) fn repeat<S: Default>(
         Ok(())
     };
     thread::scope(|scope| {
-        let others: Vec<_> = (1..threads)
+        let others: Vec<_> = (1..THREADS)
             .flat_map(|_| thread::Builder::new().spawn_scoped(scope, run))
             .collect();
         let results = others.into_iter().map(|other| {

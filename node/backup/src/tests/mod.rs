@@ -1,5 +1,6 @@
 //! Tests on real directories, with stock restic as the independent reader.
 
+mod prune;
 mod s3;
 
 use std::fs;
@@ -390,62 +391,4 @@ fn a_target_that_fails_at_any_step_of_a_backup_or_a_prune_loses_nothing() {
     }
     assert_eq!((outcomes[0], outcomes[15]), ((false, false), (true, true)));
     assert!(repository.prune(&|_, _| {}).unwrap().stored_bytes < 6 << 20);
-}
-
-#[test]
-fn a_prune_does_not_follow_a_link_into_another_repository() {
-    let [(own, pruned), (other, kept)] = [repository(), repository()];
-    let backup = back_up(&kept, &disk(1), 0..0).0;
-    for entry in fs::read_dir(other.path().join("data")).unwrap().flatten() {
-        std::os::unix::fs::symlink(
-            entry.path(),
-            own.path().join("data").join(entry.file_name()),
-        )
-        .unwrap();
-    }
-    assert!(pruned.prune(&|_, _| {}).is_err());
-    assert!(restore(&kept, backup).unwrap() == disk(1));
-}
-
-/// A store that has no space until a pack is deleted.
-struct Full(std::sync::Arc<dyn Store>, AtomicUsize);
-
-impl Store for Full {
-    fn create(&self) -> Result<(), Error> {
-        self.0.create()
-    }
-    fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        match path.starts_with("locks") || self.1.load(Ordering::SeqCst) > 0 {
-            true => self.0.put(path, bytes),
-            false => Err(Error::Io {
-                operation: "write",
-                path: path.into(),
-                source: std::io::ErrorKind::StorageFull.into(),
-            }),
-        }
-    }
-    fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
-        self.0.get(path, range)
-    }
-    fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
-        self.0.list(folder)
-    }
-    fn remove(&self, path: &str) -> Result<(), Error> {
-        self.1
-            .fetch_add(path.starts_with("data").into(), Ordering::SeqCst);
-        self.0.remove(path)
-    }
-}
-
-#[test]
-fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
-    let (_dir, mut repository) = repository();
-    let mut disk = disk(20);
-    let old = back_up(&repository, &disk, 0..0).0;
-    fill(&mut disk, 2);
-    let new = back_up(&repository, &disk, 0..disk.len()).0;
-    repository.forget(old).unwrap();
-    repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
-    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 10 << 20);
-    assert!(restore(&repository, new).unwrap() == disk);
 }

@@ -1,0 +1,147 @@
+//! Prunes of full, damaged and duplicated repositories.
+
+use super::*;
+
+#[test]
+fn a_prune_does_not_follow_a_link_into_another_repository() {
+    let [(own, pruned), (other, kept)] = [repository(), repository()];
+    let backup = back_up(&kept, &disk(1), 0..0).0;
+    for entry in fs::read_dir(other.path().join("data")).unwrap().flatten() {
+        std::os::unix::fs::symlink(
+            entry.path(),
+            own.path().join("data").join(entry.file_name()),
+        )
+        .unwrap();
+    }
+    assert!(pruned.prune(&|_, _| {}).is_err());
+    assert!(restore(&kept, backup).unwrap() == disk(1));
+}
+
+/// A store that has no space until a pack is deleted.
+struct Full(std::sync::Arc<dyn Store>, AtomicUsize);
+
+impl Store for Full {
+    fn create(&self) -> Result<(), Error> {
+        self.0.create()
+    }
+    fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
+        match path.starts_with("locks") || self.1.load(Ordering::SeqCst) > 0 {
+            true => self.0.put(path, bytes),
+            false => Err(Error::Io {
+                operation: "write",
+                path: path.into(),
+                source: std::io::ErrorKind::StorageFull.into(),
+            }),
+        }
+    }
+    fn get(&self, path: &str, range: Option<Range<u64>>) -> Result<Vec<u8>, Error> {
+        self.0.get(path, range)
+    }
+    fn list(&self, folder: Folder) -> Result<Vec<(Id, u64)>, Error> {
+        self.0.list(folder)
+    }
+    fn remove(&self, path: &str) -> Result<(), Error> {
+        self.1
+            .fetch_add(path.starts_with("data").into(), Ordering::SeqCst);
+        self.0.remove(path)
+    }
+}
+
+#[test]
+fn a_prune_frees_a_target_that_has_no_space_for_its_index() {
+    let (_dir, mut repository) = repository();
+    let mut disk = disk(20);
+    let old = back_up(&repository, &disk, 0..0).0;
+    fill(&mut disk, 2);
+    let new = back_up(&repository, &disk, 0..disk.len()).0;
+    repository.forget(old).unwrap();
+    repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
+    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 10 << 20);
+    assert!(restore(&repository, new).unwrap() == disk);
+}
+
+/// Two concurrent backups of the same disk, which both store all of it. Returns one of them.
+fn back_up_twice(repository: &Repository, disk: &[u8]) -> Id {
+    let size_bytes = disk.len() as u64;
+    let writers = [(); 2].map(|()| Writer::begin(repository).unwrap());
+    let ids = writers.map(|writer| {
+        let plan = writer.plan(size_bytes, None, |_| true, true);
+        let chunks = writer
+            .write_disk(plan, &mut Bytes(disk), &|_| {})
+            .unwrap()
+            .chunks;
+        let file = StoredFile {
+            name: "disk0.raw".into(),
+            size_bytes,
+            chunks,
+        };
+        writer
+            .commit("web", jiff::Timestamp::now(), Vec::new(), &[file])
+            .unwrap()
+            .id
+    });
+    ids[0]
+}
+
+fn packs(repository: &Repository) -> Vec<(Id, u64)> {
+    let mut packs = repository.store.list(Folder::Data).unwrap();
+    packs.sort_unstable();
+    packs
+}
+
+/// Changes a byte in each MiB of a pack.
+fn damage(pack: &Path) {
+    let mut bytes = fs::read(pack).unwrap();
+    bytes
+        .iter_mut()
+        .skip(100)
+        .step_by(MIB)
+        .for_each(|byte| *byte ^= 1);
+    fs::write(pack, bytes).unwrap();
+}
+
+#[test]
+fn a_prune_deletes_duplicates_without_free_space() {
+    let (_dir, mut repository) = repository();
+    let backup = back_up_twice(&repository, &disk(8));
+    repository.store = std::sync::Arc::new(Full(repository.store.clone(), 0.into()));
+    assert!(repository.prune(&|_, _| {}).unwrap().freed_bytes > 7 << 20);
+    assert!(restore(&repository, backup).unwrap() == disk(8));
+}
+
+#[test]
+fn of_two_copies_a_prune_keeps_the_intact_one() {
+    for damaged in 0..2 {
+        let (dir, repository) = repository();
+        let backup = back_up_twice(&repository, &disk(8));
+        let mut large = packs(&repository)
+            .into_iter()
+            .filter(|(_, size)| *size > 1 << 20);
+        damage(
+            &dir.path()
+                .join(Folder::Data.path(large.nth(damaged).unwrap().0)),
+        );
+        assert!(repository.prune(&|_, _| {}).unwrap().stored_bytes < 9 << 20);
+        assert!(restore(&repository, backup).unwrap() == disk(8));
+        let before = packs(&repository);
+        repository.prune(&|_, _| {}).unwrap();
+        assert_eq!(packs(&repository), before);
+    }
+}
+
+#[test]
+fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_they_were() {
+    let (dir, repository) = repository();
+    let mut disk = disk(12);
+    let old = back_up(&repository, &disk, 0..0).0;
+    let pack = largest_pack(dir.path(), &repository);
+    fill(&mut disk[..6 * MIB], 2);
+    back_up(&repository, &disk, 0..6 * MIB);
+    repository.forget(old).unwrap();
+    damage(&pack);
+    let before = packs(&repository);
+    assert!(
+        matches!(repository.prune(&|_, _| {}), Err(Error::Damaged(name)) if pack.ends_with(&name))
+    );
+    assert_eq!(packs(&repository), before);
+}
