@@ -151,12 +151,30 @@ impl ClusterBackup {
                 && fs::read(data.path().join(name))
                     .is_ok_and(|found| BASE64.encode(&found) != *content)
         });
-        if data.replica().exists() || is_other_node {
+        let staging = data.path().join("restore.partial");
+        // No daemon can have used the store of a restore that has not written its configuration.
+        let was_interrupted = staging.exists() && !data.config().exists();
+        if data.replica().exists() && !was_interrupted || is_other_node {
             return Err(CodedError::new(ErrorCode::AlreadyExists, format!("{} has a cluster state, or belongs to another node", data.path().display()))
                 .with_fix("if its state is intact, use `godwit cluster recover`; otherwise move its `replica` directory away, or use an empty data directory"));
         }
+        if data.replica().exists() {
+            // From here on, any failure leaves a directory that the next attempt accepts.
+            let kept = data.previous_stores();
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&kept)
+                .and_then(|()| {
+                    tempfile::Builder::new()
+                        .prefix("interrupted-")
+                        .tempdir_in(&kept)
+                })
+                .and_then(|dir| fs::rename(data.replica(), dir.keep()))
+                .and_then(|()| File::open(data.path())?.sync_all())
+                .map_err(failed(&kept))?;
+        }
         // The configuration comes last: without it, no daemon starts with an empty state.
-        let staging = data.path().join("restore.partial");
         let _ = fs::remove_dir_all(&staging);
         for (name, content) in &self.files {
             let is_known = name == CONFIG
@@ -202,9 +220,7 @@ impl ClusterBackup {
         {
             let path = data.path().join(name);
             if !path.exists() {
-                fs::read(staging.join(name))
-                    .and_then(|content| write_secret(&path, &content))
-                    .map_err(failed(&path))?;
+                move_secret(&staging.join(name), &path).map_err(failed(&path))?;
             }
         }
         Recovery {
@@ -233,6 +249,14 @@ fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {
         .open(path)?;
     file.write_all(content)?;
     file.sync_all()?;
+    File::open(dir)?.sync_all()
+}
+
+/// A copy could be left half written under its final name.
+fn move_secret(from: &Path, to: &Path) -> io::Result<()> {
+    let dir = to.parent().unwrap_or(to);
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    fs::rename(from, to)?;
     File::open(dir)?.sync_all()
 }
 

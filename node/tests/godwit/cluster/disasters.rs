@@ -126,6 +126,13 @@ fn a_cluster_returns_from_its_backup_with_its_ca_and_its_volumes() {
                 .contains("images that are newer"),
             round == 0
         );
+        if round == 1 {
+            // As if the power had failed between the store and the configuration.
+            fs::remove_file(dir.join("config.json")).unwrap();
+            fs::create_dir(dir.join("restore.partial")).unwrap();
+            cluster.offline_works(0, &restore);
+            assert!(!dir.join("restore.partial").exists());
+        }
         cluster.start(0);
         cluster.until("the VM starts", |cluster| {
             (cluster.ask(0, &["vm", "start", "g"]).code == Some(0)).then_some(())
