@@ -210,7 +210,7 @@ groups:
           severity: warning
         annotations:
           summary: Job {{ $labels.name }} failed, so backups may be damaged.
-          description: '`godwit job show {{ $labels.name }}` names them.'
+          description: '`godwit job show {{ $labels.name }}` gives the reason.'
 
       - alert: GodwitClockOff
         expr: |

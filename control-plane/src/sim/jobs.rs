@@ -1,9 +1,9 @@
-//! Snapshots, rollbacks and backups: the daemon's side of a job, which takes one step per poll. The content of the copies
+//! Snapshots, templates, rollbacks and backups: the daemon's side of a job, which takes one step per poll. The content of the copies
 //! is not modelled: what counts is which processes ran while a job was reading.
 
 use godwit_proto::cluster::{
-    BackupCommand, BackupTarget, Command, GuestCommand, Job, JobPhase, JobSource, Owner, RunIntent,
-    Task,
+    BackupCommand, BackupTarget, Command, GuestCommand, ImageContent, Job, JobPhase, JobSource,
+    Owner, RunIntent, Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId};
@@ -44,7 +44,13 @@ impl World {
             .next()
             .map(|snapshot| snapshot.id);
         // The snapshots of local volumes need replicas, which the mirror's simulation has.
-        let task = match (self.random.below(8), snapshot) {
+        let task = match (self.random.below(10), snapshot) {
+            (8, _) => Task::Template {
+                guest,
+                disk: self.truth.guest(guest)?.template.volumes[0].id.clone(),
+                image: format!("t{}", self.requests),
+            },
+            (9, _) if self.local_volume(guest).is_none() => self.boot_test_wish(guest, id)?,
             (kind, _) if kind < 3 || self.local_volume(guest).is_some() => Task::Backup {
                 guest,
                 target: self.truth.objects::<BackupTarget>().next()?.id,
@@ -54,7 +60,7 @@ impl World {
             (3, Some(snapshot)) => {
                 return Some(Command::Backup(BackupCommand::DeleteSnapshot(snapshot)));
             }
-            (4..7, Some(snapshot)) => Task::Rollback {
+            (4..=6, Some(snapshot)) => Task::Rollback {
                 guest,
                 snapshot,
                 start: true,
@@ -74,6 +80,7 @@ impl World {
     pub(super) fn work_on_jobs(&mut self, host: usize) {
         self.check_jobs();
         self.advance_view(host, 20);
+        self.remove_leftover_test_vms(host);
         let (view, me) = (&self.hosts[host].view.0, self.hosts[host].id);
         let jobs = Vec::from_iter(view.unfinished_jobs().map(|job| {
             (
@@ -87,6 +94,12 @@ impl World {
                 JobPhase::Queued if place == JobPlace::On(me) => {
                     self.set_attempt(host, job.id, Attempt::Requested);
                     Some(Command::Backup(BackupCommand::BeginJob(job.id, me)))
+                }
+                // The real leader waits for two minutes.
+                JobPhase::Queued
+                    if matches!(place, JobPlace::Nowhere(_)) && self.leader(host).is_some() =>
+                {
+                    self.random.one_in(100).then(|| failure(&job))
                 }
                 JobPhase::Running if job.node == Some(me) => self.advance_job(host, &job),
                 JobPhase::Running if !has_lease && self.leader(host).is_some() => {
@@ -107,6 +120,9 @@ impl World {
     }
 
     fn advance_job(&mut self, host: usize, job: &Job) -> Option<Command> {
+        if let Task::BootTest(test) = &job.task {
+            return self.advance_boot_test(host, job, test);
+        }
         let guest = job.task.guest()?;
         let step = self.hosts[host]
             .daemon
@@ -188,6 +204,20 @@ impl World {
         if self.random.one_in(30) {
             return failure(job);
         }
+        if let Task::Template { .. } = job.task {
+            let image = Box::new(ImageContent {
+                size_bytes: 1 << 30,
+                digest: [0; 32],
+                startup: None,
+                provisioning: Default::default(),
+            });
+            return Command::Backup(BackupCommand::FinishTemplate {
+                job: job.id,
+                attempt: job.attempt,
+                result: Box::default(),
+                image,
+            });
+        }
         Command::Backup(BackupCommand::FinishJob {
             job: job.id,
             attempt: job.attempt,
@@ -197,7 +227,7 @@ impl World {
     }
 }
 
-fn failure(job: &Job) -> Command {
+pub(super) fn failure(job: &Job) -> Command {
     let error = Box::new(CodedError::new(ErrorCode::WrongState, "interrupted"));
     Command::Backup(BackupCommand::FailJob {
         job: job.id,

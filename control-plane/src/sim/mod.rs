@@ -25,6 +25,7 @@
 //! be in the state that users asked for. The same seed gives the same run. A failure prints the
 //! seed and a trace.
 
+mod boot_tests;
 mod checks;
 mod daemon;
 mod disk;

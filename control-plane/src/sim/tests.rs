@@ -289,6 +289,9 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
         "incremental backups across processes",
         "snapshots",
         "rollbacks",
+        "templates",
+        "boot tests",
+        "removals of test VMs",
     ] {
         assert!(
             count < SEEDS / 4 || seen.get(what).is_some_and(|times| *times >= 5),

@@ -468,7 +468,7 @@ impl State {
         Ok(object)
     }
 
-    fn delete_guest(
+    pub(super) fn delete_guest(
         &mut self,
         context: &Context<'_>,
         id: GuestId,

@@ -72,7 +72,7 @@ pub use monitoring::{MonitoringSocket, monitoring};
 pub use rebalancer::rebalance_when_leading;
 pub use router::router;
 pub use schedule::due_run;
-pub use serve::{Accept, serve};
+pub use serve::{Accept, serve, serve_patiently};
 pub use service::Options;
 pub use tls::TlsSocket;
 pub use unix::UnixSocket;

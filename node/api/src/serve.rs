@@ -97,6 +97,25 @@ pub async fn serve<A: Accept>(router: Router, listener: A, stop: watch::Receiver
     serve_within(Limits::default(), router, listener, stop).await;
 }
 
+/// As [`serve`], for clients that may read nothing for as long as `patience`.
+pub async fn serve_patiently<A: Accept>(
+    patience: Duration,
+    router: Router,
+    listener: A,
+    stop: watch::Receiver<bool>,
+) {
+    serve_within(
+        Limits {
+            patience,
+            ..Limits::default()
+        },
+        router,
+        listener,
+        stop,
+    )
+    .await;
+}
+
 pub(super) async fn serve_within<A: Accept>(
     limits: Limits,
     router: Router,

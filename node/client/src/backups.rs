@@ -1,9 +1,9 @@
 //! The API operations on snapshots and backups. Most of them queue a [`Job`], whose `state` shows when it has finished.
 
 use godwit_proto::api::{
-    BackupId, BackupList, BackupTarget, CloneGuest, ClusterDump, CreateBackup, CreateSnapshot,
-    Guest, GuestAgent, Job, RestoreBackup, Rollback, SetGuestAgent, Snapshot, VerifyBackups,
-    Written,
+    BackupId, BackupList, BackupTarget, BootBackup, CloneGuest, ClusterDump, CreateBackup,
+    CreateSnapshot, CreateTemplate, Guest, GuestAgent, Job, RestoreBackup, Rollback, SetGuestAgent,
+    Snapshot, VerifyBackups, Written,
 };
 use hyper::Method;
 
@@ -26,6 +26,12 @@ impl Client {
     /// Creates a copy of a VM or of one of its snapshots.
     pub fn clone_guest(&self, guest: &str, request: &CloneGuest) -> Call<Written<Job>> {
         self.action::<Guest, _>(Method::POST, guest, "clone")
+            .json(request)
+    }
+
+    /// Creates a disk image from a disk of a VM.
+    pub fn create_template(&self, guest: &str, request: &CreateTemplate) -> Call<Written<Job>> {
+        self.action::<Guest, _>(Method::POST, guest, "template")
             .json(request)
     }
 
@@ -76,6 +82,12 @@ impl Client {
     /// Reads the data of backups back.
     pub fn verify_backups(&self, target: &str, request: &VerifyBackups) -> Call<Written<Job>> {
         self.action::<BackupTarget, _>(Method::POST, target, "verify")
+            .json(request)
+    }
+
+    /// Boots a backup as a temporary VM without a network.
+    pub fn boot_backup(&self, target: &str, request: &BootBackup) -> Call<Written<Job>> {
+        self.action::<BackupTarget, _>(Method::POST, target, "boot-test")
             .json(request)
     }
 

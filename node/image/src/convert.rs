@@ -45,6 +45,13 @@ pub struct Limits {
     pub scratch: PathBuf,
 }
 
+/// Where images are unpacked. `/tmp` is often memory.
+#[must_use]
+pub fn scratch_dir() -> PathBuf {
+    let named = std::env::var_os("TMPDIR").filter(|named| !named.is_empty());
+    named.map_or_else(|| "/var/tmp".into(), PathBuf::from)
+}
+
 /// Writes the disk that is in `source` to `target`, a regular file, and returns its size. What `target` held is lost. Zeros
 /// take no room there.
 ///

@@ -30,14 +30,16 @@ mod qemu_img;
 pub mod seed;
 mod source;
 mod sparse;
+mod system;
 mod virtual_size;
 mod writer;
 
 pub use clone::{clone_file, grow};
-pub use convert::{Limits, Progress, to_raw};
+pub use convert::{Limits, Progress, scratch_dir, to_raw};
 pub use error::ImageError;
 pub use inspect::{ImageInfo, inspect};
 pub use seed::{Seed, SeedError, change_seed_identity};
 pub use source::Source;
 pub use sparse::write as write_sparse;
+pub use system::inspect_system;
 pub use writer::DiskWriter;

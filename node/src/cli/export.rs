@@ -103,7 +103,7 @@ impl Export {
 }
 
 /// Returns the size of the volume.
-pub(super) fn read_volume(
+fn read_volume(
     session: &Session,
     volume: &Volume,
     writer: DiskWriter,

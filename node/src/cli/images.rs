@@ -3,14 +3,16 @@
 use std::fs::File;
 use std::io::{IsTerminal, Seek, SeekFrom, Write};
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::Subcommand;
 use godwit_client::{NewImage, parse};
 use godwit_control_plane::state::check_image_name;
 use godwit_image::inspect::ImageFormat;
-use godwit_image::{DiskWriter, ImageInfo, Limits, Source, inspect, to_raw};
-use godwit_proto::api::{Guest, Image, Provisioner, Provisioning, Startup, Written};
+use godwit_image::{ImageInfo, Limits, Source, inspect, inspect_system, scratch_dir, to_raw};
+use godwit_proto::api::{
+    CreateTemplate, Guest, Image, Provisioner, Provisioning, Startup, Written,
+};
 use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
@@ -19,13 +21,13 @@ use serde_json::Value;
 
 use self::content::Content;
 use self::name::name_of;
-use super::export::read_volume;
 use super::find::Purpose;
-use super::look_at_disk::look_at;
+use super::job;
 use super::resource::{Help, Listed, Managed, Show};
 use super::session::Session;
 use super::table::Facts;
 use super::text::age;
+use super::waiting::Wait;
 
 mod content;
 mod name;
@@ -63,6 +65,8 @@ pub(super) enum Command {
         /// ID of the disk, as `godwit vm show` lists it [default: the first writable disk]
         #[arg(long, value_name = "ID")]
         disk: Option<String>,
+        #[command(flatten)]
+        wait: Wait,
     },
     /// Show the format, size, partition table and firmware of an image file
     Inspect {
@@ -96,7 +100,26 @@ impl Managed for Image {
                 name,
                 from_vm,
                 disk,
-            } => create(session, name, from_vm, disk.as_deref()),
+                wait,
+            } => {
+                let vm = session.find::<Guest>(from_vm, Purpose::Use)?;
+                let request = CreateTemplate {
+                    name: name.clone(),
+                    disk: disk.clone(),
+                };
+                job::run(
+                    session,
+                    session.client.create_template(&vm, &request),
+                    *wait,
+                    |result| {
+                        format!(
+                            "created image {name} from VM {vm}: {}, {}",
+                            bytes(result.stored_bytes),
+                            job::quality(result)
+                        )
+                    },
+                )
+            }
             Command::Import {
                 from,
                 dry_run: true,
@@ -209,28 +232,6 @@ fn check_new_name(session: &Session, name: &str) -> Result<(), CodedError> {
     Ok(())
 }
 
-fn create(session: &Session, name: &str, vm: &str, disk: Option<&str>) -> Result<(), CodedError> {
-    check_new_name(session, name)?;
-    let vm: Guest = session.get(&session.find::<Guest>(vm, Purpose::Use)?)?;
-    let found = vm
-        .disks
-        .iter()
-        .find(|found| disk.map_or(!found.read_only, |id| found.id == id));
-    let missing = || {
-        CodedError::new(
-            ErrorCode::NotFound,
-            format!("VM {} has no such disk", vm.name),
-        )
-        .with_fix("choose a disk that `godwit vm show` lists, with --disk")
-    };
-    let volume = session.get(&found.ok_or_else(missing)?.volume.id)?;
-    let file = tempfile::tempfile_in(scratch()).map_err(|error| unwritable(&error))?;
-    let writer = DiskWriter::raw(file.try_clone().map_err(|error| unwritable(&error))?);
-    // The guest has written these bytes, so they are never inspected for another format.
-    let size = read_volume(session, &volume, writer, |error| unwritable(&error))?;
-    upload(session, name, &vm.name, (file, size), None)
-}
-
 /// Sends a raw disk to the cluster. `cd` is present if it is a CD.
 fn upload(
     session: &Session,
@@ -242,7 +243,7 @@ fn upload(
     let shows = session.output.shows_progress();
     let (startup, mut provisioning) = match cd {
         Some(_) => (cd, Provisioning::default()),
-        None => look_at(&disk),
+        None => inspect_system(&disk),
     };
     if provisioning.provisioner == Some(Provisioner::Ignition) {
         session.output.say(&format!("{from}: uses Ignition; --ssh-key and --user-data require the distribution's `proxmoxve` image"));
@@ -299,7 +300,8 @@ impl Opened {
                 return Err(CodedError::new(ErrorCode::Usage, text).with_fix(fix));
             }
             // The formats of images have to be read from several places.
-            let mut file = tempfile::tempfile_in(scratch()).map_err(|error| unwritable(&error))?;
+            let mut file =
+                tempfile::tempfile_in(scratch_dir()).map_err(|error| unwritable(&error))?;
             std::io::copy(&mut std::io::stdin().lock(), &mut file)
                 .map_err(|error| unwritable(&error))?;
             let copy = file.try_clone().map_err(|error| unwritable(&error))?;
@@ -343,10 +345,10 @@ impl Opened {
             self.file.rewind().map_err(|error| unwritable(&error))?;
             return Ok((self.file, size));
         }
-        let mut disk = tempfile::tempfile_in(scratch()).map_err(|error| unwritable(&error))?;
+        let mut disk = tempfile::tempfile_in(scratch_dir()).map_err(|error| unwritable(&error))?;
         let limits = Limits {
             disk_bytes: LARGEST,
-            scratch: scratch(),
+            scratch: scratch_dir(),
         };
         let line = Line::new(name, "read", shows);
         let size = to_raw(&self.source, &disk, &limits, &mut |at, all| {
@@ -363,15 +365,9 @@ impl Opened {
 fn unwritable(error: &std::io::Error) -> CodedError {
     let text = format!(
         "cannot write a temporary file in {}: {error}",
-        scratch().display()
+        scratch_dir().display()
     );
     CodedError::new(ErrorCode::Disk, text).with_fix("set TMPDIR to a directory with free space")
-}
-
-/// Where images are unpacked. `/tmp` is often memory.
-pub(super) fn scratch() -> PathBuf {
-    let named = std::env::var_os("TMPDIR").filter(|named| !named.is_empty());
-    named.map_or_else(|| "/var/tmp".into(), PathBuf::from)
 }
 
 /// The line of a terminal that shows how far the import is.

@@ -14,8 +14,7 @@ use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
 use godwit_system::random;
 use godwit_system::size::{Size, bytes};
 
-use super::images::{LARGEST, scratch as scratch_folder};
-use super::look_at_disk::look_at;
+use super::images::LARGEST;
 use super::output::Output;
 use super::seed_args::SeedArgs;
 
@@ -88,7 +87,7 @@ impl ImageArgs {
             (_, Some(keep)) => (self.kept(keep, output)?, text(keep)?),
             (Some(image), None) => {
                 let file = scratch()?;
-                self.copy(image, &file, &scratch_folder(), output)?;
+                self.copy(image, &file, &godwit_image::scratch_dir(), output)?;
                 let path = path_of(&file);
                 (file, path)
             }
@@ -98,7 +97,7 @@ impl ImageArgs {
             }
             (None, None) => return Ok(None),
         };
-        let (_, detected) = look_at(&system);
+        let (_, detected) = godwit_image::inspect_system(&system);
         seed.provisioner = self.seed.provisioner(detected.provisioner, spec.nets.len());
         for warning in seed.check()? {
             output.say(&format!("warning: {warning}"));
@@ -284,7 +283,7 @@ pub(super) fn folder_of(path: &Path) -> &Path {
 
 /// A file without a name: nothing is left of it, however this process ends.
 fn scratch() -> Result<File, CodedError> {
-    let folder = scratch_folder();
+    let folder = godwit_image::scratch_dir();
     tempfile::tempfile_in(&folder).map_err(|error| {
         let text = format!("cannot create a file in {}: {error}", folder.display());
         CodedError::new(ErrorCode::Disk, text).with_fix("set TMPDIR to another directory")

@@ -51,7 +51,6 @@ use super::waiting::{Wait, tell_on_interrupt};
 use godwit_system::size::bytes;
 
 pub(super) use self::create::{absolute, map};
-pub(super) use self::delete::delete_with_volumes;
 pub(super) use self::migrate::follow;
 pub(super) use self::stop::{grace_of, parse_grace};
 
@@ -535,10 +534,6 @@ fn failed_to_start(guest: &Guest, mut error: CodedError) -> CodedError {
     let fix = format!("the cluster retries until you run `godwit vm delete {name}`");
     error.fix.get_or_insert(fix);
     error
-}
-
-pub(super) fn wait_until_stopped(session: &mut Session, id: &str) -> Result<(), CodedError> {
-    wait_for(session, id, LONGEST, None, |guest| guest.node.is_none()).map(drop)
 }
 
 /// Waits until `wanted` accepts the guest. `hint` is shown if that takes a while.

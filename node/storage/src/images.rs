@@ -16,7 +16,7 @@ use ring::digest::{Context, SHA256};
 use tempfile::{Builder, NamedTempFile};
 
 use crate::directory::Directory;
-use crate::{Layout, Storage};
+use crate::{Layout, Storage, VolumeFile, reserve_bytes};
 
 /// The name prefix of an incomplete file.
 const PARTIAL: &str = ".partial-";
@@ -27,10 +27,16 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 #[derive(Debug)]
 pub struct ImageReader(pub(crate) File);
 
-/// An image that is being written. Dropping it deletes the incomplete file.
-pub struct ImageWriter {
+/// The file of an image under its temporary name. Dropping it deletes the file.
+#[derive(Debug)]
+pub struct PartialImage {
     file: NamedTempFile,
     path: PathBuf,
+}
+
+/// An image that is being written. Dropping it deletes the incomplete file.
+pub struct ImageWriter {
+    image: PartialImage,
     size: u64,
     at: u64,
     digest: Context,
@@ -112,16 +118,41 @@ impl Storage {
         let store = &self.layout.images;
         let file = Builder::new().prefix(PARTIAL).tempfile_in(store);
         let file = file.and_then(|file| file.as_file().set_len(size).map(|()| file));
+        let file = file.map_err(|source| StoreError::Finalize {
+            path: store.display().to_string(),
+            source,
+        })?;
         Ok(ImageWriter {
-            file: file.map_err(|source| StoreError::Finalize {
-                path: store.display().to_string(),
-                source,
-            })?,
-            path: self.image_path(image),
+            image: PartialImage {
+                file,
+                path: self.image_path(image),
+            },
             size,
             at: 0,
             digest: Context::new(&SHA256),
         })
+    }
+
+    /// Creates the empty file of an image that another process will write.
+    ///
+    /// # Errors
+    /// The file cannot be created.
+    pub fn create_image_for_job(
+        &self,
+        image: ImageId,
+    ) -> Result<(PartialImage, VolumeFile), CodedError> {
+        let partial = self.create_image(image, 0)?.image;
+        let path = partial.file.path().to_owned();
+        Ok((
+            partial,
+            VolumeFile {
+                path,
+                is_rbd: false,
+                is_shared: false,
+                is_blank: false,
+                size_bytes: 0,
+            },
+        ))
     }
 
     /// The complete images on this node.
@@ -193,6 +224,26 @@ impl ImageReader {
     }
 }
 
+impl PartialImage {
+    /// Syncs the file, and gives it its final name.
+    ///
+    /// # Errors
+    /// The file system fails.
+    pub fn complete(self) -> Result<(), CodedError> {
+        let directory = self.path.parent().unwrap_or(Path::new("/")).to_owned();
+        let completed = self.file.as_file().sync_all().and_then(|()| {
+            let placed = self.file.persist(&self.path);
+            placed.map_err(|error| error.error)?;
+            File::open(&directory)?.sync_all()
+        });
+        completed.map_err(|source| StoreError::Finalize {
+            path: directory.display().to_string(),
+            source,
+        })?;
+        Ok(())
+    }
+}
+
 impl ImageWriter {
     /// Appends bytes. Blocks of zeros become holes.
     ///
@@ -202,7 +253,30 @@ impl ImageWriter {
         let at = self.at;
         self.advance(bytes.len() as u64)?;
         self.digest.update(bytes);
-        Ok(write_sparse(self.file.as_file(), bytes, at)?)
+        Ok(write_sparse(self.image.file.as_file(), bytes, at)?)
+    }
+
+    /// Checks that the image has not used up the space that VMs and the Raft log may need.
+    ///
+    /// # Errors
+    /// Less than the reserve is free.
+    pub fn check_reserve(&self) -> Result<(), CodedError> {
+        let Ok(found) = rustix::fs::fstatvfs(self.image.file.as_file()) else {
+            return Ok(());
+        };
+        let [free, total] =
+            [found.f_bavail, found.f_blocks].map(|blocks| blocks.saturating_mul(found.f_frsize));
+        match free >= reserve_bytes(total) {
+            true => Ok(()),
+            false => Err(CodedError::new(
+                ErrorCode::Disk,
+                format!(
+                    "the node's data directory has only {} free, which is reserved",
+                    bytes(free)
+                ),
+            )
+            .with_fix("free up space on the node, or delete the image")),
+        }
     }
 
     /// Appends zeros.
@@ -245,16 +319,7 @@ impl ImageWriter {
                 wanted: hex(wanted),
             }));
         }
-        let directory = self.path.parent().unwrap_or(Path::new("/")).to_owned();
-        let completed = self.file.as_file().sync_all().and_then(|()| {
-            let placed = self.file.persist(&self.path);
-            placed.map_err(|error| error.error)?;
-            File::open(&directory)?.sync_all()
-        });
-        completed.map_err(|source| StoreError::Finalize {
-            path: directory.display().to_string(),
-            source,
-        })?;
+        self.image.complete()?;
         Ok(digest)
     }
 }

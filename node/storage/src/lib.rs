@@ -36,7 +36,7 @@ use godwit_proto::id::NodeId;
 use ring::digest::{SHA256, digest};
 
 use self::allowed_paths::AllowedPaths;
-pub use self::images::{ImageReader, ImageWriter};
+pub use self::images::{ImageReader, ImageWriter, PartialImage};
 pub use self::pool_space::{AvailablePool, reserve_bytes};
 pub use self::volumes::{InitialContent, JobAccess, LocalCopy, VolumeFile};
 

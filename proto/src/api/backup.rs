@@ -274,6 +274,24 @@ pub struct RestoreBackup {
     pub isolated: bool,
 }
 
+/// `POST /v1/backup-targets/{backup-target}/boot-test`: the backup to boot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct BootBackup {
+    /// The complete ID of the backup.
+    pub backup: String,
+    /// The pool for the temporary VM. The default is the pool with the original name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The text to expect on the serial console. The default is `login:`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expect: Option<String>,
+    /// How long the VM may take to come up: 1 to 86400. The default is 300.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_seconds: Option<u32>,
+}
+
 /// The backup status of a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -43,20 +43,20 @@ impl Consistency {
     }
 }
 
-/// A snapshot, rollback, clone, backup, restore, verification or prune, which a node carries out.
+/// Work on disks or backups, which a node carries out.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Job {
     /// The ID.
     #[cfg_attr(feature = "schema", schemars(with = "super::schema::Id"))]
     pub id: String,
-    /// The kind and the VM or target, such as `backup-web`. It selects the latest job with this name.
+    /// The kind and the VM, image or target, such as `backup-web`. It selects the latest job with this name.
     pub name: String,
     /// The revision at which the job last changed.
     pub revision: u64,
     /// When the job was created.
     pub created: Time,
-    /// `snapshot`, `rollback`, `clone`, `backup`, `restore`, `verify` or `prune`.
+    /// `snapshot`, `rollback`, `clone`, `template`, `backup`, `restore`, `verify`, `boot-test` or `prune`.
     pub kind: String,
     /// The existing VM that it concerns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -192,6 +192,18 @@ pub struct CloneGuest {
     /// The snapshot to copy instead of the VM's current state, without the VM's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
+}
+
+/// `POST /v1/guests/{guest}/template`: the image to create from a disk of the VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CreateTemplate {
+    /// The name of the image.
+    pub name: String,
+    /// The ID of the disk. The default is the first writable one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
 }
 
 /// `PUT /v1/guests/{guest}/agent`: adds or removes the guest agent channel of a stopped VM.

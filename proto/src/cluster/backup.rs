@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{GuestTemplate, JobResult, Labels, Meta, Task};
+use super::{GuestTemplate, ImageContent, JobResult, Labels, Meta, Task};
 use crate::codes::CodedError;
 use crate::id::{
     BaselineId, Epoch, GuestId, JobId, NodeId, ScheduleId, SnapshotId, TargetId, Timestamp,
@@ -189,6 +189,28 @@ pub enum BackupCommand {
     },
     /// Cancel a job.
     CancelJob(JobId),
+    /// As [`BackupCommand::FinishJob`], for a template whose image is durable on the job's node.
+    FinishTemplate {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// What it has done.
+        result: Box<JobResult>,
+        /// The image.
+        image: Box<ImageContent>,
+    },
+    /// From the node of a boot test: its volumes are durable, so create its VM.
+    CreateTestVm {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The size of each of its volumes.
+        sizes: Vec<u64>,
+    },
+    /// From the leader: delete the stopped VM of a boot test that has ended, with its volumes.
+    DeleteTestVm(JobId),
 }
 
 record!(BackupCommand, Kind::BackupCommand, version = 1);

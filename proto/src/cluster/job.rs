@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{GuestTemplate, Meta, NewGuest};
-use crate::api::Consistency;
+use crate::api::{Consistency, Provisioning, Startup};
 use crate::codes::CodedError;
 use crate::id::{
     BaselineId, Epoch, GuestId, JobId, NodeId, PoolId, ScheduleId, SnapshotId, TargetId, Timestamp,
@@ -126,6 +126,76 @@ pub enum Task {
         /// The target.
         target: TargetId,
     },
+    /// Create an image from a disk of a VM. The image gets the job's ID.
+    Template {
+        /// The VM.
+        guest: GuestId,
+        /// The ID of the disk.
+        disk: String,
+        /// The name of the image.
+        image: String,
+    },
+    /// Restore a backup as a temporary VM, boot it, and delete it again (BAK-19).
+    BootTest(Box<BootTest>),
+}
+
+/// The parameters of [`Task::BootTest`].
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BootTest {
+    /// The target.
+    pub target: TargetId,
+    /// The backup's ID.
+    pub backup: String,
+    /// The name that the backup's VM had.
+    pub vm: String,
+    /// The temporary VM, whose disks have no volumes yet.
+    pub new: NewGuest,
+    /// The volume for each disk.
+    pub disks: Vec<PlannedVolume>,
+    /// The node that writes them and runs the VM.
+    pub node: NodeId,
+    /// The text on the serial console that shows that the VM has come up.
+    pub expect: String,
+    /// How long that may take.
+    pub timeout_seconds: u32,
+}
+
+/// The part of a task that writes the disks of a backup.
+#[derive(Clone, Copy, Debug)]
+pub struct Restoration<'a> {
+    /// The target.
+    pub target: TargetId,
+    /// The backup's ID.
+    pub backup: &'a str,
+    /// The new VM.
+    pub new: &'a NewGuest,
+    /// The volume for each disk.
+    pub disks: &'a [PlannedVolume],
+    /// The node that writes them.
+    pub node: NodeId,
+}
+
+/// What the job of a template has found out about its image.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub struct ImageContent {
+    /// Its size.
+    pub size_bytes: u64,
+    /// Its SHA-256.
+    pub digest: [u8; 32],
+    /// How VMs boot from it, if no Linux kernel can be extracted.
+    pub startup: Option<Startup>,
+    /// How its system configures itself.
+    pub provisioning: Provisioning,
 }
 
 impl Task {
@@ -140,6 +210,8 @@ impl Task {
             Self::Restore { .. } => "restore",
             Self::Verify { .. } => "verify",
             Self::Prune { .. } => "prune",
+            Self::Template { .. } => "template",
+            Self::BootTest(_) => "boot-test",
         }
     }
 
@@ -150,8 +222,11 @@ impl Task {
             Self::Snapshot { guest, .. }
             | Self::Rollback { guest, .. }
             | Self::Clone { guest, .. }
-            | Self::Backup { guest, .. } => Some(*guest),
-            Self::Restore { .. } | Self::Verify { .. } | Self::Prune { .. } => None,
+            | Self::Backup { guest, .. }
+            | Self::Template { guest, .. } => Some(*guest),
+            Self::Restore { .. } | Self::Verify { .. } | Self::Prune { .. } | Self::BootTest(_) => {
+                None
+            }
         }
     }
 
@@ -160,8 +235,32 @@ impl Task {
     pub fn new_guest(&self) -> Option<&NewGuest> {
         match self {
             Self::Clone { new, .. } | Self::Restore { new, .. } => Some(new),
+            Self::BootTest(test) => Some(&test.new),
             _ => None,
         }
+    }
+
+    /// The backup that it restores.
+    #[must_use]
+    pub fn restoration(&self) -> Option<Restoration<'_>> {
+        let (target, backup, new, disks, node) = match self {
+            Self::Restore {
+                target,
+                backup,
+                new,
+                disks,
+                node,
+            } => (*target, backup, &**new, disks, *node),
+            Self::BootTest(test) => (test.target, &test.backup, &test.new, &test.disks, test.node),
+            _ => return None,
+        };
+        Some(Restoration {
+            target,
+            backup,
+            new,
+            disks,
+            node,
+        })
     }
 
     /// The snapshot that it reads.
@@ -176,13 +275,17 @@ impl Task {
 
     /// The target that it uses.
     #[must_use]
-    pub const fn target(&self) -> Option<TargetId> {
+    pub fn target(&self) -> Option<TargetId> {
         match self {
             Self::Backup { target, .. }
             | Self::Restore { target, .. }
             | Self::Verify { target, .. }
             | Self::Prune { target } => Some(*target),
-            Self::Snapshot { .. } | Self::Rollback { .. } | Self::Clone { .. } => None,
+            Self::BootTest(test) => Some(test.target),
+            Self::Snapshot { .. }
+            | Self::Rollback { .. }
+            | Self::Clone { .. }
+            | Self::Template { .. } => None,
         }
     }
 }

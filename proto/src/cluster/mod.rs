@@ -106,7 +106,9 @@ pub use guest_note::GuestNote;
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
 pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use image::{Image, ImageCommand};
-pub use job::{Job, JobPhase, JobResult, JobSource, PlannedVolume, Task};
+pub use job::{
+    BootTest, ImageContent, Job, JobPhase, JobResult, JobSource, PlannedVolume, Restoration, Task,
+};
 pub use lease::{DiskLease, DiskOwner, DiskRequest, Lease, LeaseProfile, LeaseState};
 pub use meta::{Labels, Meta};
 pub use migration::{Migration, MigrationPhase, MigrationReason};

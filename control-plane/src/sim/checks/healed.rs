@@ -38,6 +38,15 @@ impl World {
                 .unfinished_jobs()
                 .map(|job| format!("job {} is {:?}", job.meta.name, job.phase)),
         );
+        let test_vms = state.guests().map(|guest| &guest.meta.name);
+        let test_volumes = state
+            .volumes()
+            .filter(|volume| !volume.erasing)
+            .map(|volume| &volume.meta.name);
+        let leftovers = test_vms
+            .chain(test_volumes)
+            .filter(|name| name.starts_with("verify-"));
+        wrong.extend(leftovers.map(|name| format!("a boot test has left {name}")));
         let mut wanted = Vec::new();
         for guest in state.guests() {
             let (name, owner) = (&guest.meta.name, guest.ownership.owner);

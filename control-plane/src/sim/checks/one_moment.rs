@@ -157,10 +157,15 @@ impl World {
                 job.attempt == attempt && matches!(job.phase, JobPhase::Succeeded(_))
             });
             match job.map(|job| job.task.clone()) {
-                Some(Task::Snapshot { guest, .. }) if !is_undisturbed => self.fail(format!(
-                    "one moment: a snapshot of {guest} was read while another process ran"
-                )),
+                Some(Task::Snapshot { guest, .. } | Task::Template { guest, .. })
+                    if !is_undisturbed =>
+                {
+                    self.fail(format!(
+                        "one moment: a copy of {guest} was read while another process ran"
+                    ));
+                }
                 Some(Task::Snapshot { .. }) => self.count("snapshots"),
+                Some(Task::Template { .. }) => self.count("templates"),
                 Some(Task::Rollback { guest, .. }) => {
                     let mut all = self.hosts.iter().flat_map(|host| &host.processes);
                     if all

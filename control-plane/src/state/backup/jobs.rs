@@ -1,13 +1,14 @@
 //! The life of a job. The log has its volumes before they are written, so a failure never leaves a file behind (BAK-04).
 
 use godwit_proto::cluster::{
-    BackupTarget, EventKind, Job, JobPhase, JobResult, ObjectRef, Owner, PlannedVolume, PoolKind,
-    Replication, Task, Tracking, VmSnapshot, Volume, VolumeContent, limits,
+    BackupTarget, EventKind, ImageContent, Job, JobPhase, JobResult, ObjectRef, Owner,
+    PlannedVolume, PoolKind, Replication, Restoration, Task, Tracking, VmSnapshot, Volume,
+    VolumeContent, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
 
-use super::{JobPlace, derive_id};
+use super::{JobPlace, derive_id, volume_of_attempt};
 use crate::state::resource::new_meta;
 use crate::state::{Context, Refusal, State, check, check_new_guest, truncate_error};
 
@@ -43,6 +44,7 @@ impl State {
             .guest()
             .map(|guest| self.guests.want(guest))
             .transpose()?;
+        guest.map_or(Ok(()), |guest| self.check_not_test_vm(guest.id))?;
         task.target()
             .map(|target| self.table::<BackupTarget>().want(target))
             .transpose()?;
@@ -107,28 +109,35 @@ impl State {
                     );
                 }
             }
-            (
-                Task::Restore {
-                    backup, new, disks, ..
-                },
-                _,
-            ) => {
-                check::text("backup", backup)?;
-                if disks.len() != new.template.volumes.len() {
-                    return Err(Refusal::invalid("disks", "must match those of the VM"));
-                }
-                for disk in disks {
-                    if self.pools.want(disk.pool)?.kind == PoolKind::Local {
-                        self.check_replica_count(disk.pool, disk.replicas)?;
-                    }
-                    check_size(disk.size_bytes)?;
-                }
+            (Task::Template { disk, image, .. }, Some(guest)) => {
+                self.check_new_template(guest, disk, image)?;
             }
+            (Task::BootTest(test), _) => super::boot_tests::check_parameters(test)?,
             (Task::Verify { vm, backup, .. }, _) => vm
                 .iter()
                 .chain(backup)
                 .try_for_each(|text| check::text("backup", text))?,
             _ => {}
+        }
+        task.restoration()
+            .map_or(Ok(()), |found| self.check_restoration(found))
+    }
+
+    fn check_restoration(
+        &self,
+        Restoration {
+            backup, new, disks, ..
+        }: Restoration<'_>,
+    ) -> Result<(), Refusal> {
+        check::text("backup", backup)?;
+        if disks.len() != new.template.volumes.len() {
+            return Err(Refusal::invalid("disks", "must match those of the VM"));
+        }
+        for disk in disks {
+            if self.pools.want(disk.pool)?.kind == PoolKind::Local {
+                self.check_replica_count(disk.pool, disk.replicas)?;
+            }
+            check_size(disk.size_bytes)?;
         }
         Ok(())
     }
@@ -139,9 +148,11 @@ impl State {
         id: JobId,
         task: Task,
     ) -> Result<ObjectRef, Refusal> {
-        let subject = match (task.new_guest(), task.guest(), task.target()) {
-            (Some(new), ..) => Some(&new.name),
-            (_, Some(guest), _) => self.guest(guest).map(|guest| &guest.meta.name),
+        let subject = match (&task, task.new_guest(), task.guest(), task.target()) {
+            (Task::Template { image, .. }, ..) => Some(image),
+            (Task::BootTest(test), ..) => Some(&test.vm),
+            (_, Some(new), ..) => Some(&new.name),
+            (_, _, Some(guest), _) => self.guest(guest).map(|guest| &guest.meta.name),
             (.., target) => {
                 target.and_then(|target| Some(&self.object::<BackupTarget>(target)?.meta.name))
             }
@@ -215,11 +226,7 @@ impl State {
             }
         }
         for (index, planned) in (0..).zip(planned) {
-            let volume = VolumeId::from_bytes(derive_id(&[
-                id.as_bytes(),
-                &job.attempt.to_be_bytes(),
-                &[index],
-            ]));
+            let volume = volume_of_attempt(&job, index);
             let home = self
                 .pool(planned.pool)
                 .filter(|pool| pool.kind == PoolKind::Local)
@@ -255,8 +262,9 @@ impl State {
         };
         let mut planned: Vec<_> = self.volumes_read_by(task).into_iter().map(copy).collect();
         match task {
-            Task::Backup { .. } => planned.clear(),
+            Task::Backup { .. } | Task::Template { .. } => planned.clear(),
             Task::Restore { disks, .. } => planned.clone_from(disks),
+            Task::BootTest(test) => planned.clone_from(&test.disks),
             Task::Snapshot {
                 guest,
                 memory: true,
@@ -279,9 +287,9 @@ impl State {
     pub(super) fn finish_job(
         &mut self,
         context: &Context<'_>,
-        id: JobId,
-        attempt: u32,
+        (id, attempt): (JobId, u32),
         sizes: &[u64],
+        image: Option<&ImageContent>,
         result: &JobResult,
     ) -> Result<ObjectRef, Refusal> {
         let mut job = self.want_attempt(id, Some(attempt))?;
@@ -301,7 +309,7 @@ impl State {
             resumes: None,
             ..result.clone()
         };
-        let message = self.apply_result(context, &job, sizes, &mut result)?;
+        let message = self.apply_result(context, &job, sizes, image, &mut result)?;
         (job.phase, job.source) = (JobPhase::Succeeded(Box::new(result)), None);
         let subject = job
             .task
@@ -322,10 +330,14 @@ impl State {
             self.discard_volume(context, volume);
         }
         let error = truncate_error(error);
-        // Another attempt would show a later moment than the one that the user has asked for.
+        // Another attempt would show a later moment than the one that the user has asked for, or find the test's VM.
         let may_repeat = !matches!(
             job.task,
-            Task::Snapshot { .. } | Task::Clone { .. } | Task::Rollback { .. }
+            Task::Snapshot { .. }
+                | Task::Clone { .. }
+                | Task::Rollback { .. }
+                | Task::Template { .. }
+                | Task::BootTest(_)
         );
         let (object, name) = (ObjectRef::Job(job.id), &job.meta.name);
         job.source = None;
@@ -386,9 +398,12 @@ impl State {
         Ok(())
     }
 
-    /// Turns the volumes of a job into ordinary ones.
+    /// Turns the volumes of a job into ordinary ones, unless they are only for a test.
     pub(in crate::state) fn keep_volumes_of(&mut self, context: &Context<'_>, id: JobId) {
-        let Some(mut job) = self.object::<Job>(id).cloned() else {
+        let job = self
+            .object::<Job>(id)
+            .filter(|job| !matches!(job.task, Task::BootTest(_)));
+        let Some(mut job) = job.cloned() else {
             return;
         };
         for id in std::mem::take(&mut job.volumes) {
@@ -411,15 +426,21 @@ impl State {
         }
     }
 
-    fn put_job(&mut self, context: &Context<'_>, mut job: Job) -> ObjectRef {
+    pub(super) fn put_job(&mut self, context: &Context<'_>, mut job: Job) -> ObjectRef {
         (job.meta.revision, job.since) = (context.revision, context.now);
-        let (object, is_finished) = (ObjectRef::Job(job.id), job.phase.is_finished());
+        let (id, is_finished) = (job.id, job.phase.is_finished());
+        let (object, has_test_vm) = (ObjectRef::Job(id), self.test_vm_of(&job).is_some());
         self.table_mut::<Job>().put(job);
         self.changed(context, object);
+        if is_finished && has_test_vm {
+            // If it still runs, the leader stops and deletes it.
+            let _ = self.delete_test_vm(context, id);
+        }
         let finished = || self.objects::<Job>().filter(|job| job.phase.is_finished());
         if is_finished
             && finished().count() > limits::MAX_FINISHED_JOBS
             && let Some(oldest) = finished()
+                .filter(|job| self.test_vm_of(job).is_none())
                 .min_by_key(|job| job.meta.revision)
                 .map(|job| job.id)
         {
@@ -443,7 +464,7 @@ impl State {
     }
 }
 
-fn check_size(size_bytes: u64) -> Result<(), Refusal> {
+pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     match size_bytes > 0 && size_bytes.is_multiple_of(512) {
         true => Ok(()),
         false => Err(Refusal::invalid(

@@ -5,17 +5,22 @@
 //! | `targets` | targets and schedules |
 //! | `jobs` | the life of a job, and of the volumes that it writes |
 //! | `results` | what a job that has succeeded changes |
+//! | `templates` | the images that jobs create |
+//! | `boot_tests` | the temporary VM of a boot test |
 //! | `sources` | where a job can run, and whether what it has read is valid |
 //! | `snapshots` | deletes snapshots, and keeps them with their VM |
 
+mod boot_tests;
 mod jobs;
 mod results;
 mod snapshots;
 mod sources;
 mod targets;
+mod templates;
 
-use godwit_proto::cluster::{BackupCommand, Guest, ObjectRef};
+use godwit_proto::cluster::{BackupCommand, Guest, Job, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::VolumeId;
 
 pub use self::sources::{JobPlace, VolumeSource};
 pub use self::targets::NO_BACKUP_LABEL;
@@ -54,7 +59,19 @@ impl State {
                 attempt,
                 sizes,
                 result,
-            } => self.finish_job(context, *job, *attempt, sizes, result),
+            } => self.finish_job(context, (*job, *attempt), sizes, None, result),
+            BackupCommand::FinishTemplate {
+                job,
+                attempt,
+                result,
+                image,
+            } => self.finish_job(context, (*job, *attempt), &[], Some(image), result),
+            BackupCommand::CreateTestVm {
+                job,
+                attempt,
+                sizes,
+            } => self.create_test_vm(context, *job, *attempt, sizes),
+            BackupCommand::DeleteTestVm(job) => self.delete_test_vm(context, *job),
             BackupCommand::FailJob {
                 job,
                 attempt,
@@ -106,4 +123,13 @@ pub(super) fn end_tracking(guest: &mut Guest) {
 /// An ID that every replica derives alike.
 fn derive_id(parts: &[&[u8]]) -> [u8; 16] {
     xxhash_rust::xxh3::xxh3_128(&parts.concat()).to_be_bytes()
+}
+
+/// The ID of the volume that an attempt writes for its disk with this index.
+fn volume_of_attempt(job: &Job, index: u8) -> VolumeId {
+    VolumeId::from_bytes(derive_id(&[
+        job.id.as_bytes(),
+        &job.attempt.to_be_bytes(),
+        &[index],
+    ]))
 }

@@ -1,8 +1,8 @@
 //! What a job that has succeeded changes. One entry turns its volumes into a snapshot or into the disks of a VM.
 
 use godwit_proto::cluster::{
-    CpuChoice, FailoverPolicy, GuestTemplate, Job, JobResult, NewGuest, ObjectRef, RunIntent, Task,
-    VmSnapshot, Volume, limits,
+    CpuChoice, FailoverPolicy, GuestTemplate, ImageContent, Job, JobResult, NewGuest, ObjectRef,
+    RunIntent, Task, VmSnapshot, Volume, limits,
 };
 use godwit_proto::id::{GuestId, SnapshotId, Timestamp, VolumeId};
 
@@ -18,6 +18,7 @@ impl State {
         context: &Context<'_>,
         job: &Job,
         sizes: &[u64],
+        image: Option<&ImageContent>,
         result: &mut JobResult,
     ) -> Result<String, Refusal> {
         // The node of a backup has checked this before it made the backup visible.
@@ -78,6 +79,18 @@ impl State {
                 let message = format!("backed up VM {}{notes}", guest.meta.name);
                 self.put_guest(context, guest);
                 Ok(message)
+            }
+            Task::Template { image: name, .. } => {
+                let content = image.ok_or_else(|| Refusal::invalid("result", "lacks the image"))?;
+                self.create_template(context, job, name, content)?;
+                Ok(format!("finished the template {name}"))
+            }
+            Task::BootTest(test) => {
+                self.guests.want(test.new.id)?;
+                Ok(format!(
+                    "a backup of VM {} came up in its boot test",
+                    test.vm
+                ))
             }
             Task::Verify { .. } | Task::Prune { .. } => {
                 Ok(format!("job {} has succeeded", job.meta.name))
@@ -178,7 +191,7 @@ impl State {
         Ok(message)
     }
 
-    fn create_copy(
+    pub(super) fn create_copy(
         &mut self,
         context: &Context<'_>,
         job: &Job,

@@ -1,8 +1,8 @@
 //! Where a job can run, and whether what it has read is valid.
 
 use godwit_proto::cluster::{
-    Guest, Job, JobPhase, JobSource, Node, ObservedState, Owner, Scheduling, Task, VmSnapshot,
-    Volume,
+    Guest, Job, JobPhase, JobSource, Node, ObservedState, Owner, Restoration, Scheduling, Task,
+    VmSnapshot, Volume,
 };
 use godwit_proto::id::{GuestId, JobId, NodeId, PoolId};
 
@@ -64,7 +64,7 @@ impl State {
         let is_background = |task: &Task| {
             matches!(
                 task,
-                Task::Backup { .. } | Task::Verify { .. } | Task::Prune { .. }
+                Task::Backup { .. } | Task::Verify { .. } | Task::Prune { .. } | Task::BootTest(_)
             )
         };
         let mut slots = if is_background(&job.task) {
@@ -72,7 +72,9 @@ impl State {
         } else {
             INTERACTIVE_JOBS_PER_NODE
         };
-        for other in self.unfinished_jobs().filter(|other| other.id != job.id) {
+        // A boot test that has its VM only watches a console.
+        let competes = |other: &&Job| other.id != job.id && self.test_vm_of(other).is_none();
+        for other in self.unfinished_jobs().filter(competes) {
             let is_running = other.phase == JobPhase::Running;
             let shares_target =
                 job.task.target().is_some() && job.task.target() == other.task.target();
@@ -101,23 +103,23 @@ impl State {
     pub fn place_of_task(&self, id: JobId, task: &Task) -> JobPlace {
         let guest = task.guest().and_then(|guest| self.guest(guest));
         match (
-            task,
+            task.restoration(),
             task.snapshot()
                 .and_then(|snapshot| self.object::<VmSnapshot>(snapshot)),
             guest,
         ) {
-            (Task::Restore { node, disks, .. }, ..) => {
+            (Some(Restoration { node, disks, .. }), ..) => {
                 let has_pools =
                     |node: &Node| disks.iter().all(|disk| node.pools.contains(&disk.pool));
                 match self
-                    .node(*node)
+                    .node(node)
                     .is_some_and(|node| !node.is_witness() && has_pools(node))
-                    && self.holds_lease(*node)
+                    && self.holds_lease(node)
                 {
-                    true => JobPlace::On(*node),
+                    true => JobPlace::On(node),
                     false => JobPlace::Nowhere(format!(
                         "{} is down or lacks one of the pools",
-                        self.name_of(*node)
+                        self.name_of(node)
                     )),
                 }
             }

@@ -1,10 +1,11 @@
 //! Snapshots, rollbacks, schedules and recoveries in the state.
 
 use godwit_proto::cluster::{
-    BackupCommand, BackupSchedule, Command, FailoverPolicy, Job, JobPhase, Labels, ObservedState,
-    ReplicaChange, SchedulePlan, TargetAccess, Task, VmSnapshot,
+    BackupCommand, BackupSchedule, BootTest, Command, FailoverPolicy, GuestCommand, GuestTemplate,
+    ImageContent, Job, JobPhase, Labels, NewGuest, ObservedState, PlannedVolume, ReplicaChange,
+    SchedulePlan, TargetAccess, Task, VmSnapshot, VolumeAttachment,
 };
-use godwit_proto::id::{JobId, ScheduleId, SnapshotId, TargetId, Timestamp};
+use godwit_proto::id::{GuestId, ImageId, JobId, ScheduleId, SnapshotId, TargetId, Timestamp};
 
 use super::replicated::{Cluster, VM, node, volume};
 use super::restored;
@@ -314,4 +315,172 @@ fn no_backup_builds_on_one_from_before_a_full_read() {
             .chain
     });
     assert!(first == second && second != third);
+}
+
+#[test]
+fn a_template_exists_only_if_its_vm_was_undisturbed_and_its_file_is_kept_meanwhile() {
+    let mut cluster = Cluster::unreplicated();
+    let task = Task::Template {
+        guest: VM,
+        disk: "disk1".into(),
+        image: "golden".into(),
+    };
+    for is_restarted in [true, false] {
+        let job = cluster.begin(task.clone()).unwrap();
+        let id = ImageId::from_bytes(*job.as_bytes());
+        assert!(matches!(
+            cluster.begin(task.clone()),
+            Err(Refusal::InUse { .. })
+        ));
+        assert!(cluster.state().needs_image_file(id) && cluster.finish(job).is_err());
+        if is_restarted {
+            cluster.observe(ObservedState::Stopped).unwrap();
+            cluster.start(1).unwrap();
+        }
+        let image = Box::new(ImageContent {
+            size_bytes: 512,
+            digest: [1; 32],
+            startup: None,
+            provisioning: Default::default(),
+        });
+        let finish = BackupCommand::FinishTemplate {
+            job,
+            attempt: 1,
+            result: Box::default(),
+            image,
+        };
+        assert_eq!(
+            cluster.apply(Command::Backup(finish)).is_err(),
+            is_restarted
+        );
+        assert_eq!(
+            cluster
+                .apply(Command::Backup(BackupCommand::CancelJob(job)))
+                .is_ok(),
+            is_restarted
+        );
+        assert_eq!(cluster.state().needs_image_file(id), !is_restarted);
+    }
+    assert_eq!(cluster.state().image_named("golden").unwrap().home, node(1));
+    assert!(matches!(
+        cluster.begin(task),
+        Err(Refusal::NameTaken { .. })
+    ));
+}
+
+#[test]
+fn the_vm_of_a_boot_test_is_deleted_once_it_is_off_with_only_the_volumes_of_its_job() {
+    const TEST_VM: GuestId = GuestId::from_bytes([0x77; 16]);
+    let mut cluster = Cluster::unreplicated();
+    let template = GuestTemplate {
+        networks: Vec::new(),
+        slots: Default::default(),
+        ..cluster.vm().template.clone()
+    };
+    let new = NewGuest {
+        id: TEST_VM,
+        name: "verify-1".into(),
+        labels: Labels::none(),
+        template,
+        failover: FailoverPolicy::Never,
+        options: Default::default(),
+        tuning: Default::default(),
+    };
+    let pool = cluster.state().volume(volume(1)).unwrap().pool;
+    let disks = vec![PlannedVolume {
+        pool,
+        size_bytes: 1 << 30,
+        data_bytes: 0,
+        replicas: 1,
+    }];
+    let test = BootTest {
+        target: cluster.create_target(),
+        backup: "1".into(),
+        vm: "web".into(),
+        new,
+        disks,
+        node: node(2),
+        expect: "login:".into(),
+        timeout_seconds: 60,
+    };
+    let job = cluster.begin(Task::BootTest(Box::new(test))).unwrap();
+    let written = cluster.job(job).volumes[0];
+    assert!(cluster.finish(job).is_err(), "nothing has booted");
+    let create = Command::Backup(BackupCommand::CreateTestVm {
+        job,
+        attempt: 1,
+        sizes: vec![1 << 30],
+    });
+    let mut recovered = cluster.state().clone();
+    recovered
+        .recover(&[node(3)].into(), false, Timestamp::from_millis(1))
+        .unwrap();
+    assert!(recovered.volume(written).unwrap().erasing);
+    let prune = Task::Prune {
+        target: cluster.job(job).task.target().unwrap(),
+    };
+    let prune = Job {
+        id: JobId::from_bytes([0x78; 16]),
+        task: prune,
+        ..cluster.job(job).clone()
+    };
+    assert_eq!(cluster.state().place_of(&prune), JobPlace::Later);
+    cluster.apply(create.clone()).unwrap();
+    cluster.apply(create).unwrap();
+    assert!(
+        matches!(cluster.state().place_of(&prune), JobPlace::On(_)),
+        "booting does not use the target"
+    );
+    cluster
+        .apply(Command::Guest(GuestCommand::Start {
+            guest: TEST_VM,
+            node: node(2),
+            expected: None,
+            use_reserve: false,
+        }))
+        .unwrap();
+    let snapshot = Task::Snapshot {
+        guest: TEST_VM,
+        name: "keep".into(),
+        memory: false,
+    };
+    assert!(matches!(
+        cluster.begin(snapshot),
+        Err(Refusal::InUse { .. })
+    ));
+
+    let delete = Command::Backup(BackupCommand::DeleteTestVm(job));
+    cluster
+        .apply(Command::Backup(BackupCommand::CancelJob(job)))
+        .unwrap();
+    assert!(
+        cluster.apply(delete.clone()).is_err() && !cluster.state().volume(written).unwrap().erasing
+    );
+    assert_eq!(cluster.state().leftover_test_vms().count(), 1);
+
+    cluster
+        .workload
+        .report(TEST_VM, ObservedState::Stopped)
+        .unwrap();
+    cluster.create_volume(2, &[2]);
+    let mut template = cluster.state().guest(TEST_VM).unwrap().template.clone();
+    template.volumes.push(VolumeAttachment {
+        id: "own".into(),
+        volume: volume(2),
+        read_only: false,
+    });
+    cluster
+        .apply(Command::Guest(GuestCommand::Update {
+            guest: TEST_VM,
+            template,
+            expected: None,
+        }))
+        .unwrap();
+    cluster.apply(delete).unwrap();
+    let is_erasing =
+        [written, volume(1), volume(2)].map(|id| cluster.state().volume(id).unwrap().erasing);
+    assert_eq!(
+        (is_erasing, cluster.state().guest(TEST_VM)),
+        ([true, false, false], None)
+    );
 }

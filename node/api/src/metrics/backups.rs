@@ -44,7 +44,11 @@ impl BackupMetrics {
                 .push((schedule.meta.name.clone(), is_overdue.into()));
         }
         let is_maintenance = |job: &&Job| {
-            job.phase.is_finished() && matches!(job.task, Task::Verify { .. } | Task::Prune { .. })
+            job.phase.is_finished()
+                && matches!(
+                    job.task,
+                    Task::Verify { .. } | Task::Prune { .. } | Task::BootTest(_)
+                )
         };
         let mut jobs: Vec<&Job> = state.objects::<Job>().filter(is_maintenance).collect();
         jobs.sort_by_key(|job| (&job.meta.name, std::cmp::Reverse(job.meta.revision)));
@@ -80,7 +84,7 @@ impl BackupMetrics {
             ),
             (
                 "backup_maintenance_failed",
-                "1 if the last verification or prune of a target failed; labeled by job name",
+                "1 if the last verification, boot test or prune failed; labeled by job name",
                 "name",
                 &self.maintenance_failed,
             ),

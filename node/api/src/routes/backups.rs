@@ -1,4 +1,4 @@
-//! Backups: make, list, restore, verify, delete, prune; and the dump of the cluster's own state.
+//! Backups: make, list, restore, verify, boot, delete, prune; and the dump of the cluster's own state.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -6,11 +6,11 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::{NO_BACKUP_LABEL, State};
 use godwit_proto::api::{
-    BackupId, BackupList, ClusterDump, CreateBackup, CreateGuest, Failover, RestoreBackup,
-    VerifyBackups, VmDefinition,
+    BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
+    RestoreBackup, VerifyBackups, VmDefinition,
 };
 use godwit_proto::cluster::{
-    BackupTarget, NewGuest, Node, PlannedVolume, Pool, PoolKind, Scheduling, Task,
+    BackupTarget, BootTest, NewGuest, Node, PlannedVolume, Pool, PoolKind, Scheduling, Task,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -47,6 +47,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[SnapshotNewer, Unschedulable])
         .post(&path("verify"), verify, queues("verifyBackups", "Reads the data of backups back."))
         .note("The job fails if data is missing or damaged, and names the backups that need it.")
+        .post(&path("boot-test"), boot_test, queues("bootBackup", "Boots a backup as a temporary VM without a network.").fails(TARGET_ERRORS))
+        .note("The job succeeds when the guest agent responds or the serial console shows the expected text. The VM is deleted when the job has ended.")
+        .fails(&[SnapshotNewer, Unschedulable])
         .post(&path("prune"), prune, queues("pruneBackups", "Frees the space of deleted backups."))
         .get("/v1/cluster/state", dump, answers::<ClusterDump>(200, "dumpCluster", "Dumps the cluster state, for `godwit cluster backup`.").reads())
         .note("This is available only on the local socket.")
@@ -149,6 +152,57 @@ async fn prune(
     .await
 }
 
+/// The target with this name, and the VM in one of its backups.
+async fn describe(
+    api: &Api,
+    time: &TimeLimit,
+    name: &str,
+    backup: &str,
+) -> Result<(TargetId, VmDefinition), ApiError> {
+    let backup = parse(backup)?;
+    let target = open(api, time, name).await?;
+    let definition = api.cluster.describe_backup(target, backup).await?;
+    // What a repository says is only a claim.
+    placing::boot(api, &definition.guest).await?;
+    Ok((target, definition))
+}
+
+async fn boot_test(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<BootBackup>,
+) -> Result<Response, ApiError> {
+    let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
+    let id = GuestId::from_bytes(random::id()?);
+    let restore = RestoreBackup {
+        name: Some(format!(
+            "verify-{:08x}",
+            u32::from_le_bytes(random::bytes()?)
+        )),
+        pool: request.pool.clone(),
+        isolated: true,
+        ..RestoreBackup::default()
+    };
+    queue(&api, &requester.request(&request), |state| {
+        let new = restored_guest(state, definition.guest.clone(), &restore, id)?;
+        let disks = restored_disks(state, &definition, &restore)?;
+        Ok(Task::BootTest(Box::new(BootTest {
+            target,
+            backup: request.backup.clone(),
+            vm: definition.guest.name.clone(),
+            node: restoring_node(state, &new, &disks, &restore)?,
+            new,
+            disks,
+            expect: request.expect.clone().unwrap_or_else(|| "login:".into()),
+            timeout_seconds: request.timeout_seconds.unwrap_or(300),
+        })))
+    })
+    .await
+}
+
 async fn restore(
     api: Api,
     time: TimeLimit,
@@ -157,11 +211,7 @@ async fn restore(
     _: NoQuery,
     Json(request): Json<RestoreBackup>,
 ) -> Result<Response, ApiError> {
-    let backup = parse(&request.backup)?;
-    let target = open(&api, &time, &name).await?;
-    let definition = api.cluster.describe_backup(target, backup).await?;
-    // What a repository says is only a claim.
-    placing::boot(&api, &definition.guest).await?;
+    let (target, definition) = describe(&api, &time, &name, &request.backup).await?;
     let id = GuestId::from_bytes(random::id()?);
     queue(&api, &requester.request(&request), |state| {
         let new = restored_guest(state, definition.guest.clone(), &request, id)?;

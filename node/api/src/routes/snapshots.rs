@@ -1,12 +1,12 @@
-//! Snapshots, rollbacks, clones, exports and the guest agent.
+//! Snapshots, rollbacks, clones, templates, exports and the guest agent.
 
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::state::{JobPlace, State};
 use godwit_proto::api::{
-    self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, GuestAgent, Rollback,
-    SetGuestAgent,
+    self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, GuestAgent,
+    Rollback, SetGuestAgent,
 };
 use godwit_proto::cluster::{
     BackupCommand, Command, Guest, ObjectRef, RunIntent, Task, VmSnapshot, Volume,
@@ -85,6 +85,8 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .note("The VM is forced off once its new disks are complete. Its current volumes are then deleted.")
         .post("/v1/guests/{guest}/clone", clone, queues("cloneGuest", "Creates a copy of a VM or of one of its snapshots."))
         .note("The copy has new MAC addresses, a new UUID and a new cloud-init instance ID, and publishes no ports.")
+        .post("/v1/guests/{guest}/template", template, queues("createTemplate", "Creates a disk image from a disk of a VM."))
+        .note("The image exists once the job has succeeded, and has the job's ID.")
         .get("/v1/guests/{guest}/agent", show_agent, answers::<GuestAgent>(200, "showGuestAgent", "Queries a VM's guest agent.").reads())
         .fails(&[NodeNotReady, PeerProtocol, Busy])
         .put("/v1/guests/{guest}/agent", set_agent, changes::<api::Guest>("setGuestAgent", "Adds or removes the guest agent channel of a stopped VM."))
@@ -171,6 +173,43 @@ async fn clone(
             guest: guest.id,
             snapshot: snapshot.map(|snapshot| snapshot.id),
             new: Box::new(without_volumes(state, &copy, id)?),
+        })
+    })
+    .await
+}
+
+async fn template(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<CreateTemplate>,
+) -> Result<Response, ApiError> {
+    queue(&api, &requester.request(&request), |state| {
+        let guest = find::guest(state, &name)?;
+        let mut disks = guest.template.volumes.iter();
+        let disk = disks.find(|disk| {
+            request
+                .disk
+                .as_ref()
+                .map_or(!disk.read_only, |id| disk.id == *id)
+        });
+        let disk = disk.ok_or_else(|| {
+            let what = if request.disk.is_some() {
+                "such"
+            } else {
+                "writable"
+            };
+            CodedError::new(
+                ErrorCode::NotFound,
+                format!("VM {} has no {what} disk", guest.meta.name),
+            )
+            .with_fix("choose a disk that `godwit vm show` lists, with --disk")
+        })?;
+        Ok(Task::Template {
+            guest: guest.id,
+            disk: disk.id.clone(),
+            image: request.name.clone(),
         })
     })
     .await

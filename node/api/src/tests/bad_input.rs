@@ -281,6 +281,16 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             "/v1/backup-targets/t/restore",
             json!({"backup": "ab".repeat(32), "name": "h", "replicas": 2}),
         ),
+        (
+            "POST",
+            "/v1/guests/g/template",
+            json!({"name": "i", "disk": "disk0"}),
+        ),
+        (
+            "POST",
+            "/v1/backup-targets/t/boot-test",
+            json!({"backup": "ab".repeat(32), "expect": "login:", "timeout_seconds": 60}),
+        ),
         ("POST", "/v1/backup-targets/t/verify", json!({"vm": "g"})),
         ("POST", "/v1/guests/g/start", json!({"node": "a"})),
         ("POST", "/v1/guests/g/migrate", json!({"target": "b"})),

@@ -8,7 +8,7 @@ use godwit_proto::api::{EXPORT_FAILED, Failure};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::VolumeId;
 use godwit_storage::JobAccess;
-use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::{AsyncWriteExt, DuplexStream, WriteHalf, copy, duplex, sink, split};
 use tokio::net::unix::pipe;
 
 use super::attempt::interrupted;
@@ -61,9 +61,15 @@ impl Jobs {
             ),
         };
         let worker = Worker::start(self, &order).await?;
-        let (jobs, (mut own, other)) = (self.clone(), duplex(BUFFER_BYTES));
+        let (jobs, (own, other)) = (self.clone(), duplex(BUFFER_BYTES));
         tokio::spawn(async move {
-            let end = match jobs.pass_on(worker, &mut own, volume, &source).await {
+            let ((mut from_client, mut own), mut ignored) = (split(own), sink());
+            let passed = tokio::select! {
+            passed = jobs.pass_on(worker, &mut own, volume, &source) => passed,
+            // A worker that reads zeros or hangs writes nothing, and so would not notice that the client has left.
+            _ = copy(&mut from_client, &mut ignored) => return,
+            };
+            let end = match passed {
                 Ok(size) => [&size.to_le_bytes()[..], &[0; 4]].concat(),
                 Err(error) => {
                     let text = serde_json::to_vec(&Failure::from(&error)).unwrap_or_default();
@@ -81,7 +87,7 @@ impl Jobs {
     async fn pass_on(
         &self,
         mut worker: Worker,
-        to: &mut DuplexStream,
+        to: &mut WriteHalf<DuplexStream>,
         volume: VolumeId,
         source: &VolumeSource,
     ) -> Result<u64, CodedError> {
@@ -110,7 +116,10 @@ impl Jobs {
 }
 
 /// Copies only whole parts, so that the end of the stream is never taken for the data of a worker that has died.
-async fn copy_parts(from: &mut pipe::Receiver, to: &mut DuplexStream) -> std::io::Result<()> {
+async fn copy_parts(
+    from: &mut pipe::Receiver,
+    to: &mut WriteHalf<DuplexStream>,
+) -> std::io::Result<()> {
     use tokio::io::AsyncReadExt;
     let mut part = vec![0; 12];
     while from.read_exact(&mut part[..12]).await.is_ok() {

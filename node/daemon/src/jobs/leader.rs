@@ -1,4 +1,4 @@
-//! The leader's part: triggers schedules, and ends the jobs that no node will finish.
+//! The leader's part: triggers schedules, ends the jobs that no node will finish, and cleans up after boot tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +30,7 @@ impl Jobs {
                     tracing::debug!(%error, "cannot trigger a schedule or end a job yet");
                 }
             }
+            self.remove_leftover_test_vms().await;
         }
     }
 }

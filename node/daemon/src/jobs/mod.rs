@@ -1,4 +1,4 @@
-//! Carries out the jobs that fall to this node: snapshots, clones, rollbacks, backups and restores.
+//! Carries out the jobs that fall to this node: snapshots, clones, templates, rollbacks, backups and restores.
 //!
 //! ```text
 //! log: Queued --BeginJob--> Running --------------------------- FinishJob or FailJob -->
@@ -11,9 +11,11 @@
 
 mod api_backend;
 mod attempt;
+mod boot_test;
 pub(crate) mod changes;
 mod export;
 mod leader;
+mod orders;
 mod protocol;
 mod requests;
 mod targets;

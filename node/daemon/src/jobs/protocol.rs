@@ -39,6 +39,8 @@ pub(super) enum Order {
     },
     /// Write the disk with this index to standard output.
     Export(Disks, usize),
+    /// Copy the disk with this index to the file of an image, and inspect that.
+    Template(Disks, usize, VolumeFile),
 }
 
 /// How to open a repository.
@@ -128,6 +130,8 @@ pub(super) struct Outcome {
     pub(super) result: godwit_proto::cluster::JobResult,
     /// The size of each output.
     pub(super) sizes: Vec<u64>,
+    /// What a template has written.
+    pub(super) image: Option<godwit_proto::cluster::ImageContent>,
 }
 
 /// Why an attempt has failed.

@@ -37,9 +37,13 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         },
         Command::Rebalance(RebalanceCommand::Skip(..)) => leader("skip a migration of a rebalance"),
         Command::Backup(BackupCommand::Trigger { .. }) => leader("trigger a schedule"),
+        Command::Backup(BackupCommand::DeleteTestVm(_)) => leader("delete the VM of a boot test"),
         Command::Backup(BackupCommand::BeginJob(_, node)) => itself(*node, "begin a job"),
         Command::Backup(
-            BackupCommand::FinishJob { job, .. } | BackupCommand::FailJob { job, .. },
+            BackupCommand::FinishJob { job, .. }
+            | BackupCommand::FinishTemplate { job, .. }
+            | BackupCommand::CreateTestVm { job, .. }
+            | BackupCommand::FailJob { job, .. },
         ) => match state.object::<Job>(*job).and_then(|job| job.node) {
             Some(node) => itself(node, "report on a job"),
             None => Err(CodedError::new(

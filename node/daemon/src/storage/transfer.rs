@@ -77,6 +77,7 @@ pub(super) async fn receive(
         while let Some((zeros, part)) = received.blocking_recv() {
             new.skip(zeros)?;
             new.write(&part)?;
+            new.check_reserve()?;
         }
         new.finish(Some(digest)).map(drop)
     });

@@ -241,7 +241,7 @@ impl Restore {
 }
 
 impl Verify {
-    fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+    fn run(&self, session: &Session) -> Result<(), CodedError> {
         let (target, vm) = (self.target.find(session)?, self.vm.as_deref());
         let list = backups(session, &target)?;
         let only = self

@@ -118,10 +118,7 @@ fn snapshots_of(session: &Session, guest: &Guest) -> Result<Vec<Snapshot>, Coded
     }
 }
 
-pub(in super::super) fn delete_with_volumes(
-    session: &mut Session,
-    guest: &Guest,
-) -> Result<Value, CodedError> {
+fn delete_with_volumes(session: &mut Session, guest: &Guest) -> Result<Value, CodedError> {
     let deleted = session.client.delete::<Guest>(&guest.id).raw().wait()?;
     for disk in &guest.disks {
         erase(session, &disk.volume.id, &disk.volume.name).map_err(|mut error| {

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use godwit_lab::S3Server;
+use godwit_proto::api::BootBackup;
 use godwit_testkit::skipped;
 use serde_json::Value;
 
@@ -153,6 +154,50 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     cluster.run(0, "vm start g");
     cluster.found_after_boot(0);
     cluster.back_up();
+}
+
+#[test]
+fn the_vm_of_a_boot_test_is_deleted_after_a_cancel_and_after_its_daemon_was_killed() {
+    let mut cluster = Cluster::with_default_pool(1);
+    cluster.create_target(&cluster.lab.dir().join("backups"));
+    cluster.import_volume();
+    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    let request = BootBackup {
+        backup: cluster.back_up()["backup"].as_str().unwrap().into(),
+        ..BootBackup::default()
+    };
+    let count = |cluster: &Cluster, kind: &str| {
+        Some(
+            cluster.ask(0, &[kind, "list"]).document["items"]
+                .as_array()?
+                .len(),
+        )
+    };
+    for is_killed in [false, true] {
+        cluster
+            .api(0)
+            .boot_backup("offsite", &request)
+            .wait()
+            .unwrap();
+        cluster.await_flush(0);
+        assert_eq!(count(&cluster, "vm"), Some(2));
+        if is_killed {
+            cluster.kill(0);
+            cluster.start(0);
+        } else {
+            cluster.run(0, "job cancel boot-test-g");
+        }
+        cluster.until("only the original is left", |cluster| {
+            (["vm", "volume"].map(|kind| count(cluster, kind)) == [Some(1); 2]
+                && cluster.process_ids(0).is_empty())
+            .then_some(())
+        });
+        assert_eq!(cluster.run(0, "job show boot-test-g")["state"], "failed");
+    }
+    assert_eq!(
+        cluster.metric(0, r#"godwit_backup_maintenance_failed{name="boot-test-g"}"#),
+        Some(1.0)
+    );
 }
 
 #[test]

@@ -149,7 +149,18 @@ fn clones_images_and_exports_have_the_content_of_their_vm() {
     let new = cluster.content(&cluster.disk_of("new"));
     assert!(new[..1 << 20] != original[..1 << 20] && new[1 << 20..] == original[1 << 20..]);
 
+    cluster.fails(
+        0,
+        "image create template --from-vm old --disk other",
+        "no such disk",
+    );
     cluster.run(0, "image create template --from-vm old");
+    cluster.fails(0, "image create template --from-vm old", "already");
+    let digest = ring::digest::digest(&ring::digest::SHA256, &original);
+    assert_eq!(
+        cluster.run(0, "image show template")["sha256"],
+        format!("{digest:?}").trim_start_matches("SHA256:")
+    );
     cluster.run(0, "volume create from-template --image template");
     assert!(cluster.content("from-template") == original);
 

@@ -46,6 +46,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(commands::records());
     samples.extend(added::records());
     samples.extend(backups::records());
+    samples.extend(backups::template_and_boot_test_records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));

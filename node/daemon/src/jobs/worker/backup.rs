@@ -98,7 +98,7 @@ fn write(
         });
     }
     let capture = moment.captured().map(|captured| captured.number);
-    drop(moment);
+    moment.finish()?;
     let point: Option<String> = daemon.ask(Question::MayCommit(capture))?;
 
     let definition = &order.definition;
@@ -173,7 +173,7 @@ fn write(
     }
     Ok(Outcome {
         result,
-        sizes: Vec::new(),
+        ..Outcome::default()
     })
 }
 

@@ -22,7 +22,7 @@ const SHARE_BYTES: u64 = 16 << 20;
 const MAX_SEED_BYTES: u64 = 32 << 20;
 
 /// Passes the chunks that have data to `write`, and returns how many bytes those are.
-fn each_chunk(
+pub(super) fn each_chunk(
     daemon: &Daemon,
     size_bytes: u64,
     mut read: impl FnMut(u64, &mut [u8]) -> io::Result<Chunk>,
@@ -86,6 +86,7 @@ pub(super) fn run(
     let mut outcome = Outcome {
         result: moment.result.clone(),
         sizes: moment.sizes.clone(),
+        image: None,
     };
     outcome.sizes.extend(
         outputs
@@ -133,7 +134,7 @@ pub(super) fn run(
             }
         }
     }
-    drop(moment);
+    moment.finish()?;
     for volume in &volumes {
         outcome.result.stored_bytes += volume.finish()?;
     }
@@ -222,16 +223,7 @@ pub(super) fn export(
     disks: &Disks,
     index: usize,
 ) -> Result<Outcome, JobError> {
-    let mut moment = Moment::take(daemon, disks, None)?;
-    for (other, size_bytes) in moment
-        .sizes
-        .clone()
-        .into_iter()
-        .enumerate()
-        .filter(|(other, _)| *other != index)
-    {
-        moment.skip(other, 0..size_bytes)?;
-    }
+    let mut moment = Moment::of_one(daemon, disks, index)?;
     let (size_bytes, mut out) = (
         moment.sizes[index],
         File::from(io::stdout().as_fd().try_clone_to_owned()?),
@@ -253,8 +245,11 @@ pub(super) fn export(
         |offset, buffer| moment.read(index, offset, buffer),
         write,
     )?;
+    let result = moment.result.clone();
+    moment.finish()?;
     Ok(Outcome {
-        result: moment.result,
+        result,
         sizes: vec![size_bytes],
+        image: None,
     })
 }

@@ -51,6 +51,8 @@ enum Reader {
 pub(super) struct Moment {
     daemon: Arc<Daemon>,
     reader: Reader,
+    /// Where the process keeps what the VM overwrites.
+    scratch: Vec<File>,
     pub(super) sizes: Vec<u64>,
     /// When it was taken, and how.
     pub(super) result: JobResult,
@@ -67,6 +69,7 @@ impl Moment {
             consistency: Some(Consistency::Stopped),
             ..JobResult::default()
         };
+        let mut scratch = Vec::new();
         let (reader, sizes) = match &disks.socket {
             None if memory.is_some() => {
                 return Err(CodedError::new(
@@ -84,7 +87,6 @@ impl Moment {
                 (Reader::Files(files), sizes)
             }
             Some(socket) => {
-                let mut scratch = Vec::new();
                 for (_, file) in &disks.files {
                     let pool = file.path.parent().filter(|_| !file.is_shared);
                     let file = tempfile::tempfile_in(pool.unwrap_or(&disks.scratch))?;
@@ -143,9 +145,23 @@ impl Moment {
         Ok(Self {
             daemon: daemon.clone(),
             reader,
+            scratch,
             sizes,
             result,
         })
+    }
+
+    /// Releases all disks but one, so that the VM need not keep their content.
+    pub(super) fn of_one(
+        daemon: &Arc<Daemon>,
+        disks: &Disks,
+        index: usize,
+    ) -> Result<Self, JobError> {
+        let mut moment = Self::take(daemon, disks, None)?;
+        for other in (0..moment.sizes.len()).filter(|other| *other != index) {
+            moment.skip(other, 0..moment.sizes[other])?;
+        }
+        Ok(moment)
     }
 
     /// What the process has captured, if the VM is running.
@@ -188,6 +204,14 @@ impl Moment {
             Reader::Files(_) => Ok(None),
             Reader::Process(reader, _) => reader.changes(disk, since).map(Some),
         }
+    }
+
+    /// Releases the VM, and checks that what was read is valid: after a failed writeback, a scratch file reads as zeros.
+    pub(super) fn finish(self) -> io::Result<()> {
+        drop(self.reader);
+        self.scratch
+            .iter()
+            .try_for_each(|file| file.set_len(0).and_then(|()| file.sync_data()))
     }
 
     pub(super) const fn disk(&mut self, index: usize) -> Disk<'_> {

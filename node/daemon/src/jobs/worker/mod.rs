@@ -6,6 +6,7 @@ mod disks;
 mod output;
 mod repository;
 mod space;
+mod template;
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsFd;
@@ -91,6 +92,7 @@ fn carry_out(daemon: &Arc<Daemon>, order: Order) -> Result<Value, JobError> {
             identity,
         } => json!(copy::run(daemon, &disks, &outputs, identity.as_ref())?),
         Order::Export(disks, index) => json!(copy::export(daemon, &disks, index)?),
+        Order::Template(disks, index, file) => json!(template::run(daemon, &disks, index, file)?),
     })
 }
 

@@ -176,7 +176,7 @@ pub(super) fn verify(
             notes,
             ..JobResult::default()
         },
-        sizes: Vec::new(),
+        ..Outcome::default()
     })
 }
 
@@ -195,6 +195,6 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
             notes,
             ..JobResult::default()
         },
-        sizes: Vec::new(),
+        ..Outcome::default()
     })
 }

@@ -21,6 +21,8 @@ use crate::storage::pool_tasks::PoolTasks;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause doubles up to this while copies fail, because each attempt may write until only the reserve is left.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_mins(10);
 /// How many nodes keep each image, so that it outlives its home.
 const COPIES: usize = 2;
 
@@ -88,7 +90,7 @@ impl Images {
         let mut found =
             block_in_place(|| self.storage.list_images()).map_err(|error| failed(&error))?;
         self.replica
-            .with_state(|state| found.retain(|id| state.image(*id).is_none()));
+            .with_state(|state| found.retain(|id| !state.needs_image_file(*id)));
         Ok(found)
     }
 
@@ -98,7 +100,7 @@ impl Images {
         locked(&self.imported).remove(&image);
         if self
             .replica
-            .with_state(|state| state.image(image).is_some())
+            .with_state(|state| state.needs_image_file(image))
         {
             return Ok(());
         }
@@ -138,7 +140,7 @@ impl Images {
 
     /// Fetches the images that this node should keep, as long as the daemon runs.
     pub(crate) async fn run_replication(self: Arc<Self>) {
-        let mut looked = Revision::new(0);
+        let (mut looked, mut pause) = (Revision::new(0), RETRY_INTERVAL);
         loop {
             next_poll(POLL_INTERVAL).await;
             let found = self.replica.with_state(|state| {
@@ -153,8 +155,13 @@ impl Images {
                 if let Err(error) = self.open_image(&image).await {
                     tracing::warn!(%error, image = image.meta.name, "cannot copy a disk image to this node; retrying");
                     looked = Revision::new(0);
-                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
+            }
+            if looked == revision {
+                pause = RETRY_INTERVAL;
+            } else {
+                tokio::time::sleep(pause).await;
+                pause = MAX_RETRY_INTERVAL.min(pause * 2);
             }
         }
     }

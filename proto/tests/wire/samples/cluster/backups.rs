@@ -1,9 +1,10 @@
 //! Samples of the records about snapshots, backups and their jobs.
 
-use godwit_proto::api::Consistency;
+use godwit_proto::api::{Consistency, Provisioner, Provisioning, Startup};
 use godwit_proto::cluster::{
-    BackupCommand, BackupSchedule, BackupTarget, GuestBackups, Job, JobPhase, JobResult, JobSource,
-    SchedulePlan, TargetAccess, Task, Tracking, VmSnapshot,
+    BackupCommand, BackupSchedule, BackupTarget, BootTest, GuestBackups, ImageContent, Job,
+    JobPhase, JobResult, JobSource, NewGuest, PlannedVolume, SchedulePlan, TargetAccess, Task,
+    Tracking, VmSnapshot,
 };
 use godwit_proto::id::{JobId, ScheduleId, SnapshotId, TargetId};
 use godwit_proto::state::console::AgentPortState;
@@ -13,6 +14,72 @@ use super::*;
 const JOB: JobId = JobId::from_bytes([0x91; 16]);
 const TARGET: TargetId = TargetId::from_bytes([0x92; 16]);
 const SCHEDULE: ScheduleId = ScheduleId::from_bytes([0x93; 16]);
+
+/// The commands of templates and boot tests.
+pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
+    let create = |task| BackupCommand::CreateJob(JOB, Box::new(task));
+    let image = Box::new(ImageContent {
+        size_bytes: 1 << 30,
+        digest: [9; 32],
+        startup: Some(Startup::Firmware),
+        provisioning: Provisioning {
+            provisioner: Some(Provisioner::Ignition),
+            default_user: Some("core".into()),
+        },
+    });
+    let test = BootTest {
+        target: TARGET,
+        backup: "ab".repeat(32),
+        vm: "web".into(),
+        new: NewGuest {
+            id: GUEST,
+            name: "verify-1".into(),
+            labels: labels(),
+            template: template(),
+            failover: FailoverPolicy::Never,
+            options: Default::default(),
+            tuning: Default::default(),
+        },
+        disks: vec![PlannedVolume {
+            pool: POOL,
+            size_bytes: 1 << 30,
+            data_bytes: 1 << 20,
+            replicas: 1,
+        }],
+        node: NODE,
+        expect: "login:".into(),
+        timeout_seconds: 300,
+    };
+    vec![
+        record(
+            "create-template",
+            create(Task::Template {
+                guest: GUEST,
+                disk: "disk0".into(),
+                image: "golden".into(),
+            }),
+        ),
+        record(
+            "finish-template",
+            BackupCommand::FinishTemplate {
+                job: JOB,
+                attempt: 1,
+                result: Box::default(),
+                image,
+            },
+        ),
+        record("create-boot-test", create(Task::BootTest(Box::new(test)))),
+        record(
+            "create-test-vm",
+            BackupCommand::CreateTestVm {
+                job: JOB,
+                attempt: 1,
+                sizes: vec![1 << 30],
+            },
+        ),
+        record("delete-test-vm", BackupCommand::DeleteTestVm(JOB)),
+    ]
+}
 
 pub(super) fn records() -> Vec<Sample> {
     let result = JobResult {

@@ -1,0 +1,323 @@
+//! Turns a job into the order for its worker: finds, creates and attaches the files that it reads and writes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use godwit_proto::api::PoolRoom;
+use godwit_proto::cluster::{
+    BackupSchedule, Job, JobSource, PlannedVolume, PoolKind, Task, VmSnapshot, Volume,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, ImageId, PoolId, VolumeId};
+use godwit_rbd::Attachment;
+use godwit_storage::{JobAccess, PartialImage, VolumeFile};
+use godwit_system::size::bytes;
+use tokio::task::{block_in_place, spawn_blocking};
+
+use super::attempt::{interrupted, tracking_of};
+use super::protocol::{BackupOrder, Disks, Identity, JobError, Order, Output, Retain};
+use super::{Jobs, other_error};
+
+/// The directory of a job or an export, and the RBD images that are attached in it.
+pub(super) struct Workspace {
+    dir: tempfile::TempDir,
+    attachments: Vec<Attachment>,
+    /// The image of a template.
+    pub(super) image: Option<PartialImage>,
+}
+
+fn vanished() -> CodedError {
+    CodedError::new(
+        ErrorCode::NotFound,
+        "the VM, snapshot or volume has changed meanwhile",
+    )
+    .with_fix("try again")
+}
+
+fn check_room(pool: &str, room: &PoolRoom, needed: u64) -> Result<(), CodedError> {
+    // Without a manager, Ceph reports no sizes at all.
+    if room.total_bytes == 0 || needed <= room.free_bytes {
+        return Ok(());
+    }
+    let text = format!(
+        "the copy needs {}, but pool {pool} has {} free",
+        bytes(needed),
+        bytes(room.free_bytes)
+    );
+    Err(CodedError::new(ErrorCode::Disk, text)
+        .with_fix("free up space in Ceph, or use another pool"))
+}
+
+impl Jobs {
+    pub(super) async fn order(
+        self: &Arc<Self>,
+        job: &Job,
+        workspace: &mut Workspace,
+    ) -> Result<Order, JobError> {
+        let outputs = self.outputs(job, workspace).await?;
+        let parse = |backup: &str| {
+            backup.parse().map_err(|why| {
+                CodedError::new(
+                    ErrorCode::RequestInvalid,
+                    format!("invalid backup ID: {why}"),
+                )
+            })
+        };
+        Ok(match &job.task {
+            Task::Snapshot { .. } | Task::Rollback { .. } | Task::Clone { .. } => {
+                let identity = job.task.new_guest().map(|new| Identity {
+                    instance_id: new.id.to_string(),
+                    hostname: new.name.clone(),
+                });
+                Order::Copy {
+                    disks: self.disks_of(job, workspace).await?,
+                    outputs,
+                    identity,
+                }
+            }
+            Task::Backup {
+                guest,
+                target,
+                schedule,
+                full,
+            } => {
+                let order = self.log.with_state(|state| {
+                    let schedule = schedule
+                        .and_then(|id| state.object::<BackupSchedule>(id))
+                        .map(|schedule| Retain {
+                            id: schedule.id.to_string(),
+                            name: schedule.meta.name.clone(),
+                            keep: schedule.plan.keep,
+                            time_zone: schedule.plan.time_zone.clone(),
+                        });
+                    Some(BackupOrder {
+                        vm_id: guest.to_string(),
+                        definition: godwit_api::definition(
+                            state,
+                            state.guest(*guest)?,
+                            &job.source.as_ref()?.template,
+                        ),
+                        chain: tracking_of(state, Some(*guest))
+                            .map(|tracking| tracking.chain.to_string()),
+                        full: *full,
+                        schedule,
+                    })
+                });
+                Order::Backup(
+                    self.access(*target).await?,
+                    self.disks_of(job, workspace).await?,
+                    Box::new(order.ok_or_else(interrupted)?),
+                )
+            }
+            Task::Restore { .. } | Task::BootTest(_) => {
+                let restored = job.task.restoration().ok_or_else(vanished)?;
+                let files = restored
+                    .new
+                    .template
+                    .volumes
+                    .iter()
+                    .map(|disk| godwit_api::disk_file_name(&disk.id));
+                Order::Restore(
+                    self.access(restored.target).await?,
+                    parse(restored.backup)?,
+                    files.zip(outputs).collect(),
+                )
+            }
+            Task::Template { disk, .. } => {
+                let disks = self.disks_of(job, workspace).await?;
+                let index = disks
+                    .files
+                    .iter()
+                    .position(|(id, _)| id == disk)
+                    .ok_or_else(vanished)?;
+                let image = ImageId::from_bytes(*job.id.as_bytes());
+                let (partial, file) = block_in_place(|| self.storage.create_image_for_job(image))?;
+                workspace.image = Some(partial);
+                Order::Template(disks, index, file)
+            }
+            Task::Verify { target, vm, backup } => Order::Verify {
+                access: self.access(*target).await?,
+                vm: vm.clone(),
+                backup: backup.as_deref().map(parse).transpose()?,
+            },
+            Task::Prune { target } => Order::Prune(self.access(*target).await?),
+        })
+    }
+
+    async fn outputs(
+        self: &Arc<Self>,
+        job: &Job,
+        workspace: &mut Workspace,
+    ) -> Result<Vec<Output>, CodedError> {
+        let planned = self
+            .log
+            .with_state(|state| state.planned_volumes(&job.task));
+        self.check_rbd_space(&planned).await?;
+        let mut outputs = Vec::new();
+        for (volume, planned) in job.volumes.iter().zip(planned) {
+            let file = self
+                .volume_file(*volume, JobAccess::Create(job.meta.revision), workspace)
+                .await?;
+            outputs.push(Output {
+                file,
+                data_bytes: planned.data_bytes,
+            });
+        }
+        Ok(outputs)
+    }
+
+    /// The worker checks the other pools, whose files tell it their free space.
+    async fn check_rbd_space(&self, planned: &[PlannedVolume]) -> Result<(), CodedError> {
+        let mut needs = BTreeMap::<PoolId, u64>::new();
+        for volume in planned.iter().filter(|volume| volume.data_bytes > 0) {
+            let need = needs.entry(volume.pool).or_default();
+            *need = need.saturating_add(volume.data_bytes);
+        }
+        for (pool, needed) in needs {
+            let pool = self.log.with_state(|state| state.pool(pool).cloned());
+            let Some(pool) = pool.filter(|pool| pool.kind == PoolKind::Rbd) else {
+                continue;
+            };
+            let (storage, name) = (self.storage.clone(), pool.meta.name.clone());
+            let room = spawn_blocking(move || storage.probe_rbd_pool(&pool))
+                .await
+                .map_err(other_error)??;
+            check_room(&name, &room, needed)?;
+        }
+        Ok(())
+    }
+
+    async fn disks_of(
+        self: &Arc<Self>,
+        job: &Job,
+        workspace: &mut Workspace,
+    ) -> Result<Disks, JobError> {
+        if let (Some(guest), Some(source)) = (job.task.guest(), &job.source) {
+            return self.disks_of_guest(guest, source, workspace).await;
+        }
+        let snapshot = self
+            .log
+            .with_state(|state| state.object::<VmSnapshot>(job.task.snapshot()?).cloned())
+            .ok_or_else(vanished)?;
+        let disks = snapshot
+            .template
+            .volumes
+            .into_iter()
+            .map(|disk| (disk.id, disk.volume));
+        Ok(self
+            .disks(disks.collect(), JobAccess::Read, workspace)
+            .await?)
+    }
+
+    pub(super) async fn disks_of_guest(
+        self: &Arc<Self>,
+        guest: GuestId,
+        source: &JobSource,
+        workspace: &mut Workspace,
+    ) -> Result<Disks, JobError> {
+        let volumes = source
+            .template
+            .volumes
+            .iter()
+            .map(|disk| (disk.id.clone(), disk.volume))
+            .collect();
+        if !source.is_running {
+            return Ok(self.disks(volumes, JobAccess::Read, workspace).await?);
+        }
+        let process = self
+            .guests
+            .directories(guest)
+            .into_iter()
+            .find(|(epoch, _)| *epoch == source.epoch);
+        let socket = Some(process.ok_or_else(interrupted)?.1.join("guest.sock"));
+        Ok(Disks {
+            socket,
+            ..self.disks(volumes, JobAccess::Captured, workspace).await?
+        })
+    }
+
+    pub(super) async fn disks(
+        self: &Arc<Self>,
+        volumes: Vec<(String, VolumeId)>,
+        access: JobAccess,
+        workspace: &mut Workspace,
+    ) -> Result<Disks, CodedError> {
+        let mut files = Vec::new();
+        for (id, volume) in volumes {
+            files.push((id, self.volume_file(volume, access, workspace).await?));
+        }
+        Ok(Disks {
+            socket: None,
+            files,
+            scratch: workspace.dir.path().into(),
+        })
+    }
+
+    async fn volume_file(
+        self: &Arc<Self>,
+        id: VolumeId,
+        access: JobAccess,
+        workspace: &mut Workspace,
+    ) -> Result<VolumeFile, CodedError> {
+        let found = self.log.with_state(|state| {
+            let volume: &Volume = state.volume(id).filter(|volume| !volume.erasing)?;
+            let pool = if access == JobAccess::Read {
+                state.pool_for_reading(volume, self.me)?
+            } else {
+                volume.pool
+            };
+            Some((state.pool(pool)?.clone(), volume.clone()))
+        });
+        let ((pool, volume), storage, dir) = (
+            found.ok_or_else(vanished)?,
+            self.storage.clone(),
+            workspace.dir.path().to_owned(),
+        );
+        let (file, attachment) =
+            spawn_blocking(move || storage.volume_file(&pool, &volume, access, &dir))
+                .await
+                .map_err(other_error)??;
+        workspace.attachments.extend(attachment);
+        Ok(file)
+    }
+
+    pub(super) fn workspace(&self) -> Result<Workspace, CodedError> {
+        let create =
+            |dir: &Path| std::fs::create_dir_all(dir).and_then(|()| tempfile::tempdir_in(dir));
+        let dir = create(&self.dir).map_err(|error| {
+            CodedError::new(
+                ErrorCode::Disk,
+                format!("cannot use {}: {error}", self.dir.display()),
+            )
+        })?;
+        Ok(Workspace {
+            dir,
+            attachments: Vec::new(),
+            image: None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_into_ceph_is_rejected_only_if_the_pool_is_known_to_be_too_small() {
+        let check = |total_bytes, free_bytes| {
+            let room = PoolRoom {
+                pool: String::new(),
+                total_bytes,
+                free_bytes,
+                largest_file_bytes: None,
+            };
+            check_room("fast", &room, 2 << 30).map_err(|error| error.message)
+        };
+        assert_eq!(
+            check(9 << 30, 1 << 30),
+            Err("the copy needs 2 GiB, but pool fast has 1 GiB free".into())
+        );
+        assert_eq!([check(9 << 30, 2 << 30), check(0, 0)], [Ok(()), Ok(())]);
+    }
+}

@@ -1,0 +1,39 @@
+//! What starts and configures the system on a disk. `godwit look-at-disk` reads its file systems, in a jail.
+
+use std::fs::File;
+use std::io::Read;
+use std::process::{Command, Stdio};
+
+use godwit_proto::api::{Provisioning, Startup};
+
+const MAX_REPORT_BYTES: u64 = 4096;
+
+/// Inspects a raw `disk` in a jail. Returns how it boots, if direct kernel boot is known not to work, and how it configures
+/// itself.
+#[must_use]
+pub fn inspect_system(disk: &File) -> (Option<Startup>, Provisioning) {
+    let report = report(disk).unwrap_or_default();
+    let (startup, provisioning) = report.split_once('\n').unwrap_or_default();
+    let mut provisioning: Provisioning = serde_json::from_str(provisioning).unwrap_or_default();
+    provisioning
+        .default_user
+        .take_if(|name| !Provisioning::is_user_name(name));
+    (Startup::named(startup), provisioning)
+}
+
+fn report(disk: &File) -> Option<String> {
+    // The caller's own version, even after an upgrade has replaced the file.
+    let mut command = Command::new("/proc/self/exe");
+    command
+        .arg("look-at-disk")
+        .stdin(disk.try_clone().ok()?)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null());
+    let (mut child, mut report) = (command.spawn().ok()?, String::new());
+    let read = child
+        .stdout
+        .take()
+        .map(|output| output.take(MAX_REPORT_BYTES).read_to_string(&mut report));
+    child.wait().ok()?;
+    read?.ok().map(|_| report)
+}
