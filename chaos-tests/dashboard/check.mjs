@@ -19,15 +19,15 @@ const check = (what, is, more = '') => {
 };
 const messages = [];
 /**
- * A rollback renames a volume and deletes it at once, so a tab may ask for it too late. The browser logs that.
+ * A rollback changes a volume and deletes it at once, as a boot test does with its VM, so a tab may ask too late. The browser logs that.
  * @type {(line: import('playwright-core').ConsoleMessage) => boolean}
  */
-const isDeletedVolume = (line) => line.text().includes('404') && /\/v1\/volumes\/[\da-f-]{36}\?/.test(line.location().url);
+const isDeletedObject = (line) => line.text().includes('404') && /\/v1\/(volumes|guests)\/[\da-f-]{36}\?/.test(line.location().url);
 
 async function tab(context) {
   const page = await context.newPage();
   page.setDefaultTimeout(60_000);
-  page.on('console', (line) => /error|warn/.test(line.type()) && !isDeletedVolume(line) && messages.push(`${line.text()} ${line.location().url}`));
+  page.on('console', (line) => /error|warn/.test(line.type()) && !isDeletedObject(line) && messages.push(`${line.text()} ${line.location().url}`));
   page.on('pageerror', (error) => messages.push(error.stack));
   return page;
 }
@@ -299,6 +299,21 @@ async function checkRoll(context, address) {
 }
 
 /**
+ * @param {import('playwright-core').Page} page Shows the volumes.
+ * @param {{name: string, size_bytes: number}} volume
+ * @returns {Promise<void>}
+ */
+async function checkExports(page, { name, size_bytes: size }) {
+  for (const format of ['qcow2', 'raw']) {
+    const [download] = await Promise.all([page.waitForEvent('download'), press(page, `Export ${name} as ${format}`)]);
+    const image = readFileSync(await download.path());
+    const found = format === 'raw' ? image.length : image.toString('latin1', 0, 3) === 'QFI' && Number(image.readBigUInt64BE(24));
+    check(`a volume is downloaded as ${format}`, download.suggestedFilename() === `${name}.${format}` && found === size, `${download.suggestedFilename()}, ${found}`);
+    check('its link works only once', (await fetch(download.url())).status === 404);
+  }
+}
+
+/**
  * Needs the VM of `checkVmDetails`, which has a disk.
  * @param {import('playwright-core').BrowserContext} context
  * @param {string} address
@@ -329,16 +344,30 @@ async function checkBackups(context, address) {
   await press(page, 'Back up now');
   await succeeds('Backup of tuned');
   await audit(page, 'the snapshots and backups of a VM');
+  await fill({ image: 'golden' });
+  await press(page, 'Create template');
+  await succeeds('Template of tuned as golden');
   await page.getByRole('link', { name: 'List its backups' }).click();
+  await page.getByRole('button', { name: /^Boot test of backup/ }).click();
+  await page.keyboard.type('heartbeat');
+  await press(page, 'Start boot test');
+  await succeeds('Boot test of tuned');
+  await audit(page, 'the backups in a target');
   await page.getByRole('link', { name: /^Restore backup/ }).click();
   await press(page, 'Restore VM');
   await succeeds('Restore of tuned-restored');
   check('the restored VM has a disk', (await ask('GET', '/v1/guests/tuned-restored')).disks.length === 1);
 
+  await go(page, '#/guests/tuned-restored');
+  await press(page, 'Enable the guest agent');
+  await page.getByRole('button', { name: 'Disable the guest agent' }).waitFor();
+  check('the guest agent can be enabled', (await ask('GET', '/v1/guests/tuned-restored')).guest_agent);
+
   await go(page, '#/volumes');
+  await checkExports(page, await ask('GET', '/v1/volumes/tuned-restored-disk0'));
   const held = page.locator('tbody tr', { hasText: 'Part of a snapshot' });
   await held.waitFor();
-  check('the volume of a snapshot cannot be deleted', !(await held.getByRole('button').count()));
+  check('the volume of a snapshot cannot be deleted', !(await held.getByRole('button', { name: /^Delete/ }).count()));
   await page.close();
 }
 
@@ -359,7 +388,7 @@ async function accessibility(browser, storageState, address) {
   await live(page);
   const { items: [{ id }] } = await ask('GET', '/v1/migrations');
   const views = ['#/', '#/guests', '#/guests/web-1', '#/guests/web-1/console', '#/moves', `#/moves/${id}`, '#/nodes/alpha', '#/nodes/alpha/drain',
-    '#/volumes', '#/rules', '#/events', '#/new/guest', '#/new/volume', '#/new/rule'];
+    '#/volumes', '#/backups', '#/rules', '#/events', '#/new/guest', '#/new/volume', '#/new/rule'];
   for (const hash of views) {
     await go(page, hash);
     await audit(page, hash);

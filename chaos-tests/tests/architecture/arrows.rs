@@ -57,7 +57,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/daemon", None),
     (
         "node/dashboard",
-        Some(&["proto", "system", "client", "api"]),
+        Some(&["proto", "system", "image", "client", "api"]),
     ),
     ("node/lab", Some(&["proto", "system", "client"])),
     (

@@ -20,14 +20,14 @@ pub(crate) const PROTOCOL: &str = "godwit-ui";
 const NAMES: [&str; 2] = ["127.0.0.1", "localhost"];
 
 /// A random text that is compared in constant time.
-struct Secret {
-    text: String,
+pub(crate) struct Secret {
+    pub(crate) text: String,
     key: hmac::Key,
     tag: hmac::Tag,
 }
 
 impl Secret {
-    fn draw() -> Result<Self, CodedError> {
+    pub(crate) fn draw() -> Result<Self, CodedError> {
         let hex = |bytes: [u8; 24]| bytes.map(|byte| format!("{byte:02x}")).concat();
         let text = hex(random::bytes()?);
         let key = hmac::Key::new(hmac::HMAC_SHA256, &random::bytes::<32>()?);
@@ -35,7 +35,7 @@ impl Secret {
         Ok(Self { text, key, tag })
     }
 
-    fn is(&self, text: &str) -> bool {
+    pub(crate) fn is(&self, text: &str) -> bool {
         hmac::verify(&self.key, text.as_bytes(), self.tag.as_ref()).is_ok()
     }
 }

@@ -5,6 +5,8 @@
 //!                                           --> /v1/...          as it is, to a node's API
 //!                                           --> /ui/stream/v1/.. a watch, over a WebSocket
 //!                                           --> /ui/console/...  a guest's console as rows of text
+//!                                           --> /ui/export/...   a volume as a temporary file, and a ticket for it
+//!                             Host? ticket? --> /ui/download/... that file, once
 //! ```
 //!
 //! The page changes the cluster through the API alone, with the rights of the user who runs the server. The address of
@@ -17,6 +19,7 @@
 
 mod auth;
 mod console;
+mod export;
 mod files;
 mod proxy;
 mod server;

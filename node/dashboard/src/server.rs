@@ -4,6 +4,7 @@ use std::future::{Ready, ready};
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::middleware;
@@ -15,7 +16,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::auth::{self, Auth};
-use crate::{console, files, proxy, stream};
+use crate::{console, export, files, proxy, stream};
+
+/// A download cannot be resumed, so it may pause for this long.
+const PATIENCE: Duration = Duration::from_mins(10);
 
 /// What requests share.
 #[derive(Clone)]
@@ -24,6 +28,7 @@ pub(crate) struct App(Arc<Shared>);
 pub(crate) struct Shared {
     pub(crate) auth: Auth,
     pub(crate) client: Client,
+    pub(crate) downloads: export::Downloads,
     /// Becomes true when a browser has been let in.
     pub(crate) opened: watch::Sender<bool>,
 }
@@ -66,6 +71,7 @@ impl Dashboard {
             app: App(Arc::new(Shared {
                 auth,
                 client,
+                downloads: export::Downloads::default(),
                 opened: watch::Sender::new(false),
             })),
         })
@@ -85,7 +91,7 @@ impl Dashboard {
 
     /// Serves until `stop` becomes true or is dropped.
     pub async fn serve(self, stop: watch::Receiver<bool>) {
-        godwit_api::serve(router(self.app), self.listener, stop).await;
+        godwit_api::serve_patiently(PATIENCE, router(self.app), self.listener, stop).await;
     }
 }
 
@@ -94,6 +100,8 @@ fn router(app: App) -> Router {
         .route("/ui/session", post(auth::exchange))
         .route("/ui/stream/{*path}", get(stream::follow))
         .route("/ui/console/{guest}", get(console::attach))
+        .route("/ui/export/{volume}/{format}", get(export::prepare))
+        .route("/ui/download/{ticket}", get(export::download))
         .route(&format!("{PATH_PREFIX}{{*path}}"), any(proxy::forward))
         .fallback(files::serve)
         .layer(middleware::from_fn(auth::check_host))

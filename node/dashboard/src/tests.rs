@@ -298,3 +298,21 @@ async fn a_console_shows_what_the_guest_writes_and_passes_on_what_is_typed() {
     let mut socket = served.websocket("/ui/console/none", &secret).await;
     assert_eq!(line(&mut socket).await["type"], "failure");
 }
+
+#[tokio::test]
+async fn an_export_needs_the_secret_and_a_download_needs_a_ticket() {
+    let served = Served::start().await;
+    let secret = served.exchange().await;
+    let answer = served.ask("GET /ui/export/v/raw", "", "").await;
+    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    let answer = served
+        .ask("GET /ui/export/v/%0d%0avmdk", &bearer(&secret), "")
+        .await;
+    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+    let answer = served
+        .ask(&format!("GET /ui/download/{secret}"), "", "")
+        .await;
+    assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    let failure = line(&mut served.websocket("/ui/export/v/raw", &secret).await).await;
+    assert_eq!(failure["failure"]["name"], "NotFound");
+}

@@ -96,3 +96,9 @@ export const watch = (path, take, signal) => stream(`/ui/stream${path}`, take, s
 
 /** Attaches to a guest's console. */
 export const attach = (guest, take, signal, opened) => stream(`/ui/console/${encodeURIComponent(guest)}`, take, signal, opened);
+
+/**
+ * Has `godwit ui` export a volume. The lines have the progress, and at last the path of the download.
+ * @type {(volume: string, format: string, take: (line: Record<string, any>) => void, signal: AbortSignal) => Promise<void>}
+ */
+export const exportVolume = (volume, format, take, signal) => stream(`/ui/export/${encodeURIComponent(volume)}/${format}`, take, signal);

@@ -1,4 +1,4 @@
-// Jobs: snapshots, rollbacks, clones, backups, restores, verifications and prunes. Starts them and lists them.
+// Starts and lists jobs: the work on snapshots, clones, templates and backups.
 
 import { send } from './api.js';
 import { h } from './dom.js';
@@ -22,7 +22,10 @@ import { act, bar, button, icon, say, to } from './ui.js';
  */
 
 const PROGRESS_MS = 1000;
-const NOUNS = { snapshot: 'Snapshot', rollback: 'Rollback', clone: 'Clone', backup: 'Backup', restore: 'Restore', verify: 'Verification', prune: 'Prune' };
+const NOUNS = {
+  snapshot: 'Snapshot', rollback: 'Rollback', clone: 'Clone', template: 'Template', backup: 'Backup', restore: 'Restore',
+  verify: 'Verification', 'boot-test': 'Boot test', prune: 'Prune',
+};
 const CONSISTENCY = { crash: 'crash-consistent', 'file-system': 'file systems frozen', stopped: 'VM was stopped', memory: 'with memory' };
 
 /** @type {(name: string | undefined) => string} */
@@ -34,11 +37,11 @@ export const isActive = (job) => job.state === 'queued' || job.state === 'runnin
 /** @type {(job: Job) => boolean} */
 const isCanceled = (job) => job.failure?.name === 'Cancelled';
 
-/** The name of the target, or of the VM; for a clone or restore, that of the new VM. @type {(job: Job) => string} */
+/** The name of the target, or of the VM; for a clone, template or restore, that of what it creates. @type {(job: Job) => string} */
 const subject = (job) => job.name.slice(job.kind.length + 1);
 
 /** @type {(job: Job) => string} */
-const title = (job) => `${NOUNS[job.kind] ?? job.kind} of ${job.kind === 'clone' && job.guest?.name ? `${job.guest.name} as ` : ''}${subject(job)}`;
+const title = (job) => `${NOUNS[job.kind] ?? job.kind} of ${['clone', 'template'].includes(job.kind) && job.guest?.name ? `${job.guest.name} as ` : ''}${subject(job)}`;
 
 /**
  * Queues a job, and reports its outcome on whichever page is open by then. Throws if the request is rejected.
@@ -70,7 +73,7 @@ function outcome({ kind, result }) {
     kind !== 'rollback' && result.consistency && consistency(result.consistency),
     result.pause_us && `paused for ${span(result.pause_us / 1000)}`,
     result.read_bytes && `${bytes(result.read_bytes)} read`,
-    kind !== 'verify' && `${bytes(result.stored_bytes)} ${kind === 'prune' ? 'freed' : 'written'}`,
+    kind !== 'verify' && kind !== 'boot-test' && `${bytes(result.stored_bytes)} ${kind === 'prune' ? 'freed' : 'written'}`,
   ].filter(Boolean).join(', ');
 }
 

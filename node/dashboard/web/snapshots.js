@@ -1,7 +1,7 @@
-// The parts of a VM's page about its snapshots, clones, backups, jobs and guest agent.
+// The parts of a VM's page about its snapshots, clones, templates, backups, jobs and guest agent.
 
 import { h } from './dom.js';
-import { choice, entry, form, nameEntry } from './form.js';
+import { choice, entry, form, nameEntry, text } from './form.js';
 import { ago, bytes, dateTime } from './format.js';
 import { consistency, isActive, jobList, queue, startJob } from './jobs.js';
 import { db, need, poller } from './store.js';
@@ -72,6 +72,14 @@ export const lastBackup = ({ backup }) => (backup?.last_success ? age(backup.las
 export const backupError = ({ backup }) =>
   (backup?.last_error ? h('p', { key: 'backup', class: 'note warn' }, icon('warn'), `The last backup failed: ${backup.last_error}`) : null);
 
+/** The channel is a device, so it can change only while the VM is stopped. @type {(guest: Guest) => Node} */
+function agentSwitch(guest) {
+  if (guest.node) return h('small', {}, 'can be changed while the VM is stopped');
+  const enabled = !guest.guest_agent, verb = enabled ? 'Enable' : 'Disable';
+  const set = () => act('PUT', `/v1/guests/${guest.id}/agent`, { enabled }, `${verb}d the guest agent of ${guest.name}`);
+  return h('div', {}, button(verb, set, { 'aria-label': `${verb} the guest agent` }));
+}
+
 /**
  * Returns a function that renders what the guest agent reports, as an entry of the VM's details.
  * @param {string} path The VM's path in the API.
@@ -80,8 +88,7 @@ export const backupError = ({ backup }) =>
 export function agentReport(path) {
   const read = poller(`${path}/agent`, AGENT_MS);
   return (guest) => {
-    if (!guest.guest_agent) return null;
-    if (guest.state !== 'running') return fact('Guest agent', 'Enabled');
+    if (guest.state !== 'running' || !guest.guest_agent) return fact('Guest agent', guest.guest_agent ? 'Enabled' : 'Disabled', agentSwitch(guest));
     const { value, failure } = read();
     if (failure) return fact('Guest agent', 'Unknown', h('small', {}, failure.message));
     if (!value?.responding) return fact('Guest agent', value ? 'Not responding' : 'Loading…');
@@ -95,7 +102,7 @@ export function agentReport(path) {
  * @returns {{tab: (guest: Guest) => Node, activeJobs: (guest: Guest) => Node | null}}
  */
 export function snapshotViews() {
-  const values = { memory: '' }, taking = {}, backingUp = {};
+  const values = { memory: '' }, taking = {}, backingUp = {}, templating = {};
   const list = jobList(8);
   const jobsOf = (guest) => (need('jobs') ? [...db.jobs.values()].filter((job) => job.guest?.id === guest.id) : []);
   const jobSection = (jobs) => h('section', { key: 'jobs', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Jobs'), list(jobs));
@@ -124,6 +131,14 @@ export function snapshotViews() {
       h('a', { href: `${to.target(db['backup-targets'].get(values.target))}?q=${encodeURIComponent(guest.name)}` }, 'List its backups in this target'));
   }
 
+  /** @type {(guest: Guest) => Node} */
+  function templateForm(guest) {
+    if (!guest.disks.some((disk) => disk.id === values.disk)) values.disk = (guest.disks.find((disk) => !disk.read_only) ?? guest.disks[0]).id;
+    return form(templating, 'Create template', () => queue(`/v1/guests/${guest.id}/template`, { name: values.image, disk: values.disk }),
+      entry('Image name', text(values, 'image', { required: true, maxlength: 63 }), 'New VMs get everything that is on the disk, including keys and passwords'),
+      guest.disks.length > 1 ? entry('Disk', choice(values, 'disk', guest.disks.map(({ id, volume }) => [id, `${id} (${volume.name})`]))) : null);
+  }
+
   return {
     activeJobs(guest) {
       const active = jobsOf(guest).filter(isActive);
@@ -141,7 +156,8 @@ export function snapshotViews() {
         h('div', { class: 'aside' },
           h('section', { 'aria-labelledby': 'take' }, h('h2', { id: 'take' }, 'New snapshot'), takeForm(guest)),
           h('section', { 'aria-labelledby': 'backups' }, h('h2', { id: 'backups' }, 'Backups'),
-            h('dl', { class: 'facts list' }, fact('Last good backup', lastBackup(guest))), backupForm(guest))));
+            h('dl', { class: 'facts list' }, fact('Last good backup', lastBackup(guest))), backupForm(guest)),
+          guest.disks.length ? h('section', { 'aria-labelledby': 'template' }, h('h2', { id: 'template' }, 'New template'), templateForm(guest)) : null));
     },
   };
 }

@@ -4,8 +4,8 @@ import { get } from '../api.js';
 import { h } from '../dom.js';
 import { text } from '../form.js';
 import { bytes, count, dateTime, list } from '../format.js';
-import { consistency } from '../jobs.js';
-import { changed } from '../store.js';
+import { consistency, jobList, startJob } from '../jobs.js';
+import { changed, db, need } from '../store.js';
 import { act, ask, button, failed, icon, table, to } from '../ui.js';
 
 /** @typedef {Record<string, any>} Backup The API's `Backup`. */
@@ -23,6 +23,7 @@ export const shortId = (id) => id.slice(0, 8);
 export default function backupTarget([name], query) {
   const path = `/v1/backup-targets/${encodeURIComponent(name)}`;
   const view = { q: query.get('q') ?? '', most: PAGE, found: null, failure: null, isReading: false };
+  const jobs = jobList(5);
 
   /** @returns {Promise<void>} */
   async function read() {
@@ -46,6 +47,22 @@ export default function backupTarget([name], query) {
     changed();
   }
 
+  /** @type {(backup: Backup) => Promise<void>} */
+  async function boot({ id, vm }) {
+    const expect = await ask({
+      title: `Boot backup ${shortId(id)} of ${vm}?`, yes: 'Start boot test', input: 'Text to expect (default: login:)',
+      text: 'It is restored as a temporary VM without a network, which is deleted afterwards. It has come up when its guest agent responds or its serial console shows the expected text.',
+    });
+    if (expect !== null) startJob(`${path}/boot-test`, { backup: id, expect: expect || undefined });
+  }
+
+  /** @returns {Node | null} */
+  function bootTests() {
+    const vms = new Set(view.found.items.map((backup) => `boot-test-${backup.vm}`));
+    const tests = need('jobs') ? [...db.jobs.values()].filter((job) => vms.has(job.name)) : [];
+    return tests.length ? h('section', { key: 'tests', 'aria-labelledby': 'tests' }, h('h2', { id: 'tests' }, 'Boot tests of these VMs'), jobs(tests)) : null;
+  }
+
   /** @type {(backup: Backup) => Node} */
   const row = (backup) => h('tr', { key: backup.id },
     h('th', { scope: 'row' }, backup.vm),
@@ -55,6 +72,7 @@ export default function backupTarget([name], query) {
     h('td', {}, h('span', { class: 'mono', title: backup.id }, shortId(backup.id))),
     h('td', {}, h('div', { class: 'buttons' },
       h('a', { class: 'button', href: `${to.target({ name })}/restore/${encodeURIComponent(backup.id)}?${new URLSearchParams({ vm: backup.vm, time: backup.time })}`, 'aria-label': `Restore backup ${shortId(backup.id)} of ${backup.vm}` }, 'Restore'),
+      button('Boot test', () => boot(backup), { 'aria-label': `Boot test of backup ${shortId(backup.id)} of ${backup.vm}` }),
       button('Delete', () => remove(backup), { 'aria-label': `Delete backup ${shortId(backup.id)} of ${backup.vm}` }))));
 
   /** @returns {Array<Node | null>} */
@@ -81,6 +99,6 @@ export default function backupTarget([name], query) {
         text(view, 'q', { type: 'search', placeholder: 'Filter by VM', 'aria-label': 'Filter backups' }), button('Refresh', read),
         h('span', { class: 'quiet', role: 'status' }, view.isReading ? 'Reading the repository…' : '')),
       view.failure ? failed(view.failure) : null,
-      view.found ? contents() : null),
+      view.found ? [contents(), bootTests()] : null),
   };
 }

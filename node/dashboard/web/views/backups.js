@@ -60,6 +60,11 @@ function failures() {
     failing.length > MAX_FAILURES ? h('p', { class: 'more' }, `${failing.length - MAX_FAILURES} more`) : null);
 }
 
+/** No client may obtain the CA key, and a recovery needs a stopped daemon. @returns {Node} */
+const clusterItself = () => h('section', { key: 'cluster', 'aria-labelledby': 'cluster' }, h('h2', { id: 'cluster' }, 'The cluster itself'),
+  h('p', { class: 'empty' }, 'Its backup contains the CA key, so only root on a voter can take it: run ', h('code', {}, 'godwit cluster backup'), ' there. After a disaster, use ',
+    h('code', {}, 'godwit cluster recover'), ' or ', h('code', {}, 'godwit cluster restore'), ' while the daemon is stopped.'));
+
 /** @returns {{title: string, render: () => Node}} */
 export default function backups() {
   const jobs = jobList(20);
@@ -79,7 +84,8 @@ export default function backups() {
             h('section', { key: 'targets', 'aria-labelledby': 'targets' }, h('h2', { id: 'targets' }, 'Targets'),
               targets.length ? h('ul', { class: 'rows actions' }, targets.map(targetRow)) : h('p', { class: 'empty' }, 'No targets yet.')),
             h('section', { key: 'schedules', 'aria-labelledby': 'schedules' }, h('h2', { id: 'schedules' }, 'Schedules'),
-              db['backup-schedules'].size ? h('ul', { class: 'rows' }, byName(db['backup-schedules']).map(scheduleRow)) : h('p', { class: 'empty' }, 'No schedules yet.'))),
+              db['backup-schedules'].size ? h('ul', { class: 'rows' }, byName(db['backup-schedules']).map(scheduleRow)) : h('p', { class: 'empty' }, 'No schedules yet.')),
+            clusterItself()),
           h('section', { class: 'aside', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Recent jobs'), jobs([...db.jobs.values()]))));
     },
   };
