@@ -1,14 +1,16 @@
-//! Snapshots, rollbacks and backups of canaries. Requests may have an unknown outcome, so each check looks at what exists:
-//! every new snapshot, and every new backup once it is restored, must show one moment of the canary's writes.
+//! Snapshots, templates, rollbacks and backups of canaries. Requests may have an unknown outcome, so each check looks at what
+//! exists: every new snapshot and image, and every new backup once it is restored, must show one moment of the canary's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use godwit_client::{Call, Client, StopMode};
+use godwit_lab::SHARED_POOL;
 use godwit_proto::api::{
-    BackupTarget, Consistency, CreateBackup, CreateBackupTarget, CreateSnapshot, Guest, Intent,
-    Job, JobState, RestoreBackup, Rollback, Snapshot, Volume, Written,
+    BackupTarget, BootBackup, Consistency, CreateBackup, CreateBackupTarget, CreateSnapshot,
+    CreateTemplate, CreateVolume, Guest, Image, Intent, Job, JobState, RestoreBackup, Rollback,
+    Snapshot, Volume, Written,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 
@@ -35,6 +37,8 @@ pub(crate) struct Copies {
     floors: BTreeMap<String, u64>,
     /// The IDs of the backups that are verified.
     backups: BTreeSet<String>,
+    /// By name, the VM of each image that was requested, and its number of blocks.
+    templates: BTreeMap<String, (String, u64)>,
     /// By ID, the last write of each verified snapshot, and the last one with none missing before it.
     snapshots: BTreeMap<String, (u64, u64)>,
     /// By VM name, the volume that a rollback would replace, and the snapshot's last write.
@@ -119,6 +123,39 @@ impl Workload {
                     },
                 )
             }
+            CopyKind::Template => {
+                let image = format!("t{}.{name}", self.copies.requests);
+                self.copies
+                    .templates
+                    .insert(image.clone(), (name.into(), canary_blocks(&vm)));
+                api.create_template(
+                    name,
+                    &CreateTemplate {
+                        name: image,
+                        disk: None,
+                    },
+                )
+            }
+            CopyKind::BootTest => {
+                let latest = api
+                    .list_backups(TARGET)
+                    .wait()?
+                    .items
+                    .into_iter()
+                    .rfind(|backup| backup.vm == name);
+                let backup = latest
+                    .ok_or(Failure::Step("the VM has no backup".into()))?
+                    .id;
+                api.boot_backup(
+                    TARGET,
+                    &BootBackup {
+                        backup,
+                        pool: None,
+                        expect: Some("blk ".into()),
+                        timeout_seconds: Some(20),
+                    },
+                )
+            }
             CopyKind::Rollback => {
                 let verified = snapshots_of(&api, name)?
                     .into_iter()
@@ -199,6 +236,13 @@ impl Workload {
             unfinished.map_or(Ok(()), |job| {
                 Err(Failure::Step(format!("job {} has not finished", job.name)))
             })?;
+            let vms = target.api().list::<Guest>().wait()?.items;
+            if let Some(vm) = vms.iter().find(|vm| vm.name.starts_with("verify-")) {
+                return Err(Failure::Step(format!(
+                    "a boot test has left VM {}",
+                    vm.name
+                )));
+            }
             self.settle_rollbacks(target).map(|()| jobs)
         });
         let Some(jobs) = self.judge(jobs, Check::Recovery, timeout)? else {
@@ -206,6 +250,7 @@ impl Workload {
         };
         let checked = retry(target, timeout, |target| {
             self.check_snapshots(&target.api())?;
+            self.check_templates(&target.api(), &jobs)?;
             self.check_backups(target, &jobs, timeout)
         });
         if self.judge(checked, Check::Copies, timeout)?.is_some() {
@@ -263,6 +308,37 @@ impl Workload {
             for old in snapshots.iter().rev().skip(KEPT_SNAPSHOTS) {
                 api.delete::<Snapshot>(&old.id).wait()?;
             }
+        }
+        Ok(())
+    }
+
+    fn check_templates(&mut self, api: &Client, jobs: &[Job]) -> Result<(), Failure> {
+        for image in api.list::<Image>().wait()?.items {
+            let Some((vm, blocks)) = self.copies.templates.get(&image.name).cloned() else {
+                continue;
+            };
+            let name = image.name.replace('.', "-");
+            if api.show::<Volume>(&name).wait().is_err() {
+                self.volumes.push(name.clone());
+                let request = CreateVolume {
+                    image: Some(image.id.clone()),
+                    ..CreateVolume::new(&name, SHARED_POOL, image.size_bytes)
+                };
+                api.create(&request).wait()?;
+            }
+            let disk = CanaryDisk::export(api, &name).map_err(failed)?;
+            let consistency = jobs
+                .iter()
+                .find(|job| job.id == image.id)
+                .and_then(|job| job.result.as_ref()?.consistency);
+            self.judge_copy(
+                &format!("image {}", image.name),
+                &vm,
+                &disk,
+                (blocks, consistency),
+            );
+            api.delete::<Image>(&image.id).wait()?;
+            api.delete::<Volume>(&name).wait()?;
         }
         Ok(())
     }

@@ -10,7 +10,9 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
+/// The version before templates and boot tests. Its seeds still produce their original steps.
+const WITHOUT_TEMPLATES: u32 = 5;
 /// The version before snapshots, rollbacks and backups. Its seeds still produce their original steps.
 const WITHOUT_COPIES: u32 = 4;
 /// The version before upgrades, rebalancing and rolls. Its seeds still produce their original steps.
@@ -22,7 +24,7 @@ const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
 const SLOW: &str = "bandwidth=4M";
 const SLOW_RESYNC: &str = "1M";
 
-/// A seed, written `7` or with the generator's version as `7@5`.
+/// A seed, written `7` or with the generator's version as `7@6`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed {
     number: u64,
@@ -57,7 +59,7 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@5")?;
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@6")?;
         match version.map_or(Ok(VERSION), str::parse) {
             Ok(version @ UNREPLICATED..=VERSION) => Ok(Self { number, version }),
             _ => Err(format!(
@@ -79,6 +81,7 @@ pub(crate) struct Generator {
     nodes: usize,
     has_replicas: bool,
     has_maintenance: bool,
+    has_templates: bool,
     /// The kind of each VM's disk.
     disks: Vec<&'static str>,
     faults: Vec<FaultKind>,
@@ -120,6 +123,7 @@ impl Generator {
             nodes,
             has_replicas,
             has_maintenance: seed.version > WITHOUT_MAINTENANCE,
+            has_templates: seed.version > WITHOUT_TEMPLATES,
             disks: disks.into_iter().cycle().take(vms).collect(),
             faults,
             lines: (0..vms).map(create).collect(),
@@ -212,11 +216,14 @@ impl Generator {
             "snapshot",
             "snapshot memory=yes",
             "rollback",
+            "template",
+            "boot-test",
         ];
+        let steps = &steps[..if self.has_templates { 8 } else { 6 }];
         if let Some(step) = self
             .copies
             .as_mut()
-            .and_then(|random| random.one_in(2).then(|| random.one_of(&steps)))
+            .and_then(|random| random.one_in(2).then(|| random.one_of(steps)))
         {
             let (verb, options) = step
                 .split_once(' ')
@@ -438,6 +445,8 @@ mod tests {
             "try backup ",
             "try snapshot ",
             "try rollback ",
+            "try template ",
+            "try boot-test ",
         ] {
             assert!(text.contains(step), "{step}");
         }

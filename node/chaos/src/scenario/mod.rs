@@ -100,9 +100,14 @@ pub(crate) enum Operation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CopyKind {
-    Snapshot { memory: bool },
+    Snapshot {
+        memory: bool,
+    },
     Rollback,
     Backup,
+    Template,
+    /// Of the latest backup.
+    BootTest,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,7 +17,8 @@ use super::{
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
-    resync-rate, upgrade, restart-daemon, rebalance, roll, snapshot, rollback, backup, wait, wait-writes, wait-replicas, wait-failover, heal, check";
+    resync-rate, upgrade, restart-daemon, rebalance, roll, snapshot, rollback, backup, template, boot-test, \
+    wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -311,13 +312,15 @@ impl Known<'_> {
             "resync-rate" => Operation::ResyncRate(size(args.subject("a size")?)?),
             "upgrade" => Operation::Upgrade(self.vm(args.subject("a VM")?)?, args.until()?),
             "restart-daemon" => Operation::RestartDaemon(self.node(args.subject("a node")?)?),
-            "snapshot" | "rollback" | "backup" => Operation::Copy {
+            "snapshot" | "rollback" | "backup" | "template" | "boot-test" => Operation::Copy {
                 vm: self.vm(args.subject("a VM")?)?,
                 kind: match args.verb {
                     "snapshot" => CopyKind::Snapshot {
                         memory: args.flag("memory")?,
                     },
                     "rollback" => CopyKind::Rollback,
+                    "template" => CopyKind::Template,
+                    "boot-test" => CopyKind::BootTest,
                     _ => CopyKind::Backup,
                 },
                 waits: args
