@@ -260,6 +260,8 @@ fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         setup.run(&format!("backup target create slow s3://{}/vms --endpoint http://{proxy} --password-file password", S3Server::BUCKET))?;
         let mut rates = [Samples::new(), Samples::new()];
         for round in 0..2 * bench.repeats(1, 5) {
+            // The guest writes one pattern, which a backup would deduplicate instead of waiting for its target.
+            disk(&setup.file, 1024)?;
             setup.run("vm start vm")?;
             let job = (round % 2 == 1)
                 .then(|| setup.run("backup create vm --full --detach"))
@@ -268,7 +270,6 @@ fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {
             // This fails if the backup has ended, and so did not last for the measurement.
             job.map(|_| setup.run("job cancel backup-vm")).transpose()?;
             setup.run("vm stop vm --force")?;
-            timed(Command::new("sync").arg("-f").arg(setup.lab.dir()))?;
             thread::sleep(Duration::from_secs(if round % 2 == 1 { 11 } else { 0 }));
         }
         Ok(Row::new(
