@@ -17,6 +17,8 @@ const REPACK_PERCENT: u64 = 30;
 const SPARE_INDEX_FILES: usize = 10;
 /// The lock is checked once for this many deletions.
 const DELETIONS_PER_CHECK: usize = 64;
+/// On a target that is nearly full, packs are rewritten in batches, each of which makes room for the next.
+const MAX_BATCHES: usize = 16;
 
 /// The result of a prune.
 #[derive(Debug, Default)]
@@ -25,6 +27,8 @@ pub struct Pruned {
     pub freed_bytes: u64,
     /// The size of the packs that remain.
     pub stored_bytes: u64,
+    /// Why some packs that are mostly unused were not rewritten.
+    pub unfinished: Option<Error>,
 }
 
 type Key = (Kind, Id);
@@ -45,6 +49,18 @@ struct Plan {
     verified: HashSet<Key>,
 }
 
+/// How a batch has ended.
+enum Batch {
+    /// No pack is left to rewrite.
+    Last,
+    /// Its packs are rewritten, and there are more.
+    Done,
+    /// Not even one pack is within the limit.
+    Empty,
+    /// It did not fit into the target. A batch of this many bytes may.
+    TooLarge(Error, u64),
+}
+
 impl Repository {
     /// Deletes unused packs, and rewrites those that are mostly unused. It deletes nothing if any snapshot is damaged.
     ///
@@ -52,90 +68,188 @@ impl Repository {
     /// The repository is in use or damaged, or the target fails.
     pub fn prune(&self, progress: Progress<'_>) -> Result<Pruned, Error> {
         let lock = self.lock(true)?;
+        let total = || {
+            Ok::<u64, Error>(
+                self.store
+                    .list(Folder::Data)?
+                    .iter()
+                    .fold(0, |sum, (_, size)| sum.saturating_add(*size)),
+            )
+        };
+        let (before, mut limit, mut unfinished) = (total()?, u64::MAX, None);
+        for _ in 0..MAX_BATCHES {
+            match self.prune_batch(&lock, limit, progress)? {
+                Batch::Last => {
+                    unfinished = None;
+                    break;
+                }
+                Batch::Done => limit = limit.saturating_add(limit / 2),
+                Batch::Empty => break,
+                Batch::TooLarge(error, bytes) => (unfinished, limit) = (Some(error), bytes),
+            }
+        }
+        let stored_bytes = total()?;
+        Ok(Pruned {
+            freed_bytes: before.saturating_sub(stored_bytes),
+            stored_bytes,
+            unfinished,
+        })
+    }
+
+    /// Deletes the unused packs, and copies at most `limit` bytes out of the emptiest other ones.
+    fn prune_batch(&self, lock: &Lock, limit: u64, progress: Progress<'_>) -> Result<Batch, Error> {
         let index = Index::load(self, true)?;
         let used = self.used_blobs(&index)?;
         let is_used = |blob: &Blob| used[blob.kind as usize].contains(&blob.id);
-        let files = self.store.list(Folder::Data)?;
         self.store.clean();
-
+        if !index.damaged_files.is_empty() {
+            // The packs that those files have listed may have the only good copy of a blob.
+            self.check_readable(&index, &used, progress)?;
+        }
         // These go first, which makes room on a full target.
-        let indexed: HashSet<Id> = index.packs.iter().copied().collect();
-        let unindexed = files
-            .iter()
-            .map(|(id, _)| *id)
-            .filter(|id| !indexed.contains(id));
-        self.delete(&lock, Folder::Data, &Vec::from_iter(unindexed))?;
+        self.delete_except(lock, Folder::Data, &index.packs)?;
 
         let Plan {
             mut kept,
-            repacked,
+            mut repacked,
             unneeded,
             verified,
-        } = self.plan(&index, &is_used)?;
-        let is_tidy = kept.len() == index.packs.len()
-            && index.missing.is_empty()
-            && index.damaged_files.is_empty()
-            && index.files.len() <= index.blobs.len() / INDEX_BLOBS + SPARE_INDEX_FILES;
-        if !is_tidy {
-            let packer = Packer::tentative(self);
-            let copied = self.repack(&repacked, &packer, &is_used, verified, progress);
-            let new = packer.take_unindexed();
-            let ids = |packs: &[Pack]| Vec::from_iter(packs.iter().map(|pack| pack.id));
-            let mut replaced = Vec::new();
-            match copied {
-                Ok(()) => {
-                    kept.extend(new);
-                    replaced = ids(&repacked);
-                }
-                Err(error) => {
-                    // Otherwise a prune that fails would leave the target fuller than it was.
-                    let deleted = self.delete(&lock, Folder::Data, &ids(&new));
-                    if !error.is_unwritable() {
-                        return Err(error);
-                    }
-                    deleted?;
-                    kept.extend(repacked);
-                }
-            }
-            let write_index = || {
-                let packer = Packer::new(self);
-                kept.iter().try_for_each(|pack| packer.list(pack.clone()))?;
-                packer.flush()
-            };
-            match write_index() {
-                // Not even the index fits. The old one may name missing packs, as long as no snapshot needs them.
-                Err(error) if error.is_unwritable() => {
-                    self.delete(&lock, Folder::Data, &unneeded)?;
-                    write_index()?;
-                }
-                written => {
-                    written?;
-                    replaced.extend(unneeded);
-                }
-            }
-            self.delete(
-                &lock,
-                Folder::Index,
-                &[index.files, index.damaged_files].concat(),
-            )?;
-            self.delete(&lock, Folder::Data, &replaced)?;
-        }
-        let total = |files: &[(Id, u64)]| {
-            files
+        } = self.plan(&index, &is_used, progress)?;
+        let needed_bytes = |pack: &Pack| -> u64 {
+            let needed = pack
+                .blobs
                 .iter()
-                .fold(0, |sum: u64, (_, size)| sum.saturating_add(*size))
+                .filter(|blob| is_used(blob) && !verified.contains(&key(blob)));
+            needed.map(|blob| u64::from(blob.length)).sum()
         };
-        let stored_bytes = total(&self.store.list(Folder::Data)?);
-        Ok(Pruned {
-            freed_bytes: total(&files).saturating_sub(stored_bytes),
-            stored_bytes,
-        })
+        repacked.sort_by_cached_key(needed_bytes);
+        let sums = Vec::from_iter(
+            repacked
+                .iter()
+                .scan(0, |sum, pack| {
+                    *sum += needed_bytes(pack);
+                    Some(*sum)
+                })
+                .take_while(|sum| *sum <= limit),
+        );
+        let batch = match (sums.len() == repacked.len(), sums.is_empty()) {
+            (true, _) => Batch::Last,
+            (false, true) => Batch::Empty,
+            (false, false) => Batch::Done,
+        };
+        kept.extend(repacked.split_off(sums.len()));
+
+        let packer = Packer::tentative(self);
+        let replaced = self
+            .repack(&repacked, &packer, &is_used, verified, progress)
+            .and_then(|()| {
+                let new = packer.take_unindexed();
+                self.write_index(lock, &index, &[&kept, &new], &unneeded)
+            });
+        let (batch, mut deleted) = match replaced {
+            Ok(true) => (batch, Vec::from_iter(repacked.iter().map(|pack| pack.id))),
+            Ok(false) => return Ok(batch),
+            Err(error) => {
+                // Otherwise a prune that fails would leave the target fuller than it was.
+                let cleaned = self.delete_except(lock, Folder::Data, &index.packs);
+                let Some(attempted) = sums.last().filter(|_| error.is_unwritable()) else {
+                    return Err(error);
+                };
+                cleaned?;
+                let fitted = Some(packer.stored_bytes()).filter(|bytes| *bytes > 0);
+                let batch = Batch::TooLarge(error, fitted.unwrap_or(attempted / 2) / 2);
+                if !self.write_index(lock, &index, &[&kept, &repacked], &unneeded)? {
+                    return Ok(batch);
+                }
+                (batch, Vec::new())
+            }
+        };
+        self.delete(
+            lock,
+            Folder::Index,
+            &[index.files, index.damaged_files].concat(),
+        )?;
+        deleted.extend(unneeded);
+        self.delete(lock, Folder::Data, &deleted).map(|()| batch)
+    }
+
+    /// Writes an index of `packs` beside the `old` one, completely or not at all. Returns false if the old one will do.
+    fn write_index(
+        &self,
+        lock: &Lock,
+        old: &Index,
+        packs: &[&[Pack]],
+        unneeded: &[Id],
+    ) -> Result<bool, Error> {
+        let packs = || packs.iter().copied().flatten();
+        let is_tidy = HashSet::<&Id>::from_iter(packs().map(|pack| &pack.id))
+            == HashSet::from_iter(&old.packs)
+            && old.missing.is_empty()
+            && old.damaged_files.is_empty()
+            && old.files.len() <= old.blobs.len() / INDEX_BLOBS + SPARE_INDEX_FILES;
+        if is_tidy {
+            return Ok(false);
+        }
+        let write = || {
+            let packer = Packer::new(self);
+            let written = packs()
+                .try_for_each(|pack| packer.list(pack.clone()))
+                .and_then(|()| packer.flush());
+            // What cannot be deleted goes with the next index.
+            written.inspect_err(|_| {
+                drop(self.delete_except(
+                    lock,
+                    Folder::Index,
+                    &[&old.files[..], &old.damaged_files].concat(),
+                ));
+            })
+        };
+        match write() {
+            // Not even the index fits. The old one may name missing packs, as long as no snapshot needs them.
+            Err(error) if error.is_unwritable() && !unneeded.is_empty() => self
+                .delete(lock, Folder::Data, unneeded)
+                .and_then(|()| write()),
+            written => written,
+        }
+        .map(|()| true)
+    }
+
+    fn check_readable(
+        &self,
+        index: &Index,
+        used: &[HashSet<Id>; 2],
+        progress: Progress<'_>,
+    ) -> Result<(), Error> {
+        let done = AtomicU64::new(0);
+        // Finding the used blobs has read the trees.
+        let data = Vec::from_iter(used[Kind::Data as usize].iter().copied());
+        let unreadable = index.read_all(self, Kind::Data, data, |_, plain| {
+            progress(done.fetch_add(plain.len() as u64, Ordering::Relaxed), 0);
+            Ok(())
+        })?;
+        let pack = unreadable
+            .packs
+            .iter()
+            .next()
+            .filter(|_| !unreadable.blobs.is_empty());
+        pack.map_or(Ok(()), |pack| Err(Error::Damaged(Folder::Data.path(*pack))))
+    }
+
+    fn delete_except(&self, lock: &Lock, folder: Folder, kept: &[Id]) -> Result<(), Error> {
+        let kept = HashSet::<&Id>::from_iter(kept);
+        let files = self.store.list(folder)?.into_iter().map(|(id, _)| id);
+        self.delete(
+            lock,
+            folder,
+            &Vec::from_iter(files.filter(|id| !kept.contains(id))),
+        )
     }
 
     fn plan(
         &self,
         index: &Index,
         is_used: &(impl Fn(&Blob) -> bool + Sync),
+        progress: Progress<'_>,
     ) -> Result<Plan, Error> {
         let (mut plan, mut candidates, mut claimed) = (Plan::default(), Vec::new(), HashSet::new());
         for pack in index.by_pack() {
@@ -154,8 +268,10 @@ impl Repository {
         }
         // Only reading tells whether a pack can stand in for the other copies.
         let (plan, unused_packer) = (Mutex::new(plan), Packer::tentative(self));
+        let (total, done) = (candidates.iter().map(size).sum(), AtomicU64::new(0));
         for_each(candidates, |pack| {
             let lost = self.copy_blobs(&pack, &unused_packer, is_used, |_| false)?;
+            progress(done.fetch_add(size(&pack), Ordering::Relaxed), total);
             let mut plan = locked(&plan);
             if lost.is_empty() {
                 plan.verified

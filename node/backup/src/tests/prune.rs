@@ -17,7 +17,7 @@ fn a_prune_does_not_follow_a_link_into_another_repository() {
     assert!(restore(&kept, backup).unwrap() == disk(1));
 }
 
-/// A store that has no space until a pack is deleted.
+/// A store that has no space but what is deleted, and the given number of bytes.
 struct Full(std::sync::Arc<dyn Store>, AtomicUsize);
 
 impl Store for Full {
@@ -25,7 +25,14 @@ impl Store for Full {
         self.0.create()
     }
     fn put(&self, path: &str, bytes: &[u8]) -> Result<(), Error> {
-        match path.starts_with("locks") || self.1.load(Ordering::SeqCst) > 0 {
+        let take = || {
+            self.1
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |free| {
+                    free.checked_sub(bytes.len())
+                })
+                .is_ok()
+        };
+        match path.starts_with("locks") || take() {
             true => self.0.put(path, bytes),
             false => Err(Error::Io {
                 operation: "write",
@@ -41,8 +48,13 @@ impl Store for Full {
         self.0.list(folder)
     }
     fn remove(&self, path: &str) -> Result<(), Error> {
+        let freed = self
+            .0
+            .get(path, None)
+            .ok()
+            .filter(|_| !path.starts_with("locks"));
         self.1
-            .fetch_add(path.starts_with("data").into(), Ordering::SeqCst);
+            .fetch_add(freed.map_or(0, |bytes| bytes.len()), Ordering::SeqCst);
         self.0.remove(path)
     }
 }
@@ -143,5 +155,56 @@ fn a_prune_that_finds_the_only_copy_damaged_reports_it_and_leaves_the_packs_as_t
     assert!(
         matches!(repository.prune(&|_, _| {}), Err(Error::Damaged(name)) if pack.ends_with(&name))
     );
+    assert_eq!(packs(&repository), before);
+}
+
+#[test]
+fn a_prune_works_in_batches_on_a_nearly_full_target_or_says_that_it_is_unfinished() {
+    let (_dir, repository) = repository();
+    let mut disk = vec![0; 24 * MIB];
+    // Each backup adds a pack of 6 MiB, of which the last one needs 2.
+    for start in (0..4).map(|pack| pack * 6 * MIB) {
+        fill(&mut disk[start..start + 6 * MIB], start as u64 + 1);
+        repository
+            .forget(back_up(&repository, &disk, 0..disk.len()).0)
+            .unwrap();
+    }
+    disk.chunks_mut(6 * MIB)
+        .for_each(|pack| pack[2 * MIB..].fill(0));
+    let backup = back_up(&repository, &disk, 0..disk.len()).0;
+    for (free_mib, is_unfinished, stored_mib) in [(1, true, 24), (5, false, 8)] {
+        let mut full = repository.clone();
+        full.store = std::sync::Arc::new(Full(repository.store.clone(), (free_mib * MIB).into()));
+        let pruned = full.prune(&|_, _| {}).unwrap();
+        assert_eq!(
+            (pruned.unfinished.is_some(), pruned.stored_bytes >> 20),
+            (is_unfinished, stored_mib),
+            "{pruned:?}"
+        );
+        assert!(restore(&repository, backup).unwrap() == disk);
+    }
+}
+
+#[test]
+fn a_prune_keeps_the_packs_of_a_damaged_index_while_the_other_copy_is_damaged_too() {
+    let (dir, repository) = repository();
+    back_up_twice(&repository, &disk(4));
+    let (index, _) = repository.store.list(Folder::Index).unwrap()[0];
+    damage(&dir.path().join(Folder::Index.path(index)));
+    let snapshots = repository.snapshots().unwrap().0;
+    let lost = snapshots
+        .iter()
+        .find(|snapshot| restore(&repository, snapshot.id).is_err());
+    repository.forget(lost.unwrap().id).unwrap();
+    let listed = crate::index::Index::load(&repository, true)
+        .unwrap()
+        .by_pack();
+    let data = listed.iter().max_by_key(|pack| pack.blobs.len()).unwrap();
+    damage(&dir.path().join(Folder::Data.path(data.id)));
+    let before = packs(&repository);
+    assert!(matches!(
+        repository.prune(&|_, _| {}),
+        Err(Error::Damaged(_))
+    ));
     assert_eq!(packs(&repository), before);
 }

@@ -185,10 +185,14 @@ pub(super) fn prune(daemon: &Daemon, repository: &Repository) -> Result<Outcome,
     let pruned = repository.prune(&|done, total| {
         daemon.update(|now| (now.done_bytes, now.total_bytes) = (done, total));
     })?;
-    let notes = vec![format!(
+    let mut notes = vec![format!(
         "the repository now has {}",
         bytes(pruned.stored_bytes)
     )];
+    notes.extend(pruned.unfinished.map(|error| {
+let reason: String = super::coded(&error).to_string().chars().filter(|c| !c.is_control()).take(300).collect();
+format!("warning: some unused data remains, so free up space on the target and prune again: {reason}")
+}));
     Ok(Outcome {
         result: JobResult {
             stored_bytes: pruned.freed_bytes,
