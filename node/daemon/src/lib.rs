@@ -106,6 +106,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         processor: options.program.processor,
         ..NodeConfig::load(data)?
     };
+    recovery::forget_restore(data);
     if let Err(error) = config.check_address(data) {
         tracing::warn!("{error}");
     }

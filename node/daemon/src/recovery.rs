@@ -30,6 +30,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The directories of a node that a cluster backup has, besides its configuration.
 const SECRET_DIRS: [&str; 3] = ["identity", Storage::CEPH_KEYS, Storage::BACKUP_SECRETS];
 const CONFIG: &str = "config.json";
+/// Exists while a restore is incomplete.
+const STAGING: &str = "restore.partial";
 
 /// The cluster's state, and the identity and keys of the node that took the backup.
 #[derive(Serialize, Deserialize)]
@@ -151,7 +153,7 @@ impl ClusterBackup {
                 && fs::read(data.path().join(name))
                     .is_ok_and(|found| BASE64.encode(&found) != *content)
         });
-        let staging = data.path().join("restore.partial");
+        let staging = data.path().join(STAGING);
         // No daemon can have used the store of a restore that has not written its configuration.
         let was_interrupted = staging.exists() && !data.config().exists();
         if data.replica().exists() && !was_interrupted || is_other_node {
@@ -237,6 +239,12 @@ impl ClusterBackup {
         fs::remove_dir_all(&staging).map_err(failed(&staging))?;
         Ok(summary)
     }
+}
+
+/// Called when a daemon has found its configuration. From then on its store is not that of an interrupted restore.
+pub(crate) fn forget_restore(data: &DataDir) {
+    // There usually is none.
+    let _ = fs::remove_dir_all(data.path().join(STAGING));
 }
 
 fn write_secret(path: &Path, content: &[u8]) -> io::Result<()> {

@@ -275,7 +275,7 @@ impl ImageWriter {
                     bytes(free)
                 ),
             )
-            .with_fix("free up space on the node, or delete the image")),
+            .with_fix("free up space on the node, or use another one")),
         }
     }
 

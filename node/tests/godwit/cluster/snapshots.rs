@@ -9,6 +9,7 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use super::Cluster;
 use super::volume_safety::WRITES;
+use crate::reach::{in_own_namespaces, shell};
 use crate::support::field;
 
 /// Writes so quickly to 16 regions that a copy without copy-before-write would mix moments.
@@ -177,6 +178,30 @@ fn clones_images_and_exports_have_the_content_of_their_vm() {
         };
         assert!(output.status.success(), "{output:?}");
     }
+}
+
+#[test]
+fn a_template_is_not_copied_into_the_reserve_of_another_node() {
+    if !in_own_namespaces() {
+        return;
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::with_default_pool(2);
+    let store = cluster.nodes[1].dir.join("disk-images");
+    shell(&format!(
+        "mount -t tmpfs -o size=64m none {}",
+        store.display()
+    ));
+    fs::write(store.join("filler"), vec![1; 58 << 20]).unwrap();
+    cluster.import_volume();
+    cluster.create_with(0, "g", "never", WRITES, &["--disk", "v", "--no-start"]);
+    cluster.run(0, "image create golden --from-vm g");
+    let create = "volume create copy --image golden --node b";
+    cluster.fails(0, create, "which is reserved");
+    fs::remove_file(store.join("filler")).unwrap();
+    cluster.run(0, create);
+    assert!(cluster.content("copy") == cluster.content("v"));
+    unmount(&store, UnmountFlags::DETACH).unwrap();
 }
 
 #[test]

@@ -34,7 +34,7 @@ impl Images {
             .replica
             .with_state(|state| sources(state, image, self.me))
         {
-            match self.fetch(&peer, image).await {
+            match self.fetch(&peer, image).await? {
                 Ok(()) => {
                     tracing::info!(image = image.meta.name, from = %peer.id, "copied a disk image from another node");
                     let found = self.storage.open_image(image.id)?;
@@ -52,11 +52,22 @@ impl Images {
         )))
     }
 
-    async fn fetch(&self, from: &Peer, image: &Image) -> Result<(), CodedError> {
+    /// The outer error is that of this node's disk, with which no other peer helps.
+    async fn fetch(
+        &self,
+        from: &Peer,
+        image: &Image,
+    ) -> Result<Result<(), CodedError>, CodedError> {
         let request = PeerRequest::ReadImage { image: image.id };
-        let stream = self.peers.stream(from, &request, ANSWER_TIME).await?;
+        let stream = match self.peers.stream(from, &request, ANSWER_TIME).await {
+            Ok(stream) => stream,
+            Err(error) => return Ok(Err(error)),
+        };
         let new = self.storage.create_image(image.id, image.size_bytes)?;
-        transfer::receive(stream, new, image.size_bytes, image.digest).await
+        match transfer::receive(stream, new, image.size_bytes, image.digest).await {
+            Err(error) if error.code() == ErrorCode::Disk => Err(error),
+            received => Ok(received),
+        }
     }
 
     /// Sends an image to another node, if it is here.

@@ -21,7 +21,8 @@ use crate::storage::pool_tasks::PoolTasks;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause doubles up to this while copies fail, because each attempt may write until only the reserve is left.
+/// The pause of an image doubles up to this while it does not fit, because
+/// each attempt may write until only the reserve is left.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_mins(10);
 /// How many nodes keep each image, so that it outlives its home.
 const COPIES: usize = 2;
@@ -140,28 +141,34 @@ impl Images {
 
     /// Fetches the images that this node should keep, as long as the daemon runs.
     pub(crate) async fn run_replication(self: Arc<Self>) {
-        let (mut looked, mut pause) = (Revision::new(0), RETRY_INTERVAL);
+        let (mut looked, mut retries) = (
+            Revision::new(0),
+            BTreeMap::<ImageId, (Instant, Duration)>::new(),
+        );
         loop {
             next_poll(POLL_INTERVAL).await;
+            let is_due = retries.values().any(|(at, _)| *at <= Instant::now());
             let found = self.replica.with_state(|state| {
                 let revision = state.revision();
-                (revision > looked).then(|| (revision, to_keep(state, self.me)))
+                (revision > looked || is_due).then(|| (revision, to_keep(state, self.me)))
             });
             let Some((revision, wanted)) = found else {
                 continue;
             };
             looked = revision;
+            let earlier = std::mem::take(&mut retries);
             for image in wanted {
-                if let Err(error) = self.open_image(&image).await {
+                let retry = earlier.get(&image.id).copied();
+                if let Some(retry) = retry.filter(|(at, _)| *at > Instant::now()) {
+                    retries.insert(image.id, retry);
+                } else if let Err(error) = self.open_image(&image).await {
                     tracing::warn!(%error, image = image.meta.name, "cannot copy a disk image to this node; retrying");
-                    looked = Revision::new(0);
+                    let pause = match retry.filter(|_| error.code() == ErrorCode::Disk) {
+                        Some((_, pause)) => MAX_RETRY_INTERVAL.min(pause * 2),
+                        None => RETRY_INTERVAL,
+                    };
+                    retries.insert(image.id, (Instant::now() + pause, pause));
                 }
-            }
-            if looked == revision {
-                pause = RETRY_INTERVAL;
-            } else {
-                tokio::time::sleep(pause).await;
-                pause = MAX_RETRY_INTERVAL.min(pause * 2);
             }
         }
     }
