@@ -94,8 +94,10 @@ impl Site {
             assert!(Instant::now() < deadline, "no namespace");
             std::thread::sleep(Duration::from_millis(5));
         }
+        // The kernel removes the namespace of an earlier cluster's node, and with it that wire, only after a while.
         shell(&format!(
-            "ip link add {wire} type veth peer name eth0 netns {pid}
+            "ip link delete {wire} 2>/dev/null || true
+             ip link add {wire} type veth peer name eth0 netns {pid}
              ip link set {wire} master br0 up
              nsenter -t {pid} -n sh -ec '
                  ip link set lo up
