@@ -26,7 +26,9 @@ const MAX_REGIONS: u64 = 1 << 18;
 const BLOCK_BYTES: u64 = 64 << 10;
 /// The unit that is copied before a write. A block has one for each bit of a `u16`.
 const PAGE_BYTES: u64 = BLOCK_BYTES / u16::BITS as u64;
-/// Bounds a reader's table of such blocks to about 10 MiB. Further blocks are copied whole.
+/// Copying this many pages singly costs about as much as copying their block. A further write to it copies the rest.
+const MAX_SINGLE_PAGES: u32 = 3;
+/// Bounds a reader's table of partly copied blocks to about 10 MiB. Further blocks are copied whole.
 const MAX_PARTLY_SAVED: usize = if cfg!(test) { 4 } else { 1 << 19 };
 const MAX_READERS: usize = 8;
 
@@ -248,10 +250,12 @@ impl Moment {
                 continue;
             }
             let before = self.partly_saved.get(&block).copied().unwrap_or(0);
+            let touched = pages_in(block, range);
+            let is_busy = before.count_ones() >= MAX_SINGLE_PAGES && touched & !before != 0;
             let is_table_full = before == 0 && self.partly_saved.len() >= MAX_PARTLY_SAVED;
-            let after = match is_table_full || !reads_pages {
+            let after = match is_table_full || is_busy || !reads_pages {
                 true => u16::MAX,
-                false => before | pages_in(block, range),
+                false => before | touched,
             };
             append_pages(&mut copies, block, after & !before);
             self.saved.insert_run(block, 1);

@@ -156,7 +156,7 @@ fn a_full_scratch_file_or_a_migration_fails_the_reader_and_not_the_guest() {
 }
 
 #[test]
-fn a_small_write_copies_only_its_pages_until_too_many_blocks_are_partly_saved() {
+fn a_small_write_copies_only_its_pages_unless_its_block_is_busy_or_the_table_is_full() {
     let tracked = Tracked::new();
     tracked.write(0..SIZE, 1);
     let scratch = tempfile::tempfile().unwrap();
@@ -174,6 +174,14 @@ fn a_small_write_copies_only_its_pages_until_too_many_blocks_are_partly_saved() 
     assert_eq!(saved_bytes(), limit * 2 * PAGE_BYTES);
     tracked.write(limit * BLOCK_BYTES..limit * BLOCK_BYTES + 512, 2);
     assert_eq!(saved_bytes(), limit * 2 * PAGE_BYTES + BLOCK_BYTES);
+    for (page, added) in [(5, 1), (5, 1), (7, 14)] {
+        let offset = 2 * BLOCK_BYTES + page * PAGE_BYTES;
+        tracked.write(offset..offset + 512, 2);
+        assert_eq!(
+            saved_bytes(),
+            (limit * 2 + added) * PAGE_BYTES + BLOCK_BYTES
+        );
+    }
 
     point.skip(0..BLOCK_BYTES).unwrap();
     assert!(point.read(0, &mut vec![0; BLOCK_BYTES as usize]).is_err());
