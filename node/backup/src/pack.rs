@@ -1,7 +1,7 @@
 //! Packs: files of compressed and encrypted blobs, followed by a header that lists them.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -13,8 +13,6 @@ use crate::{Error, Id, Repository};
 
 /// restic's default.
 const PACK_BYTES: usize = 16 << 20;
-/// The most packs that wait for the target, which bounds the memory.
-const MAX_WRITES: usize = 4;
 /// Keeps an index file below the 8 MiB that restic recommends.
 pub(crate) const INDEX_BLOBS: usize = 20_000;
 /// A backup that is killed loses the packs since its last index.
@@ -98,9 +96,6 @@ pub(crate) struct Packer {
     unindexed: Mutex<(Vec<Pack>, Instant)>,
     /// Whether new packs stay out of the index, so that they can still be deleted.
     is_tentative: bool,
-    /// The number of full packs that are being written.
-    writes: Mutex<usize>,
-    write_ended: Condvar,
     stored_bytes: AtomicU64,
 }
 
@@ -111,8 +106,6 @@ impl Packer {
             open: Default::default(),
             unindexed: Mutex::new((Vec::new(), Instant::now())),
             is_tentative: false,
-            writes: Mutex::new(0),
-            write_ended: Condvar::new(),
             stored_bytes: AtomicU64::new(0),
         }
     }
@@ -188,16 +181,8 @@ impl Packer {
             return Ok(());
         }
         let full = std::mem::take(&mut *open);
-        // While this waits, no other thread begins a new pack.
-        let waited = self
-            .write_ended
-            .wait_while(locked(&self.writes), |writes| *writes == MAX_WRITES);
-        *waited.unwrap_or_else(PoisonError::into_inner) += 1;
         drop(open);
-        let written = self.write_pack(full);
-        *locked(&self.writes) -= 1;
-        self.write_ended.notify_one();
-        written
+        self.write_pack(full)
     }
 
     /// Makes every blob durable, and lists it in an index.

@@ -6,8 +6,8 @@ use std::thread;
 
 use crate::Error;
 
-/// Some of them wait for the target. Each holds a few chunks, so the number does not grow with the host's cores.
-const THREADS: usize = 6;
+/// Each thread may hold a pack and three chunks. With six, the backup of a large disk takes more than 256 MiB.
+const THREADS: usize = 4;
 
 pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
