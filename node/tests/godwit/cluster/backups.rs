@@ -143,13 +143,9 @@ fn backups_stay_incremental_across_restarts_and_migrations_and_outlive_their_clu
     );
     cluster.run(0, "backup restore g --at 2999-01-05");
     assert!(cluster.content(&cluster.disk_of("g")) == content);
-    assert_eq!(
-        cluster.run(0, "volume list")["items"]
-            .as_array()
-            .unwrap()
-            .len(),
-        1
-    );
+    cluster.until("the volumes of the boot tests are erased", |cluster| {
+        (cluster.run(0, "volume list")["items"].as_array()?.len() == 1).then_some(())
+    });
     cluster.fails(0, "backup restore g", "--name");
     cluster.run(0, "vm start g");
     cluster.found_after_boot(0);
