@@ -396,6 +396,7 @@ impl Workload {
                 slots: Default::default(),
                 queues: Default::default(),
                 guest_agent: false,
+                hardware: Default::default(),
             },
             failover: FailoverPolicy::Restart { priority },
             options: Default::default(),

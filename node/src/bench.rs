@@ -86,6 +86,7 @@ impl Workload {
             uuid: None,
             fallback_firmware: None,
             guest_agent: false,
+            hardware: Default::default(),
         }
     }
 }

@@ -7,6 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::device::{DeviceError, Slots};
 use crate::field::{self, Optional, Required};
+use crate::hardware::HardwareOptions;
 use crate::id::GuestId;
 use crate::record::{Kind, Record, RecordError, support};
 
@@ -46,6 +47,9 @@ pub struct GuestSpec {
     /// Whether the VM has a channel for the guest agent.
     #[rkyv(with = Required<{ field::name("spec.agent") }, 3>)]
     pub guest_agent: bool,
+    /// The optional hardware. Only the balloon, the watchdog and the headroom count here, and `memory` is without added memory.
+    #[rkyv(with = Required<{ field::name("spec.hardware") }, 3>)]
+    pub hardware: HardwareOptions,
 }
 /// All versions have the same bytes. They differ in the kernels that a build of that version knows, so a value is written in
 /// the oldest version that has its kernel.

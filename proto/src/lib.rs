@@ -35,6 +35,7 @@ pub mod field;
 pub mod firmware;
 pub mod frame;
 pub mod guest;
+pub mod hardware;
 pub mod id;
 pub mod migrate;
 pub mod peer;

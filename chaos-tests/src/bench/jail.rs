@@ -140,6 +140,7 @@ fn spec(dir: &Path) -> GuestSpec {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 

@@ -7,6 +7,7 @@ use crate::ownership::Origin;
 
 /// An action for the daemon. Actions are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "there are few actions at a time")]
 pub enum Action {
     /// Write the whole ledger to the disk, then call [`Agent::recorded`](super::Agent::recorded).
     /// Actions that depend on the ledger are requested only after that.

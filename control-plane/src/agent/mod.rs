@@ -22,6 +22,7 @@ mod decide;
 mod facts;
 #[cfg(test)]
 mod handoff;
+pub mod hardware;
 mod host_shutdown;
 mod moves;
 mod proposals;

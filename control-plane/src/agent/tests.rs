@@ -60,7 +60,9 @@ fn guest(epoch: u64, role: Role) -> DesiredGuest {
             slots: Default::default(),
             queues: Default::default(),
             guest_agent: false,
+            hardware: Default::default(),
         },
+        controls: Default::default(),
     }
 }
 

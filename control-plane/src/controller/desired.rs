@@ -1,9 +1,9 @@
 //! Derives the desired state of one node from the cluster's state.
 
 use godwit_proto::cluster::{
-    CpuChoice, DesiredGuest, DesiredState, DesiredVolume, FailoverPolicy, Guest, GuestMachine,
-    LeaseState, MachineCpu, MachineDisk, MachineNet, Move, Owner, PoolKind, ResourceLimits, Role,
-    Volume,
+    ChangeStatus, CpuChoice, DesiredControls, DesiredGuest, DesiredState, DesiredVolume,
+    FailoverPolicy, Guest, GuestMachine, LeaseState, MachineCpu, MachineDisk, MachineNet, Move,
+    Owner, PoolKind, ResourceLimits, Role, RunIntent, Volume,
 };
 use godwit_proto::id::{Epoch, NodeId};
 
@@ -79,7 +79,11 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
         epoch,
         revives: revivable(state, guest),
         role,
-        intent: guest.intent,
+        intent: if guest.controls.is_rebooting {
+            RunIntent::Stopped
+        } else {
+            guest.intent
+        },
         leased,
         // Independent of the current policy: the previous owner may still hold that lease.
         lease_pool: shared.next().map(|disk| disk.pool.clone()),
@@ -96,6 +100,18 @@ fn desired_guest(state: &State, guest: &Guest, (epoch, role): (Epoch, Role)) -> 
             ..guest.tuning.limits
         },
         aborted: Some(aborted).filter(|aborted| *aborted > epoch),
+        controls: DesiredControls {
+            is_paused: guest.controls.is_paused,
+            target: state.hardware_target(guest).filter(|_| {
+                guest.controls.change.as_ref().is_some_and(|change| {
+                    matches!(
+                        change.status,
+                        ChangeStatus::Applying | ChangeStatus::AwaitsGuest(_)
+                    )
+                })
+            }),
+            is_changing: guest.controls.is_changing(),
+        },
     }
 }
 
@@ -197,5 +213,6 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
         guest_agent: template.guest_agent,
         slots: template.slots.clone(),
         queues: template.queues,
+        hardware: template.hardware,
     }
 }

@@ -52,6 +52,10 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
             FeatureLevel::COMMITTED,
             "setting a VM's limits, start priority or pinning",
         ),
+        Command::Guest(GuestCommand::Control { .. }) => (
+            FeatureLevel::COMMITTED,
+            "pausing, rebooting, renaming, protecting or changing a running VM",
+        ),
         Command::Migration(MigrationCommand::PrepareInPlace { .. }) => {
             (FeatureLevel::COMMITTED, "upgrading a VM in place")
         }

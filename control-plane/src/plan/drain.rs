@@ -138,6 +138,11 @@ pub(super) fn source_blocker(state: &State, guest: &Guest, node: NodeId) -> Opti
             "the node with its disks is down",
             "start the node",
         ),
+        _ if guest.controls.is_busy() => (
+            ErrorCode::WrongState,
+            "it is rebooting or changing its hardware",
+            "wait until that has finished",
+        ),
         _ if moves(guest) => return None,
         _ => (
             ErrorCode::WrongState,

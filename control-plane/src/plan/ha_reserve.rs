@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::{
-    Command, FailoverPolicy, Guest, GuestCommand, GuestTemplate, NodeCommand, OperationKind, Owner,
-    RunIntent, Scheduling,
+    Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestTemplate, NodeCommand,
+    OperationKind, Owner, RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, NodeId, OperationId};
@@ -159,6 +159,13 @@ fn check_guest_command(state: &State, command: &GuestCommand) -> Result<(), Code
         GuestCommand::Update {
             guest, template, ..
         } => check_size(state, *guest, template),
+        GuestCommand::Control { guest, control, .. } => match &**control {
+            GuestControl::Change {
+                wanted,
+                use_reserve: false,
+            } => check_change(state, *guest, wanted),
+            _ => Ok(()),
+        },
         GuestCommand::SetPolicy {
             guest, failover, ..
         } => check_policy(state, *guest, *failover),
@@ -190,6 +197,40 @@ fn check_size(state: &State, id: GuestId, template: &GuestTemplate) -> Result<()
         before.restart(guest);
         before
     })
+}
+
+/// A running guest keeps what it gives up until its node has reported that.
+fn check_change(state: &State, id: GuestId, wanted: &GuestTemplate) -> Result<(), CodedError> {
+    let Some(guest) = state.guest(id) else {
+        return Ok(());
+    };
+    let (Owner::Node { node, .. }, Ok((mut template, _))) =
+        (guest.ownership.owner, state.plan_change(guest, wanted))
+    else {
+        return Ok(());
+    };
+    template.vcpus = template.vcpus.max(wanted.vcpus);
+    template.memory_bytes = template.memory_bytes.max(wanted.memory_bytes);
+    let refusal = RefusedChange {
+        sentence: format!("cannot change VM {}", guest.meta.name),
+        fix: "add a node, or ask for less memory or fewer vCPUs",
+        has_force: true,
+    };
+    let mut after = Outlook::of(state);
+    let counted = after.guest(id).cloned();
+    let node = counted
+        .as_ref()
+        .and_then(|counted| counted.ownership.hosts().next())
+        .unwrap_or(node);
+    after.put(
+        counted.as_ref(),
+        &Guest {
+            template,
+            ..guest.clone()
+        },
+        node,
+    );
+    after.check(&refusal, || Outlook::of(state))
 }
 
 /// A running guest that is to be restarted elsewhere from now on needs a place there.

@@ -66,6 +66,7 @@ pub(super) enum Signal {
 }
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "most events are messages")]
 pub(super) enum Event {
     Deliver {
         from: usize,

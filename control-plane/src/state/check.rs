@@ -5,6 +5,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::device::Queues;
 use godwit_proto::guest::{HugePages, Kernel};
+use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::PAGE_BYTES;
 
 use super::refusal::Refusal;
@@ -151,6 +152,7 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         let problem = format!("must be a multiple of the page size ({page} bytes)");
         return Err(Refusal::invalid("memory", problem));
     }
+    hardware(template)?;
     labels("node selector", &template.node_selector)?;
     // The limit for a firmware path is that of its spelling in released versions, which must agree.
     let released = template.at_level(FeatureLevel::INITIAL);
@@ -201,7 +203,7 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         }
     }
     // Logs of the releases may contain VMs with more devices than slots, which fail only when they start.
-    if !template.slots.is_implied()
+    if (!template.slots.is_implied() || template.hardware != HardwareOptions::default())
         && let Err(error) = template.devices()
     {
         return Err(Refusal::invalid(
@@ -224,6 +226,42 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         ));
     }
     Ok(())
+}
+
+/// A maximum below the VM's size is allowed, and means that the VM cannot grow.
+fn hardware(template: &GuestTemplate) -> Result<(), Refusal> {
+    let options = &template.hardware;
+    let (field, problem) = if options.max_vcpus > limits::MAX_GUEST_VCPUS {
+        (
+            "maximum vCPUs",
+            format!("must be at most {}", limits::MAX_GUEST_VCPUS),
+        )
+    } else if options.max_memory_bytes != 0
+        && !limits::GUEST_MEMORY_BYTES.contains(&options.max_memory_bytes)
+    {
+        (
+            "maximum memory",
+            "must be 16 MiB to 1 TiB; a size without a unit is in bytes".into(),
+        )
+    } else if options.min_memory_bytes != 0
+        && !(*limits::GUEST_MEMORY_BYTES.start()..=template.memory_bytes)
+            .contains(&options.min_memory_bytes)
+    {
+        (
+            "minimum memory",
+            "must be between 16 MiB and the VM's memory, or 0".into(),
+        )
+    } else if options.min_memory_bytes != 0 && !options.balloon {
+        ("minimum memory", "requires the balloon".into())
+    } else if options.balloon && template.huge_pages == HugePages::Huge2M {
+        (
+            "balloon",
+            "cannot return reserved huge pages; turn it off".into(),
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::invalid(field, problem))
 }
 
 pub(super) fn settings(settings: &Settings) -> Result<(), Refusal> {

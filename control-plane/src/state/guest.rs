@@ -6,8 +6,10 @@ use godwit_proto::cluster::{
     RunIntent, Window, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::hardware::Headroom;
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 
+use super::guest_control::check_unprotected;
 use super::ownership::as_restarted;
 use super::{Context, Refusal, State, backup, check, tuning};
 use crate::scheduler::Purpose;
@@ -36,7 +38,7 @@ impl State {
                 generation: Generation::new(1),
                 ..Meta::default()
             },
-            template: new.template.clone(),
+            template: without_headroom(&new.template),
             failover: new.failover,
             leased_from: Generation::new(1),
             intent: RunIntent::Stopped,
@@ -52,11 +54,12 @@ impl State {
             options: new.options.clone(),
             tuning: new.tuning,
             backups: None,
+            controls: Default::default(),
         }
     }
 
     /// The CPU features that a new guest is promised before its first start.
-    fn promised(&self, cpu: CpuChoice) -> Option<godwit_proto::id::BaselineId> {
+    pub(super) fn promised(&self, cpu: CpuChoice) -> Option<godwit_proto::id::BaselineId> {
         self.settings.baseline.filter(|_| cpu == CpuChoice::Cluster)
     }
 
@@ -102,7 +105,13 @@ impl State {
                 tuning,
                 expected,
             } => self.tune(context, *guest, **tuning, *expected),
+            GuestCommand::Control {
+                guest,
+                control,
+                expected,
+            } => self.control(context, *guest, control, *expected),
             GuestCommand::Delete { guest, expected } => {
+                check_unprotected(self.guests.want(*guest)?)?;
                 self.delete_guest(context, *guest, *expected)
             }
         }
@@ -244,12 +253,13 @@ impl State {
         let mut guest = self.want_stopped(id, expected, "stop it first")?;
         check_gone(&guest)?;
         self.check_template(id, template, guest.failover)?;
+        self.check_new_nat_addresses(&guest.template, template)?;
         let volume_node = self.volume_node(&guest);
         self.detach(context, &guest);
         if guest.template.volumes != template.volumes {
             backup::end_tracking(&mut guest);
         }
-        guest.template = template.clone();
+        guest.template = without_headroom(template);
         guest.baseline = self.promised(template.cpu);
         guest.meta.generation = guest.meta.generation.next();
         self.attach(context, &guest);
@@ -307,7 +317,20 @@ impl State {
         node: NodeId,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
+        self.start_with(context, id, node, expected, None)
+    }
+
+    /// `headroom` is that of the snapshot whose memory the VM resumes.
+    pub(super) fn start_with(
+        &mut self,
+        context: &Context<'_>,
+        id: GuestId,
+        node: NodeId,
+        expected: Option<Revision>,
+        headroom: Option<Headroom>,
+    ) -> Result<ObjectRef, Refusal> {
         let mut guest = self.want_stopped(id, expected, "it is already started")?;
+        guest.template.hardware.headroom = headroom;
         self.check_fits(&guest, node, Purpose::Start)?;
         if guest.intent == RunIntent::Stopped {
             // An automatic restart is exempt: a VM without its port is better than one that stays down.
@@ -337,6 +360,7 @@ impl State {
             });
         }
         guest.intent = RunIntent::Stopped;
+        (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
         guest.meta.generation = guest.meta.generation.next();
         let message = format!("stopping VM {}", guest.meta.name);
         self.put_guest(context, guest);
@@ -374,14 +398,24 @@ impl State {
             ObservedState::Running | ObservedState::Paused => {
                 // A running guest holds every lease that it needs, so no other copy can be left.
                 guest.ownership.lingers &= report.state != ObservedState::Running;
+                // The file of a disk that is being added may not exist yet.
+                if !guest.controls.is_changing() || guest.observed.state == ObservedState::Starting
+                {
+                    self.note_volumes_used(&guest);
+                }
                 guest.observed.state = report.state.clone();
                 guest.observed.at = context.now;
                 guest.observed.failed_on.clear();
-                self.note_volumes_used(&guest);
                 if let Owner::Node { node, .. } = guest.ownership.owner {
                     self.settle_volumes(context, &guest, node);
                 }
                 self.put_guest(context, guest);
+                Ok(object)
+            }
+            ObservedState::Stopped if guest.controls.is_rebooting => {
+                let message = format!("VM {} shut down to reboot", guest.meta.name);
+                self.ended(context, &guest, report, EventKind::Stopped, message)?;
+                self.finish_reboot(context, guest.id, report.node);
                 Ok(object)
             }
             ObservedState::Stopped => {
@@ -502,4 +536,11 @@ pub(super) fn check_gone(guest: &Guest) -> Result<(), Refusal> {
             fix: "start the VM; it will run once the lost node has released its disk",
         }),
     }
+}
+
+/// Only the start of a VM gives it a headroom.
+fn without_headroom(template: &GuestTemplate) -> GuestTemplate {
+    let mut template = template.clone();
+    template.hardware.headroom = None;
+    template
 }

@@ -462,6 +462,12 @@ pub(super) fn live_source(guest: &Guest) -> Result<(NodeId, Epoch), Refusal> {
     if guest.intent == RunIntent::Stopped {
         return refuse("is being stopped", "");
     }
+    if guest.controls.is_rebooting {
+        return refuse("is rebooting", "wait until it is running again");
+    }
+    if guest.controls.is_changing() {
+        return refuse("is changing its hardware", "try again in a few seconds");
+    }
     let moves = matches!(
         guest.observed.state,
         ObservedState::Running | ObservedState::Paused

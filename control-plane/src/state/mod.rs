@@ -26,6 +26,8 @@ mod disk_copy;
 mod drain_plan;
 mod feature_level;
 mod guest;
+mod guest_control;
+mod hardware_change;
 mod image;
 mod in_place;
 mod journal;

@@ -5,6 +5,21 @@ use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachm
 use super::{Refusal, State};
 
 impl State {
+    /// Checks the NICs that a change adds.
+    pub(super) fn check_new_nat_addresses(
+        &self,
+        old: &GuestTemplate,
+        new: &GuestTemplate,
+    ) -> Result<(), Refusal> {
+        let mut added = new.clone();
+        added.networks.retain(|nic| {
+            old.networks
+                .iter()
+                .all(|old| (old.network, old.mac) != (nic.network, nic.mac))
+        });
+        self.check_nat_addresses(&added)
+    }
+
     /// Applies from feature level 3, so that older logs replay unchanged.
     pub(super) fn check_nat_addresses(&self, new: &GuestTemplate) -> Result<(), Refusal> {
         if self.feature_level() < FeatureLevel::COMMITTED {

@@ -10,6 +10,7 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
 
+use super::hardware_change::begin_change;
 use super::{Context, Refusal, State};
 use crate::scheduler::{Demand, Purpose, Rejection, boot_cpu, check};
 
@@ -21,6 +22,8 @@ pub(crate) fn as_restarted(guest: &Guest) -> Guest {
     guest.ownership.owner = Owner::Nobody;
     guest.ownership.revives = None;
     guest.boot_cpu = None;
+    guest.template.hardware.headroom = None;
+    (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
     if guest.template.cpu == CpuChoice::Host {
         guest.baseline = None;
     }
@@ -103,6 +106,10 @@ impl State {
             };
         }
         guest.boot_cpu = boot_cpu(self, guest.template.cpu, self.nodes.want(node)?);
+        guest.template.hardware.headroom = self.headroom_on(&guest.template, node);
+        if guest.controls.change.is_some() {
+            begin_change(&mut guest);
+        }
         let epoch = guest.ownership.highest.next();
         guest.ownership = Ownership {
             highest: epoch,
@@ -124,6 +131,7 @@ impl State {
     /// Removes the owner of a guest, because the guest has ended or its owner is gone for good.
     pub(super) fn release(&mut self, context: &Context<'_>, guest: &Guest, state: ObservedState) {
         let mut guest = as_restarted(guest);
+        self.apply_pending_change(context, &mut guest);
         guest.observed.state = state;
         guest.observed.at = context.now;
         self.put_guest(context, guest);

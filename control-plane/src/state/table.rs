@@ -17,7 +17,7 @@ use super::snapshot::{FrozenTable, restore_object};
 /// The most characters of a name that an error repeats.
 const MAX_QUOTED: usize = 80;
 
-/// The objects of one kind. An object keeps its name. Copies of the table share the objects that
+/// The objects of one kind. Copies of the table share the objects that
 /// have not changed since.
 #[derive(Clone, Debug)]
 pub(super) struct Table<T: Object> {
@@ -103,7 +103,11 @@ impl<T: Object> Table<T> {
     /// Stores a new object, or a new version of an existing one.
     pub(super) fn put(&mut self, object: T) {
         let id = object.id();
-        if T::UNIQUE_NAMES && !self.objects.contains_key(&id) {
+        let old = self.objects.get(&id).map(|old| &old.meta().name);
+        if T::UNIQUE_NAMES && old != Some(&object.meta().name) {
+            if let Some(old) = old {
+                self.names.remove(old);
+            }
             self.names.insert(object.meta().name.clone(), id);
         }
         self.objects.insert(id, Arc::new(object));

@@ -80,6 +80,7 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         tuning: guest.tuning.into(),
         start: false,
         node: None,
+        hardware: Default::default(),
     };
     VmDefinition {
         guest: request,

@@ -221,6 +221,7 @@ pub(super) fn new_guest_with(
                 None if state.feature_level() >= FeatureLevel::COMMITTED => Queues::PerVcpu,
                 None => Queues::default(),
             },
+            hardware: Default::default(),
         },
         failover: request.failover.into(),
         tuning: request.tuning.over(GuestTuning::default()),

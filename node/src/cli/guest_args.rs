@@ -127,6 +127,7 @@ impl GuestArgs {
             uuid: self.uuid,
             fallback_firmware: godwit_system::firmware::fallback(),
             guest_agent: false,
+            hardware: Default::default(),
         }
     }
 

@@ -51,6 +51,7 @@ fn spec() -> GuestSpec {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 

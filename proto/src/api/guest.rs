@@ -3,12 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Failure, GuestUsage, LabelMap, Named, NetworkCard, NewNetworkCard, Processor, Time, Tuning, yes,
+    Failure, GuestUsage, Hardware, LabelMap, Named, NetworkCard, NewNetworkCard, Processor, Time,
+    Tuning, yes,
 };
 #[cfg(feature = "schema")]
 use crate::cluster::limits;
-use crate::cluster::{CpuChoice, CpuLevel, FailoverPolicy, ObservedState, RunIntent};
-use crate::guest;
 use crate::migrate::Terms;
 
 /// `POST /v1/guests`: the VM to create.
@@ -59,6 +58,10 @@ pub struct CreateGuest {
     /// Whether the VM has a virtio-serial channel for `qemu-guest-agent`. Requires feature level 3.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub guest_agent: bool,
+    /// Hot plug, the balloon, the watchdog and the system UUID. They require feature level 3, from which on the first three are
+    /// on by default.
+    #[serde(default, skip_serializing_if = "Hardware::is_empty")]
+    pub hardware: Hardware,
     /// Labels that a node must have to run the VM.
     #[serde(default)]
     pub node_selector: LabelMap,
@@ -98,6 +101,7 @@ impl CreateGuest {
             queues: None,
             rng: true,
             guest_agent: false,
+            hardware: Hardware::default(),
             node_selector: LabelMap::new(),
             failover: Failover::default(),
             replicas: None,
@@ -245,7 +249,7 @@ pub struct MigrateGuest {
     pub terms: Terms,
 }
 
-/// `PUT /v1/guests/{guest}/size`: resizes a stopped VM. Omitted fields are unchanged.
+/// `PUT /v1/guests/{guest}/size`: resizes a running or stopped VM. Omitted fields are unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -366,6 +370,21 @@ pub struct Guest {
     /// Whether the VM has a channel for the guest agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub guest_agent: bool,
+    /// Hot plug, the balloon, the watchdog and the system UUID.
+    #[serde(default, skip_serializing_if = "Hardware::is_empty")]
+    pub hardware: Hardware,
+    /// A change of the VM's hardware that is not in effect yet. The other fields show what the VM has now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pending: Option<super::PendingChange>,
+    /// Whether the VM cannot be deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delete_protection: bool,
+    /// Whether a user has paused the VM.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pause_requested: bool,
+    /// Whether the VM is being shut down in order to start again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rebooting: bool,
     /// The backup status. Absent until the first backup has begun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<super::BackupStatus>,
@@ -487,167 +506,6 @@ impl GuestState {
             Self::Paused => "paused",
             Self::Failed => "failed",
             Self::Unknown => "unknown",
-        }
-    }
-}
-
-impl From<&ObservedState> for GuestState {
-    fn from(state: &ObservedState) -> Self {
-        match state {
-            ObservedState::Stopped => Self::Stopped,
-            ObservedState::Starting => Self::Starting,
-            ObservedState::Running => Self::Running,
-            ObservedState::Paused => Self::Paused,
-            ObservedState::Failed(_) => Self::Failed,
-            ObservedState::Unknown => Self::Unknown,
-        }
-    }
-}
-
-impl From<RunIntent> for Intent {
-    fn from(intent: RunIntent) -> Self {
-        match intent {
-            RunIntent::Running => Self::Running,
-            RunIntent::Stopped => Self::Stopped,
-        }
-    }
-}
-
-impl From<guest::HugePages> for HugePages {
-    fn from(pages: guest::HugePages) -> Self {
-        match pages {
-            guest::HugePages::None => Self::None,
-            guest::HugePages::Transparent => Self::Transparent,
-            guest::HugePages::Huge2M => Self::Huge2M,
-        }
-    }
-}
-
-impl From<HugePages> for guest::HugePages {
-    fn from(pages: HugePages) -> Self {
-        match pages {
-            HugePages::None => Self::None,
-            HugePages::Transparent => Self::Transparent,
-            HugePages::Huge2M => Self::Huge2M,
-        }
-    }
-}
-
-impl From<CpuChoice> for Cpu {
-    fn from(choice: CpuChoice) -> Self {
-        match choice {
-            CpuChoice::Cluster => Self::Cluster,
-            CpuChoice::Host => Self::Host,
-            CpuChoice::Level(CpuLevel::V2) => Self::V2,
-            CpuChoice::Level(CpuLevel::V3) => Self::V3,
-            CpuChoice::Level(CpuLevel::V4) => Self::V4,
-        }
-    }
-}
-
-impl From<Cpu> for CpuChoice {
-    fn from(cpu: Cpu) -> Self {
-        match cpu {
-            Cpu::Cluster => Self::Cluster,
-            Cpu::Host => Self::Host,
-            Cpu::V2 => Self::Level(CpuLevel::V2),
-            Cpu::V3 => Self::Level(CpuLevel::V3),
-            Cpu::V4 => Self::Level(CpuLevel::V4),
-        }
-    }
-}
-
-impl From<FailoverPolicy> for Failover {
-    fn from(policy: FailoverPolicy) -> Self {
-        match policy {
-            FailoverPolicy::Never => Self::Never,
-            FailoverPolicy::Restart { priority } => Self::Restart { priority },
-        }
-    }
-}
-
-impl From<Failover> for FailoverPolicy {
-    fn from(failover: Failover) -> Self {
-        match failover {
-            Failover::Never => Self::Never,
-            Failover::Restart { priority } => Self::Restart { priority },
-        }
-    }
-}
-
-impl From<guest::BootSpec> for Boot {
-    fn from(boot: guest::BootSpec) -> Self {
-        Self {
-            kernel: match boot.kernel {
-                guest::Kernel::BuiltIn => None,
-                guest::Kernel::File(path)
-                | guest::Kernel::Firmware(path)
-                | guest::Kernel::CloudHv(path) => Some(path),
-            },
-            initrd: boot.initrd,
-            cmdline: boot.cmdline,
-        }
-    }
-}
-
-impl From<Boot> for guest::BootSpec {
-    fn from(boot: Boot) -> Self {
-        Self {
-            kernel: boot
-                .kernel
-                .map_or(guest::Kernel::BuiltIn, guest::Kernel::File),
-            initrd: boot.initrd,
-            cmdline: boot.cmdline,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_is_enough_for_a_guest_that_is_started() {
-        let guest: CreateGuest = serde_json::from_str(r#"{"name": "a"}"#).unwrap();
-        assert_eq!((guest.vcpus, guest.memory_bytes), (1, 512 << 20));
-        assert!(guest.start && guest.rng && guest.node.is_none());
-        assert_eq!(guest.failover, Failover::Never);
-        assert_eq!(guest, CreateGuest::new("a"));
-        let text = serde_json::to_string(&guest).unwrap();
-        assert_eq!(serde_json::from_str::<CreateGuest>(&text).unwrap(), guest);
-    }
-
-    #[test]
-    fn a_field_that_is_not_known_is_refused_wherever_it_is() {
-        for text in [
-            r#"{"name": "a", "vcpu": 2}"#,
-            r#"{"name": "a", "boot": {"kernal": "k"}}"#,
-            r#"{"name": "a", "disks": [{"volume": "v", "readonly": true}]}"#,
-            r#"{"name": "a", "failover": {"restart": {"rank": 1}}}"#,
-            r#"{"name": "a", "name": "b"}"#,
-        ] {
-            assert!(serde_json::from_str::<CreateGuest>(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn policies_are_a_word_or_have_their_values() {
-        let of = |text| serde_json::from_str::<Failover>(text).unwrap();
-        assert_eq!(of(r#""never""#), Failover::Never);
-        let restart = of(r#"{"restart": {"priority": 7}}"#);
-        assert_eq!(restart, Failover::Restart { priority: 7 });
-        assert_eq!(of(r#"{"restart": {}}"#), Failover::Restart { priority: 0 });
-        assert_eq!(
-            FailoverPolicy::from(restart),
-            FailoverPolicy::Restart { priority: 7 }
-        );
-    }
-
-    #[test]
-    fn states_are_named_as_in_json() {
-        for state in GuestState::ALL {
-            let json = serde_json::to_value(state).unwrap();
-            assert_eq!(json, state.name());
         }
     }
 }

@@ -29,6 +29,8 @@ mod drain;
 mod error;
 mod event;
 mod guest;
+mod guest_conversions;
+mod hardware;
 mod image;
 mod job;
 mod migration;
@@ -72,6 +74,7 @@ pub use guest::{
     Boot, Cpu, CreateGuest, Disk, Failover, Guest, GuestState, HugePages, Intent, MigrateGuest,
     Moving, NewDisk, Placed, SetPolicy, SetSize, StartGuest,
 };
+pub use hardware::*;
 pub use image::{Image, Seed, Startup};
 pub use job::*;
 pub use migration::{Migration, MigrationPhase, Reason};

@@ -34,7 +34,7 @@ pub struct NewNetworkCard {
     pub slot: Option<u8>,
 }
 
-/// `PUT /v1/guests/{guest}/nic`: changes a NIC of a stopped VM. Omitted fields are unchanged.
+/// `PUT /v1/guests/{guest}/nic`: changes a NIC; for a running VM, at its next start. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]

@@ -56,6 +56,9 @@ pub struct GuestUsage {
     /// Why the VM's CPU weight or limits are not in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits_error: Option<String>,
+    /// What the guest says about its memory. Absent without a balloon driver.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest_memory: Option<super::GuestMemory>,
 }
 
 /// The load of a node and of its guests, as one node tells it to another.

@@ -18,6 +18,7 @@ use crate::device::{Queues, Slots};
 use crate::field::{self, Optional, Required};
 use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
+use crate::hardware::HardwareOptions;
 use crate::id::{Epoch, Generation, GuestId, Incarnation, MigrationId, NodeId, Revision, VolumeId};
 use crate::record;
 use crate::record::Kind;
@@ -134,6 +135,9 @@ pub struct DesiredGuest {
     /// node may have a process for it.
     #[rkyv(with = Optional<{ field::name("desired.aborted") }>)]
     pub aborted: Option<Epoch>,
+    /// Whether it is paused, and how its hardware changes.
+    #[rkyv(with = Required<{ field::name("desired.controls") }, 3>)]
+    pub controls: super::DesiredControls,
 }
 
 /// The role of a node for a guest.
@@ -193,6 +197,9 @@ pub struct GuestMachine {
     /// Whether the VM has a channel for the guest agent.
     #[rkyv(with = Required<{ field::name("machine.agent") }, 3>)]
     pub guest_agent: bool,
+    /// The optional hardware.
+    #[rkyv(with = Required<{ field::name("machine.hardware") }, 3>)]
+    pub hardware: HardwareOptions,
 }
 
 /// The processor that a guest sees.

@@ -9,9 +9,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::released::SideRecords;
 use super::version_1::NodeCpuV1;
 use super::{
-    AdmittedMachine, Blocker, Capacity, Desired, DrainPlan, FailoverPolicy, GuestNote,
-    GuestOptions, GuestTemplate, GuestTuning, ImageCommand, Labels, MigrationCommand, NodeCpu,
-    ObservedState, PoolKind, RuleKind, Strength, VolumeContent,
+    AdmittedMachine, Blocker, Capacity, Desired, DrainPlan, FailoverPolicy, GuestControl,
+    GuestNote, GuestOptions, GuestTemplate, GuestTuning, ImageCommand, Labels, MigrationCommand,
+    NodeCpu, ObservedState, PoolKind, RuleKind, Strength, VolumeContent,
 };
 use crate::field::{self, Newest, Required};
 use crate::id::{
@@ -97,6 +97,11 @@ impl Command {
         if let Some(use_reserve) = self.use_reserve_mut() {
             *use_reserve = true;
         }
+        if let Self::Guest(GuestCommand::Control { control, .. }) = &mut self
+            && let GuestControl::Change { use_reserve, .. } = &mut **control
+        {
+            *use_reserve = true;
+        }
         self
     }
 
@@ -126,6 +131,9 @@ impl Command {
                 command,
                 NodeCommand::Cordon { .. } | NodeCommand::Drain { .. } | NodeCommand::Remove { .. }
             ),
+            Self::Guest(GuestCommand::Control { control, .. }) => {
+                matches!(**control, GuestControl::Change { .. })
+            }
             Self::Guest(command) => matches!(
                 command,
                 GuestCommand::Start { .. }
@@ -313,6 +321,15 @@ pub enum GuestCommand {
         guest: GuestId,
         /// The new tuning.
         tuning: Box<GuestTuning>,
+        /// The revision that the author read.
+        expected: Option<Revision>,
+    },
+    /// Pause, reboot, rename, protect or change the VM. Requires feature level 3.
+    Control {
+        /// The VM.
+        guest: GuestId,
+        /// What to do.
+        control: Box<GuestControl>,
         /// The revision that the author read.
         expected: Option<Revision>,
     },

@@ -10,6 +10,7 @@ use crate::device::{Queues, Slots};
 use crate::field::{self, Required};
 use crate::firmware::Firmware;
 use crate::guest::{BootSpec, HugePages};
+use crate::hardware::HardwareOptions;
 use crate::id::{BaselineId, Generation, GuestId, NetworkId, NodeId, Timestamp, VolumeId};
 use crate::record;
 use crate::record::Kind;
@@ -48,6 +49,9 @@ pub struct Guest {
     /// Its backup status, from its first backup on.
     #[rkyv(with = Required<{ field::name("vm.backups") }, 3>)]
     pub backups: Option<Box<super::GuestBackups>>,
+    /// Whether it is paused, rebooting or protected, and its pending change.
+    #[rkyv(with = Required<{ field::name("vm.controls") }, 3>)]
+    pub controls: super::GuestControls,
 }
 record!(Guest, Kind::Guest, version = 1; converted);
 
@@ -109,6 +113,9 @@ pub struct GuestTemplate {
     /// Whether the VM has a channel for the guest agent.
     #[rkyv(with = Required<{ field::name("vm.agent") }, 3>)]
     pub guest_agent: bool,
+    /// The optional hardware.
+    #[rkyv(with = Required<{ field::name("vm.hardware") }, 3>)]
+    pub hardware: HardwareOptions,
 }
 
 /// The processor that a guest sees.

@@ -51,6 +51,7 @@ mod entry;
 mod event;
 mod feature_level;
 mod guest;
+mod guest_control;
 mod guest_note;
 mod guest_options;
 mod guest_tuning;
@@ -101,6 +102,10 @@ pub use feature_level::{CommittedLevel, FeatureLevel, ProposerLevel, RaiseLevel}
 pub use guest::{
     CpuChoice, FailoverPolicy, Guest, GuestTemplate, NetworkAttachment, NicFilter, Observed,
     ObservedState, RunIntent, VolumeAttachment,
+};
+pub use guest_control::{
+    ChangeStatus, DesiredControls, GuestControl, GuestControls, HardwareChange, HardwareReport,
+    HardwareTarget,
 };
 pub use guest_note::GuestNote;
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};

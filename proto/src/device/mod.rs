@@ -21,6 +21,8 @@ pub use queues::Queues;
 const LAST_SLOT: u8 = 31;
 /// A Q35 has its LPC bridge in slot 31.
 const LAST_Q35_SLOT: u8 = 30;
+/// The last slot that can be hot plugged. The pointer stays in the next one, so that no added device displaces it.
+pub const LAST_HOT_PLUG_SLOT: u8 = 29;
 
 /// A PCI device of a VM.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -50,6 +52,10 @@ pub enum DeviceKind {
     Pointer,
     /// The virtio-serial port of the guest agent.
     GuestAgent,
+    /// The memory balloon.
+    Balloon,
+    /// The device that adds and removes memory. Its slot stays empty while the VM has no room to grow.
+    Memory,
 }
 
 impl DeviceKind {
@@ -61,12 +67,16 @@ impl DeviceKind {
             Self::Disk => 2,
             Self::Console | Self::GuestAgent => 3,
             Self::Rng => 4,
+            Self::Balloon => 5,
             Self::Cdrom => 8,
             Self::Pointer => 18,
+            Self::Memory => 24,
         }
     }
 
-    const fn is_disk_or_nic(self) -> bool {
+    /// Whether it is a disk, a CD-ROM drive or a NIC.
+    #[must_use]
+    pub const fn is_disk_or_nic(self) -> bool {
         matches!(self, Self::Disk | Self::Cdrom | Self::Nic)
     }
 }
@@ -199,8 +209,16 @@ impl<'a> DeviceSet<'a> {
         Self { devices, last_slot }
     }
 
-    /// The layout of a VM that stores no slots: disks, NICs, entropy device, guest agent, console and pointer, from slot 1 without
-    /// gaps. Existing VMs and snapshots rely on it, so it must never change.
+    fn with_memory_devices(mut self, has_balloon: bool, has_hot_plug: bool) -> Self {
+        self.devices
+            .extend(has_balloon.then_some((DeviceKind::Balloon, "balloon")));
+        self.devices
+            .extend(has_hot_plug.then_some((DeviceKind::Memory, "memory")));
+        self
+    }
+
+    /// The layout of a VM that stores no slots: disks, NICs, entropy device, guest agent, balloon, memory device,
+    /// console and pointer, from slot 1 without gaps. Existing VMs and snapshots rely on it, so it must never change.
     ///
     /// # Errors
     /// [`DeviceError::TooMany`].
@@ -288,6 +306,11 @@ impl<'a> DeviceSet<'a> {
             // The cluster does not store the slots of the devices that a node adds. They follow the last device, so that
             // they do not move into the gap that a removed one leaves.
             let first = match (kind, list.last()) {
+                (DeviceKind::Pointer, _)
+                    if list.iter().any(|device| device.kind == DeviceKind::Memory) =>
+                {
+                    LAST_HOT_PLUG_SLOT + 1
+                }
                 (DeviceKind::Console | DeviceKind::Pointer, Some(device)) => device.slot + 1,
                 _ => 1,
             };
@@ -326,7 +349,8 @@ impl GuestSpec {
             self.nets.iter().map(|net| &*net.id),
             (self.rng, self.guest_agent),
             if is_q35 { LAST_Q35_SLOT } else { LAST_SLOT },
-        );
+        )
+        .with_memory_devices(self.hardware.balloon, self.hardware.headroom.is_some());
         if self.console.is_some() {
             set.devices.push((DeviceKind::Console, "console"));
         }
@@ -356,12 +380,13 @@ impl GuestTemplate {
             self.volumes.iter().map(|disk| (&*disk.id, disk.read_only)),
             self.networks.iter().map(|nic| &*nic.id),
             (self.rng, self.guest_agent),
-            if has_firmware {
-                LAST_Q35_SLOT
-            } else {
-                LAST_SLOT
+            match (self.hardware.hot_plug, has_firmware) {
+                (true, _) => LAST_HOT_PLUG_SLOT,
+                (false, true) => LAST_Q35_SLOT,
+                (false, false) => LAST_SLOT,
             },
         )
+        .with_memory_devices(self.hardware.balloon, self.hardware.hot_plug)
     }
 }
 

@@ -144,6 +144,18 @@ pub enum PeerRequest {
     /// Whether a recovery has removed the sender, which need not be a member: [`PeerResponse::Text`], with the receiver's
     /// name if it has.
     WasRecovered,
+    /// Reset this VM of the receiver: [`PeerResponse::Done`].
+    ResetGuest {
+        /// The VM.
+        guest: GuestId,
+    },
+    /// Read the serial output of this VM of the receiver: [`PeerResponse::Text`] with a [`SerialLog`](crate::api::SerialLog).
+    SerialLog {
+        /// The VM.
+        guest: GuestId,
+        /// The epoch and the offset at which the last response ended.
+        after: Option<Box<(Epoch, u64)>>,
+    },
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

@@ -20,10 +20,12 @@
 //! build speaks version V and V-1 ([`VERSIONS`]): so a daemon can control guest processes that an older build
 //! started, and an older daemon those of a newer build.
 
+mod control;
 mod mandate;
 mod request;
 mod response;
 
+pub use control::{Control, HardwareStatus, NewDevice};
 pub use mandate::{
     Departure, DiskTerms, Leaving, Mandate, MandateState, MandateStatus, Origin, Parting, Proof,
 };

@@ -148,13 +148,19 @@ pub enum Request {
     CreateFromMemory(Box<GuestSpec>),
     /// Query the guest agent: [`Response::Json`](super::Response::Json) with a [`GuestAgent`](crate::api::GuestAgent).
     GuestAgent,
+    /// Change the running VM.
+    Control(Box<super::Control>),
 }
 
 impl Request {
     /// The request that builds this VM, in the oldest form that preserves all of `spec`.
     #[must_use]
     pub fn create(spec: GuestSpec) -> Self {
-        match spec.slots.is_implied() && !spec.has_multiqueue_disk() && !spec.guest_agent {
+        match spec.slots.is_implied()
+            && !spec.has_multiqueue_disk()
+            && !spec.guest_agent
+            && spec.hardware == crate::hardware::HardwareOptions::default()
+        {
             true => Self::Create(spec),
             false => Self::CreateWithSlots(spec),
         }

@@ -140,6 +140,18 @@ impl DeviceStats {
     pub const PAGES: &str = "memory_pages";
     /// Counter during post-copy: the pages that the source does not have to send any more.
     pub const PRESENT_PAGES: &str = "present_pages";
+    /// Counter of the watchdog: the guest's panics that have not become events.
+    pub const PANICS: &str = "unreported_panics";
+    /// Counter of the watchdog: its resets that have not become events.
+    pub const WATCHDOG_RESETS: &str = "unreported_resets";
+    /// Value of the balloon: the memory that the guest is asked to give up.
+    pub const BALLOON_REQUESTED: &str = "balloon_requested_bytes";
+    /// Value of the balloon: the memory that the guest says it has given up.
+    pub const BALLOON_ACTUAL: &str = "balloon_actual_bytes";
+    /// Value of the balloon: the memory that the guest says it has; 0 if it has not said.
+    pub const GUEST_TOTAL: &str = "guest_total_bytes";
+    /// Value of the balloon: how much of that the guest says it could use without swapping.
+    pub const GUEST_AVAILABLE: &str = "guest_available_bytes";
 
     /// The value of a counter; 0 if the device has none of this name.
     #[must_use]
@@ -149,7 +161,7 @@ impl DeviceStats {
     }
 }
 
-/// A counter that never falls while the process lives.
+/// A counter, which never falls while the process lives, or a value of the balloon or the watchdog.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 pub struct NamedCounter {
     /// The counted quantity, with its unit: `read_bytes`.

@@ -15,6 +15,7 @@ pub mod cdrom;
 pub mod clock;
 pub mod console;
 pub mod firmware;
+pub mod hot_plug;
 pub mod input;
 pub mod irqchip;
 pub mod memory;

@@ -1,4 +1,4 @@
-//! The generic event device, which reports the power button.
+//! The generic event device, which reports the power button, and the watchdog.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -12,3 +12,17 @@ pub struct GedState {
     pub pending: u8,
 }
 record!(GedState, Kind::Ged, version = 1);
+
+/// The watchdog.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WatchdogState {
+    /// Whether the guest has started it.
+    pub is_running: bool,
+    /// The time that the guest has after each ping, in seconds.
+    pub timeout_s: u32,
+    /// What is left of that time, in milliseconds.
+    pub left_ms: u32,
+    /// Whether it caused the last reset.
+    pub has_fired: bool,
+}
+record!(WatchdogState, Kind::Watchdog, version = 1);

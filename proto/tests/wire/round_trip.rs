@@ -114,6 +114,7 @@ fn guest_spec() -> impl Strategy<Value = GuestSpec> {
                 uuid: None,
                 fallback_firmware: None,
                 guest_agent: false,
+                hardware: Default::default(),
             }
         })
 }

@@ -477,6 +477,7 @@ pub(crate) fn guest_spec() -> GuestSpec {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 
@@ -517,6 +518,7 @@ fn minimal_guest_spec() -> GuestSpec {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 

@@ -40,6 +40,7 @@ pub fn spec(cmdline: &str) -> GuestSpec {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 

@@ -175,6 +175,7 @@ fn spec(cmdline: &str) -> GuestSpec {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 

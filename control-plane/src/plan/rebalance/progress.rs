@@ -83,7 +83,7 @@ fn check<'a>(
     if guest.tuning.pinned {
         return Err("the VM was pinned".into());
     }
-    if !has_space && has_local_volumes(state, guest) {
+    if guest.controls.is_busy() || !has_space && has_local_volumes(state, guest) {
         return Ok(None);
     }
     // The state would reject the migration for as long as that lasts.

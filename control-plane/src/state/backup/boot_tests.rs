@@ -39,7 +39,7 @@ impl State {
     }
 
     /// A snapshot or a job would keep the VM from being deleted.
-    pub(super) fn check_not_test_vm(&self, guest: GuestId) -> Result<(), Refusal> {
+    pub(in crate::state) fn check_not_test_vm(&self, guest: GuestId) -> Result<(), Refusal> {
         let owns = |job: &&Job| self.test_vm_of(job).is_some_and(|vm| vm.id == guest);
         self.objects::<Job>().find(owns).map_or(Ok(()), |job| {
             Err(self.in_use(ObjectRef::Guest(guest), format!("job {}", job.meta.name)))

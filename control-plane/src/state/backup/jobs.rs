@@ -272,7 +272,7 @@ impl State {
             } => {
                 let size_bytes = self
                     .guest(*guest)
-                    .map_or(0, |guest| guest.template.memory_bytes)
+                    .map_or(0, |guest| guest.template.memory_file_bytes())
                     + MEMORY_TRAILER_BYTES;
                 planned.extend(planned.first().map(|first| PlannedVolume {
                     size_bytes,

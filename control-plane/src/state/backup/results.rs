@@ -157,7 +157,15 @@ impl State {
                 .keep(template.slots.stored())
                 .unwrap_or_default();
         }
-        let resumes = start && snapshot.memory.is_some();
+        let macs =
+            |template: &GuestTemplate| Vec::from_iter(template.networks.iter().map(|nic| nic.mac));
+        let has_same_nics =
+            networks(&template) == before && macs(&template) == macs(&snapshot.template);
+        if start && snapshot.memory.is_some() && !has_same_nics {
+            result.notes.push("the VM was booted instead of resumed, because its NICs have changed since the snapshot".into());
+        }
+        let resumes = start && snapshot.memory.is_some() && has_same_nics;
+        let headroom = template.hardware.headroom.take().filter(|_| resumes);
         if resumes || template.cpu != guest.template.cpu {
             let is_promised = resumes || template.cpu == CpuChoice::Cluster;
             guest.baseline = snapshot
@@ -175,7 +183,7 @@ impl State {
         self.put_guest(context, guest);
         self.end_drains(context, volume_node.as_slice());
         if let Some(node) = job.node.filter(|_| start) {
-            match self.start(context, id, node, None) {
+            match self.start_with(context, id, node, None, headroom) {
                 Ok(_) => {
                     result.resumes = self
                         .guest(id)

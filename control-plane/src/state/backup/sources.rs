@@ -188,6 +188,7 @@ impl State {
             _ if self.has_unconverted_volumes(guest) => JobPlace::Nowhere(format!(
                 "VM {name} has not been restarted or migrated since the upgrade"
             )),
+            Owner::Node { .. } if guest.controls.is_busy() => JobPlace::Later,
             _ if self.migration_of(guest).is_some() || self.follows(guest.id).is_some() => {
                 JobPlace::Later
             }

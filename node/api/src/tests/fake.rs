@@ -46,6 +46,7 @@ const GUEST_USAGE: GuestUsage = GuestUsage {
     sent_bytes_per_second: Some(0),
     outdated: false,
     limits_error: None,
+    guest_memory: None,
 };
 
 /// A fake cluster.

@@ -81,6 +81,11 @@ fn view(
         slot: slot(&card.id),
     });
     api::Guest {
+        hardware: Default::default(),
+        pending: None,
+        delete_protection: false,
+        pause_requested: false,
+        rebooting: false,
         id: guest.id.to_string(),
         name: guest.meta.name.clone(),
         labels: label_map(&guest.labels()),

@@ -3,8 +3,8 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    AbortCause, BackupCommand, ClusterCommand, Command, GuestCommand, Job, MigrationCommand,
-    NodeCommand, RebalanceCommand, ReplicaChange, ReplicaCommand,
+    AbortCause, BackupCommand, ClusterCommand, Command, GuestCommand, GuestControl, Job,
+    MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange, ReplicaCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -55,6 +55,11 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),
         Command::Guest(GuestCommand::Report(report)) => itself(report.node, "report"),
+        Command::Guest(GuestCommand::Control { control, .. }) => match &**control {
+            GuestControl::Report(report) => itself(report.node, "report"),
+            GuestControl::Progress(node, _) => itself(*node, "report"),
+            _ => Ok(()),
+        },
         Command::Guest(GuestCommand::FailOver { .. }) => leader("fail over a VM"),
         Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
             end(target(*migration), "report a migration as ready")

@@ -234,6 +234,7 @@ mod tests {
             uuid: None,
             fallback_firmware: None,
             guest_agent: false,
+            hardware: Default::default(),
         };
         let moves = vec![MigrationId::from_bytes([7; 16])];
         let described = Described { spec, moves };

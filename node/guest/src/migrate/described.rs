@@ -191,6 +191,7 @@ mod tests {
             uuid: None,
             fallback_firmware: None,
             guest_agent: false,
+            hardware: Default::default(),
         }
     }
 

@@ -242,6 +242,7 @@ impl Create {
             tuning: self.tuning.request(),
             start: !self.no_start,
             node: self.node.clone(),
+            hardware: Default::default(),
         })
     }
 }

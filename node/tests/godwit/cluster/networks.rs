@@ -374,6 +374,7 @@ fn a_process_opens_no_tap_by_name_once_it_was_handed_taps() {
         uuid: None,
         fallback_firmware: None,
         guest_agent: false,
+        hardware: Default::default(),
     };
     let refused = process.client().unwrap().create(&spec).unwrap_err();
     assert_eq!(refused.coded().code(), ErrorCode::Tap, "{refused}");

@@ -153,6 +153,8 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
             slots: Default::default(),
             queues: Default::default(),
             guest_agent: false,
+            hardware: Default::default(),
         },
+        controls: Default::default(),
     }
 }

@@ -185,6 +185,7 @@ fn template() -> GuestTemplate {
         slots: Default::default(),
         queues: Default::default(),
         guest_agent: false,
+        hardware: Default::default(),
     }
 }
 
@@ -213,6 +214,7 @@ fn guest(owner: Owner) -> Guest {
         options: Default::default(),
         tuning: Default::default(),
         backups: None,
+        controls: Default::default(),
     }
 }
 

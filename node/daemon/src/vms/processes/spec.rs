@@ -60,6 +60,7 @@ pub(super) fn spec(
         slots: Default::default(),
         uuid: Some(launch.guest),
         fallback_firmware: firmware::fallback(),
+        hardware: Default::default(),
     };
     let queues = machine.queues.count(machine.vcpus);
     for disk in &mut spec.disks {
@@ -212,6 +213,7 @@ mod tests {
             slots: Default::default(),
             queues: Default::default(),
             guest_agent: false,
+            hardware: Default::default(),
         }
     }
 

@@ -1,0 +1,124 @@
+//! Pausing, rebooting, renaming and protecting a VM, and changing its hardware while it runs (`docs/spec/hot-plug.md`).
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::GuestTemplate;
+use crate::id::{Epoch, Generation, NodeId};
+
+/// What users have requested of a VM, besides its configuration.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct GuestControls {
+    /// Whether its vCPUs are to stay stopped.
+    pub is_paused: bool,
+    /// Whether it is being shut down in order to start again.
+    pub is_rebooting: bool,
+    /// Whether it cannot be deleted.
+    pub is_protected: bool,
+    /// A change of its hardware that is not in effect yet.
+    pub change: Option<Box<HardwareChange>>,
+}
+
+impl GuestControls {
+    /// Whether migrations and jobs must wait.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.is_rebooting || self.is_changing()
+    }
+
+    /// Whether the VM's process may have other hardware than its template says.
+    #[must_use]
+    pub fn is_changing(&self) -> bool {
+        self.change
+            .as_ref()
+            .is_some_and(|change| change.status == ChangeStatus::Applying)
+    }
+}
+
+/// A change of a running VM. Its template has what is added from the beginning, and what is removed until the end.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct HardwareChange {
+    /// The configuration at the next start. It has no disk or NIC that the template lacks.
+    pub wanted: GuestTemplate,
+    /// Why it is not in effect.
+    pub status: ChangeStatus,
+}
+
+/// Why a change is not in effect.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum ChangeStatus {
+    /// The VM's node is applying it.
+    Applying,
+    /// The guest has not done its part, and may still do it.
+    AwaitsGuest(String),
+    /// The rest needs a restart.
+    NeedsRestart,
+    /// The node has failed. A device that it could not add is no longer wanted.
+    Failed(String),
+}
+
+/// A command about a VM. Requires feature level 3.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum GuestControl {
+    /// Stop its vCPUs.
+    Pause,
+    /// Let them continue.
+    Resume,
+    /// Shut it down, and start it again.
+    Reboot,
+    /// Give it this name.
+    Rename(String),
+    /// Set whether it cannot be deleted.
+    Protect(bool),
+    /// Change its hardware while it runs. The slots and the headroom of `wanted` are ignored.
+    Change {
+        /// The whole new configuration.
+        wanted: Box<GuestTemplate>,
+        /// Whether the capacity that is reserved for failover (N+1) may be used.
+        use_reserve: bool,
+    },
+    /// Its owner has applied a change as far as it could.
+    Report(HardwareReport),
+    /// Its owner has found that the guest has done its part after all.
+    Progress(NodeId, Epoch),
+}
+
+/// The hardware of a VM's process after a change.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct HardwareReport {
+    /// The reporting node.
+    pub node: NodeId,
+    /// The epoch under which it owns the VM.
+    pub epoch: Epoch,
+    /// The generation that it has applied.
+    pub generation: Generation,
+    /// The IDs of the disks and NICs that the process still has open.
+    pub devices: Vec<String>,
+    /// Its vCPUs.
+    pub vcpus: u32,
+    /// The memory that the guest has or may take.
+    pub memory_bytes: u64,
+    /// [`ChangeStatus::AwaitsGuest`] or [`ChangeStatus::Failed`], if the target was not reached.
+    pub problem: Option<ChangeStatus>,
+}
+
+/// What a node is to do with a running VM.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
+pub struct DesiredControls {
+    /// Whether its vCPUs are to stay stopped.
+    pub is_paused: bool,
+    /// The part of a change that is possible while it runs.
+    pub target: Option<HardwareTarget>,
+    /// Whether the node may change the process. Otherwise it only watches whether the guest has reached `target`.
+    pub is_changing: bool,
+}
+
+/// The hardware that a running VM is to have: the devices of its machine except `remove`, and this size.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct HardwareTarget {
+    /// Its vCPUs.
+    pub vcpus: u32,
+    /// Its memory.
+    pub memory_bytes: u64,
+    /// The IDs of disks and NICs.
+    pub remove: Vec<String>,
+}
