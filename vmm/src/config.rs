@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use godwit_proto::device::{DeviceError, DeviceKind, DeviceList, Queues};
 use godwit_proto::guest::{self as spec, GuestSpec, Kernel};
+use godwit_proto::hardware::{MEMORY_BLOCK_BYTES, MEMORY_SECTION_BYTES};
 use godwit_proto::id::GuestId;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -15,6 +16,7 @@ use crate::devices::virtio::block::{BlockConfig, CacheMode, ID_BYTES};
 use crate::devices::virtio::net::{MAX_QUEUE_PAIRS, NetConfig};
 use crate::memory::layout::Platform;
 use crate::memory::ram::{MAX_BYTES, MIN_BYTES};
+use crate::memory::size::RamSize;
 use crate::memory::{HugePages, MemoryError};
 
 /// Most vCPUs of a guest.
@@ -67,6 +69,9 @@ pub enum ConfigError {
         /// The requested value.
         bytes: u64,
     },
+    /// The optional hardware is not possible.
+    #[error("invalid hardware options: {0}")]
+    Hardware(&'static str),
     /// Two devices have the same id.
     #[error("duplicate device ID {id:?}; device IDs must be unique")]
     DuplicateId {
@@ -137,6 +142,12 @@ pub(crate) struct GuestConfig {
     pub vcpus: u32,
     /// Bytes of memory.
     pub memory_bytes: u64,
+    /// The most memory that can be added, bytes.
+    pub added_memory_bytes: u64,
+    /// The most vCPUs; `None` without hot plug.
+    pub max_vcpus: Option<u32>,
+    /// Whether the guest has a watchdog and a panic notification device.
+    pub has_watchdog: bool,
     /// The pages that back the memory.
     pub huge_pages: HugePages,
     /// Which CPU the guest sees.
@@ -159,6 +170,15 @@ pub(crate) struct GuestConfig {
     pub nets: Vec<NetConfig>,
 }
 
+impl GuestConfig {
+    pub(crate) const fn ram_size(&self) -> RamSize {
+        RamSize {
+            boot: self.memory_bytes,
+            added: self.added_memory_bytes,
+        }
+    }
+}
+
 impl TryFrom<&GuestSpec> for GuestConfig {
     type Error = ConfigError;
 
@@ -169,6 +189,7 @@ impl TryFrom<&GuestSpec> for GuestConfig {
         }
         let huge_pages = huge_pages(spec.memory.huge_pages);
         check_memory(spec.memory.size_bytes, huge_pages)?;
+        check_hardware(spec)?;
         let kernel = match (&spec.boot.kernel, &spec.boot.initrd) {
             (Kernel::BuiltIn, None) => KernelConfig::BuiltIn,
             (Kernel::BuiltIn, Some(_)) => return Err(ConfigError::InitrdWithoutKernel),
@@ -207,6 +228,9 @@ impl TryFrom<&GuestSpec> for GuestConfig {
         Ok(Self {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory.size_bytes,
+            added_memory_bytes: RamSize::of(spec).added,
+            max_vcpus: spec.hardware.headroom.map(|headroom| headroom.max_vcpus),
+            has_watchdog: spec.hardware.watchdog,
             huge_pages,
             cpu: spec.cpu_profile.parse()?,
             kernel,
@@ -237,6 +261,28 @@ fn check_memory(bytes: u64, huge_pages: HugePages) -> Result<(), ConfigError> {
         return Err(MemoryError::Size { bytes, page_bytes }.into());
     }
     Ok(())
+}
+
+fn check_hardware(spec: &GuestSpec) -> Result<(), ConfigError> {
+    let RamSize { boot, added } = RamSize::of(spec);
+    let is_reserved = spec.memory.huge_pages == spec::HugePages::Huge2M;
+    let problem = if spec
+        .hardware
+        .headroom
+        .is_some_and(|headroom| !(spec.vcpus..=MAX_VCPUS).contains(&headroom.max_vcpus))
+    {
+        "the maximum number of vCPUs must be between the current number and 64"
+    } else if added > MAX_BYTES
+        || !added.is_multiple_of(MEMORY_SECTION_BYTES)
+        || added > 0 && !boot.is_multiple_of(MEMORY_BLOCK_BYTES)
+    {
+        "memory can be added only in multiples of 128 MiB, to a multiple of 2 MiB"
+    } else if is_reserved && (added > 0 || spec.hardware.balloon) {
+        "reserved huge pages allow neither a balloon nor added memory"
+    } else {
+        return Ok(());
+    };
+    Err(ConfigError::Hardware(problem))
 }
 
 /// Firmware needs memory for itself.
@@ -300,7 +346,7 @@ fn huge_pages(asked: spec::HugePages) -> HugePages {
     }
 }
 
-fn disk(disk: &spec::DiskSpec) -> BlockConfig {
+pub(crate) fn disk(disk: &spec::DiskSpec) -> BlockConfig {
     BlockConfig {
         id: disk.id.clone(),
         path: PathBuf::from(&disk.path),

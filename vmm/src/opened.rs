@@ -36,6 +36,11 @@ impl OpenedFiles {
         })
     }
 
+    /// Closes the descriptor of `path`.
+    pub fn remove(&self, path: &Path) {
+        self.files().remove(path);
+    }
+
     /// Closes these descriptors. A lock on a file goes with its last descriptor.
     pub fn clear(&self) {
         self.files().clear();

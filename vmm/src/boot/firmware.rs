@@ -4,13 +4,13 @@
 use std::fs::File;
 use std::io::{Read, Seek};
 
-use godwit_proto::id::GuestId;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::acpi::{self, AcpiError};
 use super::entry::Entry;
 use super::error::{BootError, Part};
 use super::memory_map::MapKind;
+use super::smbios::System;
 use crate::devices::firmware::{ConfigItems, VariableFlash};
 use crate::memory::GuestMemory;
 use crate::memory::layout::{
@@ -77,8 +77,9 @@ pub(super) fn is_volume(bytes: &[u8]) -> bool {
 /// [`AcpiError`].
 pub(crate) fn config_items(
     vcpus: u32,
+    machine: acpi::Machine,
     ram: &[RamRange],
-    uuid: Option<GuestId>,
+    system: Option<&System>,
 ) -> Result<ConfigItems, AcpiError> {
     let mut map = Vec::new();
     let mut add = |start: u64, len: u64, kind: MapKind| {
@@ -90,8 +91,8 @@ pub(crate) fn config_items(
         add(range.start, range.len, MapKind::Ram);
     }
     add(FIRMWARE_KVM_PAGES, 4 * PAGE_SIZE, MapKind::Reserved);
-    let mut files = acpi::loader::files(vcpus)?;
+    let mut files = acpi::loader::files(machine)?;
     files.push(("etc/e820", map));
-    let smbios = uuid.map(super::smbios::files).unwrap_or_default();
+    let smbios = system.map(super::smbios::files).unwrap_or_default();
     Ok(ConfigItems::new(vcpus, files, smbios))
 }

@@ -27,6 +27,7 @@ use crate::memory::GuestMemory;
 use crate::memory::layout::{RamRange, boot};
 
 pub(crate) mod acpi;
+pub(crate) mod auto_online;
 mod bzimage;
 pub(crate) mod cloudhv;
 mod cmdline;

@@ -18,16 +18,24 @@ const BIOS_DATE: &str = "01/01/2025";
 const ENTRY_POINT_BYTES: u8 = 24;
 const TABLES: u64 = boot::SMBIOS + 32;
 
+/// What the tables describe.
+#[derive(Clone, Debug)]
+pub(crate) struct System {
+    pub uuid: GuestId,
+    /// An OEM string (7.12).
+    pub oem: Option<String>,
+}
+
 /// Writes the tables to guest memory, for a kernel or for Cloud Hypervisor's firmware.
-pub(crate) fn write(memory: &GuestMemory, uuid: GuestId) -> Result<(), BootError> {
-    let tables = tables(uuid, false);
+pub(crate) fn write(memory: &GuestMemory, system: &System) -> Result<(), BootError> {
+    let tables = tables(system, false);
     write_structure(memory, boot::SMBIOS, &entry_point(&tables))?;
     write_structure(memory, TABLES, &tables)
 }
 
 /// The tables as `fw_cfg` files for OVMF, which chooses their address.
-pub(super) fn files(uuid: GuestId) -> Vec<(&'static str, Vec<u8>)> {
-    let tables = tables(uuid, true);
+pub(super) fn files(system: &System) -> Vec<(&'static str, Vec<u8>)> {
+    let tables = tables(system, true);
     vec![
         ("etc/smbios/smbios-anchor", entry_point(&tables)),
         ("etc/smbios/smbios-tables", tables),
@@ -47,11 +55,15 @@ fn entry_point(tables: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn tables(uuid: GuestId, is_ovmf: bool) -> Vec<u8> {
+fn tables(System { uuid, oem }: &System, is_ovmf: bool) -> Vec<u8> {
     // OVMF describes itself if there is no BIOS structure.
     let bios = if is_ovmf { Vec::new() } else { bios() };
     let end_of_table = structure(127, &[], &[]);
-    [bios, system(uuid), chassis(), end_of_table].concat()
+    let oem = oem
+        .as_ref()
+        .map(|text| structure(11, &[1], &[text]))
+        .unwrap_or_default();
+    [bios, system(*uuid), chassis(), oem, end_of_table].concat()
 }
 
 /// BIOS information (7.1).

@@ -45,6 +45,14 @@ pub struct Options {
     pub invariant_tsc: bool,
 }
 
+/// The CPUID table of an added vCPU. It follows from that of the `first`, because the guest may have started on another host.
+pub(crate) fn with_apic_id(first: &[CpuidEntry], id: u32) -> Vec<CpuidEntry> {
+    let mut table: Table = first.iter().copied().collect();
+    let is_amd_like = Vendor::of(&table).is_ok_and(Vendor::is_amd_like);
+    topology::set_apic_id(&mut table, is_amd_like, id);
+    table.entries()
+}
+
 /// The CPUID tables of one guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuestCpu {

@@ -41,7 +41,7 @@ mod vendor;
 mod xstate;
 
 pub use baseline::Baseline;
-pub(crate) use guest::{MAX_VCPUS, Options};
+pub(crate) use guest::{MAX_VCPUS, Options, with_apic_id};
 pub use host::HostCpu;
 pub use level::Level;
 pub use members::{cpu_details, node_cpu};

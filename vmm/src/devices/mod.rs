@@ -1,8 +1,10 @@
 //! The machine's devices. Each has a folder with the device and the format of its saved state.
 
 pub(crate) mod firmware;
+pub(crate) mod hot_plug;
 pub(crate) mod pci;
 pub(crate) mod power;
 pub mod serial;
 pub mod terminal;
 pub mod virtio;
+pub(crate) mod watchdog;

@@ -46,8 +46,9 @@ impl Guest {
     /// The history of each disk, in the order of the specification.
     #[must_use]
     pub fn disk_histories(&self) -> Vec<(String, Arc<DiskHistory>)> {
-        let disks = self.spec.disks.iter();
-        disks
+        let spec = self.spec();
+        spec.disks
+            .iter()
             .filter_map(|disk| Some((disk.id.clone(), self.disk_content(&disk.id)?.history())))
             .collect()
     }
@@ -179,7 +180,7 @@ impl Guest {
     }
 
     fn throttle_all(&self, percent: u8) -> Result<(), GuestError> {
-        (0..self.machine.vcpus.len()).try_for_each(|vcpu| self.throttle(vcpu, percent))
+        (0..self.machine.vcpus().len()).try_for_each(|vcpu| self.throttle(vcpu, percent))
     }
 
     fn append_records(&self, file: &File, mut records: RecordWriter) -> Result<(), GuestError> {

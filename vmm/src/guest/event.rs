@@ -46,6 +46,13 @@ impl Signals {
     }
 }
 
+/// Why a wait has ended.
+pub(super) enum Woken {
+    Event(GuestEvent),
+    Deadline,
+    Interrupted,
+}
+
 /// The owner's end of the channel.
 pub(super) struct Inbox(Mutex<Receiver<Signal>>);
 
@@ -55,38 +62,34 @@ impl Inbox {
         (Signals(sender), Self(Mutex::new(receiver)))
     }
 
-    /// The next event; `None` at the deadline or when interrupted. Calls `stalled` for each stall meanwhile.
-    pub(super) fn wait(&self, deadline: Option<Instant>, stalled: impl Fn()) -> Option<GuestEvent> {
+    /// Waits for the next event. Calls `stalled` for each stall meanwhile.
+    pub(super) fn wait(&self, deadline: Option<Instant>, stalled: impl Fn()) -> Woken {
         let receiver = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let signal = match deadline {
-                None => receiver.recv().ok()?,
+                None => receiver.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(deadline) => {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    match receiver.recv_timeout(left) {
-                        Ok(signal) => signal,
-                        Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
-                            return None;
-                        }
-                    }
+                    receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()))
                 }
             };
-            match signal {
-                Signal::Power(PowerEvent::PowerOff) => return Some(GuestEvent::PowerOff),
-                Signal::Power(PowerEvent::Reset) => return Some(GuestEvent::Reset),
-                Signal::Vcpu(VcpuEvent::Crashed(crash)) => {
-                    return Some(GuestEvent::Crashed(crash));
-                }
+            return Woken::Event(match signal {
+                Ok(Signal::Power(PowerEvent::PowerOff)) => GuestEvent::PowerOff,
+                Ok(Signal::Power(PowerEvent::Reset)) => GuestEvent::Reset,
+                Ok(Signal::Vcpu(VcpuEvent::Crashed(crash))) => GuestEvent::Crashed(crash),
+                Ok(Signal::Memory(failure)) => GuestEvent::MemoryLost {
+                    cause: chain(&failure),
+                },
                 // The device that ended the run has reported the reason.
-                Signal::Vcpu(VcpuEvent::Yielded) => {}
-                Signal::Memory(failure) => {
-                    return Some(GuestEvent::MemoryLost {
-                        cause: chain(&failure),
-                    });
+                Ok(Signal::Vcpu(VcpuEvent::Yielded)) => continue,
+                Ok(Signal::Stalled) => {
+                    stalled();
+                    continue;
                 }
-                Signal::Stalled => stalled(),
-                Signal::Interrupt => return None,
-            }
+                Ok(Signal::Interrupt) | Err(RecvTimeoutError::Disconnected) => {
+                    return Woken::Interrupted;
+                }
+                Err(RecvTimeoutError::Timeout) => return Woken::Deadline,
+            });
         }
     }
 

@@ -3,21 +3,19 @@
 //! The order matters: interrupt controllers before vCPUs, memory before anything that reads it,
 //! devices before the buses become read-only, vCPU threads last.
 
-use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use godwit_proto::device::DeviceKind;
-use godwit_proto::process::{DeviceStats, NamedCounter};
 use godwit_proto::state::vcpu::VcpuState;
 
+use super::devices::{Builder, Handles, Taps};
 use super::error::GuestError;
 use super::event::{Signal, Signals};
 use super::io_limits::Limiters;
+use super::optional::OptionalDevices;
 use super::power_on::PowerOn;
-use super::{Attachments, InheritedResources, Screen, TapQueues};
+use super::{Attachments, InheritedResources, Screen};
 use crate::boot::{self, BootRegisters, KernelSource};
 use crate::bus::Bus;
 use crate::config::{GuestConfig, KernelConfig};
@@ -26,16 +24,10 @@ use crate::devices::firmware::{FirmwarePorts, VariableFlash, VariablesFile};
 use crate::devices::pci::PciRoot;
 use crate::devices::power::{AcpiPower, PowerListener};
 use crate::devices::serial::Serial;
-use crate::devices::virtio::VirtioDevice;
-use crate::devices::virtio::block::{
-    Block, BlockConfig, BlockCounters, DiskClaim, DiskContent, DiskError,
-};
-use crate::devices::virtio::cdrom::Cdrom;
-use crate::devices::virtio::console::{AgentChannel, AgentPort, Console};
-use crate::devices::virtio::input::{Tablet, TabletHandle};
-use crate::devices::virtio::net::{Announcer, Net, NetConfig, NetHandle, VhostFiles};
-use crate::devices::virtio::rng::Rng;
-use crate::devices::virtio::transport::VirtioPciDevice;
+use crate::devices::virtio::block::DiskContent;
+use crate::devices::virtio::console::AgentChannel;
+use crate::devices::virtio::memory::MemoryHandle;
+use crate::devices::virtio::net::{Announcer, NetHandle};
 use crate::fence::Fence;
 use crate::kvm::install_kick_handler;
 use crate::memory::layout::{
@@ -60,8 +52,10 @@ pub(super) enum Claiming {
 /// dropped.
 pub(super) struct Hardware {
     /// The thread of the last announcement, which repeats it for a moment.
-    announcer: Mutex<Option<Announcer>>,
-    pub(super) vcpus: Vec<Arc<VcpuHandle>>,
+    pub(super) announcer: Mutex<Option<Announcer>>,
+    pub(super) vcpus: Mutex<Vec<Arc<VcpuHandle>>>,
+    /// Removed vCPUs, which KVM cannot destroy; the one with the lowest index is last.
+    pub(super) spare_vcpus: Mutex<Vec<Arc<VcpuHandle>>>,
     pub(super) shared: Arc<VcpuShared>,
     pub(super) pci: Arc<PciRoot>,
     pub(super) serial: Arc<Serial>,
@@ -70,33 +64,20 @@ pub(super) struct Hardware {
     pub(super) firmware: Option<Arc<FirmwarePorts>>,
     /// Only a Q35 has one.
     pub(super) flash: Option<Arc<VariableFlash>>,
+    pub(super) optional: OptionalDevices,
+    handles: Mutex<Handles>,
+    agent: Option<Arc<AgentChannel>>,
+    pub(super) interrupts: Interrupts,
     pub(super) dirty_log: Arc<DirtyLog>,
     pub(super) ram: Arc<GuestRam>,
     pub(super) vm: Arc<Vm>,
     pub(super) limiters: Limiters,
-    counters: Counters,
     power_on: Mutex<PowerOn>,
-    config: GuestConfig,
+    /// Follows the changes of a running guest.
+    pub(super) config: Mutex<GuestConfig>,
+    pub(super) has_lease: bool,
     /// The open files in which a reset finds the kernel again.
-    files: OpenedFiles,
-}
-
-/// The counters and handles of the devices.
-struct Counters {
-    disks: Vec<DiskHandle>,
-    nets: Vec<(String, NetHandle)>,
-    /// Only a Q35 has one.
-    tablet: Option<TabletHandle>,
-    agent: Option<Arc<AgentChannel>>,
-}
-
-/// What is used of a disk beside its driver.
-struct DiskHandle {
-    id: String,
-    /// `None` if the guest does not see the disk.
-    counters: Option<Arc<BlockCounters>>,
-    claim: DiskClaim,
-    content: DiskContent,
+    pub(super) files: OpenedFiles,
 }
 
 impl Hardware {
@@ -110,27 +91,31 @@ impl Hardware {
         install_kick_handler().map_err(ProcessorError::from)?;
         let hypervisor = Hypervisor::open(attachments.processor)?;
         let host = hypervisor.host_cpu()?;
+        let max_vcpus = config.max_vcpus.unwrap_or(config.vcpus);
         let cpu = config
             .cpu
-            .apply(&host, config.vcpus, cpu::Options::default())?;
+            .apply(&host, max_vcpus, cpu::Options::default())?;
         let platform = config.platform;
-        let (bytes, huge_pages) = (config.memory_bytes, config.huge_pages);
+        let (size, huge_pages) = (config.ram_size(), config.huge_pages);
         let (ram, inherited) = match attachments.inherited {
             Some(InheritedResources { memory, taps }) => {
-                (GuestRam::adopt(platform, memory, bytes, huge_pages)?, taps)
+                (GuestRam::adopt(platform, memory, size, huge_pages)?, taps)
             }
-            None => (GuestRam::for_platform(platform, bytes, huge_pages)?, None),
+            None => (GuestRam::for_platform(platform, size, huge_pages)?, None),
         };
         let taps = match (inherited, attachments.taps) {
             (Some(taps), _) => Taps::Inherited(taps),
             (None, Some(taps)) => Taps::Made(taps),
             (None, None) => Taps::Named,
         };
-        for range in platform.ram_ranges(bytes) {
+        for range in size.ranges(platform) {
             cpu.check_addressable(range.start + range.len)?;
         }
         let ram = Arc::new(ram);
-        let vm = hypervisor.create_vm(config.vcpus, &ram, attachments.dirty_tracking)?;
+        // A guest that started on KVM may have more headroom than the emulator.
+        let room = max_vcpus.min(crate::software::MAX_VCPUS).max(config.vcpus);
+        let vm = hypervisor.create_vm(room, &ram, attachments.dirty_tracking)?;
+        vm.set_vcpus(config.vcpus);
         let vm = Arc::new(vm);
         let interrupts = vm.interrupts()?;
 
@@ -156,11 +141,7 @@ impl Hardware {
                 Some(Arc::new(FirmwarePorts::new(&mut pio)?))
             }
             Platform::Q35 => {
-                let items = boot::firmware::config_items(
-                    config.vcpus,
-                    &platform.ram_ranges(bytes),
-                    config.uuid,
-                )?;
+                let items = config.firmware_items(u64::MAX, &ram)?;
                 let keyboard = interrupts.line(KEYBOARD_IRQ)?;
                 let ports = FirmwarePorts::of_q35(items, listener, keyboard, &mut pio)?;
                 Some(Arc::new(ports))
@@ -179,28 +160,30 @@ impl Hardware {
         let report = signals.clone();
         fence.kick_with(move || report.send(Signal::Stalled));
         let limiters = Limiters::default();
-        let access = Access {
-            claiming,
-            fence: fence.clone(),
+        let mut builder = Builder {
+            config: &config,
+            ram: &ram,
+            interrupts: &interrupts,
+            fence: &fence,
             files: &attachments.files,
-            has_lease: attachments.has_lease,
-            mtus: &attachments.mtus,
-            mirrors: &attachments.mirrors,
             limiters: &limiters,
-        };
-        let mut counters = add_devices(
-            &config,
-            &access,
-            &pci,
-            &ram,
-            &interrupts,
-            attachments.console,
+            claiming,
+            has_lease: attachments.has_lease,
+            mtus: attachments.mtus,
+            mirrors: attachments.mirrors,
+            console: attachments.console,
             taps,
-        )?;
+        };
+        let mut handles = Handles::default();
+        for listed in config.devices.iter() {
+            if let Some(function) = builder.build(listed, &mut handles)? {
+                pci.add(listed.slot, function)?;
+            }
+        }
         pci.register(&mut pio, &mut mmio)?;
-        let variables = config.variables.as_ref();
-        let variables = variables.map(|disk| add_variables(disk, &access, &mut counters));
-        let variables = variables.transpose()?;
+        let variables = builder.variables(&mut handles)?;
+        drop(builder);
+        let optional = OptionalDevices::new(&config, &pci, &interrupts, &mut pio)?;
         let flash = match platform {
             Platform::Direct | Platform::CloudHv => None,
             Platform::Q35 => {
@@ -246,7 +229,13 @@ impl Hardware {
             .collect::<Result<_, _>>()?;
         Ok(Self {
             announcer: Mutex::default(),
-            vcpus,
+            vcpus: Mutex::new(vcpus),
+            spare_vcpus: Mutex::default(),
+            optional,
+            agent: handles.agent.clone(),
+            handles: Mutex::new(handles),
+            interrupts,
+            has_lease: attachments.has_lease,
             shared,
             pci,
             serial,
@@ -257,36 +246,46 @@ impl Hardware {
             ram,
             vm,
             limiters,
-            counters,
             power_on: Mutex::new(power_on),
-            config,
+            config: Mutex::new(config),
             files: attachments.files,
         })
     }
 
+    pub(super) fn vcpus(&self) -> Vec<Arc<VcpuHandle>> {
+        locked(&self.vcpus).clone()
+    }
+
+    /// Not to be held while anything waits.
+    pub(super) fn handles(&self) -> MutexGuard<'_, Handles> {
+        locked(&self.handles)
+    }
+
     /// The state to which a reset returns.
     pub(super) fn power_on(&self) -> MutexGuard<'_, PowerOn> {
-        self.power_on.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.power_on)
     }
 
     /// Loads the kernel and sets the first vCPU to its entry. Memory must be zero.
     pub(super) fn boot(&self) -> Result<(), GuestError> {
         let registers = self.load()?;
-        self.vcpus[0].boot(registers)?.wait_done()?;
+        self.vcpus()[0].boot(registers)?.wait_done()?;
         Ok(())
     }
 
     fn load(&self) -> Result<BootRegisters, GuestError> {
         let memory = self.ram.memory();
-        let rsdp = || boot::acpi::build(memory, self.config.vcpus).map(Some);
-        let ranges = ram_ranges(self.ram.bytes());
-        let cmdline = &self.config.cmdline;
-        if let Some(uuid) = self.config.uuid
-            && self.config.platform != Platform::Q35
+        let config = locked(&self.config).clone();
+        let rsdp =
+            || boot::acpi::build(memory, config.acpi(self.optional.present_vcpus())).map(Some);
+        let ranges = ram_ranges(self.ram.boot_bytes());
+        let cmdline = &config.cmdline;
+        if let Some(system) = config.smbios()
+            && config.platform != Platform::Q35
         {
-            boot::smbios::write(memory, uuid)?;
+            boot::smbios::write(memory, &system)?;
         }
-        let entry = match &self.config.kernel {
+        let entry = match &config.kernel {
             KernelConfig::BuiltIn => {
                 let source = KernelSource::Bytes(payload::ELF);
                 boot::load(memory, &ranges, source, None, cmdline, rsdp()?)?
@@ -301,7 +300,7 @@ impl Hardware {
                 boot::load(memory, &ranges, source, initrd, cmdline, rsdp()?)?
             }
             KernelConfig::OnDisk(disk) => {
-                let found = boot::find_on_disk(disk, &self.files, self.ram.bytes())?;
+                let found = boot::find_on_disk(disk, &self.files, self.ram.boot_bytes())?;
                 let cmdline = cmdline.after(&found.cmdline)?;
                 let source = KernelSource::Bytes(&found.kernel);
                 let initrd = found.initrd.as_deref().map(KernelSource::Bytes);
@@ -323,8 +322,19 @@ impl Hardware {
         self.pci.reset();
         self.serial.reset();
         self.power.reset();
+        self.optional.reset();
+        self.handles()
+            .memory
+            .iter()
+            .for_each(MemoryHandle::unplug_all);
         if let Some(firmware) = &self.firmware {
             firmware.reset();
+            if self.optional.hot_plug.is_some() && self.ram.platform() != Platform::CloudHv {
+                firmware.replace_items(
+                    locked(&self.config)
+                        .firmware_items(self.optional.present_vcpus(), &self.ram)?,
+                );
+            }
         }
         self.shared
             .outside
@@ -346,61 +356,18 @@ impl Hardware {
         clock_ns: Option<u64>,
     ) -> Result<Vec<Restoring>, VcpuError> {
         let moment = clock_ns.map(|clock_ns| Arc::new(Moment::new(clock_ns)));
-        let each = self.vcpus.iter().zip(states);
+        let each = self.vcpus().into_iter().zip(states);
         each.map(|(vcpu, state)| vcpu.restore(state, moment.clone()))
             .collect()
     }
 
-    /// The statistics of the devices.
-    pub(super) fn device_stats(&self) -> Vec<DeviceStats> {
-        let counter = |name: &str, value| NamedCounter {
-            name: name.into(),
-            value,
-        };
-        let disks = self.counters.disks.iter();
-        let disks = disks.filter_map(|disk| Some((&disk.id, disk.counters.as_ref()?)));
-        let disks = disks.map(|(id, c)| DeviceStats {
-            id: id.clone(),
-            counters: vec![
-                counter("reads", c.reads()),
-                counter("read_bytes", c.read_bytes()),
-                counter("writes", c.writes()),
-                counter("write_bytes", c.write_bytes()),
-                counter("flushes", c.flushes()),
-                counter("discards", c.discards()),
-                counter("rejected", c.rejected()),
-                counter("io_errors", c.io_errors()),
-                counter("no_space", c.no_space()),
-                counter(DeviceStats::SPACE_WAITS, c.space_waits()),
-                counter(DeviceStats::SPACE_WAITS_ENDED, c.space_waits_ended()),
-                counter("throttled", c.throttled()),
-            ],
-        });
-        let nets = self.counters.nets.iter().map(|(id, handle)| {
-            let c = handle.counters();
-            DeviceStats {
-                id: id.clone(),
-                counters: vec![
-                    counter("rx_packets", c.rx_packets()),
-                    counter("rx_bytes", c.rx_bytes()),
-                    counter("rx_dropped", c.rx_dropped()),
-                    counter("rx_throttled", c.rx_throttled()),
-                    counter("tx_packets", c.tx_packets()),
-                    counter("tx_bytes", c.tx_bytes()),
-                    counter("tx_dropped", c.tx_dropped()),
-                    counter("tx_throttled", c.tx_throttled()),
-                ],
-            }
-        });
-        disks.chain(nets).collect()
-    }
-
     /// Claims the right to use each disk; does nothing for disks that this guest holds already.
     pub(super) fn claim_disks(&self) -> Result<(), GuestError> {
-        for (index, disk) in self.counters.disks.iter().enumerate() {
+        let handles = self.handles();
+        for (index, disk) in handles.disks.iter().enumerate() {
             if let Err(error) = disk.claim.claim() {
                 // Claim all disks or none.
-                for held in &self.counters.disks[..index] {
+                for held in &handles.disks[..index] {
                     held.claim.release()?;
                 }
                 return Err(error.into());
@@ -411,7 +378,7 @@ impl Hardware {
 
     /// Releases the right to use each disk.
     pub(super) fn release_disks(&self) -> Result<(), GuestError> {
-        for disk in &self.counters.disks {
+        for disk in &self.handles().disks {
             disk.content.history().abandon();
             disk.claim.release()?;
         }
@@ -420,15 +387,16 @@ impl Hardware {
 
     /// The content of the disk with this id.
     pub(super) fn disk_content(&self, id: &str) -> Option<DiskContent> {
-        let disk = self.counters.disks.iter().find(|disk| disk.id == id)?;
+        let handles = self.handles();
+        let disk = handles.disks.iter().find(|disk| disk.id == id)?;
         Some(disk.content.clone())
     }
 
     /// Duplicates of the descriptors that another process needs to take over the guest: its memory
     /// and its taps.
     pub(super) fn inherited(&self) -> io::Result<InheritedResources> {
-        let taps = self.counters.nets.iter();
-        let taps = taps.map(|(id, card)| Ok((id.clone(), card.tap_files()?)));
+        let taps = self.handles().nets.clone().into_iter();
+        let taps = taps.map(|(id, card)| Ok((id, card.tap_files()?)));
         Ok(InheritedResources {
             memory: self.ram.file().try_clone()?,
             taps: Some(taps.collect::<io::Result<_>>()?),
@@ -437,7 +405,7 @@ impl Hardware {
 
     /// Makes every network card announce its new location to its network.
     pub(super) fn announce(&self) -> Result<(), GuestError> {
-        let cards: Vec<_> = self.cards().cloned().collect();
+        let cards = self.cards();
         if cards.is_empty() {
             return Ok(());
         }
@@ -454,166 +422,22 @@ impl Hardware {
 
     /// The screen, the keyboard and the pointer; only a Q35 has them.
     pub(super) fn screen(&self) -> Option<Screen> {
-        let (ports, tablet) = (self.firmware.clone()?, self.counters.tablet.clone()?);
+        let (ports, tablet) = (self.firmware.clone()?, self.handles().tablet.clone()?);
         Some(Screen::new(&self.ram, ports, tablet))
     }
 
     pub(super) fn agent(&self) -> Option<&AgentChannel> {
-        self.counters.agent.as_deref()
+        self.agent.as_deref()
     }
 
     /// The network cards.
-    pub(super) fn cards(&self) -> impl Iterator<Item = &NetHandle> {
-        self.counters.nets.iter().map(|(_, handle)| handle)
+    pub(super) fn cards(&self) -> Vec<NetHandle> {
+        self.handles()
+            .nets
+            .iter()
+            .map(|(_, handle)| handle.clone())
+            .collect()
     }
-}
-
-/// The source of the network cards' taps.
-enum Taps {
-    /// The host's taps, opened by name.
-    Named,
-    /// Taps that were created for this guest and have not been used.
-    Made(TapQueues),
-    /// Taps of another process of the same guest, which may still use them.
-    Inherited(TapQueues),
-}
-
-/// The queues of the card `id`; empty if there are none for it.
-fn take(taps: &mut TapQueues, id: &str) -> Vec<File> {
-    let found = taps.iter().position(|(of, _)| of == id);
-    found.map_or_else(Vec::new, |index| taps.swap_remove(index).1)
-}
-
-/// The conditions for the use of disks and networks.
-struct Access<'a> {
-    claiming: Claiming,
-    fence: Arc<Fence>,
-    files: &'a OpenedFiles,
-    has_lease: bool,
-    mtus: &'a BTreeMap<String, u16>,
-    mirrors: &'a BTreeMap<String, Arc<dyn super::DiskMirror>>,
-    limiters: &'a Limiters,
-}
-
-/// Builds each device of the list and puts it in its slot.
-fn add_devices(
-    config: &GuestConfig,
-    access: &Access<'_>,
-    pci: &Arc<PciRoot>,
-    ram: &GuestRam,
-    interrupts: &Interrupts,
-    mut console: Option<Console>,
-    mut taps: Taps,
-) -> Result<Counters, GuestError> {
-    let mut counters = Counters {
-        disks: Vec::new(),
-        nets: Vec::new(),
-        tablet: None,
-        agent: None,
-    };
-    let failed = |device| move |source| GuestError::Device { device, source };
-    for listed in config.devices.iter() {
-        let (slot, id) = (listed.slot, &listed.id);
-        let device: Box<dyn VirtioDevice> = match listed.kind {
-            DeviceKind::Disk | DeviceKind::Cdrom => {
-                let disk = config.disks.iter().find(|disk| disk.id == *id);
-                let disk = disk.expect("each listed disk has a backend");
-                let mut block = open_disk(disk, access)?;
-                block.fence_by(access.fence.clone());
-                block.limit_by(&access.limiters.disk);
-                counters.disks.push(DiskHandle {
-                    id: id.clone(),
-                    counters: Some(block.counters()),
-                    claim: block.claim(),
-                    content: block.content(),
-                });
-                match disk.is_cdrom {
-                    true => Box::new(Cdrom::new(block)),
-                    false => Box::new(block),
-                }
-            }
-            DeviceKind::Nic => {
-                let net = config.nets.iter().find(|net| net.id == *id);
-                let net = NetConfig {
-                    mtu: access.mtus.get(id).copied(),
-                    ..net.expect("each listed NIC has a backend").clone()
-                };
-                let mut nic = match &mut taps {
-                    Taps::Named => Net::open(&net)?,
-                    Taps::Made(taps) => Net::plugged(&net, take(taps, id))?,
-                    Taps::Inherited(taps) => Net::adopt(&net, take(taps, id))?,
-                };
-                nic.limit_by(&access.limiters.receive, &access.limiters.transmit);
-                // The emulator must see writes to code. It has no irqfds, so its NICs never switch.
-                let vhost = VhostFiles::open(&net, access.files)
-                    .and_then(|files| nic.enable_vhost(files, ram.untracked_writers()));
-                if let Err(error) = vhost {
-                    tracing::debug!(net = id, %error, "vhost-net is unavailable");
-                }
-                counters.nets.push((id.clone(), nic.handle()));
-                Box::new(nic)
-            }
-            DeviceKind::Rng => Box::new(Rng::open().map_err(failed("entropy device"))?),
-            DeviceKind::Console => match console.take() {
-                Some(console) => Box::new(console),
-                None => continue,
-            },
-            DeviceKind::GuestAgent => {
-                let (port, channel) = AgentPort::new().map_err(failed("guest agent port"))?;
-                counters.agent = Some(channel);
-                Box::new(port)
-            }
-            DeviceKind::Pointer => {
-                let tablet = Tablet::new().map_err(failed("pointer"))?;
-                counters.tablet = Some(tablet.handle());
-                Box::new(tablet)
-            }
-        };
-        let memory = ram.memory().clone();
-        let function = VirtioPciDevice::new(
-            slot,
-            ram.platform(),
-            device,
-            memory,
-            &*interrupts.messages,
-            interrupts.doorbells.clone(),
-        )?;
-        pci.add(slot, function)?;
-    }
-    Ok(counters)
-}
-
-fn open_disk(disk: &BlockConfig, access: &Access<'_>) -> Result<Block, DiskError> {
-    let disk = BlockConfig {
-        is_leased: access.has_lease,
-        ..disk.clone()
-    };
-    let mut block = match access.claiming {
-        Claiming::Now => Block::open(&disk, access.files),
-        Claiming::AtResume => Block::open_unclaimed(&disk, access.files),
-    }?;
-    block.set_mirror(access.mirrors.get(&disk.id).cloned());
-    Ok(block)
-}
-
-/// Opens the disk for the variables of firmware, which the guest does not see. It is claimed and moved as every disk, also
-/// if the firmware keeps its variables elsewhere.
-fn add_variables(
-    disk: &BlockConfig,
-    access: &Access<'_>,
-    counters: &mut Counters,
-) -> Result<VariablesFile, DiskError> {
-    let block = open_disk(disk, access)?;
-    counters.disks.push(DiskHandle {
-        id: disk.id.clone(),
-        counters: None,
-        claim: block.claim(),
-        content: block.content(),
-    });
-    Ok(VariablesFile {
-        content: block.content(),
-        fence: access.fence.clone(),
-    })
 }
 
 /// The flash for the variables in `file`. A guest that waits for its state gets them with that: the disk is still another's.
@@ -627,4 +451,8 @@ fn flash(
         flash.load(disk.path.clone())?;
     }
     Ok(Arc::new(flash))
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -61,7 +61,7 @@ impl Guest {
     /// dropped: its devices may wait for that memory, and would continue with zeros. They end with the process.
     pub fn abandon(&self) {
         *self.phase() = Phase::Lost;
-        for vcpu in &self.machine.vcpus {
+        for vcpu in self.machine.vcpus() {
             vcpu.request_exit();
         }
     }

@@ -43,6 +43,9 @@ impl Guest {
         );
         limiters.receive.set(limits.network_bytes_per_second, 0);
         limiters.transmit.set(limits.network_bytes_per_second, 0);
-        self.machine.cards().for_each(NetHandle::limit_changed);
+        self.machine
+            .cards()
+            .iter()
+            .for_each(NetHandle::limit_changed);
     }
 }

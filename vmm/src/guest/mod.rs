@@ -17,20 +17,25 @@
 
 mod boot_source;
 mod capture;
+mod devices;
 mod error;
 mod event;
 mod files;
 mod first_frame;
 mod hardware;
+mod hot_plug;
 mod incoming_memory;
 mod io_limits;
+mod optional;
 mod power_on;
+mod resize;
 mod restore;
 mod save;
 mod screen;
 mod snapshot;
 mod stats;
 mod time;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -47,7 +52,7 @@ use crate::config::GuestConfig;
 use crate::devices::serial::Serial;
 use crate::devices::terminal::{NullSink, Sink};
 use crate::devices::virtio::console::Console;
-use crate::fence::Fence;
+use crate::fence::{Fence, Stall};
 use crate::memory::dirty_rate::DirtyRate;
 use crate::memory::lazy::LazyFill;
 use crate::memory::post_copy::PostCopy;
@@ -65,13 +70,14 @@ pub use error::GuestError;
 pub use event::GuestEvent;
 pub use files::open_files;
 pub use first_frame::FirstFrameWatch;
+pub use hot_plug::open_disk_file;
 pub use io_limits::IoLimits;
 pub use restore::snapshot_spec;
 pub use screen::{Screen, Shown};
 pub use snapshot::PartialSnapshot;
 
 use event::{Inbox, Signal, Signals};
-use hardware::{Claiming, Hardware};
+use hardware::{Claiming, Hardware, locked};
 
 /// The connections of a guest to this process and its host.
 pub struct Attachments {
@@ -169,7 +175,9 @@ impl Phase {
 
 /// A guest. Dropping it ends it.
 pub struct Guest {
-    spec: GuestSpec,
+    spec: Mutex<Arc<GuestSpec>>,
+    /// Set while its user has paused it.
+    hold: Mutex<Option<Stall>>,
     /// Held while the phase is being changed, or while it must not change.
     turn: Mutex<()>,
     /// The current phase; locked only to read or to set it.
@@ -253,7 +261,8 @@ impl Guest {
         let (signals, inbox) = Inbox::new();
         let machine = Hardware::new(config, attachments, claiming, &signals)?;
         Ok(Self {
-            spec,
+            spec: Mutex::new(Arc::new(spec)),
+            hold: Mutex::default(),
             turn: Mutex::new(()),
             phase: Mutex::new(phase),
             lazy: Mutex::new(None),
@@ -287,9 +296,9 @@ impl Guest {
         self.state_restore.get().copied()
     }
 
-    /// The specification of the guest.
-    pub fn spec(&self) -> &GuestSpec {
-        &self.spec
+    /// The specification of the guest, with the hardware that it has now.
+    pub fn spec(&self) -> Arc<GuestSpec> {
+        locked(&self.spec).clone()
     }
 
     /// Starts the guest, or continues it after a pause.
@@ -319,10 +328,10 @@ impl Guest {
             firmware.resume()?;
         }
         // After a failure, the source of a local migration continues with the same memory, so no vCPU may have run.
-        for vcpu in &self.machine.vcpus {
+        for vcpu in self.machine.vcpus() {
             vcpu.check_alive()?;
         }
-        for vcpu in &self.machine.vcpus {
+        for vcpu in self.machine.vcpus() {
             vcpu.run()?;
         }
         // The guest need not wait for the threads of its devices: a doorbell that it rings meanwhile stays rung.
@@ -353,7 +362,7 @@ impl Guest {
     fn pause_in_turn(&self) -> Result<(), GuestError> {
         let answers: Vec<_> = self
             .machine
-            .vcpus
+            .vcpus()
             .iter()
             .map(|vcpu| vcpu.pause())
             .collect::<Result<_, _>>()?;
@@ -465,25 +474,6 @@ impl Guest {
         snapshot::take_into(self, memory, state)
     }
 
-    /// Waits for an event; returns `None` at the deadline, or after [`Guest::interrupt`]. After an event the guest is
-    /// paused.
-    pub fn wait(&self, deadline: Option<Instant>) -> Option<GuestEvent> {
-        let kick = || self.machine.vcpus.iter().for_each(|vcpu| vcpu.kick());
-        let event = self.inbox.wait(deadline, kick)?;
-        if let GuestEvent::MemoryLost { .. } = event {
-            // Do not take the turn: the thread that holds it may wait for that memory.
-            *self.phase() = Phase::Lost;
-            return Some(event);
-        }
-        let _turn = self.turn();
-        if self.current() == Phase::Running
-            && let Err(error) = self.pause_in_turn()
-        {
-            tracing::error!(%error, "cannot pause the VM after the guest stopped");
-        }
-        Some(event)
-    }
-
     /// Makes the current [`Guest::wait`] of another thread return `None`, or else the next one.
     pub fn interrupt(&self) {
         self.signals.send(Signal::Interrupt);
@@ -549,7 +539,7 @@ impl Guest {
     /// Watches for the first frame that the guest sends on any network card after its last resume.
     pub fn watch_first_frame(&self) -> FirstFrameWatch {
         let resumed = *self.resumed.lock().unwrap_or_else(PoisonError::into_inner);
-        FirstFrameWatch::new(resumed, self.machine.cards().cloned().collect())
+        FirstFrameWatch::new(resumed, self.machine.cards())
     }
 
     /// Makes vCPU `index` sleep `percent` of its time, at most 99, so that it writes less
@@ -560,7 +550,7 @@ impl Guest {
     pub fn throttle(&self, index: usize, percent: u8) -> Result<(), GuestError> {
         let mut throttle = self.throttle.lock().unwrap_or_else(PoisonError::into_inner);
         if throttle.is_none() {
-            *throttle = Some(Throttle::start(self.machine.vcpus.clone())?);
+            *throttle = Some(Throttle::start(self.machine.vcpus())?);
         }
         if let Some(throttle) = &*throttle {
             throttle.set(index, percent);
@@ -571,20 +561,22 @@ impl Guest {
     /// The guest's statistics.
     pub fn stats(&self) -> GuestStats {
         let started = *self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        let phase = self.current();
         GuestStats {
-            state: match *self.phase() {
+            state: match phase {
                 Phase::Waiting | Phase::Created => GuestState::Created,
+                Phase::Running if locked(&self.hold).is_some() => GuestState::Paused,
                 Phase::Running => GuestState::Running,
                 Phase::Paused => GuestState::Paused,
                 Phase::Lost => GuestState::Stopped,
             },
-            memory_bytes: self.machine.ram.bytes(),
+            memory_bytes: self.ram().boot_bytes() + self.added_memory().0,
             resident_bytes: self.machine.ram.resident_bytes(),
             dirty_pages_per_second: self.dirty_rate.pages_per_second(&self.machine.ram),
             uptime_ns: started.map_or(0, |s| s.elapsed().as_nanos() as u64),
             vcpus: self
                 .machine
-                .vcpus
+                .vcpus()
                 .iter()
                 .map(|vcpu| VcpuStats {
                     exits: vcpu.exits(),
@@ -637,7 +629,7 @@ impl Drop for Guest {
     fn drop(&mut self) {
         // A vCPU may wait for memory that has not arrived: request its exit first, then end the wait, so that it never
         // runs with wrong memory content.
-        for vcpu in &self.machine.vcpus {
+        for vcpu in self.machine.vcpus() {
             vcpu.request_exit();
         }
         drop(self.lazy().take());
@@ -648,7 +640,8 @@ impl Drop for Guest {
                 .unwrap_or_else(PoisonError::into_inner)
                 .take(),
         );
-        self.machine.vcpus.clear();
+        locked(&self.machine.vcpus).clear();
+        locked(&self.machine.spare_vcpus).clear();
         self.machine.pci.quiesce_all();
         if let Some(flash) = &self.machine.flash {
             flash.end();

@@ -26,6 +26,17 @@ pub(super) struct PowerOn {
 }
 
 impl PowerOn {
+    /// Records a vCPU that was just created, and gives it the CPU model of the first one.
+    pub(super) fn add_vcpu(&mut self, mut state: VcpuState) {
+        let model = VcpuState {
+            cpuid: state.cpuid.clone(),
+            ..self.vcpus[0].clone()
+        };
+        adopt(&mut state, &model);
+        self.vcpus.truncate(state.index as usize);
+        self.vcpus.push(state);
+    }
+
     /// Takes over the CPU model of `restored`, which may have started on another host. Once a vCPU has run, KVM refuses
     /// any change of its CPUID table and of the MSRs that list its features.
     pub(super) fn adopt_cpu_model(&mut self, restored: &[VcpuState]) -> Result<(), CpuError> {

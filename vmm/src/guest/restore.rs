@@ -10,16 +10,18 @@ use godwit_proto::process::Overrides;
 use godwit_proto::record::RecordReader;
 use godwit_proto::state::clock::ClockState;
 use godwit_proto::state::firmware::{FirmwarePortsState, VariableFlashState};
+use godwit_proto::state::hot_plug::HotPlugState;
 use godwit_proto::state::irqchip::IrqchipState;
 use godwit_proto::state::memory::{MemoryLayout, SnapshotMemory};
 use godwit_proto::state::pci::{PciDeviceState, PciRootState};
-use godwit_proto::state::power::GedState;
+use godwit_proto::state::power::{GedState, WatchdogState};
+
 use godwit_proto::state::screen::ScreenState;
 use godwit_proto::state::serial::SerialState;
 use godwit_proto::state::vcpu::VcpuState;
 
 use super::error::GuestError;
-use super::event::{GuestEvent, Signal};
+use super::event::{GuestEvent, Signal, Woken};
 use super::hardware::Claiming;
 use super::snapshot::{self, MEMORY_FILE};
 use super::{Attachments, Guest, Phase, RestoreOptions, time};
@@ -27,6 +29,7 @@ use crate::devices::virtio::DeviceType;
 use crate::memory::image;
 use crate::memory::layout::{PAGE_SIZE, Platform, VARIABLES_BYTES};
 use crate::memory::lazy::{LazyFill, Source};
+use crate::memory::size::RamSize;
 use crate::vcpu::Restoring;
 
 /// The records that [`super::save`] wrote.
@@ -44,6 +47,8 @@ struct SavedGuest {
     screen: Option<ScreenState>,
     /// On a Q35 only. Builds without this device wrote none.
     flash: Option<VariableFlashState>,
+    hot_plug: Option<HotPlugState>,
+    watchdog: Option<WatchdogState>,
     pci_root: PciRootState,
     pci_devices: Vec<PciDeviceState>,
 }
@@ -61,6 +66,8 @@ impl SavedGuest {
             firmware: records.many()?,
             screen: records.optional()?,
             flash: records.optional()?,
+            hot_plug: records.optional()?,
+            watchdog: records.optional()?,
             pci_root: records.one()?,
             pci_devices: records.many()?,
         })
@@ -69,7 +76,7 @@ impl SavedGuest {
     /// Checks that the records describe the same machine.
     fn check(&self) -> Result<(), GuestError> {
         let mismatch = |what, found, here| Err(GuestError::Mismatch { what, found, here });
-        let size = self.spec.memory.size_bytes;
+        let size = file_bytes(&self.spec);
         if self.layout.size_bytes != size {
             return mismatch("bytes of memory", self.layout.size_bytes, size);
         }
@@ -89,7 +96,7 @@ impl SavedGuest {
         if has_pointer && !devices.any(|device| device.transport.device_type == pointer) {
             return Err(GuestError::NoPointer);
         }
-        let expected = Platform::of(&self.spec.boot.kernel).ram_ranges(size);
+        let expected = RamSize::of(&self.spec).ranges(Platform::of(&self.spec.boot.kernel));
         let same = self.layout.ranges.len() == expected.len()
             && self
                 .layout
@@ -135,6 +142,17 @@ impl SavedGuest {
                 saved.memory.size_bytes,
                 here.memory.size_bytes,
             ),
+            (
+                "bytes of memory that can be added",
+                RamSize::of(saved).added,
+                RamSize::of(here).added,
+            ),
+            ("vCPUs at most", max_vcpus(saved), max_vcpus(here)),
+            (
+                "watchdogs",
+                saved.hardware.watchdog.into(),
+                here.hardware.watchdog.into(),
+            ),
             ("disks", saved.disks.len() as u64, here.disks.len() as u64),
             ("NICs", saved.nets.len() as u64, here.nets.len() as u64),
             ("entropy devices", saved.rng.into(), here.rng.into()),
@@ -155,6 +173,18 @@ impl SavedGuest {
         }
         Ok(())
     }
+}
+
+/// The length of the guest's memory file.
+fn file_bytes(spec: &GuestSpec) -> u64 {
+    RamSize::of(spec).file_bytes(Platform::of(&spec.boot.kernel))
+}
+
+/// 0 without hot plug.
+fn max_vcpus(spec: &GuestSpec) -> u64 {
+    spec.hardware
+        .headroom
+        .map_or(0, |headroom| headroom.max_vcpus.into())
 }
 
 /// 1 if the guest has firmware, else 0.
@@ -191,7 +221,7 @@ pub(super) fn restore(
         let passed = time::since(&saved.clock, SystemTime::now());
         time::pass(passed, &mut saved.clock, &mut saved.vcpus);
     }
-    image::check(&memory, saved.spec.memory.size_bytes)?;
+    image::check(&memory, file_bytes(&saved.spec))?;
     let path = dir.join(MEMORY_FILE);
     let file = File::open(&path).map_err(|source| GuestError::SnapshotRead {
         path: path.clone(),
@@ -231,7 +261,7 @@ pub(super) fn from_capture(
     attachments: Attachments,
     file: &File,
 ) -> Result<Guest, GuestError> {
-    let bytes = super::capture::read_records(file, spec.memory.size_bytes)?;
+    let bytes = super::capture::read_records(file, file_bytes(spec))?;
     let mut records = RecordReader::new(&bytes)?;
     let mut saved = SavedGuest::take(&mut records)?;
     let memory: SnapshotMemory = records.one()?;
@@ -239,7 +269,7 @@ pub(super) fn from_capture(
     let spec = super::boot_source::select(spec, &attachments.files)?;
     saved.check()?;
     saved.check_fits(&spec)?;
-    image::check(&memory, spec.memory.size_bytes)?;
+    image::check(&memory, file_bytes(&spec))?;
     let passed = time::since(&saved.clock, SystemTime::now());
     time::pass(passed, &mut saved.clock, &mut saved.vcpus);
 
@@ -247,6 +277,7 @@ pub(super) fn from_capture(
     guest.ram().resume_huge_pages();
     image::read(guest.ram(), file, &memory)?;
     apply(&guest, saved)?;
+    guest.cancel_removals();
     Ok(guest)
 }
 
@@ -256,7 +287,7 @@ pub(super) fn take_state(guest: &Guest, bytes: &[u8]) -> Result<(), GuestError> 
     let saved = SavedGuest::take(&mut records)?;
     records.finish()?;
     saved.check()?;
-    saved.check_fits(&guest.spec)?;
+    saved.check_fits(&guest.spec())?;
     apply(guest, saved)
 }
 
@@ -275,6 +306,12 @@ fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
     devices?.connect();
     machine.serial.restore(&saved.serial)?;
     machine.power.restore(&saved.power)?;
+    if let Some((controller, state)) = machine.optional.hot_plug.as_ref().zip(saved.hot_plug) {
+        controller.restore(&state);
+    }
+    if let Some(((watchdog, _), state)) = machine.optional.watchdog.as_ref().zip(saved.watchdog) {
+        watchdog.restore(&state);
+    }
     if let (Some(firmware), Some(state)) = (&machine.firmware, saved.firmware.first()) {
         firmware.restore(state);
         if let Some(screen) = &saved.screen {
@@ -308,7 +345,9 @@ fn await_vcpus(guest: &Guest, vcpus: Vec<Restoring>) -> Result<(), GuestError> {
         .is_err()
         .then(|| guest.inbox.wait(Some(Instant::now()), || ()))
     {
-        Some(Some(GuestEvent::MemoryLost { cause })) => Err(GuestError::MemoryLost { cause }),
+        Some(Woken::Event(GuestEvent::MemoryLost { cause })) => {
+            Err(GuestError::MemoryLost { cause })
+        }
         _ => Ok(result?),
     }
 }

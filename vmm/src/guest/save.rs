@@ -27,14 +27,14 @@ pub(super) fn records(guest: &Guest) -> Result<RecordWriter, GuestError> {
         });
     }
     let mut records = RecordWriter::new();
-    records.push(&guest.spec)?;
+    records.push(&*guest.spec())?;
     records.push(&layout(guest))?;
     // The moment at which all clocks are saved.
     let clock = time::date(machine.vm.save_clock()?);
     let moment = Arc::new(Moment::new(clock.clock_ns));
     // The vCPU threads save their vCPUs at the same time, and this one the devices meanwhile.
     let answers: Vec<_> = machine
-        .vcpus
+        .vcpus()
         .iter()
         .map(|vcpu| vcpu.save(moment.clone()))
         .collect::<Result<_, _>>()?;
@@ -55,6 +55,12 @@ pub(super) fn records(guest: &Guest) -> Result<RecordWriter, GuestError> {
     }
     if let Some(flash) = &machine.flash {
         records.push(&flash.save())?;
+    }
+    if let Some(controller) = &machine.optional.hot_plug {
+        records.push(&controller.save())?;
+    }
+    if let Some((watchdog, _)) = &machine.optional.watchdog {
+        records.push(&watchdog.save())?;
     }
     records.push(&root)?;
     for device in &devices {

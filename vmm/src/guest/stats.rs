@@ -3,6 +3,7 @@
 use godwit_proto::id::PAGE_BYTES;
 use godwit_proto::process::{DeviceStats, NamedCounter};
 
+use super::hardware::Hardware;
 use super::{Guest, Phase};
 
 impl Guest {
@@ -30,5 +31,74 @@ impl Guest {
             });
         }
         devices
+    }
+}
+
+impl Hardware {
+    /// The statistics of the devices.
+    fn device_stats(&self) -> Vec<DeviceStats> {
+        let counter = |name: &str, value| NamedCounter {
+            name: name.into(),
+            value,
+        };
+        let handles = self.handles();
+        let disks = handles.disks.iter();
+        let disks = disks.filter_map(|disk| Some((&disk.id, disk.counters.as_ref()?)));
+        let disks = disks.map(|(id, c)| DeviceStats {
+            id: id.clone(),
+            counters: vec![
+                counter("reads", c.reads()),
+                counter("read_bytes", c.read_bytes()),
+                counter("writes", c.writes()),
+                counter("write_bytes", c.write_bytes()),
+                counter("flushes", c.flushes()),
+                counter("discards", c.discards()),
+                counter("rejected", c.rejected()),
+                counter("io_errors", c.io_errors()),
+                counter("no_space", c.no_space()),
+                counter(DeviceStats::SPACE_WAITS, c.space_waits()),
+                counter(DeviceStats::SPACE_WAITS_ENDED, c.space_waits_ended()),
+                counter("throttled", c.throttled()),
+            ],
+        });
+        let nets = handles.nets.iter().map(|(id, handle)| {
+            let c = handle.counters();
+            DeviceStats {
+                id: id.clone(),
+                counters: vec![
+                    counter("rx_packets", c.rx_packets()),
+                    counter("rx_bytes", c.rx_bytes()),
+                    counter("rx_dropped", c.rx_dropped()),
+                    counter("rx_throttled", c.rx_throttled()),
+                    counter("tx_packets", c.tx_packets()),
+                    counter("tx_bytes", c.tx_bytes()),
+                    counter("tx_dropped", c.tx_dropped()),
+                    counter("tx_throttled", c.tx_throttled()),
+                ],
+            }
+        });
+        let device = |id: &str, values: &[(&str, u64)]| DeviceStats {
+            id: id.into(),
+            counters: values
+                .iter()
+                .map(|(name, value)| counter(name, *value))
+                .collect(),
+        };
+        let most =
+            self.ram.boot_bytes() + handles.memory.as_ref().map_or(0, |memory| memory.bytes().1);
+        let balloon = handles
+            .balloon
+            .iter()
+            .map(|balloon| device("balloon", &balloon.values(most)));
+        let watchdog = self.optional.watchdog.iter().map(|(watchdog, port)| {
+            device(
+                "watchdog",
+                &[
+                    (DeviceStats::PANICS, port.panics.count()),
+                    (DeviceStats::WATCHDOG_RESETS, watchdog.resets.count()),
+                ],
+            )
+        });
+        disks.chain(nets).chain(balloon).chain(watchdog).collect()
     }
 }

@@ -11,7 +11,7 @@ use godwit_proto::state::vcpu::VcpuState;
 /// `KVM_CLOCK_REALTIME`: the state contains the time of day.
 const HAS_REALTIME: u32 = kvm_bindings::KVM_CLOCK_REALTIME;
 /// `IA32_TIME_STAMP_COUNTER`.
-const MSR_TSC: u32 = 0x10;
+pub(super) const MSR_TSC: u32 = 0x10;
 /// A longer time means that the clock of one of the two hosts is wrong.
 const LONGEST: Duration = Duration::from_secs(20 * 366 * 24 * 3600);
 

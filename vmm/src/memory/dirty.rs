@@ -47,6 +47,8 @@ struct Rings {
     /// Per ring, the number of pages that it was the first to report in a collection, since the last call of
     /// [`DirtyLog::written_by_vcpu`].
     written: Vec<u64>,
+    /// The rings of vCPUs that were removed come last, and are not reported.
+    vcpus: usize,
 }
 
 impl DirtyLog {
@@ -55,6 +57,7 @@ impl DirtyLog {
         let rings = Rings {
             drained: PageSet::empty(ram.bytes() / PAGE_SIZE),
             written: vec![0; rings.len()],
+            vcpus: rings.len(),
             rings,
         };
         Self {
@@ -128,7 +131,17 @@ impl DirtyLog {
         }
         let mut rings = self.rings();
         let none = vec![0; rings.rings.len()];
-        Some(std::mem::replace(&mut rings.written, none))
+        let mut written = std::mem::replace(&mut rings.written, none);
+        written.truncate(rings.vcpus);
+        Some(written)
+    }
+
+    /// Follows a change of the number of vCPUs. `ring` is that of a vCPU that was just created.
+    pub(crate) fn set_vcpus(&self, vcpus: usize, ring: Option<DirtyRing>) {
+        let rings = &mut *self.rings();
+        rings.rings.extend(ring);
+        rings.written.resize(rings.rings.len(), 0);
+        rings.vcpus = vcpus;
     }
 
     /// Harvests the rings. A vCPU calls this when its ring is full, because it cannot continue before.
@@ -167,6 +180,7 @@ impl Rings {
             rings,
             drained,
             written,
+            ..
         } = self;
         let mut harvested = 0;
         for (ring, written) in rings.iter_mut().zip(written) {

@@ -100,6 +100,15 @@ pub(crate) const ACPI_GED_IRQ: u32 = 9;
 /// The S5 (soft off) sleep type in the DSDT's `_S5`.
 pub(crate) const ACPI_S5_SLEEP_TYPE: u8 = 5;
 
+/// The registers of the hot plug controller.
+pub(crate) const HOT_PLUG_PORT: u16 = 0xa00;
+/// Its interrupt line, which is above those of ISA devices.
+pub(crate) const HOT_PLUG_IRQ: u32 = 17;
+/// The registers of the watchdog.
+pub(crate) const WATCHDOG_PORT: u16 = 0xa40;
+/// The register through which a guest reports a panic (QEMU, `docs/specs/pvpanic.rst`).
+pub(crate) const PANIC_PORT: u16 = 0x505;
+
 /// Addresses of the boot structures that the loader writes. All of them are in low RAM that no
 /// kernel image covers.
 pub(crate) mod boot {

@@ -7,6 +7,7 @@ pub(crate) mod backing;
 mod dirty;
 mod dirty_devices;
 pub(crate) mod dirty_rate;
+pub(crate) mod discard;
 pub mod heap;
 pub(crate) mod image;
 pub(crate) mod io_ring;
@@ -17,6 +18,7 @@ pub(crate) mod missing;
 pub mod post_copy;
 pub mod ram;
 mod shrinking_set;
+pub(crate) mod size;
 pub mod untracked;
 
 pub use dirty::DirtyLog;

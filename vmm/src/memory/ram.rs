@@ -21,6 +21,7 @@ use vm_memory::{
 };
 
 use super::layout::{FIRMWARE_START, PAGE_SIZE, Platform, VARIABLES_BYTES};
+use super::size::RamSize;
 use super::untracked::UntrackedWriters;
 use super::{GuestMemory, backing};
 use crate::kvm::MemorySlot;
@@ -127,6 +128,7 @@ pub struct GuestRam {
     file: Arc<File>,
     huge_pages: HugePages,
     bytes: u64,
+    size: RamSize,
     platform: Platform,
     untracked_writers: Arc<UntrackedWriters>,
     /// Held while the memory file is written. The kernel lets one thread write to a file at a time, and the
@@ -149,13 +151,15 @@ impl GuestRam {
     /// [`MemoryError`].
     pub(crate) fn for_platform(
         platform: Platform,
-        bytes: u64,
+        size: impl Into<RamSize>,
         huge_pages: HugePages,
     ) -> Result<Self, MemoryError> {
+        let size = size.into();
+        let bytes = size.file_bytes(platform);
         check_size(bytes, huge_pages)?;
         let file = backing::create(bytes, huge_pages)
             .map_err(|source| MemoryError::Create { bytes, source })?;
-        Self::over(platform, Arc::new(file), bytes, huge_pages)
+        Self::over(platform, Arc::new(file), size, huge_pages)
     }
 
     /// Takes over the memory of a guest in another process from its memory `file`. Both processes share the pages
@@ -167,27 +171,30 @@ impl GuestRam {
     pub(crate) fn adopt(
         platform: Platform,
         file: File,
-        bytes: u64,
+        size: impl Into<RamSize>,
         huge_pages: HugePages,
     ) -> Result<Self, MemoryError> {
+        let size = size.into();
+        let bytes = size.file_bytes(platform);
         check_size(bytes, huge_pages)?;
         let found = file.metadata().map_or(0, |metadata| metadata.len());
         if found != bytes || !backing::is_memory_file(&file, huge_pages) {
             return Err(MemoryError::Foreign { bytes, found });
         }
-        Self::over(platform, Arc::new(file), bytes, huge_pages)
+        Self::over(platform, Arc::new(file), size, huge_pages)
     }
 
     fn over(
         platform: Platform,
         file: Arc<File>,
-        bytes: u64,
+        size: RamSize,
         huge_pages: HugePages,
     ) -> Result<Self, MemoryError> {
+        let bytes = size.file_bytes(platform);
         let mut offset = 0;
         let mut regions = Vec::new();
         let mut slots = Vec::new();
-        for (number, range) in platform.ram_ranges(bytes).into_iter().enumerate() {
+        for (number, range) in size.ranges(platform).into_iter().enumerate() {
             let region = map_aligned(&file, offset, range.len, huge_pages)
                 .map_err(|error| map_error(error, bytes, range.start, huge_pages))?;
             let host_address = region.as_ptr() as u64;
@@ -218,6 +225,7 @@ impl GuestRam {
             file,
             huge_pages,
             bytes,
+            size,
             platform,
             untracked_writers: Arc::default(),
             filling: Mutex::default(),
@@ -257,7 +265,12 @@ impl GuestRam {
         self.huge_pages
     }
 
-    /// The size of the memory, bytes.
+    /// The size that the guest's memory map reports, bytes.
+    pub(crate) const fn boot_bytes(&self) -> u64 {
+        self.size.boot
+    }
+
+    /// The size of the memory file, which includes memory that could be added, bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -223,6 +223,13 @@ impl Vm {
         }
     }
 
+    /// Says that only the first `vcpus` vCPUs exist. None may be running.
+    pub(crate) fn set_vcpus(&self, vcpus: u32) {
+        if let Self::Software(vm) = self {
+            vm.set_vcpus(vcpus);
+        }
+    }
+
     /// Creates vCPU `index`.
     ///
     /// # Errors

@@ -406,7 +406,7 @@ pub(super) extern "sysv64" fn fence(_: &mut Cpu, _: &Op) -> Flow {
 /// A spinning processor waits for another one, which may need this core to continue.
 pub(super) extern "sysv64" fn pause(cpu: &mut Cpu, _: &Op) -> Flow {
     cpu.pauses += 1;
-    if cpu.pauses.is_multiple_of(256) && cpu.machine.processors.len() > 1 {
+    if cpu.pauses.is_multiple_of(256) && cpu.machine.present().len() > 1 {
         std::thread::yield_now();
     }
     std::hint::spin_loop();

@@ -148,7 +148,7 @@ impl Machine {
         if mode == 5 && command & ASSERT == 0 && command & LEVEL != 0 {
             return;
         }
-        for (id, processor) in self.processors.iter().enumerate() {
+        for (id, processor) in self.present().iter().enumerate() {
             let is_meant = match command >> 18 & 3 {
                 0 if command >> 11 & 1 == 1 => {
                     processor.logical.load(Ordering::Relaxed) & destination != 0

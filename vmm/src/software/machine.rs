@@ -1,7 +1,7 @@
 //! The state that the processors of a guest share: memory, the owners of decoded code, the log of written pages,
 //! interrupt controllers and the clock.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use godwit_proto::state::clock::ClockState;
@@ -151,6 +151,8 @@ impl SharedPages {
 pub(super) struct Machine {
     pub(super) memory: Memory,
     pub(super) processors: Vec<Mailbox>,
+    /// How many of them exist. The others would never serve a request.
+    pub(super) present: AtomicUsize,
     pub(super) interrupts: Interrupts,
     pub(super) code: CodeMap,
     pub(super) clock: Clock,
@@ -175,6 +177,7 @@ impl Machine {
         Ok(Arc::new(Self {
             memory,
             processors: (0..vcpus).map(|_| Mailbox::new()).collect(),
+            present: AtomicUsize::new(vcpus as usize),
             interrupts: Interrupts::default(),
             code: CodeMap::new(end),
             clock: Clock::new(),
@@ -209,7 +212,7 @@ impl Machine {
     /// The number of pages that each processor was the first to write since the log was read, for the time since the
     /// last call.
     pub(super) fn take_writers(&self) -> Vec<u64> {
-        let pages = self.processors.iter().map(|it| &it.pages);
+        let pages = self.present().iter().map(|it| &it.pages);
         pages
             .map(|pages| pages.swap(0, Ordering::Relaxed))
             .collect()
@@ -291,7 +294,7 @@ impl Machine {
     /// thread.
     fn tell_all(&self, request: Request) {
         let tickets: Vec<_> = self
-            .processors
+            .present()
             .iter()
             .map(|processor| processor.ask(request))
             .collect();

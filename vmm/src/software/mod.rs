@@ -135,6 +135,11 @@ impl Vm {
         Ok((Vcpu(cpu), Kicker { machine, id }))
     }
 
+    /// Sets the number of processors that exist, which is at most that of [`Vm::new`]. None may be running.
+    pub(crate) fn set_vcpus(&self, vcpus: u32) {
+        self.machine.set_present(vcpus as usize);
+    }
+
     /// Starts or stops logging the pages that processors write.
     pub(crate) fn set_logging(&self, log_writes: bool) {
         self.machine.set_logging(log_writes);

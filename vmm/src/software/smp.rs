@@ -191,6 +191,43 @@ impl CodeMap {
     }
 }
 
+impl super::machine::Machine {
+    /// The mailboxes of the processors that exist.
+    #[inline]
+    pub(super) fn present(&self) -> &[Mailbox] {
+        &self.processors[..self.present.load(Ordering::Relaxed)]
+    }
+
+    /// No processor may be running. One that comes back is created anew, without translated code.
+    pub(super) fn set_present(&self, count: usize) {
+        let count = count.min(self.processors.len());
+        for id in count..self.present.swap(count, Ordering::SeqCst) {
+            let mailbox = &self.processors[id];
+            // One that has never run owns no code.
+            if mailbox
+                .thread
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .take()
+                .is_some()
+            {
+                self.code
+                    .pages
+                    .iter()
+                    .filter(|owners| owners.load(Ordering::Relaxed) != 0)
+                    .for_each(|owners| {
+                        owners.fetch_and(!(1 << id), Ordering::SeqCst);
+                    });
+            }
+            mailbox.requests().clear();
+            mailbox
+                .served
+                .store(mailbox.sent.load(Ordering::SeqCst), Ordering::SeqCst);
+            mailbox.kicked.store(false, Ordering::SeqCst);
+        }
+    }
+}
+
 impl Cpu {
     /// Serves the requests of others. Called between blocks, and while waiting for others.
     pub(super) fn serve(&mut self) {
@@ -224,7 +261,7 @@ impl Cpu {
     pub(super) fn tell(&mut self, others: u8, request: Request) {
         let machine = self.machine.clone();
         let mut tickets = [0; u8::BITS as usize];
-        for (id, other) in machine.processors.iter().enumerate() {
+        for (id, other) in machine.present().iter().enumerate() {
             if others >> id & 1 == 1 && id != self.id {
                 tickets[id] = other.ask(request);
             }
@@ -248,7 +285,7 @@ impl Cpu {
         while !self.owns_code(frame) {
             self.machine.code.set(frame, self.id, true);
             self.watch_code(frame);
-            if self.machine.processors.len() > 1 {
+            if self.machine.present().len() > 1 {
                 self.tell(!0, Request::Watch(frame));
             }
         }

@@ -204,15 +204,15 @@ fn hardware_id(id: &str) -> Name {
     Name::new(Path::new("_HID"), &EISAName::new(id))
 }
 
-fn unique_id(id: u32) -> Name {
+pub(super) fn unique_id(id: u32) -> Name {
     Name::new(Path::new("_UID"), &id)
 }
 
-fn resources(items: Vec<&dyn Aml>) -> Name {
+pub(super) fn resources(items: Vec<&dyn Aml>) -> Name {
     Name::new(Path::new("_CRS"), &ResourceTemplate::new(items))
 }
 
 /// An edge-triggered, active-high interrupt that is not shared.
-fn edge(irq: u32) -> Interrupt {
+pub(super) fn edge(irq: u32) -> Interrupt {
     Interrupt::new(true, true, false, false, irq)
 }

@@ -6,8 +6,8 @@ use acpi_tables::rsdp::Rsdp;
 use acpi_tables::xsdt::XSDT;
 
 use super::{
-    AcpiError, MAX_VCPUS, OEM_ID, OEM_REVISION, OEM_TABLE_ID, TABLE_ALIGNMENT, dsdt, fadt, madt,
-    mcfg,
+    AcpiError, MAX_VCPUS, Machine, OEM_ID, OEM_REVISION, OEM_TABLE_ID, TABLE_ALIGNMENT, dsdt, fadt,
+    madt, mcfg, optional,
 };
 use crate::memory::layout::Platform;
 
@@ -34,20 +34,28 @@ const XSDT_ENTRIES: usize = 36;
 const RSDP_CHECKSUMS: [(usize, usize); 2] = [(8, 20), (32, 36)];
 const RSDP_XSDT: usize = 24;
 
-/// The files for the configuration device of a guest with `vcpus` processors.
+/// The files for the configuration device.
 ///
 /// # Errors
 /// [`AcpiError::Vcpus`].
-pub(crate) fn files(vcpus: u32) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiError> {
+pub(crate) fn files(
+    machine: impl Into<Machine>,
+) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiError> {
+    let machine @ Machine { vcpus, .. } = machine.into();
     if !(1..=MAX_VCPUS).contains(&vcpus) {
         return Err(AcpiError::Vcpus { vcpus });
     }
     let mut tables = Tables::default();
-    let dsdt = tables.add(&dsdt(vcpus, Platform::Q35));
+    let dsdt = tables.add(&dsdt(&machine, Platform::Q35));
     let facp = tables.add(&fadt(dsdt as u64, Platform::Q35));
-    let listed = [facp, tables.add(&madt::madt(vcpus)), tables.add(&mcfg())];
+    let mut listed = vec![facp, tables.add(&madt::madt(&machine)), tables.add(&mcfg())];
+    listed.extend(
+        optional::tables(&machine)
+            .iter()
+            .map(|table| tables.add(table)),
+    );
     let mut xsdt = XSDT::new(OEM_ID, OEM_TABLE_ID, OEM_REVISION);
-    for table in listed {
+    for &table in &listed {
         xsdt.add_entry(table as u64);
     }
     let xsdt = tables.add(&xsdt);

@@ -3,7 +3,7 @@
 use acpi_tables::madt::{EnabledStatus, IoApic, ProcessorLocalApic};
 use acpi_tables::{Aml, sdt::Sdt};
 
-use super::{OEM_ID, OEM_REVISION, OEM_TABLE_ID};
+use super::{Machine, OEM_ID, OEM_REVISION, OEM_TABLE_ID};
 use crate::memory::layout::{IOAPIC_START, LOCAL_APIC_START};
 
 /// Header, local APIC address, flags.
@@ -19,9 +19,9 @@ const X2APIC: [u8; 4] = [9, 16, 0, 0];
 /// Entry flag: the processor may be used.
 const ENABLED: u32 = 1;
 
-/// The MADT for `vcpus` processors. A processor's UID and APIC id are both the vCPU's index. KVM's
+/// The MADT. A processor's UID and APIC id are both the vCPU's index. KVM's
 /// I/O APIC has id 0 and its interrupts begin at 0. The MADT reports no 8259 (flags 0).
-pub(super) fn madt(vcpus: u32) -> Sdt {
+pub(super) fn madt(machine: &Machine) -> Sdt {
     let mut table = Sdt::new(
         *b"APIC",
         FIXED_LEN,
@@ -32,10 +32,14 @@ pub(super) fn madt(vcpus: u32) -> Sdt {
     );
     table.write_u32(LOCAL_APIC_OFFSET, LOCAL_APIC_START as u32);
     let mut entries = Vec::new();
-    for vcpu in 0..vcpus {
+    for vcpu in 0..machine.vcpus {
         match u8::try_from(vcpu) {
             Ok(id) if vcpu <= MAX_XAPIC_ID => {
-                ProcessorLocalApic::new(id, id, EnabledStatus::Enabled).to_aml_bytes(&mut entries);
+                let status = match machine.absent.unbounded_shr(vcpu) & 1 {
+                    0 => EnabledStatus::Enabled,
+                    _ => EnabledStatus::DisabledOnlineCapable,
+                };
+                ProcessorLocalApic::new(id, id, status).to_aml_bytes(&mut entries);
             }
             _ => {
                 entries.extend_from_slice(&X2APIC);

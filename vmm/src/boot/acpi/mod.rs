@@ -3,7 +3,8 @@
 //! ```text
 //! RSDP ──> XSDT ──> FADT ──> DSDT   PCI root, COM1, event device, power button, processors
 //!               ├─> MADT            local APICs, I/O APIC
-//!               └─> MCFG            PCIe configuration space
+//!               ├─> MCFG            PCIe configuration space
+//!               └─> SSDT, WDAT      hot plug, panic port and watchdog, if the VM has them
 //! ```
 //!
 //! The platform is hardware-reduced (ACPI 6.5, 4.1): no fixed event hardware, no SMI, no legacy
@@ -11,7 +12,7 @@
 //! register. A press of the power button is an interrupt of the generic event device. PCI devices
 //! have no interrupt lines, only MSI-X, so there is no `_PRT`.
 //!
-//! The tables depend only on the number of vCPUs, and on the firmware if there is any. So they are the same on every host.
+//! The tables depend only on the [`Machine`], and on the firmware if there is any. So they are the same on every host.
 
 use acpi_tables::fadt::{FADTBuilder, Flags, PmProfile};
 use acpi_tables::gas::{AccessSize, AddressSpace, GAS};
@@ -30,6 +31,7 @@ use crate::memory::layout::{
 mod dsdt;
 pub(crate) mod loader;
 mod madt;
+mod optional;
 #[cfg(test)]
 mod tests;
 
@@ -78,12 +80,34 @@ pub enum AcpiError {
     },
 }
 
-/// Writes the tables for `vcpus` processors, whose APIC ids count from 0, and returns the address
-/// of the RSDP.
+/// What the tables describe.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Machine {
+    /// The processors that the guest has or may get. Their APIC ids count from 0.
+    pub vcpus: u32,
+    /// A bit for each of the first 64 that is not there now.
+    pub absent: u64,
+    pub has_hot_plug: bool,
+    pub has_watchdog: bool,
+}
+
+impl From<u32> for Machine {
+    fn from(vcpus: u32) -> Self {
+        Self {
+            vcpus,
+            absent: 0,
+            has_hot_plug: false,
+            has_watchdog: false,
+        }
+    }
+}
+
+/// Writes the tables, and returns the address of the RSDP.
 ///
 /// # Errors
 /// [`AcpiError`]; memory may then hold some of the tables.
-pub(crate) fn build(memory: &GuestMemory, vcpus: u32) -> Result<u64, AcpiError> {
+pub(crate) fn build(memory: &GuestMemory, machine: impl Into<Machine>) -> Result<u64, AcpiError> {
+    let machine @ Machine { vcpus, .. } = machine.into();
     if !(1..=MAX_VCPUS).contains(&vcpus) {
         return Err(AcpiError::Vcpus { vcpus });
     }
@@ -92,11 +116,14 @@ pub(crate) fn build(memory: &GuestMemory, vcpus: u32) -> Result<u64, AcpiError> 
         vcpus,
         next: boot::RSDP + Rsdp::len() as u64,
     };
-    let dsdt = area.write(&dsdt(vcpus, Platform::Direct))?;
+    let dsdt = area.write(&dsdt(&machine, Platform::Direct))?;
     let mut xsdt = XSDT::new(OEM_ID, OEM_TABLE_ID, OEM_REVISION);
     xsdt.add_entry(area.write(&fadt(dsdt, Platform::Direct))?);
-    xsdt.add_entry(area.write(&madt::madt(vcpus))?);
+    xsdt.add_entry(area.write(&madt::madt(&machine))?);
     xsdt.add_entry(area.write(&mcfg())?);
+    for table in optional::tables(&machine) {
+        xsdt.add_entry(area.write(&table)?);
+    }
     let xsdt = area.write(&xsdt)?;
     area.write_at(boot::RSDP, &Rsdp::new(OEM_ID, xsdt))?;
     Ok(boot::RSDP)
@@ -136,7 +163,13 @@ impl Area<'_> {
 }
 
 /// The DSDT with its AML (ACPI 6.5, 5.2.11.1). Revision 2 makes AML integers 64 bits wide.
-fn dsdt(vcpus: u32, platform: Platform) -> Sdt {
+fn dsdt(machine: &Machine, platform: Platform) -> Sdt {
+    // Processors that can be added and removed are in the SSDT.
+    let vcpus = if machine.has_hot_plug {
+        0
+    } else {
+        machine.vcpus
+    };
     let mut table = Sdt::new(*b"DSDT", 36, 2, OEM_ID, OEM_TABLE_ID, OEM_REVISION);
     table.append_slice(&dsdt::aml(vcpus, platform));
     table

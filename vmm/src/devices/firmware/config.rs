@@ -2,7 +2,7 @@
 //! reads the item's bytes from port 0x511, one after the other. Direct memory access is not offered. Only the setting of the
 //! [picture](super::picture) can be written.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::picture::{self, PictureSetting};
 use crate::bus::BusDevice;
@@ -67,7 +67,7 @@ impl ConfigItems {
 
 /// The two ports.
 pub(super) struct ConfigPorts {
-    items: ConfigItems,
+    items: Mutex<ConfigItems>,
     picture: Arc<PictureSetting>,
     /// The selected item, and how many of its bytes were read or written.
     selected: Mutex<(u16, u32)>,
@@ -76,10 +76,14 @@ pub(super) struct ConfigPorts {
 impl ConfigPorts {
     pub(super) fn new(items: ConfigItems, picture: Arc<PictureSetting>) -> Self {
         Self {
-            items,
+            items: Mutex::new(items),
             picture,
             selected: Mutex::default(),
         }
+    }
+
+    pub(super) fn items(&self) -> MutexGuard<'_, ConfigItems> {
+        self.items.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn select(&self, item: u16, offset: u32) {
@@ -96,7 +100,7 @@ impl BusDevice for ConfigPorts {
         data.fill(0);
         if let (1, [byte]) = (offset, data) {
             let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
-            *byte = self.items.byte(selected.0, selected.1);
+            *byte = self.items().byte(selected.0, selected.1);
             selected.1 = selected.1.saturating_add(1);
         }
     }
@@ -106,7 +110,7 @@ impl BusDevice for ConfigPorts {
             (0, &[low, high]) => self.select(u16::from_le_bytes([low, high]), 0),
             (1, &[byte]) => {
                 let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
-                if selected.0 == self.items.picture {
+                if selected.0 == self.items().picture {
                     self.picture.write(selected.1, byte);
                     selected.1 = selected.1.saturating_add(1);
                 }

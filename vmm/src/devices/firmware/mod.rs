@@ -123,6 +123,13 @@ impl FirmwarePorts {
         }
     }
 
+    /// Describes the machine anew, for firmware that starts again after vCPUs were added or removed.
+    pub(crate) fn replace_items(&self, items: ConfigItems) {
+        if let Some(q35) = &self.q35 {
+            *q35.config.items() = items;
+        }
+    }
+
     /// Where the guest has its picture; `None` before it has one.
     pub(crate) fn picture(&self) -> Option<Picture> {
         self.q35.as_ref()?.picture.picture()

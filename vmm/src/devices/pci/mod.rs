@@ -9,7 +9,7 @@
 //!
 //! The BAR window is on the MMIO bus as a single range. An access goes to the function whose BAR
 //! covers the address at that moment, so a guest may move BARs within the window. There are no
-//! bridges to other buses, no hot plug and no legacy (INTx) interrupts: a driver needs MSI-X.
+//! bridges to other buses and no legacy (INTx) interrupts: a driver needs MSI-X.
 //!
 //! Firmware recognises its machine by the host bridge. So a guest with firmware has that of QEMU's Q35 or of Cloud
 //! Hypervisor. A Q35 has in the last slot the function behind which its serial port and ACPI timer are.

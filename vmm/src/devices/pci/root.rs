@@ -2,7 +2,7 @@
 //! and resumes all functions.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use godwit_proto::state::pci::{PciDeviceState, PciRootState};
 
@@ -75,9 +75,14 @@ pub enum PciError {
     },
 }
 
-/// PCI bus 0. Functions are added while the machine is built; afterwards lookups take no lock.
+type Functions = [Option<Arc<dyn PciFunction>>; SLOTS as usize];
+
+/// PCI bus 0.
 pub(crate) struct PciRoot {
-    functions: [OnceLock<Arc<dyn PciFunction>>; SLOTS as usize],
+    /// Never locked while a function is called, except to find its BAR.
+    functions: RwLock<Functions>,
+    /// A bit for each slot whose function the guest has ejected.
+    hidden: AtomicU32,
     /// The configuration address register at 0xcf8.
     address: AtomicU32,
     platform: Platform,
@@ -86,13 +91,14 @@ pub(crate) struct PciRoot {
 impl PciRoot {
     /// A bus with the bridges of its machine alone.
     pub(crate) fn new(platform: Platform) -> Arc<Self> {
-        let functions: [OnceLock<Arc<dyn PciFunction>>; SLOTS as usize] = Default::default();
-        functions[0].get_or_init(|| Arc::new(HostBridge::new(platform)));
+        let mut functions = Functions::default();
+        functions[0] = Some(Arc::new(HostBridge::new(platform)));
         if platform == Platform::Q35 {
-            functions[LPC_SLOT].get_or_init(|| Arc::new(LpcBridge::new()));
+            functions[LPC_SLOT] = Some(Arc::new(LpcBridge::new()));
         }
         Arc::new(Self {
-            functions,
+            functions: RwLock::new(functions),
+            hidden: AtomicU32::new(0),
             address: AtomicU32::new(0),
             platform,
         })
@@ -106,13 +112,49 @@ impl PciRoot {
         if slot == 0 {
             return Err(PciError::InvalidSlot { slot });
         }
-        let place = self
+        let mut functions = self
             .functions
-            .get(usize::from(slot))
-            .ok_or(PciError::InvalidSlot { slot })?;
-        place
-            .set(function)
-            .map_err(|_| PciError::SlotTaken { slot })
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        match functions.get_mut(usize::from(slot)) {
+            None => Err(PciError::InvalidSlot { slot }),
+            Some(Some(_)) => Err(PciError::SlotTaken { slot }),
+            Some(place) => {
+                *place = Some(function);
+                Ok(())
+            }
+        }
+    }
+
+    /// Takes a function that was ejected off the bus.
+    pub(crate) fn remove(&self, slot: u8) {
+        let function = self
+            .functions
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)[usize::from(slot)]
+        .take();
+        self.set_hidden(slot, false);
+        drop(function);
+    }
+
+    /// Hides a function from the guest, and resets it. It accesses neither memory nor its backend afterwards.
+    pub(crate) fn eject(&self, slot: u8) {
+        self.set_hidden(slot, true);
+        if let Some(function) = self.function(slot) {
+            function.reset();
+        }
+    }
+
+    pub(crate) fn set_hidden(&self, slot: u8, is_hidden: bool) {
+        match is_hidden {
+            true => self.hidden.fetch_or(1 << slot, Ordering::AcqRel),
+            false => self.hidden.fetch_and(!(1 << slot), Ordering::AcqRel),
+        };
+    }
+
+    /// A bit for each slot that has a function, hidden or not.
+    pub(crate) fn occupied(&self) -> u32 {
+        self.functions().fold(0, |mask, (slot, _)| mask | 1 << slot)
     }
 
     /// Registers the configuration ports, the ECAM and the BAR window on the buses.
@@ -217,30 +259,37 @@ impl PciRoot {
     }
 
     /// The functions by rising slot; the first is the host bridge.
-    fn functions(&self) -> impl Iterator<Item = (u8, &Arc<dyn PciFunction>)> {
+    fn functions(&self) -> impl Iterator<Item = (u8, Arc<dyn PciFunction>)> {
         (0..)
-            .zip(&self.functions)
-            .filter_map(|(slot, place)| Some((slot, place.get()?)))
+            .zip(self.slots().clone())
+            .filter_map(|(slot, place)| Some((slot, place?)))
+    }
+
+    fn slots(&self) -> RwLockReadGuard<'_, Functions> {
+        self.functions
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The functions that have a state, by rising slot.
-    fn with_state(&self) -> impl Iterator<Item = (u8, &Arc<dyn PciFunction>)> {
+    fn with_state(&self) -> impl Iterator<Item = (u8, Arc<dyn PciFunction>)> {
         self.functions()
             .filter(|(_, function)| function.has_state())
     }
 
-    fn function(&self, slot: u8) -> Option<&Arc<dyn PciFunction>> {
-        self.functions.get(usize::from(slot))?.get()
+    fn function(&self, slot: u8) -> Option<Arc<dyn PciFunction>> {
+        self.slots().get(usize::from(slot))?.clone()
     }
 
     /// The function with this address, if there is one.
-    fn at(&self, bus: u64, device: u64, function: u64) -> Option<&Arc<dyn PciFunction>> {
+    fn at(&self, bus: u64, device: u64, function: u64) -> Option<Arc<dyn PciFunction>> {
         let slot = u8::try_from(device).ok()?;
-        (bus == 0 && function == 0).then(|| self.function(slot))?
+        let is_hidden = self.hidden.load(Ordering::Acquire) >> (slot % SLOTS) & 1 == 1;
+        (bus == 0 && function == 0 && !is_hidden).then(|| self.function(slot))?
     }
 
     /// The function that the configuration address register selects, and the selected register.
-    fn addressed(&self, lane: u64) -> Option<(&Arc<dyn PciFunction>, usize)> {
+    fn addressed(&self, lane: u64) -> Option<(Arc<dyn PciFunction>, usize)> {
         let address = u64::from(self.address.load(Ordering::Relaxed));
         if address & u64::from(ADDRESS_ENABLE) == 0 {
             return None;
@@ -250,11 +299,12 @@ impl PciRoot {
     }
 
     /// The function whose BAR currently covers `len` bytes at `address`, and the offset in the BAR.
-    fn covering(&self, address: u64, len: usize) -> Option<(&Arc<dyn PciFunction>, u64)> {
+    fn covering(&self, address: u64, len: usize) -> Option<(Arc<dyn PciFunction>, u64)> {
         let end = address.checked_add(len as u64)?;
-        self.functions().find_map(|(_, function)| {
+        self.slots().iter().flatten().find_map(|function| {
             let range = function.decoded()?;
-            (range.start <= address && end <= range.end).then(|| (function, address - range.start))
+            (range.start <= address && end <= range.end)
+                .then(|| (function.clone(), address - range.start))
         })
     }
 }
@@ -313,7 +363,7 @@ fn data_lane(offset: u64, len: usize) -> Option<u64> {
 struct Ecam(Arc<PciRoot>);
 
 impl Ecam {
-    fn addressed(&self, offset: u64, len: usize) -> Option<(&Arc<dyn PciFunction>, usize)> {
+    fn addressed(&self, offset: u64, len: usize) -> Option<(Arc<dyn PciFunction>, usize)> {
         let register = offset % ECAM_FUNCTION_SIZE;
         if register + len as u64 > ECAM_FUNCTION_SIZE {
             return None;

@@ -33,10 +33,14 @@ pub enum DeviceType {
     Console = 3,
     /// Entropy source (5.4).
     Rng = 4,
+    /// Memory balloon (5.5).
+    Balloon = 5,
     /// SCSI host (5.6), with a CD-ROM drive.
     Scsi = 8,
     /// Input device (5.8).
     Input = 18,
+    /// Memory device (5.15).
+    Memory = 24,
 }
 
 /// Why a device could not start. The transport reports it to the driver as `DEVICE_NEEDS_RESET`.

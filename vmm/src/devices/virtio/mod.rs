@@ -1,15 +1,18 @@
 //! virtio 1.2 devices behind the PCI transport.
 
+pub(crate) mod balloon;
 pub(crate) mod block;
 pub(crate) mod cdrom;
 pub(crate) mod chain;
 pub mod console;
 mod device;
 pub(crate) mod input;
+pub(crate) mod memory;
 #[cfg(test)]
 pub(crate) mod mock;
 pub mod net;
 pub(crate) mod rate_limiter;
+mod requests;
 mod ring;
 pub(crate) mod rng;
 mod tap_probe;

@@ -127,6 +127,19 @@ impl DiskContent {
         self.disk.replace_file(file)
     }
 
+    /// The size of the disk.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.disk.bytes()
+    }
+
+    /// Makes the disk `bytes` long. No request may be in progress.
+    pub(crate) fn grow(&self, bytes: u64) -> Result<(), super::DiskError> {
+        self.disk.grow(bytes)?;
+        self.history.resize(self.disk.bytes());
+        Ok(())
+    }
+
     /// How many pages there are.
     #[must_use]
     pub fn pages(&self) -> u64 {

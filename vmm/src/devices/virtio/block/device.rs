@@ -28,6 +28,8 @@ pub(crate) struct Block {
     config_space: [u8; 60],
     queue_sizes: Vec<u16>,
     asynchronous: bool,
+    /// Whether the driver has yet to learn that the disk is larger than when it was saved.
+    has_grown: bool,
     worker: Option<Worker<BlockWorker>>,
 }
 
@@ -79,6 +81,7 @@ impl Block {
                 account: Account::default(),
             },
             asynchronous: true,
+            has_grown: false,
             worker: None,
         }
     }
@@ -176,6 +179,7 @@ impl VirtioDevice for Block {
 
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let mut space = self.config_space;
+        space[..8].copy_from_slice(&self.sectors().to_le_bytes());
         space[WRITEBACK_OFFSET] = self.shared.write_cache.load(Ordering::Relaxed).into();
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         for (i, byte) in data.iter_mut().enumerate() {
@@ -200,6 +204,11 @@ impl VirtioDevice for Block {
                 enabled: Vec::new(),
                 need: "at least one queue",
             });
+        }
+        if std::mem::take(&mut self.has_grown)
+            && let Err(error) = activation.interrupt.config_changed()
+        {
+            tracing::warn!(%error, "cannot notify the guest driver that its disk has grown");
         }
         let worker = BlockWorker::new(
             self.shared.clone(),
@@ -239,7 +248,7 @@ impl VirtioDevice for Block {
     }
 
     fn restore(&mut self, state: &[u8]) -> Result<(), RestoreError> {
-        let write_cache =
+        let (write_cache, has_grown) =
             persist::restore(state, self.sectors()).map_err(|source| RestoreError {
                 device: DeviceType::Block,
                 source: Box::new(source),
@@ -247,6 +256,7 @@ impl VirtioDevice for Block {
         self.shared
             .write_cache
             .store(write_cache, Ordering::Relaxed);
+        self.has_grown = has_grown;
         Ok(())
     }
 }

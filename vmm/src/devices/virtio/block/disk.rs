@@ -5,7 +5,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::retry_on_intr;
@@ -134,7 +134,7 @@ pub(super) struct Disk {
     read_only: bool,
     /// Whether discarded space may be freed on the host.
     discard: bool,
-    sectors: u64,
+    sectors: AtomicU64,
     block_bytes: u32,
     /// The required alignment with direct I/O; `None` with the page cache.
     direct: Option<DirectAlignment>,
@@ -205,7 +205,7 @@ impl Disk {
             is_device,
             read_only: config.read_only,
             discard: config.discard,
-            sectors: bytes / SECTOR_BYTES,
+            sectors: AtomicU64::new(bytes / SECTOR_BYTES),
             block_bytes: block_bytes.clamp(SECTOR_BYTES as u32, 4096),
             direct,
         })
@@ -263,12 +263,39 @@ impl Disk {
 
     /// Capacity in bytes.
     pub(super) fn bytes(&self) -> u64 {
-        self.sectors * SECTOR_BYTES
+        self.sectors() * SECTOR_BYTES
     }
 
     /// Capacity in sectors of 512 bytes; at least 1.
     pub(super) fn sectors(&self) -> u64 {
+        self.sectors.load(Ordering::Acquire)
+    }
+
+    /// Uses more of the file, which must have grown.
+    pub(super) fn grow(&self, bytes: u64) -> Result<(), DiskError> {
+        let failed = |source| DiskError::Io {
+            operation: "grow",
+            path: self.path.clone(),
+            source,
+        };
+        let block = self.direct.map_or(SECTOR_BYTES, |direct| {
+            SECTOR_BYTES.max(direct.offset.into())
+        });
+        if !bytes.is_multiple_of(block) {
+            return Err(DiskError::Size {
+                path: self.path.clone(),
+                bytes,
+                block,
+            });
+        }
+        if (&self.file).seek(SeekFrom::End(0)).map_err(failed)? < bytes {
+            return Err(failed(io::Error::other(
+                "the file is shorter than the new size",
+            )));
+        }
         self.sectors
+            .fetch_max(bytes / SECTOR_BYTES, Ordering::AcqRel);
+        Ok(())
     }
 
     /// The logical block size, bytes: a power of two from 512 to 4096.

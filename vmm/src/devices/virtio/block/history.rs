@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use godwit_proto::PageSet;
@@ -37,8 +38,8 @@ const MAX_READERS: usize = 8;
 pub struct DiskHistory {
     /// Weak, so that no reader keeps the disk locked after its VM has ended.
     disk: Weak<Disk>,
-    size_bytes: u64,
-    region_bytes: u64,
+    /// Changes only while `state` is locked.
+    size_bytes: AtomicU64,
     state: Mutex<State>,
 }
 
@@ -70,6 +71,13 @@ struct Moment {
 pub struct PointInTime {
     history: Arc<DiskHistory>,
     number: u32,
+}
+
+fn region_bytes(size_bytes: u64) -> u64 {
+    size_bytes
+        .div_ceil(MAX_REGIONS)
+        .next_power_of_two()
+        .max(MIN_REGION_BYTES)
 }
 
 fn blocks(range: &Range<u64>) -> Range<u64> {
@@ -115,11 +123,7 @@ fn append_pages(ranges: &mut Vec<Range<u64>>, block: u64, mut pages: u16) {
 impl DiskHistory {
     pub(super) fn new(disk: &Arc<Disk>) -> Arc<Self> {
         let size_bytes = disk.bytes();
-        let region_bytes = size_bytes
-            .div_ceil(MAX_REGIONS)
-            .next_power_of_two()
-            .max(MIN_REGION_BYTES);
-        let written = vec![0; size_bytes.div_ceil(region_bytes) as usize];
+        let written = vec![0; size_bytes.div_ceil(region_bytes(size_bytes)) as usize];
         let state = Mutex::new(State {
             generation: 1,
             written,
@@ -127,22 +131,41 @@ impl DiskHistory {
         });
         Arc::new(Self {
             disk: Arc::downgrade(disk),
-            size_bytes,
-            region_bytes,
+            size_bytes: size_bytes.into(),
             state,
         })
     }
 
     /// The size of the disk.
     #[must_use]
-    pub const fn size_bytes(&self) -> u64 {
-        self.size_bytes
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes.load(Ordering::Acquire)
     }
 
     /// The size of the regions of [`DiskHistory::generations`].
     #[must_use]
-    pub const fn region_bytes(&self) -> u64 {
-        self.region_bytes
+    pub fn region_bytes(&self) -> u64 {
+        region_bytes(self.size_bytes())
+    }
+
+    /// Follows the disk's growth. Readers fail, and everything counts as changed.
+    pub(super) fn resize(&self, size_bytes: u64) {
+        let mut state = self.state();
+        state
+            .moments
+            .iter_mut()
+            .for_each(|moment| moment.fail("the disk was resized".into()));
+        state.written =
+            vec![state.generation; size_bytes.div_ceil(region_bytes(size_bytes)) as usize];
+        self.size_bytes.store(size_bytes, Ordering::Release);
+    }
+
+    /// Gives the captures of a new disk the same numbers as those of the VM's `other` disks.
+    pub(crate) fn number_like(&self, other: &Self) {
+        let generation = other.state().generation;
+        let mut state = self.state();
+        state.generation = generation;
+        state.written.fill(generation);
     }
 
     /// For each region, 0 if it was never written, or else one more than the number of the last capture before its last
@@ -190,8 +213,8 @@ impl DiskHistory {
     }
 
     fn mark(&self, state: &mut State, range: &Range<u64>) {
-        let regions = (range.start / self.region_bytes) as usize
-            ..range.end.div_ceil(self.region_bytes) as usize;
+        let regions = (range.start / self.region_bytes()) as usize
+            ..range.end.div_ceil(self.region_bytes()) as usize;
         if let Some(regions) = state.written.get_mut(regions) {
             regions.fill(state.generation);
         }
@@ -205,7 +228,7 @@ impl DiskHistory {
 
     /// Keeps the disk readable as it is now. No write may be in progress. `scratch` must be a hole as long as the disk.
     pub(crate) fn capture(self: &Arc<Self>, scratch: File) -> PointInTime {
-        let count = self.size_bytes.div_ceil(BLOCK_BYTES);
+        let count = self.size_bytes().div_ceil(BLOCK_BYTES);
         let mut state = self.state();
         let number = state.generation;
         state.generation += 1;
@@ -341,7 +364,7 @@ impl PointInTime {
         let saved = self.with_moment(|moment| Ok(moment.saved.next_run(offset / BLOCK_BYTES)))?;
         Ok(saved
             .map_or(data, |(block, _)| data.min(block * BLOCK_BYTES))
-            .min(self.history.size_bytes)
+            .min(self.history.size_bytes())
             .max(offset))
     }
 
@@ -395,7 +418,7 @@ impl PointInTime {
     }
 
     fn check(&self, range: Range<u64>) -> io::Result<Range<u64>> {
-        let size = self.history.size_bytes;
+        let size = self.history.size_bytes();
         let is_boundary =
             |offset: u64| offset == size || offset < size && offset.is_multiple_of(BLOCK_BYTES);
         match range.start < range.end && is_boundary(range.start) && is_boundary(range.end) {

@@ -22,15 +22,15 @@ pub(super) fn save(sectors: u64, write_cache: bool) -> Vec<u8> {
     state.encode().expect("the record has a small fixed size")
 }
 
-/// Checks that the record is of a disk of `sectors` sectors, and returns whether the write cache is
-/// enabled.
-pub(super) fn restore(bytes: &[u8], sectors: u64) -> Result<bool, BlockRestoreError> {
+/// Checks that the record is of a disk of at most `sectors` sectors. Returns whether the write cache is enabled, and whether
+/// the disk has grown.
+pub(super) fn restore(bytes: &[u8], sectors: u64) -> Result<(bool, bool), BlockRestoreError> {
     let state = BlockState::decode(bytes).map_err(BlockRestoreError::Record)?;
-    if state.sectors != sectors {
+    if state.sectors > sectors {
         return Err(BlockRestoreError::Capacity {
             saved: state.sectors,
             found: sectors,
         });
     }
-    Ok(state.write_cache)
+    Ok((state.write_cache, state.sectors < sectors))
 }

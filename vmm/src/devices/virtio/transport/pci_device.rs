@@ -133,6 +133,13 @@ impl VirtioPciDevice {
         }))
     }
 
+    /// Tells the driver to read the device's configuration again.
+    pub(crate) fn notify_config(&self) {
+        if let Err(error) = self.interrupt.config_changed() {
+            tracing::warn!(%error, "cannot notify the guest driver of a changed device");
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -405,7 +412,7 @@ fn identity(kind: DeviceType) -> Identity {
         DeviceType::Net => 0x02_0000,
         DeviceType::Block => 0x01_8000,
         DeviceType::Console => 0x07_8000,
-        DeviceType::Rng => 0xff_0000,
+        DeviceType::Rng | DeviceType::Balloon | DeviceType::Memory => 0xff_0000,
         DeviceType::Scsi => 0x01_0000,
         DeviceType::Input => 0x09_8000,
     };

@@ -1,0 +1,170 @@
+//! The watchdog, which the guest finds through the ACPI table WDAT, and the port at which it reports a panic.
+//!
+//! The watchdog counts only time in which the guest runs at full speed, so that no pause or migration makes it fire.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use godwit_proto::state::power::WatchdogState;
+
+use crate::bus::BusDevice;
+
+/// The 32-bit registers: 1 while it runs; the timeout in seconds; the seconds left, renewed by any write; 1 if it caused the
+/// last reset, cleared by any write.
+pub(crate) const RUNNING: u16 = 0;
+pub(crate) const TIMEOUT: u16 = 4;
+pub(crate) const LEFT: u16 = 8;
+pub(crate) const FIRED: u16 = 12;
+pub(crate) const PORTS: u64 = 16;
+pub(crate) const MIN_TIMEOUT_S: u32 = 2;
+pub(crate) const MAX_TIMEOUT_S: u32 = 3600;
+const DEFAULT_TIMEOUT_S: u32 = 30;
+
+/// The events of the panic port: a panic, and one after which a crash kernel takes over.
+const PANIC_EVENTS: u8 = 0b11;
+
+/// Counts events until they have been reported.
+#[derive(Default)]
+pub(crate) struct Unreported(AtomicU64);
+
+impl Unreported {
+    pub(crate) fn count(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn subtract(&self, reported: u64) {
+        self.0
+            .update(Ordering::Relaxed, Ordering::Relaxed, |count| {
+                count.saturating_sub(reported)
+            });
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Watchdog {
+    state: Mutex<WatchdogState>,
+    pub(crate) resets: Unreported,
+}
+
+impl Watchdog {
+    fn lock(&self) -> MutexGuard<'_, WatchdogState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets `time` pass. Returns whether the machine must be reset.
+    pub(crate) fn tick(&self, time: Duration) -> bool {
+        let mut state = self.lock();
+        if !state.is_running {
+            return false;
+        }
+        let Some(left_ms) = state.left_ms.checked_sub(time.as_millis() as u32) else {
+            (state.is_running, state.has_fired) = (false, true);
+            self.resets.0.fetch_add(1, Ordering::Relaxed);
+            return true;
+        };
+        state.left_ms = left_ms;
+        false
+    }
+
+    pub(crate) fn reset(&self) {
+        let mut state = self.lock();
+        *state = WatchdogState {
+            has_fired: state.has_fired,
+            ..WatchdogState::default()
+        };
+    }
+
+    pub(crate) fn save(&self) -> WatchdogState {
+        *self.lock()
+    }
+
+    /// Restores a saved state, which is untrusted; every value is possible.
+    pub(crate) fn restore(&self, state: &WatchdogState) {
+        *self.lock() = *state;
+    }
+}
+
+fn timeout_s(state: &WatchdogState) -> u32 {
+    match state.timeout_s {
+        0 => DEFAULT_TIMEOUT_S,
+        set => set.clamp(MIN_TIMEOUT_S, MAX_TIMEOUT_S),
+    }
+}
+
+impl BusDevice for Watchdog {
+    fn read(&self, offset: u64, data: &mut [u8]) {
+        let state = self.lock();
+        let value = match offset as u16 {
+            RUNNING => state.is_running.into(),
+            TIMEOUT => timeout_s(&state),
+            LEFT => state.left_ms / 1000,
+            FIRED => state.has_fired.into(),
+            _ => 0,
+        };
+        data.copy_from_slice(&u64::from(value).to_le_bytes()[..data.len()]);
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) {
+        let Ok(value) = data.try_into().map(u32::from_le_bytes) else {
+            return;
+        };
+        let mut state = self.lock();
+        match offset as u16 {
+            RUNNING => state.is_running = value & 1 == 1,
+            TIMEOUT => state.timeout_s = value,
+            LEFT => {}
+            FIRED => return state.has_fired = false,
+            _ => return,
+        }
+        state.left_ms = timeout_s(&state) * 1000;
+    }
+}
+
+/// The panic port.
+#[derive(Default)]
+pub(crate) struct PanicPort {
+    pub(crate) panics: Unreported,
+}
+
+impl BusDevice for PanicPort {
+    fn read(&self, _offset: u64, data: &mut [u8]) {
+        data.fill(PANIC_EVENTS);
+    }
+
+    fn write(&self, _offset: u64, data: &[u8]) {
+        if data
+            .first()
+            .is_some_and(|events| events & PANIC_EVENTS != 0)
+        {
+            self.panics.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_fires_once_and_only_when_it_runs_without_a_ping() {
+        let watchdog = Watchdog::default();
+        let write =
+            |register: u16, value: u32| watchdog.write(register.into(), &value.to_le_bytes());
+        let second = || watchdog.tick(Duration::from_secs(1));
+        assert!(!(0..100).any(|_| second()));
+        write(TIMEOUT, 3);
+        write(RUNNING, 1);
+        for _ in 0..10 {
+            assert!(!second() && !second());
+            write(LEFT, 1);
+        }
+        assert_eq!(
+            [second(), second(), second(), second(), second()],
+            [false, false, false, true, false]
+        );
+        watchdog.reset();
+        assert!(watchdog.save().has_fired);
+        assert_eq!(watchdog.resets.count(), 1);
+    }
+}

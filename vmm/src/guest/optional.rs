@@ -1,0 +1,103 @@
+//! The optional devices that are not on the PCI bus, and how the guest's firmware tables describe its optional hardware.
+
+use std::sync::Arc;
+
+use super::error::GuestError;
+use crate::boot::acpi::{self, AcpiError};
+use crate::boot::{self, smbios};
+use crate::bus::Bus;
+use crate::config::GuestConfig;
+use crate::devices::firmware::ConfigItems;
+use crate::devices::hot_plug::{BANK_BYTES, BANKS, HotPlugController};
+use crate::devices::pci::PciRoot;
+use crate::devices::watchdog::{self, PanicPort, Watchdog};
+use crate::memory::GuestRam;
+use crate::memory::layout::{HOT_PLUG_IRQ, HOT_PLUG_PORT, PANIC_PORT, WATCHDOG_PORT};
+use crate::processor::Interrupts;
+
+#[derive(Default)]
+pub(super) struct OptionalDevices {
+    pub(super) hot_plug: Option<Arc<HotPlugController>>,
+    pub(super) watchdog: Option<(Arc<Watchdog>, Arc<PanicPort>)>,
+}
+
+impl OptionalDevices {
+    pub(super) fn new(
+        config: &GuestConfig,
+        pci: &Arc<PciRoot>,
+        interrupts: &Interrupts,
+        pio: &mut Bus,
+    ) -> Result<Self, GuestError> {
+        let mut devices = Self::default();
+        if config.max_vcpus.is_some() {
+            let controller =
+                HotPlugController::new(pci.clone(), interrupts.line(HOT_PLUG_IRQ)?, config.vcpus);
+            pio.insert(
+                HOT_PLUG_PORT.into(),
+                (BANKS * BANK_BYTES).into(),
+                controller.clone(),
+            )?;
+            devices.hot_plug = Some(controller);
+        }
+        if config.has_watchdog {
+            let (timer, port) = (Arc::<Watchdog>::default(), Arc::<PanicPort>::default());
+            pio.insert(WATCHDOG_PORT.into(), watchdog::PORTS, timer.clone())?;
+            pio.insert(PANIC_PORT.into(), 1, port.clone())?;
+            devices.watchdog = Some((timer, port));
+        }
+        Ok(devices)
+    }
+
+    /// A mask without the vCPUs that the guest has ejected.
+    pub(super) fn present_vcpus(&self) -> u64 {
+        self.hot_plug
+            .as_ref()
+            .map_or(u64::MAX, |controller| controller.present_vcpus())
+    }
+
+    pub(super) fn reset(&self) {
+        self.hot_plug
+            .iter()
+            .for_each(|controller| controller.reset());
+        self.watchdog
+            .iter()
+            .for_each(|(watchdog, _)| watchdog.reset());
+    }
+}
+
+impl GuestConfig {
+    /// `present` is [`OptionalDevices::present_vcpus`].
+    pub(super) fn acpi(&self, present: u64) -> acpi::Machine {
+        acpi::Machine {
+            vcpus: self.max_vcpus.unwrap_or(self.vcpus),
+            absent: !present | u64::MAX.unbounded_shl(self.vcpus),
+            has_hot_plug: self.max_vcpus.is_some(),
+            has_watchdog: self.has_watchdog,
+        }
+    }
+
+    pub(super) fn smbios(&self) -> Option<smbios::System> {
+        let added = self.ram_size().added_range(self.platform);
+        let oem = self
+            .max_vcpus
+            .map(|_| boot::auto_online::credential(self.memory_bytes, added));
+        Some(smbios::System {
+            uuid: self.uuid?,
+            oem,
+        })
+    }
+
+    /// Firmware waits for as many vCPUs as answer its broadcast, which those that were ejected do too.
+    pub(super) fn firmware_items(
+        &self,
+        present: u64,
+        ram: &Arc<GuestRam>,
+    ) -> Result<ConfigItems, AcpiError> {
+        boot::firmware::config_items(
+            self.vcpus,
+            self.acpi(present),
+            &self.platform.ram_ranges(ram.boot_bytes()),
+            self.smbios().as_ref(),
+        )
+    }
+}
