@@ -21,7 +21,7 @@ pub struct ReplicaHeader {
     pub node: NodeId,
     /// The replica.
     pub replica: ReplicaId,
-    /// The size of the volume.
+    /// The size of the volume when the replica last grew. The data file is never shorter.
     pub size_bytes: u64,
     /// The inode of the data file; 0 once another program has modified that.
     pub inode: u64,

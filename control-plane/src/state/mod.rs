@@ -42,6 +42,7 @@ mod refusal;
 mod replica_commands;
 mod replica_queries;
 mod replication;
+mod resize;
 mod resource;
 mod snapshot;
 mod table;

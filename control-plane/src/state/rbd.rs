@@ -1,7 +1,7 @@
 //! Commands that concern Ceph RBD pools and their volumes.
 
-use godwit_proto::cluster::{EventKind, ObjectRef, Owner, Pool, PoolKind, RbdPool};
-use godwit_proto::id::{PoolId, VolumeId};
+use godwit_proto::cluster::{EventKind, ObjectRef, Pool, PoolKind, RbdPool};
+use godwit_proto::id::PoolId;
 
 use super::resource::new_meta;
 use super::{Context, Refusal, State, check};
@@ -50,45 +50,6 @@ impl State {
         let message = format!("updated the Ceph configuration of pool {}", pool.meta.name);
         let object = ObjectRef::Pool(id);
         self.pools.put(pool);
-        self.changed(context, object);
-        self.happened(context, object, EventKind::Updated, message);
-        Ok(object)
-    }
-
-    pub(super) fn grow_volume(
-        &mut self,
-        context: &Context<'_>,
-        id: VolumeId,
-        size_bytes: u64,
-    ) -> Result<ObjectRef, Refusal> {
-        let mut volume = self.volumes.want(id)?.clone();
-        let object = ObjectRef::Volume(id);
-        if self.pools.want(volume.pool)?.kind != PoolKind::Rbd {
-            return Err(Refusal::invalid(
-                "volume",
-                "must be in an RBD pool to be resized",
-            ));
-        }
-        check_size(size_bytes)?;
-        if size_bytes < volume.size_bytes {
-            return Err(Refusal::invalid(
-                "size",
-                format!("must be at least the current {} bytes", volume.size_bytes),
-            ));
-        }
-        // Both ends of a migration must see the same size.
-        let guest = volume.attached.and_then(|guest| self.guest(guest));
-        if let Some(guest) = guest.filter(|guest| guest.ownership.owner != Owner::Nobody) {
-            return Err(Refusal::invalid(
-                "volume",
-                format!("cannot be resized until VM {} is stopped", guest.meta.name),
-            ));
-        }
-        volume.size_bytes = size_bytes;
-        volume.meta.revision = context.revision;
-        volume.meta.generation = volume.meta.generation.next();
-        let message = format!("resized volume {} to {size_bytes} bytes", volume.meta.name);
-        self.volumes.put(volume);
         self.changed(context, object);
         self.happened(context, object, EventKind::Updated, message);
         Ok(object)

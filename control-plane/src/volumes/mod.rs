@@ -1,6 +1,6 @@
 //! The rules for the files of volumes in local pools: which copy is the volume, and when another may be deleted.
 //!
-//! [`check_replica`] covers replicas. The rest is for the volumes of released versions, which migrate as pages of memory:
+//! [`check_replica`] covers replicas, and [`before_growth`] resizing. The rest is for the volumes of released versions, which migrate as pages of memory:
 //!
 //! ```text
 //! source  VOLUME, and a hard link VOLUME.leaving.MIGRATION.NODE  --> deleted when the log names the target
@@ -15,6 +15,7 @@
 //! simulation carry them out.
 
 mod files;
+mod growth;
 mod handover;
 mod prepare;
 mod reconcile;
@@ -24,6 +25,7 @@ mod tests;
 mod tracking;
 
 pub use files::{Direction, FileFacts, FileOp, Listing, TransitName, VolumeFiles};
+pub use growth::before_growth;
 pub use handover::{
     Handover, amend, deciding_volumes, doubt, is_independent_of_files, may_need_amending,
 };

@@ -12,6 +12,10 @@ use crate::state::{State, may_be_created_blank};
 pub enum VolumeError {
     /// The volume has data, and its file is missing or too short.
     Missing,
+    /// The file has this many bytes, which is more than the size to which the volume should grow.
+    Larger(u64),
+    /// The file has replica metadata, although this node's state says that the volume has never had a second replica.
+    UnexpectedMetadata,
     /// This file competes with another for being the volume.
     Conflict(TransitName),
     /// The log no longer says that the volume is here, or that it migrates here.
@@ -35,6 +39,17 @@ impl VolumeError {
                      the missing part with zeros instead, run `truncate -s {} FILE` on that path",
                     volume.size_bytes
                 ),
+            ),
+            Self::Larger(length) => (
+                format!("the file of volume {name} already has {length} bytes, more than the requested size: {path}"),
+                format!(
+                    "it was enlarged by hand or by an interrupted resize; run `godwit volume resize {name} --size {}`",
+                    length.next_multiple_of(512)
+                ),
+            ),
+            Self::UnexpectedMetadata => (
+                format!("volume {name} is getting replicas, or {path}.replica is a leftover"),
+                "try again; if the volume has one replica and the error persists, move that file away".into(),
             ),
             Self::Conflict(copy) => (
                 format!(

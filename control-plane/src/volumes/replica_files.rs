@@ -10,6 +10,8 @@ use super::FileFacts;
 pub enum ReplicaAction {
     /// They are valid.
     Use,
+    /// The volume has grown, and the data file still has all of its previous size. Extend it, and check again (REP-14).
+    Extend,
     /// The data file is the volume. It needs new, fully marked metadata.
     Adopt,
     /// Create both files. Existing ones belong to an earlier replica, or are unknown.
@@ -56,6 +58,15 @@ pub fn check_replica(
             "is another copy of the volume; mount the pool's file system, or delete the .replica file beside it if this copy is the right one",
         );
     }
+    let recorded = recorded_size(replica, data, header);
+    // After a recovery of the cluster, the log may predate a growth.
+    let size = size.max(recorded.unwrap_or(0));
+    if let Some((data, recorded)) = data.zip(recorded)
+        && (recorded..size).contains(&data.size_bytes)
+        && size <= MAX_VOLUME_BYTES
+    {
+        return Ok(ReplicaAction::Extend);
+    }
     // An operator may enlarge the file of a volume without other replicas.
     let has_size =
         data.is_some_and(|data| data.size_bytes == size || data.size_bytes > size && is_alone);
@@ -100,7 +111,9 @@ pub fn check_replica(
         found if found > size => problem(
             false,
             &format!(
-                "has {found} bytes instead of {size}, so it cannot be replicated; set its replicas to 1, or create a new volume from it with `godwit volume create --from`"
+                "has {found} bytes instead of {size}, so it cannot be replicated; run `godwit volume resize {} --size {}`",
+                volume.meta.name,
+                found.next_multiple_of(512)
             ),
         ),
         _ => problem(
@@ -108,4 +121,15 @@ pub fn check_replica(
             "is missing or incomplete; mount the pool's file system, or restore the file",
         ),
     }
+}
+
+/// The size that the metadata has for this very data file. It tells a file that has yet to grow from a truncated one.
+pub(super) fn recorded_size(
+    replica: &VolumeReplica,
+    data: Option<FileFacts>,
+    header: Option<ReplicaHeader>,
+) -> Option<u64> {
+    let (data, header) = data.zip(header)?;
+    ((header.node, header.replica, header.inode) == (replica.node, replica.id, data.inode))
+        .then_some(header.size_bytes)
 }

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `allowed_paths` | check a host path that an API client supplied |
 //! | `pools`, `pool_space` | find, mark and measure pools; locate a disk lease |
-//! | `volumes` | create a volume, prepare it for a boot or a migration, locate it, reconcile its copies, erase it |
+//! | `volumes` | create a volume, prepare it for a boot or a migration, locate it, reconcile its copies, grow it, erase it |
 //! | `images` | write, open, list and delete disk images |
 //! | `backup_secrets` | store the keys and credentials of backup targets |
 //! | `rbd` | store Ceph keys; probe RBD pools; attach their volumes |
@@ -50,6 +50,7 @@ pub struct Storage {
     allowed: AllowedPaths,
     /// Held from listing a volume's files in a local pool until they are changed.
     local_volumes: Mutex<()>,
+    extensions: volumes::Extensions,
 }
 
 /// The locations in a node's data directory. All paths are absolute, and `data_dir` contains no symlinks.
@@ -92,6 +93,7 @@ impl Storage {
             layout,
             allowed,
             local_volumes: Mutex::default(),
+            extensions: volumes::Extensions::default(),
         })
     }
 

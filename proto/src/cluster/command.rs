@@ -458,7 +458,7 @@ pub enum ResourceCommand {
         /// The same Ceph pool as before.
         rbd: Box<super::RbdPool>,
     },
-    /// Grow an RBD volume that no running VM uses. Its image grows at the next boot.
+    /// Grow a volume. A file without replica metadata must have been extended before; an RBD image grows at the next boot.
     GrowVolume {
         /// The volume.
         id: VolumeId,

@@ -158,9 +158,10 @@ impl ResourceCommand {
     pub const fn requires(&self) -> Option<(FeatureLevel, &'static str)> {
         match self {
             Self::CreatePool { .. } | Self::DeletePool { .. } => Pool::REQUIRES,
-            Self::CreateRbdPool { .. } | Self::UpdateRbdPool { .. } | Self::GrowVolume { .. } => {
+            Self::CreateRbdPool { .. } | Self::UpdateRbdPool { .. } => {
                 Some((FeatureLevel::COMMITTED, "Ceph RBD storage"))
             }
+            Self::GrowVolume { .. } => Some((FeatureLevel::COMMITTED, "resizing a volume")),
             Self::CreateVolume { .. } | Self::EraseVolume { .. } | Self::DeleteVolume { .. } => {
                 Volume::REQUIRES
             }

@@ -16,6 +16,7 @@ mod random_replicas;
 mod replicas;
 pub(crate) mod replicated;
 mod requests;
+mod resize;
 mod restore;
 mod slots;
 mod witness;

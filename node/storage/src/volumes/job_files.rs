@@ -111,6 +111,19 @@ impl Storage {
                         .and_then(|_| directory.sync())
                         .map_err(|error| unusable(volume, &directory, &error))?;
                 }
+                // The volume may have grown since this node last checked its replica. The reader rejects a file that stays short.
+                let mut replicas = volume
+                    .mirrored()
+                    .into_iter()
+                    .flat_map(|found| &found.replicas);
+                if let Some(own) = replicas.find(|one| (one.node, one.pool) == (self.node, pool.id))
+                    && let Err(problem) = self.inspect(&directory, volume, own)
+                {
+                    tracing::debug!(
+                        reason = problem.reason,
+                        "a job reads a replica with a problem"
+                    );
+                }
                 (directory.path().join(name), None)
             }
         };

@@ -2,6 +2,7 @@
 
 mod create;
 mod disk_path;
+mod growth;
 mod job_files;
 mod pool_files;
 mod reconcile;
@@ -19,6 +20,7 @@ use godwit_proto::id::{Epoch, MigrationId, VolumeId};
 pub use self::create::InitialContent;
 pub(crate) use self::create::cloud_init_seed;
 pub use self::disk_path::LocalCopy;
+pub(crate) use self::growth::Extensions;
 pub use self::job_files::{JobAccess, VolumeFile};
 
 use crate::directory::Directory;

@@ -15,13 +15,16 @@ use crate::directory::Directory;
 use crate::{StateReader, Storage, metadata_reserve};
 
 const MAX_METADATA_BYTES: u64 = 2 << 20;
+/// A check follows each extension, and the volume may have grown again by then.
+const MAX_CHECKS: usize = 4;
 
 pub(super) fn metadata_name(volume: VolumeId) -> String {
     format!("{volume}{SUFFIX}")
 }
 
 impl Storage {
-    /// Checks the files of a replica, and creates those of a new one. Returns what it has done.
+    /// Checks the files of a replica, creates those of a new one, and extends one that has grown. Returns what it has done
+    /// besides that extension.
     ///
     /// # Errors
     /// The files cannot be used.
@@ -36,7 +39,7 @@ impl Storage {
             is_lost: false,
         })?;
         // The usual case must not wait for the deletion of a large file.
-        if inspect(&pool, volume, replica) == Ok(ReplicaAction::Use) {
+        if self.inspect(&pool, volume, replica) == Ok(ReplicaAction::Use) {
             return Ok(ReplicaAction::Use);
         }
         let _changing = self.lock_local_volumes();
@@ -64,7 +67,7 @@ impl Storage {
             // With `O_NONBLOCK`, io_uring would fail instead of waiting for the disk.
             rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::empty())?;
         }
-        match inspect(&pool, volume, replica) {
+        match self.inspect(&pool, volume, replica) {
             Ok(ReplicaAction::Use) => Ok(files),
             _ => Err(io::Error::other("the replica's files have changed")),
         }
@@ -119,9 +122,9 @@ impl Storage {
         volume: &Volume,
         replica: &VolumeReplica,
     ) -> Result<ReplicaAction, ReplicaProblem> {
-        let action = inspect(pool, volume, replica)?;
+        let action = self.inspect(pool, volume, replica)?;
         let done = match action {
-            ReplicaAction::Use | ReplicaAction::Wait => Ok(()),
+            ReplicaAction::Use | ReplicaAction::Wait | ReplicaAction::Extend => Ok(()),
             ReplicaAction::Adopt => self.write_files(pool, volume, replica.id),
             ReplicaAction::Create => set_aside(pool, volume.id, replica.id)
                 .and_then(|()| self.write_files(pool, volume, replica.id)),
@@ -152,38 +155,52 @@ impl Storage {
             &header.encode_file(&vec![0xff; header.marks_bytes()]),
         )
     }
-}
 
-fn inspect(
-    pool: &Directory,
-    volume: &Volume,
-    replica: &VolumeReplica,
-) -> Result<ReplicaAction, ReplicaProblem> {
-    let Some(replication) = volume.mirrored() else {
-        return Ok(ReplicaAction::Wait);
-    };
-    let (name, failed) = (volume.id.to_string(), |error| {
-        inaccessible(pool, volume, &error)
-    });
-    let header = read_header(pool, volume.id).map_err(failed)?;
-    let data = pool_files::facts(pool, &name).map_err(failed)?;
-    check_replica(
-        (volume, replication, replica),
-        &pool.path().join(name).to_string_lossy(),
-        data,
-        header,
-    )
+    /// Decides what the files of a replica need, after extending its data file if the volume has grown.
+    pub(super) fn inspect(
+        &self,
+        pool: &Directory,
+        volume: &Volume,
+        replica: &VolumeReplica,
+    ) -> Result<ReplicaAction, ReplicaProblem> {
+        let Some(replication) = volume.mirrored() else {
+            return Ok(ReplicaAction::Wait);
+        };
+        let (name, failed) = (volume.id.to_string(), |error| {
+            inaccessible(pool, volume, &error)
+        });
+        let path = pool.path().join(&name);
+        for _ in 0..MAX_CHECKS {
+            // The reverse of the order in which they grow, so that the data is neither shorter nor longer than expected.
+            let header = read_header(pool, volume.id).map_err(failed)?;
+            let data = pool_files::facts(pool, &name).map_err(failed)?;
+            let known = Volume {
+                size_bytes: volume.size_bytes.max(self.extensions.size(volume.id)),
+                ..volume.clone()
+            };
+            let logged = (&known, replication, replica);
+            match check_replica(logged, &path.to_string_lossy(), data, header)? {
+                ReplicaAction::Extend => self
+                    .extensions
+                    .extend_replica(pool, &known)
+                    .map_err(failed)?,
+                action => return Ok(action),
+            }
+        }
+        Err(failed(io::Error::other("it does not keep its new length")))
+    }
 }
 
 /// `None` if the file is missing or damaged.
-fn read_header(pool: &Directory, volume: VolumeId) -> io::Result<Option<ReplicaHeader>> {
+pub(super) fn read_header(pool: &Directory, volume: VolumeId) -> io::Result<Option<ReplicaHeader>> {
     // A read is not atomic with the write of the process that uses the file.
     for _ in 0..3 {
         let Some(bytes) = pool.read(&metadata_name(volume), MAX_METADATA_BYTES)? else {
             break;
         };
         match ReplicaHeader::decode(&bytes) {
-            Some(header) if bytes.len() == MARKS_OFFSET as usize + header.marks_bytes() => {
+            // A replica that grows gets its marks before its size.
+            Some(header) if bytes.len() >= MARKS_OFFSET as usize + header.marks_bytes() => {
                 return Ok(Some(header));
             }
             _ => std::thread::sleep(Duration::from_millis(10)),

@@ -1,0 +1,209 @@
+//! Extends the files of a volume that grows (REP-13, REP-14).
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use godwit_control_plane::volumes::before_growth;
+use godwit_proto::cluster::{Pool, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::VolumeId;
+use godwit_system::size::bytes;
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::io::Errno;
+
+use super::{pool_files, replicas, unusable};
+use crate::directory::Directory;
+use crate::pools::MARKER;
+use crate::{StateReader, Storage};
+
+/// The committed size to which this daemon has extended a replica of each volume.
+///
+/// The daemon's tasks have states of different ages. To one with an older state, the file would look enlarged by hand.
+#[derive(Debug, Default)]
+pub(crate) struct Extensions(Mutex<BTreeMap<VolumeId, Arc<Mutex<u64>>>>);
+
+impl Extensions {
+    /// The largest size that a replica of `volume` was extended to, or 0.
+    pub(super) fn size(&self, volume: VolumeId) -> u64 {
+        let size = locked(&self.0).get(&volume).cloned();
+        size.map_or(0, |size| *locked(&size))
+    }
+
+    /// Extends a replica to a committed size. The process that records the size in the metadata syncs the file first.
+    pub(super) fn extend_replica(&self, pool: &Directory, volume: &Volume) -> io::Result<()> {
+        let lock = self.lock_of(volume.id);
+        let mut size = locked(&lock);
+        *size = volume.size_bytes.max(*size);
+        extend(&pool.open_existing(&volume.id.to_string())?, *size)
+    }
+
+    /// It is held during an extension, which would otherwise truncate the file after a concurrent, larger one.
+    fn lock_of(&self, volume: VolumeId) -> Arc<Mutex<u64>> {
+        locked(&self.0).entry(volume).or_default().clone()
+    }
+}
+
+impl Storage {
+    /// Checks that this node's files of a volume can have `size_bytes`. If the node has the volume itself, and no replica metadata
+    /// records its size, the file is extended durably. The caller then commits the size.
+    ///
+    /// # Errors
+    /// The volume cannot grow now, a pool is unavailable or cannot hold such a file, or the file is incomplete or larger.
+    pub fn prepare_growth(
+        &self,
+        cluster: &impl StateReader,
+        id: VolumeId,
+        size_bytes: u64,
+    ) -> Result<(), CodedError> {
+        let (volume, pool, is_blank) = cluster.read_state(|state| {
+            let found = state.volume(id).and_then(|volume| {
+                let own = volume.mirrored().and_then(|found| found.on(self.node));
+                let pool = own.filter(|_| volume.node != Some(self.node));
+                Some((
+                    volume,
+                    state.pool(pool.map_or(volume.pool, |replica| replica.pool))?,
+                ))
+            });
+            let (volume, pool) = found.ok_or_else(|| {
+                CodedError::new(ErrorCode::NotFound, format!("volume {id} was deleted"))
+            })?;
+            let checked = state.check_growth(volume, size_bytes);
+            checked.map_err(|refusal| refusal.to_coded_error())?;
+            Ok::<_, CodedError>((volume.clone(), pool.clone(), state.is_blank(volume)))
+        })?;
+        let directory = self.require_pool(&pool)?;
+        check_limit(&pool, &directory, size_bytes)?;
+        match volume.node.is_none_or(|node| node == self.node) {
+            true => self.extend_before_commit(&directory, &volume, is_blank, size_bytes),
+            false => Ok(()),
+        }
+    }
+
+    fn extend_before_commit(
+        &self,
+        pool: &Directory,
+        volume: &Volume,
+        is_blank: bool,
+        size_bytes: u64,
+    ) -> Result<(), CodedError> {
+        let (name, failed) = (volume.id.to_string(), |error| {
+            unusable(volume, pool, &error)
+        });
+        // No metadata may appear between the decision and the extension. A shared pool may hang, and must not block the local ones.
+        let changing = volume.node.map(|_| self.lock_local_volumes());
+        let header = replicas::read_header(pool, volume.id).map_err(failed)?;
+        let data = pool_files::facts(pool, &name).map_err(failed)?;
+        let must_extend = before_growth(volume, is_blank, size_bytes, data, header)
+            .map_err(|error| error.coded(volume, &pool.path().to_string_lossy()))?;
+        if !must_extend {
+            return Ok(());
+        }
+        let file = pool.open_or_create(&name).map_err(failed)?;
+        // Another node may be extending a shared file too. Unlike a truncation, this never shortens it, but it allocates a block.
+        if volume.node.is_some()
+            || fallocate(&file, FallocateFlags::empty(), size_bytes - 1, 1).is_err()
+        {
+            let lock = self.extensions.lock_of(volume.id);
+            let _extending = locked(&lock);
+            extend(&file, size_bytes).map_err(failed)?;
+        }
+        // This also writes what a running VM has not flushed, which may take long.
+        drop(changing);
+        file.sync_all().and_then(|()| pool.sync()).map_err(failed)
+    }
+}
+
+fn extend(file: &File, size_bytes: u64) -> io::Result<()> {
+    if file.metadata()?.len() < size_bytes {
+        file.set_len(size_bytes)?;
+    }
+    Ok(())
+}
+
+/// Checks that a file of the pool can be so large, without changing one: lseek(2) rejects offsets past the file system's limit.
+fn check_limit(pool: &Pool, directory: &Directory, size_bytes: u64) -> Result<(), CodedError> {
+    let known = directory
+        .capacity()
+        .ok()
+        .and_then(|found| found.largest_file);
+    let probed = directory
+        .open_existing(MARKER)
+        .map(|marker| seek(marker, SeekFrom::Start(size_bytes)));
+    if known.is_none_or(|limit| size_bytes <= limit) && !matches!(probed, Ok(Err(Errno::INVAL))) {
+        return Ok(());
+    }
+    let (size, name) = (bytes(size_bytes), &pool.meta.name);
+    let text = format!("{size} exceeds the maximum file size in pool {name}");
+    Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix(
+        "use a smaller size, or a pool on a file system that supports larger files, such as XFS",
+    ))
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use godwit_control_plane::volumes::ReplicaAction;
+    use godwit_proto::cluster::{Meta, PoolKind, Replication, SyncState, VolumeReplica};
+    use godwit_proto::id::{NodeId, Timestamp};
+
+    use super::*;
+    use crate::test_node;
+
+    #[test]
+    fn a_replica_is_extended_in_place_and_stays_valid_for_an_older_state() {
+        let (_dir, path, layout) = test_node::layout();
+        let storage = test_node::open(&layout, b"ca");
+        let directory = path.join("pool");
+        fs::create_dir(&directory).unwrap();
+        let pool = test_node::pool(&directory, PoolKind::Local);
+        assert!(storage.probe_pool(&pool, false).is_some());
+        let now = Timestamp::from_millis(0);
+        let mut replication = Replication::new(storage.node, pool.id, 2, now);
+        replication.last_replica = 2;
+        replication.replicas.push(VolumeReplica {
+            sync: SyncState::InSync,
+            ..VolumeReplica::new(2, NodeId::from_bytes([1; 16]), pool.id, now)
+        });
+        let mut replica = replication.replicas[0].clone();
+        let id = VolumeId::from_bytes([2; 16]);
+        let volume = |size_bytes| Volume {
+            id,
+            meta: Meta::default(),
+            pool: pool.id,
+            node: Some(storage.node),
+            size_bytes,
+            attached: None,
+            erasing: false,
+            content: None,
+            replication: Some(Box::new(replication.clone())),
+            holder: None,
+        };
+        let file = directory.join(id.to_string());
+        fs::write(&file, [7; 512]).unwrap();
+        let adopted = storage.check_replica(&pool, &volume(512), &replica);
+        assert_eq!(adopted, Ok(ReplicaAction::Adopt));
+        replica.is_created = true;
+
+        for size_bytes in [1024, 512] {
+            let checked = storage.check_replica(&pool, &volume(size_bytes), &replica);
+            assert_eq!(checked, Ok(ReplicaAction::Use));
+            assert_eq!(fs::read(&file).unwrap(), [[7; 512], [0; 512]].concat());
+        }
+
+        fs::write(&file, [7; 100]).unwrap();
+        let truncated = storage.check_replica(&pool, &volume(1024), &replica);
+        assert!(truncated.unwrap_err().is_lost);
+        assert_eq!(fs::read(&file).unwrap().len(), 100);
+
+        let directory = storage.require_pool(&pool).unwrap();
+        check_limit(&pool, &directory, 1 << 30).unwrap();
+        check_limit(&pool, &directory, 1 << 63).unwrap_err();
+    }
+}
