@@ -47,6 +47,9 @@ pub struct Order {
     pub volume: VolumeId,
     /// Its replicas.
     pub replication: Replication,
+    /// Its size.
+    #[serde(default)]
+    pub size_bytes: u64,
     /// The limit for each resync, in bytes per second.
     pub resync_rate: Option<u64>,
     /// The epoch of the VM process that gets this order.

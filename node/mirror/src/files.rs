@@ -5,12 +5,12 @@ use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use godwit_proto::replica_file::{MARKS_OFFSET, ReplicaHeader};
+use godwit_proto::replica_file::{MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
@@ -20,13 +20,15 @@ use crate::rules::{Change, Medium, Metadata, Regions};
 
 /// `RWF_DONTCACHE` (Linux 6.14): a resync or a scrub leaves the page cache as it was.
 const DONT_CACHE: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x80);
+/// While a file is extended, its new modification time may be visible before its new length.
+const EXTENSION_GRACE: Duration = Duration::from_millis(100);
 
 /// The files of a replica, which another process may be using.
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) open: ReplicaFiles,
-    /// Whether an operator has made the data file larger than the volume.
-    pub(crate) is_enlarged: bool,
+    /// The length of the data file when it was opened, if that exceeded the size in the metadata.
+    excess_length: Option<u64>,
     /// A file lock does not exclude the other users of the same descriptor.
     is_locked: AtomicBool,
     /// Whether writes may have been lost. The kernel reports that only once, so a later sync proves nothing.
@@ -37,12 +39,13 @@ pub(crate) struct Files {
 #[derive(Clone, Debug)]
 pub(crate) struct LockedFiles {
     guard: Arc<Guard>,
-    size: u64,
 }
 
 #[derive(Debug)]
 struct Guard {
     files: Arc<Files>,
+    /// The size in the metadata.
+    size: AtomicU64,
     /// The data file's modification time at the last check, unless this process has changed it since.
     modified: Mutex<Option<SystemTime>>,
 }
@@ -60,14 +63,19 @@ impl Files {
     pub(crate) fn new(open: ReplicaFiles) -> Arc<Self> {
         let mut files = Self {
             open,
-            is_enlarged: false,
+            excess_length: None,
             is_locked: AtomicBool::new(false),
             has_failed: AtomicBool::new(false),
         };
         if let (Ok(header), Ok(data)) = (files.header(), files.open.data.metadata()) {
-            files.is_enlarged = data.len() > header.size_bytes;
+            files.excess_length = Some(data.len()).filter(|length| *length > header.size_bytes);
         }
         Arc::new(files)
+    }
+
+    /// Whether an operator has made the data file larger than a volume of `size` bytes.
+    pub(crate) fn is_enlarged(&self, size: u64) -> bool {
+        self.excess_length.is_some_and(|length| length > size)
     }
 
     /// Takes the lock (REP-03). `None` if another writer or connection has it.
@@ -77,13 +85,16 @@ impl Files {
         }
         let guard = Arc::new(Guard {
             files: self.clone(),
+            size: AtomicU64::new(0),
             modified: Mutex::default(),
         });
         match self.open.metadata.try_lock() {
-            Ok(()) => Ok(Some(LockedFiles {
-                guard,
-                size: self.header()?.size_bytes,
-            })),
+            Ok(()) => {
+                guard
+                    .size
+                    .store(self.header()?.size_bytes, Ordering::Release);
+                Ok(Some(LockedFiles { guard }))
+            }
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(error),
         }
@@ -124,10 +135,8 @@ impl LockedFiles {
     /// Invalidates the replica if another program has written to it since the last call, while this process has not.
     pub(crate) fn check_unmodified(&self) -> io::Result<()> {
         let found = self.data().metadata()?.modified()?;
-        if locked(&self.guard.modified)
-            .replace(found)
-            .is_some_and(|known| known != found)
-        {
+        let known = locked(&self.guard.modified).replace(found);
+        if known.is_some_and(|known| known != found) && !self.is_being_extended()? {
             let header = ReplicaHeader {
                 inode: 0,
                 ..self.guard.files.header()?
@@ -136,6 +145,14 @@ impl LockedFiles {
             self.metadata().sync_data()?;
         }
         self.guard.files.header().map(drop)
+    }
+
+    /// Whether the file is longer than its size. The daemon extends it when the volume grows, and rejects any other length.
+    fn is_being_extended(&self) -> io::Result<bool> {
+        if self.length()? <= self.size() {
+            std::thread::sleep(EXTENSION_GRACE);
+        }
+        Ok(self.length()? > self.size())
     }
 
     fn data(&self) -> &File {
@@ -166,7 +183,26 @@ impl LockedFiles {
 
 impl Medium for LockedFiles {
     fn size(&self) -> u64 {
-        self.size
+        self.guard.size.load(Ordering::Acquire)
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.data().metadata()?.len())
+    }
+
+    fn grow(&self, size: u64) -> io::Result<()> {
+        if size > MAX_VOLUME_BYTES {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        let header = ReplicaHeader {
+            size_bytes: size,
+            ..self.guard.files.header()?
+        };
+        self.metadata().write_all_at(&header.encode(), 0)?;
+        self.metadata().sync_data()?;
+        self.guard.size.store(size, Ordering::Release);
+        *locked(&self.guard.modified) = None;
+        Ok(())
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
@@ -201,12 +237,12 @@ impl Medium for LockedFiles {
 
     fn next_data(&self, offset: u64) -> u64 {
         match seek(self.data(), SeekFrom::Data(offset)) {
-            Ok(data) => data.max(offset).min(self.size),
+            Ok(data) => data.max(offset),
             // The missing end of a truncated file is not a hole.
             Err(Errno::NXIO) => self
                 .data()
                 .metadata()
-                .map_or(offset, |file| file.len().max(offset).min(self.size)),
+                .map_or(offset, |file| file.len().max(offset)),
             Err(_) => offset,
         }
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::UdpSocket;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use godwit_migration::transport::pinned;
@@ -18,7 +18,7 @@ use tokio::time::{interval, sleep, timeout};
 use crate::control::{Order, ReplicaFiles, Status};
 use crate::files::{Files, LockedFiles};
 use crate::link::Network;
-use crate::rules::{Change, Replica, Request, Response};
+use crate::rules::{Change, Medium, Replica, Request, Response};
 use crate::wire::{Frame, tuning};
 use crate::writeback::Writeback;
 use crate::{Mirror, Start};
@@ -29,6 +29,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a writer that was replaced may still send, so that its seal arrives.
 const SEAL_GRACE: Duration = Duration::from_millis(100);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a writer that has grown waits for this node's daemon to extend the file, and how often the length is checked.
+const EXTENSION_TIMEOUT: Duration = Duration::from_secs(10);
+const EXTENSION_POLL: Duration = Duration::from_millis(5);
 /// A sync of up to this many bytes runs on the network thread, which saves two thread switches. Larger ones could time QUIC out.
 const INLINE_SYNC_BYTES: u64 = 256 << 10;
 
@@ -219,6 +222,14 @@ async fn session(
         let response;
         match &request {
             Request::Seal => return on_thread(replica, request).await.map(drop),
+            Request::Size(size) if *size > files.size() => {
+                let deadline = Instant::now() + EXTENSION_TIMEOUT;
+                while files.length()? < *size && Instant::now() < deadline {
+                    sleep(EXTENSION_POLL).await;
+                }
+                writeback.finish().await?;
+                (replica, response) = on_thread(replica, request.clone()).await?;
+            }
             Request::Flush(_) if std::mem::take(&mut unsynced) > INLINE_SYNC_BYTES => {
                 (replica, response) = on_thread(replica, request.clone()).await?;
             }

@@ -60,6 +60,7 @@ fn server() -> (ReplicaProcess, File, Order) {
     let mut order = Order {
         volume: VolumeId::from_bytes([3; 16]),
         replication,
+        size_bytes: SIZE,
         resync_rate: None,
         epoch,
         files: Some(2),
@@ -162,6 +163,96 @@ fn an_enlarged_primary_stays_writable_and_is_not_copied() {
     mirror.wait_open().unwrap();
     mirror.handle(order, None);
     assert!(mirror.bypass().is_some());
+}
+
+fn read(file: &File, offset: u64) -> [u8; 4] {
+    let mut bytes = [0; 4];
+    file.read_exact_at(&mut bytes, offset).unwrap();
+    bytes
+}
+
+fn await_admission(mirror: &Mirror, order: &Order) {
+    eventually("the admission is proposed", || {
+        let reports = mirror.handle(order.clone(), None).reports;
+        reports
+            .iter()
+            .any(|(_, report)| matches!(report, WriterReport::Admit { .. }))
+    });
+}
+
+#[test]
+fn replicas_grow_in_the_stream_and_a_flush_waits_for_the_slowest() {
+    const GROWN: u64 = (300 << 20) + 1024;
+    let (_server, copy, mut order) = server();
+    let (files, primary) = files(1);
+    let metadata = files.metadata.try_clone().unwrap();
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order.clone(), Some(files));
+    await_admission(&mirror, &order);
+    order.replication.replicas[1].sync = godwit_proto::cluster::SyncState::InSync;
+    order.replication.version += 1;
+
+    let end = Change::Write(GROWN - 4, "tail".into());
+    assert!(mirror.write(&end, &|| true).is_none(), "it must wait");
+    primary.set_len(GROWN).unwrap();
+    order.size_bytes = GROWN;
+    mirror.handle(order.clone(), None);
+    mirror.wait_size(GROWN).unwrap();
+    mirror.write(&end, &|| false).unwrap().unwrap();
+    let ticket = mirror.flush(&|| false).unwrap();
+    std::thread::sleep(Duration::from_millis(100));
+    assert!(mirror.flushed() < ticket, "the copy is still too short");
+
+    copy.set_len(GROWN).unwrap();
+    eventually("the flush completes", || mirror.flushed() >= ticket);
+    assert_eq!(&read(&copy, GROWN - 4), b"tail");
+    let reports = mirror.handle(order, None).reports;
+    let is_drop = |(_, report): &_| matches!(report, WriterReport::Drop { .. });
+    assert!(!reports.iter().any(is_drop), "{reports:?}");
+    let mut bytes = [0; ReplicaHeader::BYTES];
+    metadata.read_exact_at(&mut bytes, 0).unwrap();
+    let header = ReplicaHeader::decode(&bytes).unwrap();
+    assert_eq!((header.size_bytes, header.term), (GROWN, 1));
+    assert_eq!(metadata.metadata().unwrap().len(), 4096 + 3);
+}
+
+#[test]
+fn the_end_of_an_enlarged_primary_is_copied_once_the_volume_has_its_size() {
+    let (_server, copy, mut order) = server();
+    let (files, primary) = files(1);
+    primary.write_all_at(b"tail", 2 * SIZE - 4).unwrap();
+    let mirror = Mirror::new(Start::Boot, None).unwrap();
+    mirror.handle(order.clone(), Some(files));
+    mirror.wait_open().unwrap();
+    // Direct writes of a busy guest never pause.
+    let direct = mirror.bypass().unwrap();
+    copy.set_len(2 * SIZE).unwrap();
+    order.size_bytes = 2 * SIZE;
+    mirror.handle(order.clone(), None);
+    mirror.wait_size(2 * SIZE).unwrap();
+    drop(direct);
+    await_admission(&mirror, &order);
+    assert_eq!(&read(&copy, 2 * SIZE - 4), b"tail");
+}
+
+#[test]
+fn an_extension_is_not_mistaken_for_a_write_by_another_program() {
+    let (files, data) = files(1);
+    let files = crate::files::Files::new(files);
+    let locked = files.try_lock().unwrap().unwrap();
+    let touch = |seconds| {
+        let time = std::time::UNIX_EPOCH + Duration::from_secs(seconds);
+        data.set_modified(time).unwrap();
+        locked.check_unmodified()
+    };
+    touch(1).unwrap();
+    data.set_len(2 * SIZE).unwrap();
+    touch(2).unwrap();
+    let mut replica = crate::rules::Replica::open(locked.clone(), 1).unwrap();
+    replica.handle(&Request::Size(3 * SIZE)).unwrap_err();
+    replica.handle(&Request::Size(2 * SIZE)).unwrap();
+    touch(3).unwrap();
+    touch(4).unwrap_err();
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::files::LockedFiles;
 use crate::rules::{Change, Medium, Regions, Request, Response};
 
 /// The protocol's name in TLS.
-const PROTOCOL: &[u8] = b"godwit-mirror/1";
+const PROTOCOL: &[u8] = b"godwit-mirror/2";
 const HEADER_BYTES: usize = 21;
 /// This also holds the marks of the largest volume.
 const MAX_PAYLOAD_BYTES: usize = LockedFiles::CHUNK_BYTES as usize;
@@ -30,6 +30,7 @@ const CLEAR: u8 = 10;
 const SEAL: u8 = 11;
 const HOLE: u8 = 12;
 const FAILED: u8 = 13;
+const SIZE: u8 = 14;
 
 /// The QUIC settings of both ends.
 pub(crate) fn tuning() -> Tuning {
@@ -159,6 +160,7 @@ impl From<Request> for Frame {
             Request::Flush(ticket) => Self::new(FLUSH, ticket, 0),
             Request::Ping(ticket) => Self::new(PING, ticket, 0),
             Request::Digest { offset, seed } => Self::new(DIGEST, offset, seed),
+            Request::Size(size) => Self::new(SIZE, size, 0),
             Request::Clear(keep) => Self::with(CLEAR, 0, keep.0),
             Request::Seal => Self::new(SEAL, 0, 0),
         }
@@ -190,6 +192,7 @@ impl TryFrom<Frame> for Request {
                 offset: first,
                 seed: second,
             },
+            SIZE => Self::Size(first),
             CLEAR => Self::Clear(Regions(payload.into())),
             SEAL => Self::Seal,
             _ => return Err(invalid()),
@@ -200,7 +203,10 @@ impl TryFrom<Frame> for Request {
 impl From<Response> for Frame {
     fn from(response: Response) -> Self {
         match response {
-            Response::Opened { seal, marks } => Self::with(OPEN, seal, marks.0),
+            Response::Opened { seal, size, marks } => Self {
+                payload: marks.0.into(),
+                ..Self::new(OPEN, seal, size)
+            },
             Response::Flushed(ticket) => Self::new(FLUSH, ticket, 0),
             Response::Pong(ticket) => Self::new(PING, ticket, 0),
             Response::Digests(digests) => Self::with(
@@ -223,13 +229,14 @@ impl TryFrom<Frame> for Response {
     fn try_from(
         Frame {
             kind,
-            arguments: [first, _],
+            arguments: [first, second],
             payload,
         }: Frame,
     ) -> io::Result<Self> {
         Ok(match kind {
             OPEN => Self::Opened {
                 seal: first,
+                size: second,
                 marks: Regions(payload.into()),
             },
             FLUSH => Self::Flushed(first),

@@ -161,7 +161,10 @@ impl Mirror {
     /// Applies a change to the primary and queues it for the other replicas. `None` if it had to wait until `give_up`.
     pub fn write(&self, change: &Change, give_up: &dyn Fn() -> bool) -> Option<io::Result<()>> {
         self.wait(give_up, |inner, now| {
-            let writer = inner.writable(now)?;
+            // A VM may boot from a file that its node has extended before the writer has grown.
+            let writer = inner
+                .writable(now)
+                .filter(|writer| change.range().end <= writer.size())?;
             let result = writer.write(change, now);
             writer.failure().is_none().then_some(result)
         })

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use godwit_proto::cluster::{ReplicaProblem, VolumeReplica, VolumeWriter, WriterReport};
+use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 
 use super::{Inner, Mirror, Start};
 use crate::control::{Order, ReplicaFiles, Status};
@@ -15,6 +16,8 @@ use crate::rules::{Replica, Request, Writer};
 
 /// How long a VM waits for its primary before it boots. The previous writer's data may have to be synced first.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a VM waits for its primary to grow, which includes a sync.
+const GROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a handover waits for the successor, and the end of a term for its seals.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The background thread's pauses: for a lock, while the writer is busy, and otherwise.
@@ -75,6 +78,26 @@ impl Mirror {
         });
         opened.unwrap_or_else(|| {
             Err("another process is still using it, or its disk does not respond".into())
+        })
+    }
+
+    /// Waits until the guest may write up to `size_bytes`, after the volume has grown in the log. The other replicas grow before
+    /// they apply such a write, and flushes wait for them as usual (REP-14).
+    ///
+    /// # Errors
+    /// Why the primary has not grown.
+    pub fn wait_size(&self, size_bytes: u64) -> Result<(), String> {
+        let grown = self.wait(&after(GROW_TIMEOUT), |inner, _| match &inner.writer {
+            Some(writer) if writer.size() >= size_bytes => Some(Ok(())),
+            None if inner.start == Start::Plain && inner.order.is_none() => Some(Ok(())),
+            _ if inner.closed_term == u64::MAX => {
+                let failure = inner.failure.as_deref();
+                Some(Err(failure.unwrap_or("the VM was stopped").into()))
+            }
+            _ => None,
+        });
+        grown.unwrap_or_else(|| {
+            Err("its primary replica has not grown; check the pool's disk and free space".into())
         })
     }
 
@@ -237,7 +260,7 @@ impl Mirror {
                 IDLE_TICK
             };
             if Arc::strong_count(&self.bypass) > 1 {
-                return Ok((None, tick));
+                return Ok((writer.next_growth(now), tick));
             }
             let job = writer.next_job(now);
             Ok((
@@ -295,6 +318,7 @@ impl Mirror {
                 inner.tickets,
                 now,
             )?;
+            writer.set_size(order.size_bytes);
             writer.set_view(&order.replication, order.resync_rate, now);
             (inner.writer, inner.failure) = (Some(writer), None);
             if inner.start == Start::Plain {
@@ -365,8 +389,13 @@ impl Inner {
                 .entry(replica)
                 .or_insert_with(|| Files::new(files));
         }
+        order.size_bytes = order.size_bytes.min(MAX_VOLUME_BYTES);
         // A copy would lack the end of the file, where the guest must still be able to write.
-        if self.files.values().any(|files| files.is_enlarged) {
+        if self
+            .files
+            .values()
+            .any(|files| files.is_enlarged(order.size_bytes))
+        {
             order.replication.replicas.retain(VolumeReplica::is_in_sync);
         }
         let view = &order.replication;
@@ -374,6 +403,7 @@ impl Inner {
             .retain(|replica, _| view.replica(*replica).is_some());
         if let Some(writer) = &mut self.writer {
             let me = writer.identity();
+            writer.set_size(order.size_bytes);
             writer.set_view(view, order.resync_rate, now);
             // Without another replica, the open file is the last copy, and a resync can still save it.
             if let Some((_, problem)) = order

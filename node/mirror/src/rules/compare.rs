@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
-use super::{Change, Medium, Regions, Response};
+use super::{Change, Medium, Regions, Replica, Response};
 
 /// The most chunks that are requested and not compared yet.
 const WINDOW: usize = 4;
@@ -60,6 +60,14 @@ impl Pass {
             sent_end: 0,
             spans: VecDeque::new(),
         }
+    }
+
+    /// Also covers what the volume has gained, up to `size`.
+    pub(super) fn grow<M: Medium>(&mut self, size: u64) {
+        self.regions
+            .insert(Replica::<M>::regions_of(&(self.size..size)));
+        // Skipping the last region takes the cursor past the end.
+        (self.cursor, self.size) = (self.cursor.min(self.size), size);
     }
 
     /// The offset of the next chunk to request.

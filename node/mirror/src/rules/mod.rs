@@ -28,13 +28,17 @@ pub trait Medium: Clone {
     /// The size of each replica's queue for the guest's writes.
     const QUEUE_BYTES: u64 = 16 << 20;
 
-    /// The size of the volume.
+    /// The size of the volume, according to the metadata.
     fn size(&self) -> u64;
+    /// The length of the data. The replica's node extends it when the volume grows, before the size follows (REP-14).
+    fn length(&self) -> io::Result<u64>;
+    /// Durably raises the size. The length and the marks for it are durable already.
+    fn grow(&self, size: u64) -> io::Result<()>;
     /// Reads a range.
     fn read(&self, range: Range<u64>) -> io::Result<Bytes>;
     /// Changes a range. After an error, any part of it may have changed.
     fn apply(&self, change: &Change) -> io::Result<()>;
-    /// An offset up to which everything from `offset` on is zero; at most the size.
+    /// An offset up to which everything from `offset` on is zero.
     fn next_data(&self, offset: u64) -> u64;
     /// Makes all changes durable. After an error, reads return what the disk has.
     fn sync(&self) -> io::Result<()>;
@@ -93,6 +97,8 @@ pub enum Request {
         /// Random, so that a guest cannot prepare blocks with equal digests.
         seed: u64,
     },
+    /// The writer's size of the volume. This is the first request, and is repeated when the volume grows.
+    Size(u64),
     /// Clear all marks except these.
     Clear(Regions),
     /// The writer has finished. This is the last request.
@@ -134,6 +140,8 @@ pub enum Response {
     Opened {
         /// The seal that it had.
         seal: u64,
+        /// Its size.
+        size: u64,
         /// Its marks.
         marks: Regions,
     },

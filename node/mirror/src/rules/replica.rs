@@ -17,6 +17,8 @@ pub struct Replica<M> {
     metadata: Metadata,
     /// The seal that was found.
     seal: u64,
+    /// The writer's size of the volume. It is below the medium's while the writer has yet to grow.
+    size: u64,
     /// The end of the last change.
     position: u64,
 }
@@ -40,6 +42,7 @@ impl<M: Medium> Replica<M> {
         metadata.term = term;
         medium.store(&metadata, true)?;
         Ok(Self {
+            size: medium.size(),
             medium,
             metadata,
             seal,
@@ -52,6 +55,7 @@ impl<M: Medium> Replica<M> {
     pub fn opened(&self) -> Response {
         Response::Opened {
             seal: self.seal,
+            size: self.size,
             marks: self.metadata.marks.clone(),
         }
     }
@@ -74,14 +78,32 @@ impl<M: Medium> Replica<M> {
             }
             Request::Ping(ticket) => return Ok(Some(Response::Pong(*ticket))),
             Request::Digest { offset, seed } => return self.digests(*offset, *seed).map(Some),
+            Request::Size(size) => {
+                if *size > self.medium.size() {
+                    if self.medium.length()? < *size {
+                        return Err(io::Error::other(format!(
+                            "its node has not extended its file to {size} bytes"
+                        )));
+                    }
+                    self.medium.sync()?;
+                }
+                self.resize(*size)?;
+            }
             Request::Clear(keep) => {
-                self.metadata.marks.intersect(keep);
+                let mut keep = keep.clone();
+                // The writer knows nothing about what is past its size.
+                if self.size < self.medium.size() {
+                    keep.insert(Self::regions_of(&(self.size..self.medium.size())));
+                }
+                self.metadata.marks.intersect(&keep);
                 self.medium.store(&self.metadata, false)?;
             }
             Request::Seal => {
                 self.medium.sync()?;
-                self.metadata.seal = self.metadata.term;
-                self.medium.store(&self.metadata, false)?;
+                if self.size == self.medium.size() {
+                    self.metadata.seal = self.metadata.term;
+                    self.medium.store(&self.metadata, false)?;
+                }
             }
         }
         Ok(None)
@@ -90,7 +112,7 @@ impl<M: Medium> Replica<M> {
     /// Durably marks the regions of `range` (REP-06), and returns them.
     pub(super) fn mark(&mut self, range: &Range<u64>) -> io::Result<Range<u64>> {
         self.check(range)?;
-        let regions = range.start / M::REGION_BYTES..range.end.div_ceil(M::REGION_BYTES);
+        let regions = Self::regions_of(range);
         let is_sequential = std::mem::replace(&mut self.position, range.end) == range.start;
         if !regions
             .clone()
@@ -103,6 +125,29 @@ impl<M: Medium> Replica<M> {
             self.metadata = marked;
         }
         Ok(regions)
+    }
+
+    /// Takes the writer's size. The caller has made the medium durably that long.
+    pub(super) fn resize(&mut self, size: u64) -> io::Result<()> {
+        let added = self.medium.size()..size;
+        if !added.is_empty() {
+            // The new part is not zero in a file that was enlarged by hand.
+            let mut marked = self.metadata.clone();
+            marked.marks.insert(Self::regions_of(&added));
+            self.medium.store(&marked, true)?;
+            self.metadata = marked;
+            self.medium.grow(size)?;
+        }
+        self.size = size;
+        Ok(())
+    }
+
+    pub(super) const fn regions_of(range: &Range<u64>) -> Range<u64> {
+        range.start / M::REGION_BYTES..range.end.div_ceil(M::REGION_BYTES)
+    }
+
+    pub(super) const fn size(&self) -> u64 {
+        self.size
     }
 
     pub(super) const fn medium(&self) -> &M {
@@ -121,17 +166,14 @@ impl<M: Medium> Replica<M> {
         self.seal
     }
 
-    pub(super) fn regions(&self) -> u64 {
-        self.medium.size().div_ceil(M::REGION_BYTES)
+    pub(super) const fn regions(&self) -> u64 {
+        self.size.div_ceil(M::REGION_BYTES)
     }
 
     fn digests(&self, offset: u64, seed: u64) -> io::Result<Response> {
-        let range = offset
-            ..offset
-                .saturating_add(M::CHUNK_BYTES)
-                .min(self.medium.size());
+        let range = offset..offset.saturating_add(M::CHUNK_BYTES).min(self.size);
         self.check(&range)?;
-        let next_data = self.medium.next_data(offset);
+        let next_data = self.medium.next_data(offset).min(self.size);
         if next_data >= range.end {
             return Ok(Response::Hole(next_data));
         }
@@ -150,7 +192,7 @@ impl<M: Medium> Replica<M> {
     }
 
     pub(super) fn check(&self, range: &Range<u64>) -> io::Result<()> {
-        match !range.is_empty() && range.end <= self.medium.size() {
+        match !range.is_empty() && range.end <= self.size {
             true => Ok(()),
             false => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,

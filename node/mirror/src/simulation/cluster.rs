@@ -16,7 +16,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, VolumeId};
 use godwit_proto::migrate::Terms;
 
-use super::disk::{Disk, Open};
+use super::disk::{Disk, INITIAL_SIZE, Open, SIZE};
 use super::process::Process;
 use super::{NODES, World};
 
@@ -26,6 +26,9 @@ pub(super) const POOLS: [PoolId; 2] = [
     PoolId::from_bytes([0x71; 16]),
     PoolId::from_bytes([0x72; 16]),
 ];
+
+/// The bytes in the log that a simulated byte stands for.
+const SCALE: u64 = 512;
 
 const fn id(node: u8) -> NodeId {
     NodeId::from_bytes([node + 1; 16])
@@ -79,7 +82,7 @@ pub(super) fn initial(failover: FailoverPolicy) -> Workload {
         name: "data".into(),
         pool: POOLS[0],
         node: Some(id(0)),
-        size_bytes: 1 << 30,
+        size_bytes: INITIAL_SIZE * SCALE,
         content: None,
         replicas: 2,
     }));
@@ -101,6 +104,10 @@ pub(super) fn initial(failover: FailoverPolicy) -> Workload {
 
 pub(super) fn committed(log: &Workload) -> &Replication {
     log.state.volume(VOLUME).unwrap().mirrored().unwrap()
+}
+
+pub(super) fn committed_size(log: &Workload) -> u64 {
+    log.state.volume(VOLUME).unwrap().size_bytes / SCALE
 }
 
 impl World {
@@ -128,6 +135,17 @@ impl World {
             Command::Replica(ReplicaCommand {
                 volume: VOLUME,
                 change,
+            }),
+        );
+    }
+
+    pub(super) fn grow(&mut self) {
+        let size = committed_size(&self.log) + 1 + self.random.below(20);
+        self.commit(
+            "other entry",
+            Command::Resource(ResourceCommand::GrowVolume {
+                id: VOLUME,
+                size_bytes: size.min(SIZE as u64) * SCALE,
             }),
         );
     }
@@ -239,16 +257,19 @@ impl World {
                 Command::Node(NodeCommand::GrantLease { node: id(node) }),
             );
         }
-        let view = committed(&self.log).clone();
+        let (view, size) = (committed(&self.log).clone(), committed_size(&self.log));
         for replica in view
             .replicas
             .iter()
             .filter(|replica| replica.node == id(node))
         {
-            let (_, disk) = self
-                .disks
-                .entry(replica.id)
-                .or_insert_with(|| (node, Rc::new(RefCell::new(Disk::new(self.random.number())))));
+            let (_, disk) = self.disks.entry(replica.id).or_insert_with(|| {
+                (
+                    node,
+                    Rc::new(RefCell::new(Disk::new(size, self.random.number()))),
+                )
+            });
+            disk.borrow_mut().length = size;
             let files = [(replica.id, Open::new(disk))].into();
             let running = self
                 .processes
@@ -285,7 +306,8 @@ impl World {
             self.disks.remove(&replica.id);
             self.proposals.push(ReplicaChange::Erased(replica.id));
         }
-        self.nodes[usize::from(node)].view = view;
+        let known = &mut self.nodes[usize::from(node)];
+        (known.view, known.size) = (view, size);
         self.supervise_vm(node);
     }
 

@@ -10,13 +10,20 @@ use godwit_control_plane::workload::Random;
 
 use crate::rules::{Change, Medium, Metadata, Regions};
 
-/// Twelve regions, the last of which ends within a block.
+/// The largest size: twelve regions, the last of which ends within a block.
 pub(super) const SIZE: usize = 93;
+/// The size before any growth. Its marks take one byte less.
+pub(super) const INITIAL_SIZE: u64 = 45;
 pub(super) type Content = [u8; SIZE];
 
 pub(super) struct Disk {
     pub(super) cached: Content,
     pub(super) durable: Content,
+    /// The length of the data file.
+    pub(super) length: u64,
+    durable_length: u64,
+    /// The size in the metadata, which changes only durably.
+    pub(super) size: u64,
     pub(super) metadata: Metadata,
     durable_metadata: Metadata,
     /// The error of about every third operation.
@@ -30,15 +37,18 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn new(seed: u64) -> Self {
+    pub(super) fn new(size: u64, seed: u64) -> Self {
         let metadata = Metadata {
             term: 0,
             seal: 0,
-            marks: Regions::full(12),
+            marks: Regions::full(size.div_ceil(Open::REGION_BYTES)),
         };
         Self {
             cached: [0; SIZE],
             durable: [0; SIZE],
+            length: size,
+            durable_length: size,
+            size,
             durable_metadata: metadata.clone(),
             metadata,
             fault: None,
@@ -51,11 +61,14 @@ impl Disk {
 
     /// Writes a part of the cache to the disk, in any order.
     pub(super) fn write_back(&mut self) {
+        if self.random.one_in(2) {
+            self.durable_length = self.length;
+        }
         let (cached, durable) = (&self.metadata, &mut self.durable_metadata);
         for (from, to) in self
             .cached
             .iter()
-            .zip(&mut self.durable)
+            .zip(&mut self.durable[..self.durable_length as usize])
             .chain(cached.marks.0.iter().zip(&mut durable.marks.0))
         {
             if self.random.one_in(2) {
@@ -70,13 +83,15 @@ impl Disk {
     pub(super) fn cut_power(&mut self) {
         self.write_back();
         (self.cached, self.metadata) = (self.durable, self.durable_metadata.clone());
+        self.length = self.durable_length;
     }
 
     /// Checks that two replicas differ only where one has a mark, whatever a power cut leaves of them (REP-06).
     pub(super) fn check_marks(&self, other: &Self) {
         let size = Open::REGION_BYTES as usize;
-        for region in 0..SIZE.div_ceil(size) {
-            let range = region * size..SIZE.min((region + 1) * size);
+        let common = self.size.min(other.size) as usize;
+        for region in 0..common.div_ceil(size) {
+            let range = region * size..common.min((region + 1) * size);
             let is_marked = [self, other].iter().any(|disk| {
                 disk.metadata.marks.contains(region as u64)
                     && disk.durable_metadata.marks.contains(region as u64)
@@ -151,7 +166,23 @@ impl Medium for Open {
     const QUEUE_BYTES: u64 = 1024;
 
     fn size(&self) -> u64 {
-        SIZE as u64
+        self.disk.borrow().size
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        Ok(self.disk.borrow().length)
+    }
+
+    fn grow(&self, size: u64) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        let marks = disk.durable_metadata.marks.0.len() as u64;
+        assert!(
+            size <= disk.durable_length && size <= marks * 8 * Self::REGION_BYTES,
+            "a power cut would leave files that look truncated"
+        );
+        disk.attempt(true)?;
+        disk.size = size;
+        disk.attempt(false)
     }
 
     fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
@@ -167,6 +198,7 @@ impl Medium for Open {
 
     fn apply(&self, change: &Change) -> io::Result<()> {
         let mut disk = self.disk.borrow_mut();
+        assert!(change.range().end <= disk.length, "a write past the end");
         let result = disk.attempt(true);
         disk.bad_sector.take_if(|at| change.range().contains(at));
         for (index, offset) in change.range().enumerate() {
@@ -181,10 +213,10 @@ impl Medium for Open {
     }
 
     fn next_data(&self, offset: u64) -> u64 {
-        let cached = self.disk.borrow().cached;
-        (offset..self.size())
-            .find(|at| cached[*at as usize] != 0)
-            .unwrap_or(self.size())
+        let disk = self.disk.borrow();
+        (offset..disk.length)
+            .find(|at| disk.cached[*at as usize] != 0)
+            .unwrap_or(disk.length)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -194,7 +226,7 @@ impl Medium for Open {
             disk.cached = disk.durable;
             disk.losses += 1;
         }
-        disk.durable = disk.cached;
+        (disk.durable, disk.durable_length) = (disk.cached, disk.length);
         match self.reported.replace(disk.losses) == disk.losses {
             true => Ok(()),
             false => Err(io::Error::other("writes were lost")),

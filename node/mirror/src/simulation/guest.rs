@@ -3,7 +3,7 @@
 use godwit_proto::id::Epoch;
 
 use super::World;
-use super::disk::{Content, Open, SIZE};
+use super::disk::{Content, Open};
 use super::history::Point;
 use super::process::Process;
 use crate::rules::{Change, Medium, Writer};
@@ -12,6 +12,7 @@ pub(super) struct Guest {
     file: Open,
     /// What it expects to read.
     content: Content,
+    size: u64,
     point: Point,
     requests: u64,
     /// Each flush in progress: its ticket, what it covers, and whether the primary has finished it.
@@ -36,6 +37,7 @@ impl World {
         Guest {
             file: Open::new(&files.disk),
             content,
+            size: files.disk.borrow().length,
             point: (epoch, 0),
             requests: 0,
             flushes: Vec::new(),
@@ -64,6 +66,10 @@ impl World {
             self.note("flush");
             self.history.acknowledge(point);
         }
+        if guest.size < writer.size() {
+            guest.size = writer.size();
+            self.note("growth of a running VM's disk");
+        }
         if guest.handover.is_none()
             && writer.is_writable(self.now)
             && self.random.one_in(self.write_interval)
@@ -81,20 +87,21 @@ impl World {
     }
 
     fn write(&mut self, guest: &mut Guest, writer: &mut Writer<Open>) {
-        let (start, is_zero) = (self.random.below(SIZE as u64), self.random.one_in(8));
+        let (start, is_zero) = (self.random.below(guest.size), self.random.one_in(8));
         let range = start
             ..(start
                 + 1
                 + self
                     .random
                     .below(if is_zero { 24 } else { Open::CHUNK_BYTES }))
-            .min(SIZE as u64);
+            .min(guest.size);
         let change = match is_zero {
             true => Change::Zero(range),
             false => Change::Write(start, range.map(|_| self.random.number() as u8).collect()),
         };
         let result = match writer.allow_bypass() {
             true => guest.file.apply(&change),
+            false if change.range().end > writer.size() => return,
             false => writer.write(&change, self.now),
         };
         self.note(if result.is_ok() {

@@ -24,7 +24,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::Epoch;
 
-use self::cluster::{POOLS, committed};
+use self::cluster::{POOLS, committed, committed_size};
 use self::disk::Disk;
 use self::history::History;
 use self::network::Connection;
@@ -38,6 +38,7 @@ const RECOVERY_STEPS: u32 = 300_000;
 #[derive(Clone)]
 struct Node {
     view: Replication,
+    size: u64,
     is_off: bool,
     /// Its processes keep running with an outdated view.
     has_no_daemon: bool,
@@ -77,6 +78,7 @@ impl World {
         });
         let node = Node {
             view: committed(&log).clone(),
+            size: committed_size(&log),
             is_off: false,
             has_no_daemon: false,
             is_isolated: false,
@@ -219,6 +221,7 @@ impl World {
             24 => self.change(ReplicaChange::Scrub),
             25 => self.commit_interval = self.random.one_of(&[1, 1, 1, 20]),
             26..30 => (0..NODES).for_each(|node| self.restore(node)),
+            30 | 31 => self.grow(),
             _ => self.restore(node),
         }
     }
@@ -267,13 +270,18 @@ impl World {
             .for_each(guest::Guest::check_reads);
     }
 
-    /// Whether the VM runs, and its replicas are in sync without marks.
+    /// Whether the VM runs, and its replicas are in sync, have its size and no marks.
     fn is_settled(&self) -> bool {
         let (view, Owner::Node { epoch, .. }) = (committed(&self.log), self.owner()) else {
             return false;
         };
-        let is_clean =
-            |id| view.wanted == 1 || self.disks[&id].1.borrow().metadata.marks.0 == [0, 0];
+        let is_clean = |id| {
+            self.disks.get(&id).is_some_and(|(_, disk)| {
+                let disk = disk.borrow();
+                disk.size == committed_size(&self.log)
+                    && (view.wanted == 1 || disk.metadata.marks.0.iter().all(|marks| *marks == 0))
+            })
+        };
         self.processes
             .iter()
             .any(|one| one.epoch == Some(epoch) && one.writer.is_some())
@@ -328,6 +336,7 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
         "offline migration",
         "abort",
         "pool switch",
+        "growth of a running VM's disk",
     ] {
         assert!(
             events.contains_key(event) || runs < RUNS,
@@ -335,6 +344,25 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
         );
     }
 }
+
+#[test]
+fn a_power_cut_at_any_step_of_a_growth_loses_no_flushed_write() {
+    for delay in 0..150 {
+        let mut world = World::new(delay, false);
+        world.recover();
+        world.write_interval = 1;
+        world.grow();
+        (0..delay * 4).for_each(|_| world.step());
+        // The primary's node, the other replica's, or both.
+        (0..2)
+            .filter(|node| u64::from(*node) != delay % 3)
+            .for_each(|node| world.cut_power(node));
+        (0..500).for_each(|_| world.step());
+        world.recover();
+        assert!(committed_size(&world.log) > disk::INITIAL_SIZE);
+    }
+}
+
 #[test]
 fn a_scrub_rewrites_what_a_replica_cannot_read() {
     let mut world = World::new(0, false);

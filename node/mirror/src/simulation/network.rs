@@ -30,7 +30,11 @@ impl Connection {
 
     fn serve(&mut self, server: &Process) -> std::io::Result<()> {
         if let Some(replica) = &mut self.replica {
-            let Some(request) = self.requests.pop_front() else {
+            // The server waits for its daemon to extend the file.
+            let length = server.files[&self.link.replica].disk.borrow().length;
+            let is_ready =
+                |request: &mut Request| !matches!(request, Request::Size(size) if *size > length);
+            let Some(request) = self.requests.pop_front_if(is_ready) else {
                 return Ok(());
             };
             let mut weight = Weight::default();

@@ -25,6 +25,7 @@ pub(super) struct Process {
     pub(super) guest: Option<Guest>,
     /// The last state that its daemon has passed on.
     pub(super) view: Option<Replication>,
+    pub(super) size: u64,
     pub(super) files: BTreeMap<ReplicaId, Open>,
     pub(super) writer: Option<Writer<Open>>,
     pub(super) closed_term: u64,
@@ -62,8 +63,10 @@ impl World {
     /// Passes the node's state to a process, and proposes its reports.
     pub(super) fn poll(&mut self, process: &mut Process) {
         let view = self.nodes[usize::from(process.node)].view.clone();
+        process.size = self.nodes[usize::from(process.node)].size;
         if let Some(writer) = &mut process.writer {
             let term = writer.identity().term;
+            writer.set_size(process.size);
             writer.set_view(&view, self.resync_rate, self.now);
             self.proposals.extend(
                 writer
@@ -136,6 +139,9 @@ impl World {
             process.tickets,
             self.now,
         );
+        if let Some(writer) = &mut process.writer {
+            writer.set_size(process.size);
+        }
         if process.guest.is_none() {
             process.guest = Some(self.boot(process.epoch?, &files));
         }

@@ -297,6 +297,7 @@ impl Pass<'_> {
         let mut order = Order {
             volume: volume.id,
             replication: replication.clone(),
+            size_bytes: volume.size_bytes,
             resync_rate: self.desired.resync_rate,
             epoch,
             files: None,

@@ -1,9 +1,10 @@
-//! The writer's work beside the guest's: resyncs, scrubs, and clearing marks.
+//! The writer's work beside the guest's: resyncs, scrubs, growth, and clearing marks.
 
 use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use super::growth::Extension;
 use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Stage, Writer};
 use crate::rules::compare::{Difference, Span, overlap};
 
@@ -57,20 +58,33 @@ enum Task {
         seed: u64,
         limit: u64,
     },
+    Grow {
+        added: Range<u64>,
+    },
+}
+
+#[derive(Debug)]
+enum Outcome {
+    Synced,
+    Compared(Difference),
+    Extended(Extension),
 }
 
 /// A job and its result.
 #[derive(Debug)]
-pub struct Finished<M>(Job<M>, io::Result<Option<Difference>>);
+pub struct Finished<M>(Job<M>, io::Result<Outcome>);
 
 impl<M: Medium> Job<M> {
     /// Runs the job.
     pub fn run(self) -> Finished<M> {
         let result = match &self.task {
-            Task::Sync { .. } => self.primary.sync().map(|()| None),
+            Task::Sync { .. } => self.primary.sync().map(|()| Outcome::Synced),
             Task::Compare {
                 span, seed, limit, ..
-            } => span.compare(&self.primary, *seed, *limit).map(Some),
+            } => span
+                .compare(&self.primary, *seed, *limit)
+                .map(Outcome::Compared),
+            Task::Grow { added } => Extension::prepare(&self.primary, added).map(Outcome::Extended),
         };
         Finished(self, result)
     }
@@ -97,16 +111,21 @@ impl Background {
 impl<M: Medium> Writer<M> {
     /// The next job, if one is due.
     pub fn next_job(&mut self, now: Duration) -> Option<Job<M>> {
+        if let Some(job) = self.next_growth(now) {
+            return Some(job);
+        }
         if self.failure.is_some() || self.peers.is_empty() {
             return None;
         }
         self.begin_scrubs();
         let task = self.next_sync(now).or_else(|| self.next_comparison(now))?;
-        Some(Job {
-            primary: self.primary.medium().clone(),
-            term: self.me.term,
-            task,
-        })
+        Some(self.job(task))
+    }
+
+    /// The job that grows the volume, if it is due. Unlike the others, it may run during direct writes.
+    pub fn next_growth(&mut self, now: Duration) -> Option<Job<M>> {
+        let added = self.due_growth(now)?;
+        Some(self.job(Task::Grow { added }))
     }
 
     /// When the next comparison is due, unless it waits for a replica.
@@ -124,10 +143,15 @@ impl<M: Medium> Writer<M> {
         match (result, &job.task) {
             (Err(error), _) => self.primary_failed(&error, now),
             // Sending what was read would undo the guest's write. No write can interfere now.
-            (Ok(Some(found)), _) if written.iter().any(|range| overlap(range, &found.read)) => {
+            (Ok(Outcome::Compared(found)), _)
+                if written.iter().any(|range| overlap(range, &found.read)) =>
+            {
                 self.finish_job(job.run(), now);
             }
-            (Ok(Some(found)), Task::Compare { link, .. }) => self.repair(*link, found, now),
+            (Ok(Outcome::Compared(found)), Task::Compare { link, .. }) => {
+                self.repair(*link, found, now)
+            }
+            (Ok(Outcome::Extended(found)), Task::Grow { added }) => self.grow(added, found, now),
             (Ok(_), task) => {
                 if let (Some(clearing), Task::Sync { ticket }) =
                     (&mut self.background.clearing, task)
@@ -135,6 +159,14 @@ impl<M: Medium> Writer<M> {
                     clearing.is_primary_synced |= *ticket >= clearing.ticket;
                 }
             }
+        }
+    }
+
+    fn job(&self, task: Task) -> Job<M> {
+        Job {
+            primary: self.primary.medium().clone(),
+            term: self.me.term,
+            task,
         }
     }
 
@@ -148,7 +180,7 @@ impl<M: Medium> Writer<M> {
             {
                 peer.pass = Some(Pass::new(
                     Regions::full(self.primary.regions()),
-                    self.primary.medium().size(),
+                    self.primary.size(),
                 ));
                 self.advance_pass(index);
             }

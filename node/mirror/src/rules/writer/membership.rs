@@ -174,6 +174,8 @@ impl<M: Medium> Writer<M> {
         if view.writer.term != me.term {
             return reports;
         }
+        // Until the primary has grown, a copy lacks what direct writes have put past its size.
+        let may_admit = !view.is_handover_open && !self.is_growing();
         for peer in &mut self.peers {
             let (replica, version, bytes) = (peer.logged.id, view.version, peer.resync_bytes);
             if let Some(reason) = peer.dropping.clone() {
@@ -186,7 +188,7 @@ impl<M: Medium> Writer<M> {
                 if peer.stage > Stage::Opening && peer.logged.term < me.term {
                     reports.push(WriterReport::Opened(replica));
                 }
-            } else if peer.stage == Stage::Synced && !view.is_handover_open {
+            } else if peer.stage == Stage::Synced && may_admit {
                 peer.is_proposed = true;
                 reports.push(WriterReport::Admit {
                     replica,

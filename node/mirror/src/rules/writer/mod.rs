@@ -5,6 +5,7 @@
 //! [`Writer::reports`] to the log until [`Writer::set_view`] shows their effect.
 
 mod background;
+mod growth;
 mod membership;
 mod prediction;
 
@@ -40,6 +41,7 @@ pub struct Writer<M> {
     /// The highest ticket of a guest's flush that the primary has finished.
     synced: u64,
     background: background::Background,
+    growth: growth::Growth,
     prediction: prediction::Prediction,
     /// Why the primary cannot be used any more.
     failure: Option<String>,
@@ -76,6 +78,7 @@ impl<M: Medium> Writer<M> {
             tickets,
             synced: tickets,
             background: background::Background::default(),
+            growth: growth::Growth::default(),
             prediction: prediction::Prediction::default(),
             failure: None,
         };
@@ -290,14 +293,23 @@ impl<M: Medium> Writer<M> {
         let peer = &mut self.peers[index];
         let is_valid = |ticket| peer.stage >= Stage::Draining && ticket <= self.tickets;
         match response {
-            Response::Opened { seal, mut marks } if peer.stage == Stage::Opening => {
+            Response::Opened {
+                seal,
+                size,
+                mut marks,
+            } if peer.stage == Stage::Opening => {
                 marks.union(self.primary.marks());
-                let regions = if seal != 0 && seal == self.seal {
+                let mut regions = if seal != 0 && seal == self.seal {
                     Regions::default()
                 } else {
                     marks
                 };
-                peer.pass = Some(Pass::new(regions, self.primary.medium().size()));
+                let own_size = self.primary.size();
+                if size < own_size {
+                    regions.insert(Replica::<M>::regions_of(&(size..own_size)));
+                }
+                peer.send(Request::Size(own_size));
+                peer.pass = Some(Pass::new(regions, own_size));
                 (peer.stage, peer.resync_bytes) = (Stage::Resyncing, 0);
                 (peer.since, peer.next_at, peer.progress_at) = (now, now, now);
             }
