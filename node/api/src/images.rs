@@ -37,6 +37,14 @@ pub trait Images: Send + Sync + 'static {
         volume: NewVolume,
     ) -> BoxFuture<'_, Result<u64, CodedError>>;
 
+    /// Has `node` check that its file of a volume can have this size, and extend it if that must precede the commit.
+    fn prepare_growth(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+        size_bytes: u64,
+    ) -> BoxFuture<'_, Result<(), CodedError>>;
+
     /// Tells `node` that it is decided whether a volume is created. If not, the file is removed that it made.
     fn settle_volume(&self, node: NodeId, volume: VolumeId, created: bool) -> BoxFuture<'_, ()>;
 }

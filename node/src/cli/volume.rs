@@ -79,7 +79,7 @@ enum VolumeCommand {
     #[command(flatten)]
     Replicas(ReplicaCommand),
     Export(super::export::Export),
-    /// Grow a volume in an RBD pool; its VM must be stopped
+    /// Grow a volume; its VM may be running, except in an RBD pool
     Resize {
         /// Volume name or ID
         volume: String,

@@ -168,6 +168,8 @@ pub enum DataRequest {
     Export(VolumeId),
     /// Read the revision of the receiver's own state, which needs no quorum.
     Revision,
+    /// Check that the receiver's files of a volume can have this size, and extend the one that must grow before the commit.
+    PrepareGrowth(VolumeId, u64),
 }
 
 /// A request of a node that cannot reach the leader.

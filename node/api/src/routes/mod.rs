@@ -22,6 +22,7 @@ mod snapshots;
 mod tuning;
 mod upgrade;
 pub(super) mod usage;
+mod volume_size;
 
 use super::openapi::Routes;
 
@@ -30,6 +31,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
     let kinds = [
         images::routes,
         resources::routes,
+        volume_size::routes,
         replicas::routes,
         rules::routes,
         rebalances::routes,

@@ -1,9 +1,9 @@
-//! Ceph RBD pools: create one, update its access, resize a volume.
+//! Ceph RBD pools: create one, and update its access.
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_proto::api::{self, CephAccess, CreatePool, PoolKind, ResizeVolume};
-use godwit_proto::cluster::{Command, Pool, RbdPool, ResourceCommand, Volume};
+use godwit_proto::api::{self, CephAccess, CreatePool, PoolKind};
+use godwit_proto::cluster::{Command, Pool, RbdPool, ResourceCommand};
 use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel};
 use godwit_proto::id::PoolId;
 
@@ -25,13 +25,6 @@ pub(super) fn routes(routes: Routes) -> Routes {
         )
         .note("A running VM uses the previous key until it is migrated or restarted.")
         .fails(&[Disk, FeatureLevel])
-        .put(
-            "/v1/volumes/{volume}/size",
-            resize_volume,
-            changes::<api::Volume>("resizeVolume", "Grows a volume in an RBD pool."),
-        )
-        .note("The volume's VM must be stopped. The RBD image grows when the VM starts.")
-        .fails(&[FeatureLevel])
 }
 
 pub(super) async fn create_pool(
@@ -98,25 +91,5 @@ async fn commit_access(
     }
     Ok(api
         .written_object_with(status, applied, |_, _: &Pool| warnings)
-        .await)
-}
-
-async fn resize_volume(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<ResizeVolume>,
-) -> Result<Response, ApiError> {
-    let change = requester.request(&request);
-    let applied = api.commit(&change, 0, |state| {
-        let grow = ResourceCommand::GrowVolume {
-            id: state.resolve::<Volume>(&name)?.id,
-            size_bytes: request.size_bytes,
-        };
-        Ok(Decision::again(Command::Resource(grow)))
-    });
-    Ok(api
-        .written_object::<Volume>(StatusCode::OK, applied.await?)
         .await)
 }

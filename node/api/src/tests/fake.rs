@@ -391,6 +391,19 @@ impl Images for Fake {
         Box::pin(async move { Ok(size) })
     }
 
+    fn prepare_growth(
+        &self,
+        _: NodeId,
+        volume: VolumeId,
+        size_bytes: u64,
+    ) -> BoxFuture<'_, Result<(), CodedError>> {
+        self.files
+            .lock()
+            .unwrap()
+            .insert(volume.to_string(), size_bytes);
+        Box::pin(async { Ok(()) })
+    }
+
     fn settle_volume(&self, _: NodeId, volume: VolumeId, created: bool) -> BoxFuture<'_, ()> {
         if !created {
             self.files.lock().unwrap().remove(&volume.to_string());

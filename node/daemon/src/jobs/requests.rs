@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 
 use super::{Jobs, other_error};
 use crate::rpc::peer::{ask, peer_of, wrong_answer};
+use crate::storage::volumes::prepare_growth;
 
 /// Longer than a process waits for its guest agent, or a node for an exiting process.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,6 +37,10 @@ impl Jobs {
                 self.guest_agent(guest).await.map(|agent| json!(agent))
             }
             DataRequest::Revision => Ok(json!(self.log.with_state(|state| state.revision().get()))),
+            DataRequest::PrepareGrowth(volume, size_bytes) => {
+                let prepared = prepare_growth(&self.log, &self.storage, volume, size_bytes).await;
+                prepared.map(|()| json!(null))
+            }
             DataRequest::Export(_)
                 if self
                     .log

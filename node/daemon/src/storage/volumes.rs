@@ -63,6 +63,21 @@ impl StateReader for ClusterLog {
     }
 }
 
+/// Prepares this node's files for the growth of a volume, for this node's API or another's. See [`Storage::prepare_growth`].
+pub(crate) async fn prepare_growth(
+    log: &Arc<ClusterLog>,
+    storage: &Arc<Storage>,
+    volume: VolumeId,
+    size_bytes: u64,
+) -> Result<(), CodedError> {
+    // The request may be newer than this node's state.
+    log.linearize().await?;
+    let (log, storage) = (log.clone(), storage.clone());
+    spawn_blocking(move || storage.prepare_growth(&*log, volume, size_bytes))
+        .await
+        .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+}
+
 impl Volumes {
     pub(crate) fn new(
         me: NodeId,

@@ -44,6 +44,7 @@ mod released;
 mod remote;
 mod replica_drains;
 mod replicas;
+mod resize;
 mod roll;
 mod room;
 mod self_test;

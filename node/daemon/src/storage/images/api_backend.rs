@@ -59,6 +59,15 @@ impl Images for ApiBackend {
         Box::pin(self.0.images.make_volume(node, volume))
     }
 
+    fn prepare_growth(
+        &self,
+        node: NodeId,
+        volume: VolumeId,
+        size_bytes: u64,
+    ) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.images.prepare_growth(node, volume, size_bytes))
+    }
+
     fn settle_volume(&self, node: NodeId, volume: VolumeId, created: bool) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Err(error) = self.0.images.settle_volume(node, volume, created).await {

@@ -1,22 +1,26 @@
-//! Has a node create the file of a volume before the volume is created, so that no VM finds it blank.
+//! Has a node create the file of a volume before the volume is created, so that no VM finds it blank, and extend
+//! it before the volume grows.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
-use godwit_proto::peer::{NewVolume, PeerRequest, PeerResponse, VolumeSource};
+use godwit_proto::peer::{DataRequest, NewVolume, PeerRequest, PeerResponse, VolumeSource};
 use godwit_storage::InitialContent;
 
 use super::Images;
 use super::{UNDECIDED, locked};
 use crate::rpc::peer::{peer_of, wrong_answer};
+use crate::storage::volumes::prepare_growth;
 
 /// How long another node may take to make a file. It may have to fetch an image first, and notices by itself when that
 /// stops.
 const MAKE_TIME: Duration = Duration::from_hours(6);
 /// How long another node may take to remove a file.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// How long another node may take to extend a file. That syncs what a running VM has written.
+const GROW_TIME: Duration = Duration::from_secs(600);
 
 impl Images {
     /// Has `node` make the file of a volume. Returns the size of the file.
@@ -54,6 +58,26 @@ impl Images {
         match answer.map_err(|error| error.coded())? {
             PeerResponse::Error(error) => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// Has `node` prepare its files for the growth of a volume.
+    pub(super) async fn prepare_growth(
+        self: &Arc<Self>,
+        node: NodeId,
+        volume: VolumeId,
+        size_bytes: u64,
+    ) -> Result<(), CodedError> {
+        if node == self.me {
+            return prepare_growth(&self.log, &self.storage, volume, size_bytes).await;
+        }
+        let peer = self.replica.with_state(|state| peer_of(state, node))?;
+        let request = PeerRequest::Data(Box::new(DataRequest::PrepareGrowth(volume, size_bytes)));
+        let answer = self.peers.call(&peer, &request, GROW_TIME).await;
+        match answer.map_err(|error| error.coded())? {
+            PeerResponse::Text(Some(_)) => Ok(()),
+            PeerResponse::Error(error) => Err(error),
+            _ => Err(wrong_answer()),
         }
     }
 

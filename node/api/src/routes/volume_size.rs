@@ -1,0 +1,156 @@
+//! Grows a volume: its nodes prepare their files, and then the size is committed (REP-13).
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::feature_level::requirement;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{self, CreateVolume, ResizeVolume};
+use godwit_proto::cluster::{Command, PoolKind, ResourceCommand, Volume};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel, NodeNotReady, WrongState};
+use godwit_proto::id::{NodeId, VolumeId};
+
+use crate::error::ApiError;
+use crate::extract::{Json, Name, NoQuery};
+use crate::idempotency::Requester;
+use crate::openapi::{Routes, changes};
+use crate::pool_space;
+use crate::service::{Api, Decision};
+use crate::time_limit::TimeLimit;
+use crate::view::named_node;
+
+/// What precedes the commit.
+struct Plan {
+    id: VolumeId,
+    /// The nodes to prepare. Only the last may change a file, so that a rejection by another changes nothing.
+    nodes: Vec<NodeId>,
+    /// A new volume that would need the same space.
+    equivalent: CreateVolume,
+    warnings: Vec<String>,
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .put(
+            "/v1/volumes/{volume}/size",
+            resize_volume,
+            changes::<api::Volume>("resizeVolume", "Grows a volume."),
+        )
+        .note(
+            "Volumes cannot shrink. In a local or shared pool, the volume's VM may be running. In an RBD pool it must be \
+             stopped, and the RBD image grows when the VM starts.",
+        )
+        .fails(&[Disk, FeatureLevel, NodeNotReady, WrongState])
+}
+
+async fn resize_volume(
+    api: Api,
+    time: TimeLimit,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<ResizeVolume>,
+) -> Result<Response, ApiError> {
+    let (change, size_bytes) = (requester.request(&request), request.size_bytes);
+    api.cluster.linearize().await?;
+    if let Some(applied) = api.look(|state| change.done(0, state))? {
+        return Ok(api.written_object::<Volume>(StatusCode::OK, applied).await);
+    }
+    let here = api.cluster.status().node;
+    let Plan {
+        id,
+        nodes,
+        equivalent,
+        mut warnings,
+    } = api.look(|state| plan(state, &name, size_bytes, here))?;
+    warnings.extend(pool_space::check(&api, &equivalent).await?);
+    // A request that ended between the extension and the commit would leave a file that is larger than its volume.
+    time.lift();
+    for node in nodes {
+        api.cluster.prepare_growth(node, id, size_bytes).await?;
+    }
+    let applied = api
+        .commit(&change, 0, |_| Ok(Decision::again(grow(id, size_bytes))))
+        .await?;
+    Ok(api
+        .written_object_with(StatusCode::OK, applied, |_, _: &Volume| warnings)
+        .await)
+}
+
+const fn grow(id: VolumeId, size_bytes: u64) -> Command {
+    Command::Resource(ResourceCommand::GrowVolume { id, size_bytes })
+}
+
+fn plan(state: &State, name: &str, size_bytes: u64, here: NodeId) -> Result<Plan, CodedError> {
+    let volume = state.resolve::<Volume>(name)?;
+    // The leader checks this too, but only after the file has changed.
+    if let Some(needed) = requirement(state, &grow(volume.id, size_bytes)) {
+        let text = format!(
+            "{} requires feature level {} on every node",
+            needed.feature, needed.level
+        );
+        return Err(CodedError::new(FeatureLevel, text)
+            .with_fix("upgrade and start all nodes (`godwit doctor` lists them), then try again"));
+    }
+    let checked = state.check_growth(volume, size_bytes);
+    checked.map_err(|refusal| refusal.to_coded_error())?;
+    let (mut nodes, mut warnings) = (Vec::new(), Vec::new());
+    let replicas = volume
+        .mirrored()
+        .into_iter()
+        .flat_map(|found| &found.replicas);
+    for replica in replicas.filter(|replica| Some(replica.node) != volume.node) {
+        if state.holds_lease(replica.node) && replica.problem.is_none() {
+            nodes.push(replica.node);
+        } else {
+            warnings.push(format!(
+                "the replica on node {} is unavailable, and will grow when it is back",
+                named_node(state, replica.node).name
+            ));
+        }
+    }
+    nodes.extend(file_node(state, volume, here)?);
+    Ok(Plan {
+        id: volume.id,
+        nodes,
+        equivalent: CreateVolume {
+            node: volume.node.map(|node| node.to_string()),
+            ..CreateVolume::new(
+                volume.meta.name.as_str(),
+                volume.pool.to_string(),
+                size_bytes,
+            )
+        },
+        warnings,
+    })
+}
+
+/// The node that prepares the volume's own file. An RBD volume has none.
+fn file_node(state: &State, volume: &Volume, here: NodeId) -> Result<Option<NodeId>, CodedError> {
+    let Some(pool) = state
+        .pool(volume.pool)
+        .filter(|pool| pool.kind != PoolKind::Rbd)
+    else {
+        return Ok(None);
+    };
+    // The host of a running VM may have cached the length of a shared file.
+    let guest = volume.attached.and_then(|guest| state.guest(guest));
+    let host = guest.and_then(|guest| guest.ownership.hosts().next());
+    let node = volume
+        .node
+        .or(host)
+        .or_else(|| pool_space::reached_from(state, pool, here));
+    let (cause, fix) = match node {
+        Some(node) if state.holds_lease(node) => return Ok(Some(node)),
+        Some(node) => (
+            format!("node {} is down", named_node(state, node).name),
+            "start that node, or wait for the failover",
+        ),
+        None => (
+            format!("no node can access pool {}", pool.meta.name),
+            "mount its file system on a node that is ready",
+        ),
+    };
+    let text = format!("cannot resize volume {}: {cause}", volume.meta.name);
+    Err(CodedError::new(NodeNotReady, text).with_fix(fix))
+}

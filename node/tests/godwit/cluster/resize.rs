@@ -1,0 +1,105 @@
+//! Volumes grow and keep their content (REP-13, REP-14).
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use super::Cluster;
+use super::volume_safety::WRITES;
+
+impl Cluster {
+    /// Waits until `file` has `content`, followed by zeros up to `mib`.
+    fn await_grown(&self, file: &Path, content: &[u8], mib: usize) {
+        let mut expected = content.to_vec();
+        expected.resize(mib << 20, 0);
+        self.until("the file has grown", |_| {
+            (fs::read(file).ok()? == expected).then_some(())
+        });
+    }
+}
+
+fn open(file: &Path) -> File {
+    File::options().write(true).open(file).unwrap()
+}
+
+#[test]
+fn a_single_file_grows_unless_it_is_incomplete_or_larger() {
+    let cluster = Cluster::with_default_pool(1);
+    let (volume, content) = cluster.import_volume();
+    let file = cluster.default_pool(0).join(&volume);
+    let inode = fs::metadata(&file).unwrap().ino();
+    cluster.fails(0, "volume resize v --size 2M", "at least");
+    cluster.fails(0, "volume resize v --size 200T", "at most");
+    cluster.run(0, "volume resize v --size 6M");
+    assert_eq!(cluster.run(0, "volume show v")["size_bytes"], 6 << 20);
+    cluster.await_grown(&file, &content, 6);
+    assert_eq!(fs::metadata(&file).unwrap().ino(), inode);
+
+    for (length, reason) in [(9 << 20, "already has"), (5 << 20, "incomplete")] {
+        open(&file).set_len(length).unwrap();
+        cluster.fails(0, "volume resize v --size 8M", reason);
+        assert_eq!(fs::metadata(&file).unwrap().len(), length);
+    }
+    assert_eq!(cluster.run(0, "volume show v")["size_bytes"], 6 << 20);
+
+    let shared = cluster.lab.dir().join("shared");
+    fs::create_dir(&shared).unwrap();
+    let create = format!("pool create nfs --kind shared --path {}", shared.display());
+    cluster.run(0, &create);
+    cluster.reached_by("nfs", 1);
+    let blank = cluster.run(0, "volume create w --pool nfs --size 1M");
+    cluster.run(0, "volume resize w --size 3M");
+    cluster.await_grown(&shared.join(blank["id"].as_str().unwrap()), &[], 3);
+}
+
+#[test]
+fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
+    let mut cluster = Cluster::with_default_pool(3);
+    let (volume, mut content) = cluster.import_volume();
+    let files = [0, 1, 2].map(|node| cluster.default_pool(node).join(&volume));
+    // The volume takes over what an operator has appended.
+    open(&files[0]).write_all_at(b"appended", 4 << 20).unwrap();
+    content.extend(b"appended");
+    cluster.run(1, "volume resize v --size 5M");
+    cluster.run(0, "volume set v --replicas 3");
+    cluster.await_in_sync(0, 3);
+
+    cluster.lab.kill_node(2);
+    cluster.until("the node is lost", |cluster| {
+        (cluster.run(0, "node show c")["state"] == "lost").then_some(())
+    });
+    cluster.run(1, "volume resize v --size 20M");
+    cluster.await_grown(&files[1], &content, 20);
+    cluster.start(2);
+    for file in &files {
+        cluster.await_grown(file, &content, 20);
+    }
+    cluster.await_in_sync(0, 3);
+    for node in 0..3 {
+        let copies = cluster.copies(node, &volume);
+        assert_eq!(copies.len(), 2, "a replica was replaced: {copies:?}");
+    }
+}
+
+#[test]
+fn the_disk_of_a_stopped_vm_grows_after_a_migration_and_migrates_again() {
+    let cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    let (volume, content) = cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    let flushed = cluster.await_flush(0);
+    cluster.run(0, "vm stop g --force");
+    cluster.run(0, "vm migrate g --to b");
+    cluster.await_only_copy(1, &volume);
+
+    cluster.run(0, "volume resize v --size 20M");
+    cluster.run(0, "vm start g");
+    assert!(cluster.found_after_boot(1) >= flushed);
+    cluster.run(0, "vm migrate g --to a");
+    cluster.await_flush(0);
+    let found = fs::read(cluster.default_pool(0).join(&volume)).unwrap();
+    assert_eq!(found.len(), 20 << 20);
+    // The guest writes only to the start.
+    assert!(found[2 << 20..4 << 20] == content[2 << 20..]);
+    assert!(found[4 << 20..].iter().all(|byte| *byte == 0));
+}
