@@ -90,6 +90,9 @@ pub(crate) enum Kind {
 }
 
 pub(crate) fn kind(source: &Source) -> Result<Kind, ImageError> {
+    if source.is_declared_raw() {
+        return Ok(Kind::Image(ImageFormat::Raw));
+    }
     let format = Format::of(source.file()).map_err(ImageError::Read)?;
     let Some(format) = format else {
         let is_iso = source.length() > ISO_AT + 5 && source.bytes_at(ISO_AT)? == *b"CD001";

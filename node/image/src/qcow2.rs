@@ -302,14 +302,22 @@ pub(crate) fn layers(source: &Source) -> Result<Vec<Layer<'_>>, ImageError> {
     while let Some(layer) = layers.last()
         && let Some(backing) = layer.header.as_ref().and_then(|h| h.backing.as_ref())
     {
-        let found = layer.source.get().beside(&backing.name)?;
-        if layers.len() == MOST_LAYERS || !seen.insert(id(&found)?) {
+        let given = match layer.source {
+            Handle::Given(source) => source.backing(),
+            Handle::Found(_) => None,
+        };
+        let source = match given {
+            Some(given) => Handle::Given(given),
+            None => Handle::Found(layer.source.get().beside(&backing.name)?),
+        };
+        let found = source.get();
+        if layers.len() == MOST_LAYERS || !seen.insert(id(found)?) {
             return Err(damaged("its backing chain is circular or too long"));
         }
         let format = Format::of(found.file()).map_err(ImageError::Read)?;
         let header = match (backing.format.as_deref(), format.map(|format| format.name)) {
             (Some("raw"), _) | (None, None) => None,
-            (None | Some("qcow2"), Some("qcow2")) => Some(Header::read(&found)?),
+            (None | Some("qcow2"), Some("qcow2")) => Some(Header::read(found)?),
             (says, is) => {
                 let (says, is) = (says.unwrap_or("unspecified"), is.unwrap_or("raw"));
                 return Err(damaged(format!(
@@ -317,7 +325,6 @@ pub(crate) fn layers(source: &Source) -> Result<Vec<Layer<'_>>, ImageError> {
                 )));
             }
         };
-        let source = Handle::Found(found);
         layers.push(Layer { source, header });
     }
     Ok(layers)

@@ -19,6 +19,8 @@ pub struct Source {
     path: Option<PathBuf>,
     length: u64,
     follows_backing: bool,
+    is_declared_raw: bool,
+    backing: Option<Box<Self>>,
 }
 
 impl Source {
@@ -47,6 +49,8 @@ impl Source {
             path,
             length,
             follows_backing: false,
+            is_declared_raw: false,
+            backing: None,
         })
     }
 
@@ -56,6 +60,37 @@ impl Source {
     pub const fn follow_backing(mut self, follows: bool) -> Self {
         self.follows_backing = follows;
         self
+    }
+
+    /// Treats the first `length` bytes as a raw disk, whatever they look like. A guest can write an image header to its
+    /// disk, and that header could name a file of the host.
+    #[must_use]
+    pub fn declared_raw(mut self, length: u64) -> Self {
+        self.is_declared_raw = true;
+        self.length = self.length.min(length);
+        self
+    }
+
+    /// Sets the path of an image that was open already, for messages, and for `qemu-img` if it is a backing file.
+    #[must_use]
+    pub fn with_path(mut self, path: PathBuf) -> Self {
+        self.path = Some(path);
+        self
+    }
+
+    /// Sets the backing file, which the caller has found and checked. The name in the image is then ignored.
+    #[must_use]
+    pub fn with_backing(mut self, backing: Option<Self>) -> Self {
+        self.backing = backing.map(Box::new);
+        self
+    }
+
+    pub(crate) fn backing(&self) -> Option<&Self> {
+        self.backing.as_deref()
+    }
+
+    pub(crate) const fn is_declared_raw(&self) -> bool {
+        self.is_declared_raw
     }
 
     /// The file that `name`, found in this image, stands for.
