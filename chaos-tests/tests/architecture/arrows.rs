@@ -20,6 +20,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("node/client", Some(&["proto", "system"])),
     ("node/rbd", Some(&["proto"])),
     ("node/backup", Some(&[])),
+    ("node/import", Some(&[])),
     ("node/image", Some(&["proto", "boot-files", "system"])),
     (
         "node/storage",

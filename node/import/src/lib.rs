@@ -1,0 +1,32 @@
+//! Reads a VM of another hypervisor: a libvirt domain, a Proxmox configuration, or an OVF or OVA package.
+//!
+//! [`Package::open`] detects the format by content and parses it into a [`Vm`], which also lists what Godwit cannot carry
+//! over. [`Package::open_disk`] finds the files of a disk, checks that the import may read them, and locks them against
+//! writers. Nothing here writes to the source.
+//!
+//! The configuration and the headers of its images are untrusted, so a file that they name is read only if it is in the
+//! configuration's directory or in a place that the user has named in [`Search`].
+
+#![forbid(unsafe_code)]
+
+mod archive;
+mod disk;
+mod error;
+mod header;
+mod libvirt;
+mod lock;
+mod manifest;
+mod ovf;
+mod package;
+mod proxmox;
+mod search;
+mod text;
+pub mod uefi_variables;
+mod vm;
+mod xml;
+
+pub use disk::{Layer, OpenDisk};
+pub use error::ImportError;
+pub use package::Package;
+pub use search::Search;
+pub use vm::{Disk, DiskFormat, Firmware, Location, Loss, Nic, SourceFormat, Vm};
