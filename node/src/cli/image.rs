@@ -65,6 +65,18 @@ impl Image {
         copied.map_err(|error| error.coded())
     }
 
+    /// Has `write` fill a new file in `pool`, and return its size.
+    pub(super) fn write_with(
+        pool: &Path,
+        write: impl FnOnce(&File) -> Result<u64, CodedError>,
+    ) -> Result<Self, CodedError> {
+        let failed = |source: io::Error| written(pool)(source).coded();
+        let file = new_file(pool).map_err(failed)?;
+        let size = write(file.as_file())?;
+        file.as_file().sync_all().map_err(failed)?;
+        Ok(Self { file, size })
+    }
+
     /// The size of the copy in bytes.
     pub(super) const fn size(&self) -> u64 {
         self.size

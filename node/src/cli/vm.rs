@@ -6,6 +6,7 @@ mod delete;
 mod eject;
 mod forward;
 mod from_image;
+mod import;
 mod migrate;
 mod new_volumes;
 mod screen;
@@ -71,6 +72,7 @@ pub(super) struct Vm {
 #[derive(Debug, Subcommand)]
 enum Command {
     Create(Box<Create>),
+    Import(Box<import::Import>),
     /// List VMs
     #[command(visible_alias = "ls")]
     List {
@@ -145,6 +147,7 @@ impl Vm {
     pub(super) fn execute(&self) -> ExitCode {
         self.reach.run(|session| match &self.command {
             Command::Create(create) => create.run(session),
+            Command::Import(import) => import.run(session),
             Command::List {
                 node,
                 label,

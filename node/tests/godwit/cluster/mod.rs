@@ -19,6 +19,7 @@ mod histories;
 mod host_shutdown;
 mod huge_pages;
 mod images;
+mod import;
 mod in_place;
 mod ipv6;
 mod limits;

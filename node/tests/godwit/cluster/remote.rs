@@ -31,7 +31,7 @@ pub(super) fn ask(api: &str, identity: &Path, arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-fn serve_api(cluster: &mut Cluster, node: usize, address: &str) {
+pub(super) fn serve_api(cluster: &mut Cluster, node: usize, address: &str) {
     let config = cluster.nodes[node].dir.join("config.json");
     let text = std::fs::read_to_string(&config).unwrap();
     let mut settings: Value = serde_json::from_str(&text).unwrap();

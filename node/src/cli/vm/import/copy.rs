@@ -1,0 +1,307 @@
+//! Copies the disks to new volumes and creates the VM, or removes what it has created.
+
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::ops::ControlFlow;
+use std::os::unix::fs::FileExt;
+use std::time::{Duration, Instant};
+
+use godwit_client::{NewImage, is_transient};
+use godwit_image::{Limits, Source, scratch_dir, to_raw};
+use godwit_import::{Firmware, OpenDisk};
+use godwit_proto::api::{CreateVolume, Disk, Image, NewDisk, Provisioning, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::DiskSpec;
+use godwit_system::random;
+use godwit_system::signals::Signals;
+use godwit_system::wait::{Watched, ready};
+use serde_json::Value;
+
+use super::super::new_volumes::make_for;
+use super::plan::Plan;
+use super::source::{coded, scratch_file, source, unwritable};
+use super::target::Target;
+use crate::cli::image::Image as PoolFile;
+use crate::cli::images::{LARGEST, Line, clear};
+use crate::cli::session::Session;
+use crate::cli::volume::erase;
+
+/// The size of the volume for UEFI variables.
+const VARIABLES_BYTES: u64 = 1 << 20;
+/// The longest time that a node may take to fetch and copy an image.
+const COPY_TIMEOUT: Duration = Duration::from_hours(6);
+
+/// Creates the volumes and the VM, and remembers what it has created.
+#[derive(Debug)]
+pub(super) struct Copier<'a> {
+    target: &'a Target,
+    signals: Signals,
+    volumes: Vec<Volume>,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) const fn new(target: &'a Target, signals: Signals) -> Self {
+        Self {
+            target,
+            signals,
+            volumes: Vec::new(),
+        }
+    }
+
+    /// Creates the VM last, so that it never exists without its data. Returns the cluster's response.
+    pub(super) fn create_vm(
+        &mut self,
+        session: &mut Session,
+        plan: &Plan<'_>,
+    ) -> Result<Value, CodedError> {
+        let name = plan.request.name.as_str();
+        let mut request = plan.request.clone();
+        for planned in &plan.disks {
+            self.check_signals()?;
+            let cdrom = planned.disk.cdrom;
+            let index = request
+                .disks
+                .iter()
+                .filter(|disk| disk.cdrom == cdrom)
+                .count();
+            let id = format!("{}{index}", if cdrom { Disk::CDROM } else { "disk" });
+            // `godwit vm eject` recognizes the volume of a CD-ROM by its name.
+            let purpose = if cdrom { Disk::CDROM } else { id.as_str() };
+            let volume = match &planned.open {
+                Some(open) => self.copy_disk(session, name, purpose, open),
+                None => self.blank(session, name, purpose, planned.size_bytes.unwrap_or(0)),
+            };
+            let volume = volume
+                .map_err(|error| error.causing(format!("cannot copy {}", planned.disk.id)))?;
+            request.disks.push(NewDisk {
+                id: Some(id),
+                read_only: planned.disk.read_only,
+                cdrom,
+                ..NewDisk::new(volume)
+            });
+        }
+        if plan.vm.firmware == Firmware::Uefi {
+            let volume = match &plan.variables {
+                Some(store) => {
+                    let file = scratch_file()?;
+                    file.write_all_at(store, 0).map_err(unwritable)?;
+                    file.set_len(VARIABLES_BYTES).map_err(unwritable)?;
+                    let store = Source::from_file(file)?.declared_raw(VARIABLES_BYTES);
+                    self.copy(session, name, "uefi", &store)?
+                }
+                None => self.blank(session, name, "uefi", VARIABLES_BYTES)?,
+            };
+            request.disks.push(NewDisk {
+                id: Some(DiskSpec::UEFI_VARIABLES.into()),
+                ..NewDisk::new(volume)
+            });
+        }
+        for open in plan.disks.iter().filter_map(|disk| disk.open.as_ref()) {
+            open.check_unchanged().map_err(|error| coded(&error))?;
+        }
+        self.check_signals()?;
+        session.change(session.client.create(&request))
+    }
+
+    /// Deletes the volumes that were created, and returns the error to report.
+    pub(super) fn roll_back(
+        &self,
+        session: &mut Session,
+        plan: &Plan<'_>,
+        error: CodedError,
+    ) -> CodedError {
+        // Ctrl-C also makes `qemu-img` and uploads fail.
+        let error = self.check_signals().err().unwrap_or(error);
+        for volume in &self.volumes {
+            // If the VM was created after all, the cluster rejects this.
+            if let Err(failure) = erase(session, &volume.id, &volume.name) {
+                let name = &volume.name;
+                session.warn(&[format!(
+                    "volume {name} remains: {}; remove it with `godwit volume delete {name}`",
+                    failure.message
+                )]);
+            }
+        }
+        if is_transient(&error) || error.code() == ErrorCode::TimedOut {
+            session.warn(&[format!(
+                "the last request may have succeeded; look for {} in `godwit vm list` and `godwit volume list`",
+                plan.request.name
+            )]);
+        }
+        error
+    }
+
+    fn copy_disk(
+        &mut self,
+        session: &mut Session,
+        vm: &str,
+        purpose: &str,
+        disk: &OpenDisk,
+    ) -> Result<String, CodedError> {
+        if !disk.is_packed() {
+            return self.copy(session, vm, purpose, &source(disk)?);
+        }
+        let shows = session.output.shows_progress();
+        let line = Line::new(purpose, "extracted", shows);
+        let extracted = disk.extract(scratch_file()?, LARGEST, |done| {
+            line.tell(done, done.max(disk.image().length));
+            self.flow()
+        });
+        clear(shows);
+        let extracted = extracted.map_err(|error| coded(&error))?;
+        self.copy(session, vm, purpose, &source(&extracted)?)
+    }
+
+    /// Creates a volume with the content of `source`, and returns its ID.
+    fn copy(
+        &mut self,
+        session: &mut Session,
+        vm: &str,
+        purpose: &str,
+        source: &Source,
+    ) -> Result<String, CodedError> {
+        let shows = session.output.shows_progress();
+        let target = self.target;
+        let Some(directory) = &target.directory else {
+            let raw = scratch_file()?;
+            let size = self.convert(purpose, shows, source, &raw)?;
+            return self.upload(session, vm, purpose, raw, size);
+        };
+        let file =
+            PoolFile::write_with(directory, |raw| self.convert(purpose, shows, source, raw))?;
+        let request = CreateVolume {
+            content_follows: true,
+            ..target.place.volume(String::new(), file.size())
+        };
+        let id = self.create_volume(session, vm, purpose, request)?;
+        file.become_volume(&id)?;
+        Ok(id)
+    }
+
+    fn convert(
+        &self,
+        purpose: &str,
+        shows: bool,
+        source: &Source,
+        raw: &File,
+    ) -> Result<u64, CodedError> {
+        let limits = Limits {
+            disk_bytes: LARGEST,
+            scratch: scratch_dir(),
+        };
+        let line = Line::new(purpose, "copied", shows);
+        let size = to_raw(source, raw, &limits, &mut |done, all| {
+            line.tell(done, all);
+            self.flow()
+        });
+        clear(shows);
+        Ok(size?)
+    }
+
+    /// The API accepts disk content only as an image, so the volume is created from a temporary one.
+    fn upload(
+        &mut self,
+        session: &mut Session,
+        vm: &str,
+        purpose: &str,
+        mut raw: File,
+        size_bytes: u64,
+    ) -> Result<String, CodedError> {
+        raw.rewind().map_err(unwritable)?;
+        // Random, so that the cleanup can never delete another image.
+        let name = format!("import-{:016x}", u64::from_le_bytes(random::bytes()?));
+        let provisioning = Provisioning::default();
+        let image = NewImage {
+            name: &name,
+            size_bytes,
+            startup: None,
+            provisioning: &provisioning,
+        };
+        let shows = session.output.shows_progress();
+        let line = Line::new(purpose, "sent", shows);
+        let content = Interruptible(raw, self.signals);
+        let upload = session
+            .client
+            .import_image(image, content, move |done| line.tell(done, size_bytes));
+        let uploaded = session.client.block_on(upload);
+        clear(shows);
+        let volume = uploaded.map_err(CodedError::from).and_then(|_| {
+            let request = CreateVolume {
+                image: Some(name.clone()),
+                ..self.target.place.volume(String::new(), 0)
+            };
+            let patient = session.client.with_timeout(COPY_TIMEOUT);
+            let usual = std::mem::replace(&mut session.client, patient);
+            let volume = self.create_volume(session, vm, purpose, request);
+            session.client = usual;
+            volume
+        });
+        if let Err(error) = session.client.delete::<Image>(&name).wait()
+            && error.code() != ErrorCode::NotFound
+        {
+            session.warn(&[format!(
+                "the temporary image {name} may remain: {}; remove it with `godwit image delete {name}`",
+                error.message
+            )]);
+        }
+        volume
+    }
+
+    fn blank(
+        &mut self,
+        session: &mut Session,
+        vm: &str,
+        purpose: &str,
+        size_bytes: u64,
+    ) -> Result<String, CodedError> {
+        let request = self.target.place.volume(String::new(), size_bytes);
+        self.create_volume(session, vm, purpose, request)
+    }
+
+    fn create_volume(
+        &mut self,
+        session: &mut Session,
+        vm: &str,
+        purpose: &str,
+        request: CreateVolume,
+    ) -> Result<String, CodedError> {
+        let volume = make_for(session, vm, purpose, request)?;
+        let id = volume.id.clone();
+        self.volumes.push(volume);
+        Ok(id)
+    }
+
+    fn flow(&self) -> ControlFlow<()> {
+        match has_arrived(self.signals) {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
+    }
+
+    fn check_signals(&self) -> Result<(), CodedError> {
+        match has_arrived(self.signals) {
+            true => Err(
+                CodedError::new(ErrorCode::Cancelled, "the import was interrupted")
+                    .with_fix("run the command again"),
+            ),
+            false => Ok(()),
+        }
+    }
+}
+
+/// A file whose upload ends when a signal arrives.
+struct Interruptible(File, Signals);
+
+impl Read for Interruptible {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match has_arrived(self.1) {
+            true => Err(io::Error::other("the upload was interrupted")),
+            false => self.0.read(buffer),
+        }
+    }
+}
+
+fn has_arrived(signals: Signals) -> bool {
+    let arrived = ready([Watched::readable(&signals)], Some(Instant::now()));
+    matches!(arrived, Ok([true]))
+}
