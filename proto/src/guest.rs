@@ -51,13 +51,14 @@ pub struct GuestSpec {
 /// the oldest version that has its kernel.
 impl Record for GuestSpec {
     const KIND: Kind = Kind::GuestSpec;
-    const VERSION: u16 = 3;
+    const VERSION: u16 = 4;
 
     fn to_payload(&self) -> Result<(u16, Vec<u8>), RecordError> {
         let version = match self.boot.kernel {
             Kernel::BuiltIn | Kernel::File(_) => 1,
             Kernel::Firmware(_) => 2,
             Kernel::CloudHv(_) => 3,
+            Kernel::Bios(_) => 4,
         };
         support::to_payload(Self::KIND, version, self)
     }
@@ -175,6 +176,8 @@ pub enum Kernel {
     Firmware(String),
     /// As [`Kernel::Firmware`], with the build for Cloud Hypervisor, `CLOUDHV.fd`, which expects another machine.
     CloudHv(String),
+    /// SeaBIOS in this file, which boots the guest's disks in the order of their list.
+    Bios(String),
 }
 
 impl Kernel {
@@ -182,11 +185,11 @@ impl Kernel {
     /// Paths of files are absolute there.
     pub const FIRST_DISK: &str = "disk";
 
-    /// The file of the UEFI firmware; `None` if the guest has none.
+    /// The file of the UEFI firmware or the BIOS; `None` if the guest has none.
     #[must_use]
     pub fn firmware(&self) -> Option<&str> {
         match self {
-            Self::Firmware(path) | Self::CloudHv(path) => Some(path),
+            Self::Firmware(path) | Self::CloudHv(path) | Self::Bios(path) => Some(path),
             Self::BuiltIn | Self::File(_) => None,
         }
     }
@@ -194,7 +197,7 @@ impl Kernel {
     /// Whether the guest has a screen, a keyboard and a pointer. Only firmware for QEMU can draw on the screen.
     #[must_use]
     pub const fn has_screen(&self) -> bool {
-        matches!(self, Self::Firmware(_))
+        matches!(self, Self::Firmware(_) | Self::Bios(_))
     }
 }
 

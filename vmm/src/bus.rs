@@ -30,6 +30,12 @@ pub enum BusError {
         /// Length in bytes.
         len: u64,
     },
+    /// There is no device to extend.
+    #[error("no bus range begins at {base:#x}")]
+    Missing {
+        /// The requested address.
+        base: u64,
+    },
     /// Another device has a part of the range.
     #[error("bus range {base:#x}+{len:#x} overlaps the device at {other:#x}")]
     Overlap {
@@ -79,6 +85,21 @@ impl Bus {
             return Err(BusError::Overlap { base, len, other });
         }
         self.ranges.insert(base, Entry { len, device });
+        Ok(())
+    }
+
+    /// Replaces the device at `base` by the one that `wrap` builds around it.
+    ///
+    /// # Errors
+    /// [`BusError::Missing`].
+    pub(crate) fn wrap(
+        &mut self,
+        base: u64,
+        wrap: impl FnOnce(Arc<dyn BusDevice>) -> Arc<dyn BusDevice>,
+    ) -> Result<(), BusError> {
+        let entry = self.ranges.get_mut(&base);
+        let entry = entry.ok_or(BusError::Missing { base })?;
+        entry.device = wrap(entry.device.clone());
         Ok(())
     }
 

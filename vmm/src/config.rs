@@ -172,13 +172,14 @@ impl TryFrom<&GuestSpec> for GuestConfig {
         let kernel = match (&spec.boot.kernel, &spec.boot.initrd) {
             (Kernel::BuiltIn, None) => KernelConfig::BuiltIn,
             (Kernel::BuiltIn, Some(_)) => return Err(ConfigError::InitrdWithoutKernel),
-            (Kernel::Firmware(firmware) | Kernel::CloudHv(firmware), None)
-                if spec.boot.cmdline.is_none() =>
-            {
+            (
+                Kernel::Firmware(firmware) | Kernel::CloudHv(firmware) | Kernel::Bios(firmware),
+                None,
+            ) if spec.boot.cmdline.is_none() => {
                 check_firmware(spec)?;
                 KernelConfig::Firmware(firmware.into())
             }
-            (Kernel::Firmware(_) | Kernel::CloudHv(_), _) => {
+            (Kernel::Firmware(_) | Kernel::CloudHv(_) | Kernel::Bios(_), _) => {
                 return Err(ConfigError::KernelOptionsForFirmware);
             }
             (Kernel::File(kernel), None) if spec.disks.iter().any(|disk| disk.path == *kernel) => {

@@ -208,6 +208,9 @@ impl fmt::Display for Rejection {
             Self::Label { key, .. } if key == Firmware::NODE_LABEL.0 => {
                 f.write_str("it has no UEFI firmware installed")
             }
+            Self::Label { key, .. } if key == Firmware::BIOS_NODE_LABEL.0 => {
+                f.write_str("it has no BIOS installed")
+            }
             Self::Label { key, wanted, found } => match found {
                 Some(found) => write!(f, "label {key} is {found}, not {wanted}"),
                 None => write!(f, "it has no label {key}={wanted}"),
@@ -293,6 +296,9 @@ impl Rejection {
             }
             Self::Label { key, .. } if key == Firmware::NODE_LABEL.0 => {
                 format!("install {} on node {node}", Firmware::PACKAGE)
+            }
+            Self::Label { key, .. } if key == Firmware::BIOS_NODE_LABEL.0 => {
+                format!("install {} on node {node}", Firmware::BIOS_PACKAGE)
             }
             Self::Label { key, wanted, .. } => format!("label node {node} with {key}={wanted}"),
             Self::PoolUnreachable { pool } => format!("mount pool {pool} on node {node}"),

@@ -159,7 +159,7 @@ pub(super) fn template(template: &GuestTemplate) -> Result<(), Refusal> {
         Kernel::BuiltIn => {}
         Kernel::File(path) => filled("kernel", path)?,
         // Only a VM's node knows which of them its `firmware` is.
-        Kernel::Firmware(_) | Kernel::CloudHv(_) => {
+        Kernel::Firmware(_) | Kernel::CloudHv(_) | Kernel::Bios(_) => {
             let problem = "must refer to firmware in the form that cluster VMs use";
             return Err(Refusal::invalid("kernel", problem));
         }

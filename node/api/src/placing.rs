@@ -179,8 +179,7 @@ pub(super) fn new_guest_with(
     let disks = (0..).zip(&request.disks);
     let firmware = request.firmware.as_deref().map(Firmware::from);
     let mut node_selector = request.node_selector.clone();
-    if firmware == Some(Firmware::Installed) {
-        let (key, value) = Firmware::NODE_LABEL;
+    if let Some((key, value)) = firmware.as_ref().and_then(Firmware::node_label) {
         node_selector.insert(key.into(), value.into());
     }
     let mut networks = Vec::new();

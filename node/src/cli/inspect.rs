@@ -44,7 +44,10 @@ impl Inspect {
 fn kernel(spec: &GuestSpec) -> &str {
     match &spec.boot.kernel {
         Kernel::BuiltIn => "built-in",
-        Kernel::File(path) | Kernel::Firmware(path) | Kernel::CloudHv(path) => path,
+        Kernel::File(path)
+        | Kernel::Firmware(path)
+        | Kernel::CloudHv(path)
+        | Kernel::Bios(path) => path,
     }
 }
 

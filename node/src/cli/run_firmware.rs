@@ -1,4 +1,4 @@
-//! `godwit run --firmware` and `--cdrom`: a guest that UEFI firmware of the host's distribution starts.
+//! `godwit run --firmware` and `--cdrom`: a guest that firmware of the host's distribution starts.
 
 use std::fs::{File, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use clap::Args;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{DiskSpec, GuestSpec, Kernel};
-use godwit_system::firmware::{in_file, installed};
+use godwit_system::firmware::{in_file, installed, installed_bios};
 
 use super::run_image::{cannot_open, disk, text};
 
@@ -18,12 +18,12 @@ const VARIABLES: u64 = 1 << 20;
 #[derive(Args, Clone, Debug)]
 pub(super) struct FirmwareArgs {
     /// Boot from the disks with this UEFI firmware: OVMF_CODE.fd from the host's ovmf package, `auto` to search for that
-    /// file, or Cloud Hypervisor's CLOUDHV.fd
-    #[arg(long, value_name = "auto|FILE", num_args = 0..=1, default_missing_value = "auto",
+    /// file, or Cloud Hypervisor's CLOUDHV.fd. `bios` boots with the host's SeaBIOS instead
+    #[arg(long, value_name = "auto|bios|FILE", num_args = 0..=1, default_missing_value = "auto",
         conflicts_with_all = ["kernel", "initrd", "cmdline"])]
     firmware: Option<Firmware>,
-    /// Attach an ISO image, such as an installer, in a separate drive; repeatable. The VM boots with UEFI, as with
-    /// --firmware auto
+    /// Attach an ISO image, such as an installer, in a separate drive; repeatable. The VM boots with UEFI unless
+    /// --firmware is bios
     #[arg(long = "cdrom", value_name = "FILE", conflicts_with_all = ["kernel", "initrd", "cmdline"])]
     cdroms: Vec<String>,
 }
@@ -48,11 +48,11 @@ impl FirmwareArgs {
         if !self.is_given() {
             return Ok(());
         }
-        let path = match &self.firmware {
-            Some(Firmware::File(path)) => path.into(),
-            Some(Firmware::Installed) | None => installed()?,
+        spec.boot.kernel = match &self.firmware {
+            Some(Firmware::File(path)) => in_file(path.clone()),
+            Some(Firmware::Bios) => Kernel::Bios(text(&installed_bios()?)?),
+            Some(Firmware::Installed) | None => in_file(text(&installed()?)?),
         };
-        spec.boot.kernel = in_file(text(&path)?);
         for (index, path) in self.cdroms.iter().enumerate() {
             File::open(path).map_err(|error| {
                 let text = format!("cannot open the ISO image {path}: {error}");
@@ -62,7 +62,7 @@ impl FirmwareArgs {
             let id = format!("cdrom{index}");
             spec.disks.push(disk(&id, path.clone(), true));
         }
-        // The other kind keeps them on the guest's disk.
+        // Cloud Hypervisor's firmware keeps them on the guest's disk, and a BIOS has none.
         if let (Some(keep), Kernel::Firmware(_)) = (keep, &spec.boot.kernel) {
             let path = kept_variables(keep)?;
             let disk = disk(DiskSpec::UEFI_VARIABLES, text(&path)?, false);

@@ -440,6 +440,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
 fn shown_firmware(firmware: &str) -> &str {
     match Firmware::from(firmware) {
         Firmware::Installed => "UEFI (installed on the node)",
+        Firmware::Bios => "BIOS (installed on the node)",
         Firmware::File(_) => firmware,
     }
 }

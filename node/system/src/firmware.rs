@@ -1,4 +1,4 @@
-//! UEFI firmware on this host: what the distribution has installed, and what kind a file has.
+//! Firmware on this host: what the distribution has installed, and what kind a file has.
 
 use std::fs::OpenOptions;
 use std::io::Read;
@@ -26,7 +26,24 @@ const PLACES: [&str; 10] = [
     "/usr/share/edk2-ovmf/OVMF_CODE.fd",
 ];
 
-/// The file of the firmware.
+/// Where distributions install SeaBIOS: Debian, Ubuntu, Fedora and Gentoo; Arch Linux and openSUSE.
+const BIOS_PLACES: [&str; 2] = [
+    "/usr/share/seabios/bios-256k.bin",
+    "/usr/share/qemu/bios-256k.bin",
+];
+
+/// The file of SeaBIOS.
+///
+/// # Errors
+/// It is not installed.
+pub fn installed_bios() -> Result<PathBuf, CodedError> {
+    first(BIOS_PLACES.map(Path::new)).ok_or_else(|| {
+        CodedError::new(ErrorCode::KernelImage, "no BIOS is installed on this host")
+            .with_fix(format!("install {}", Firmware::BIOS_PACKAGE))
+    })
+}
+
+/// The file of the UEFI firmware.
 ///
 /// # Errors
 /// None is installed.

@@ -38,8 +38,9 @@ pub struct CreateGuest {
     /// The kernel, initrd and kernel command line.
     #[serde(default)]
     pub boot: Boot,
-    /// UEFI firmware that boots the OS on the VM's disks: `auto` for the firmware installed on the VM's node, or the
-    /// absolute path of a file that exists on every node. If set, `boot` must be empty.
+    /// Firmware that boots the OS on the VM's disks: `auto` for the UEFI firmware installed on the VM's node, `bios` for
+    /// its SeaBIOS (requires feature level 3), or the absolute path of a UEFI firmware file that exists on every node.
+    /// If set, `boot` must be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<String>,
     /// The disks. Those without a `slot` get the lowest free PCI slots, in this order.
@@ -351,7 +352,7 @@ pub struct Guest {
     pub cpu: Cpu,
     /// The kernel, initrd and kernel command line.
     pub boot: Boot,
-    /// The UEFI firmware, if any: `auto` for the firmware installed on the VM's node, or a file path.
+    /// The firmware, if any: `auto` for the UEFI firmware installed on the VM's node, `bios` for its SeaBIOS, or a file path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<String>,
     /// The disks.
@@ -582,7 +583,8 @@ impl From<guest::BootSpec> for Boot {
                 guest::Kernel::BuiltIn => None,
                 guest::Kernel::File(path)
                 | guest::Kernel::Firmware(path)
-                | guest::Kernel::CloudHv(path) => Some(path),
+                | guest::Kernel::CloudHv(path)
+                | guest::Kernel::Bios(path) => Some(path),
             },
             initrd: boot.initrd,
             cmdline: boot.cmdline,

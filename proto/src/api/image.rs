@@ -54,7 +54,7 @@ pub struct Image {
 pub enum Startup {
     /// UEFI firmware, which finds a boot loader in the image.
     Firmware,
-    /// The image is not bootable: it requires BIOS, or contains only data.
+    /// The image boots only with `firmware: "bios"`, or contains only data.
     Nothing,
 }
 

@@ -168,7 +168,8 @@ fn upgrade_firmware(kernel: &mut Kernel, firmware: &mut Option<Firmware>) {
 }
 
 fn downgrade_firmware(kernel: &mut Kernel, firmware: &mut Option<Firmware>) {
-    if let Some(firmware) = firmware.take() {
+    // Released versions have no BIOS. It stays in its required field, which needs a higher feature level.
+    if let Some(firmware) = firmware.take_if(|firmware| *firmware != Firmware::Bios) {
         *kernel = Kernel::File(format!("{FIRMWARE_PREFIX}{firmware}"));
     }
 }

@@ -67,6 +67,7 @@ kinds! {
     FirmwarePorts = 0x0032 => state::firmware::FirmwarePortsState,
     Screen = 0x0033 => state::screen::ScreenState,
     VariableFlash = 0x0034 => state::firmware::VariableFlashState,
+    Bios = 0x003d => state::firmware::BiosState,
     PciRoot = 0x0040 => state::pci::PciRootState,
     PciDevice = 0x0041 => state::pci::PciDeviceState,
     VirtioBlock = 0x0051 => state::block::BlockState,

@@ -30,3 +30,15 @@ pub struct VariableFlashState {
     pub pages: Vec<(u32, Vec<u8>)>,
 }
 record!(VariableFlashState, Kind::VariableFlash, version = 1);
+
+/// The devices that only a guest with a BIOS has. Its PICs and its PIT are in [`IrqchipState`](super::irqchip::IrqchipState).
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct BiosState {
+    /// The CMOS memory with the clock's status registers. The bytes of the time are not used.
+    pub cmos: [u8; 128],
+    /// The upper half of the address of the next DMA request to the configuration device.
+    pub dma_address_high: u32,
+    /// The PM1 enable register (ACPI 6.5, 4.8.3.1.2).
+    pub acpi_enable: u16,
+}
+record!(BiosState, Kind::Bios, version = 1);

@@ -74,6 +74,7 @@ fn machine_records() -> Vec<Sample> {
         record("guest-spec-stdio", stdio_guest_spec()),
         record("guest-spec-firmware", firmware_guest_spec()),
         record("guest-spec-cloudhv", cloudhv_guest_spec()),
+        record("guest-spec-bios", bios_guest_spec()),
         record("guest-spec-uuid", guest_spec_with_uuid()),
         record("memory-layout", memory_layout()),
         record("snapshot-memory", snapshot_memory()),
@@ -536,6 +537,12 @@ fn firmware_guest_spec() -> GuestSpec {
 fn cloudhv_guest_spec() -> GuestSpec {
     let mut spec = minimal_guest_spec();
     spec.boot.kernel = Kernel::CloudHv("/srv/CLOUDHV.fd".into());
+    spec
+}
+
+fn bios_guest_spec() -> GuestSpec {
+    let mut spec = minimal_guest_spec();
+    spec.boot.kernel = Kernel::Bios("/usr/share/seabios/bios-256k.bin".into());
     spec
 }
 

@@ -318,7 +318,7 @@ impl Segment {
     }
 
     /// The descriptor of this segment (Intel SDM vol. 3, 3.4.5). All bases here are zero.
-    fn descriptor(self) -> u64 {
+    pub(crate) fn descriptor(self) -> u64 {
         let bit = |set: bool, at: u32| u64::from(set) << at;
         let limit = u64::from(if self.granular {
             self.limit >> 12

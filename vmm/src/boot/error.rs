@@ -74,6 +74,9 @@ pub enum BootError {
         "the file is not x86-64 UEFI firmware; use OVMF_CODE.fd or OVMF.fd from the ovmf package, or CLOUDHV.fd"
     )]
     NotFirmware,
+    /// The file is not a BIOS.
+    #[error("the file is not a BIOS image; use bios-256k.bin from the seabios package")]
+    NotBios,
     /// The firmware does not fit its place.
     #[error(
         "invalid firmware size of {len} bytes; it must be a multiple of 4 KiB and at most 4 MiB, including a \
@@ -257,9 +260,10 @@ impl BootError {
             | Self::Read { part, .. }
             | Self::Copy { part, .. } => Some(*part),
             Self::InitrdTooLarge { .. } => Some(Part::Initrd),
-            Self::NotFirmware | Self::FirmwareSize { .. } | Self::DamagedFirmware(_) => {
-                Some(Part::Firmware)
-            }
+            Self::NotFirmware
+            | Self::NotBios
+            | Self::FirmwareSize { .. }
+            | Self::DamagedFirmware(_) => Some(Part::Firmware),
             Self::CmdlineTooLong { .. } | Self::CmdlineNotAscii { .. } | Self::NoRam { .. } => None,
             _ => Some(Part::Kernel),
         }

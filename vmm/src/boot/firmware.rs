@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{Read, Seek};
+use std::sync::Arc;
 
 use godwit_proto::id::GuestId;
 use vm_memory::{Bytes, GuestAddress};
@@ -12,11 +13,11 @@ use super::entry::Entry;
 use super::error::{BootError, Part};
 use super::memory_map::MapKind;
 use crate::devices::firmware::{ConfigItems, VariableFlash};
-use crate::memory::GuestMemory;
 use crate::memory::layout::{
-    FIRMWARE_BYTES, FIRMWARE_KVM_PAGES, FIRMWARE_START, HIGH_RAM_START, PAGE_SIZE, RamRange,
-    VARIABLES_BYTES,
+    FIRMWARE_BYTES, FIRMWARE_KVM_PAGES, FIRMWARE_START, HIGH_RAM_START, PAGE_SIZE, Platform,
+    RamRange, VARIABLES_BYTES,
 };
+use crate::memory::{GuestMemory, GuestRam};
 
 /// The signature of a firmware volume (UEFI Platform Initialization 1.8, volume 3, 3.2.1.1), and its offset.
 const SIGNATURE: &[u8] = b"_FVH";
@@ -77,9 +78,24 @@ pub(super) fn is_volume(bytes: &[u8]) -> bool {
 /// [`AcpiError`].
 pub(crate) fn config_items(
     vcpus: u32,
-    ram: &[RamRange],
+    ram: &Arc<GuestRam>,
     uuid: Option<GuestId>,
 ) -> Result<ConfigItems, AcpiError> {
+    let platform = ram.platform();
+    let files = machine_files(vcpus, platform, &platform.ram_ranges(ram.bytes()))?;
+    let smbios = uuid.map(super::smbios::files).unwrap_or_default();
+    Ok(match platform {
+        Platform::Bios => super::bios::config_items(vcpus, [files, smbios].concat(), ram),
+        _ => ConfigItems::new(vcpus, files, smbios),
+    })
+}
+
+/// The ACPI tables and the memory map.
+fn machine_files(
+    vcpus: u32,
+    platform: Platform,
+    ram: &[RamRange],
+) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiError> {
     let mut map = Vec::new();
     let mut add = |start: u64, len: u64, kind: MapKind| {
         map.extend(start.to_le_bytes());
@@ -90,8 +106,7 @@ pub(crate) fn config_items(
         add(range.start, range.len, MapKind::Ram);
     }
     add(FIRMWARE_KVM_PAGES, 4 * PAGE_SIZE, MapKind::Reserved);
-    let mut files = acpi::loader::files(vcpus)?;
+    let mut files = acpi::loader::files(vcpus, platform)?;
     files.push(("etc/e820", map));
-    let smbios = uuid.map(super::smbios::files).unwrap_or_default();
-    Ok(ConfigItems::new(vcpus, files, smbios))
+    Ok(files)
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A guest with firmware has no kernel here: [`firmware::load`] puts the firmware behind the reset vector, and
-//! [`cloudhv::load`] loads the one that is an ELF with a PVH note itself.
+//! [`cloudhv::load`] loads the one that is an ELF with a PVH note itself. [`bios::load`] loads SeaBIOS.
 //!
 //! [`load`] writes the kernel, its initrd, command line and boot structures, and returns an
 //! [`Entry`]: plain data that the vCPU module turns into registers. This module does not call KVM.
@@ -27,6 +27,7 @@ use crate::memory::GuestMemory;
 use crate::memory::layout::{RamRange, boot};
 
 pub(crate) mod acpi;
+pub(crate) mod bios;
 mod bzimage;
 pub(crate) mod cloudhv;
 mod cmdline;

@@ -1,6 +1,6 @@
 //! Opens a guest's files before the guest is built.
 
-use godwit_proto::guest::GuestSpec;
+use godwit_proto::guest::{GuestSpec, Kernel};
 
 use crate::boot;
 use crate::config::{GuestConfig, KernelConfig};
@@ -24,6 +24,11 @@ pub fn open_files(spec: &GuestSpec) -> OpenedFiles {
     }
     if let KernelConfig::Firmware(firmware) = &config.kernel {
         files.add(firmware, boot::open_file(firmware));
+    }
+    if let Kernel::Bios(bios) = &spec.boot.kernel {
+        for path in boot::bios::video_bios_paths(bios.as_ref()) {
+            files.add(&path, boot::open_file(&path));
+        }
     }
     if let Some(firmware) = &spec.fallback_firmware
         && spec.may_fall_back()

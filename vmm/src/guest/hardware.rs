@@ -155,12 +155,8 @@ impl Hardware {
                 power.register_keyboard(&mut pio)?;
                 Some(Arc::new(FirmwarePorts::new(&mut pio)?))
             }
-            Platform::Q35 => {
-                let items = boot::firmware::config_items(
-                    config.vcpus,
-                    &platform.ram_ranges(bytes),
-                    config.uuid,
-                )?;
+            Platform::Q35 | Platform::Bios => {
+                let items = boot::firmware::config_items(config.vcpus, &ram, config.uuid)?;
                 let keyboard = interrupts.line(KEYBOARD_IRQ)?;
                 let ports = FirmwarePorts::of_q35(items, listener, keyboard, &mut pio)?;
                 Some(Arc::new(ports))
@@ -198,11 +194,12 @@ impl Hardware {
             taps,
         )?;
         pci.register(&mut pio, &mut mmio)?;
+        super::bios::add_devices(firmware.as_deref(), &ram, &interrupts, &mut pio)?;
         let variables = config.variables.as_ref();
         let variables = variables.map(|disk| add_variables(disk, &access, &mut counters));
         let variables = variables.transpose()?;
         let flash = match platform {
-            Platform::Direct | Platform::CloudHv => None,
+            Platform::Direct | Platform::CloudHv | Platform::Bios => None,
             Platform::Q35 => {
                 let flash = flash(variables, &config, claiming)?;
                 mmio.insert(FIRMWARE_START, VARIABLES_BYTES, flash.clone())?;
@@ -282,7 +279,7 @@ impl Hardware {
         let ranges = ram_ranges(self.ram.bytes());
         let cmdline = &self.config.cmdline;
         if let Some(uuid) = self.config.uuid
-            && self.config.platform != Platform::Q35
+            && !self.config.platform.is_q35()
         {
             boot::smbios::write(memory, uuid)?;
         }
@@ -306,6 +303,9 @@ impl Hardware {
                 let source = KernelSource::Bytes(&found.kernel);
                 let initrd = found.initrd.as_deref().map(KernelSource::Bytes);
                 boot::load(memory, &ranges, source, initrd, &cmdline, rsdp()?)?
+            }
+            KernelConfig::Firmware(bios) if self.config.platform == Platform::Bios => {
+                super::bios::load(memory, bios, &self.config, &self.files)?
             }
             KernelConfig::Firmware(firmware) => {
                 let mut file = boot::open_firmware(firmware, &self.files)?;

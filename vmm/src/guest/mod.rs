@@ -15,6 +15,7 @@
 //! at a time. Pausing stops the vCPUs first and the devices after them, so that every request of the guest to a device
 //! is completed; resuming goes the other way.
 
+mod bios;
 mod boot_source;
 mod capture;
 mod error;

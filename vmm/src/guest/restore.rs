@@ -9,7 +9,7 @@ use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_proto::process::Overrides;
 use godwit_proto::record::RecordReader;
 use godwit_proto::state::clock::ClockState;
-use godwit_proto::state::firmware::{FirmwarePortsState, VariableFlashState};
+use godwit_proto::state::firmware::{BiosState, FirmwarePortsState, VariableFlashState};
 use godwit_proto::state::irqchip::IrqchipState;
 use godwit_proto::state::memory::{MemoryLayout, SnapshotMemory};
 use godwit_proto::state::pci::{PciDeviceState, PciRootState};
@@ -44,6 +44,8 @@ struct SavedGuest {
     screen: Option<ScreenState>,
     /// On a Q35 only. Builds without this device wrote none.
     flash: Option<VariableFlashState>,
+    /// With a BIOS only.
+    bios: Option<BiosState>,
     pci_root: PciRootState,
     pci_devices: Vec<PciDeviceState>,
 }
@@ -61,6 +63,7 @@ impl SavedGuest {
             firmware: records.many()?,
             screen: records.optional()?,
             flash: records.optional()?,
+            bios: records.optional()?,
             pci_root: records.one()?,
             pci_devices: records.many()?,
         })
@@ -82,6 +85,10 @@ impl SavedGuest {
         let (found, here) = (self.firmware.len() as u64, has_firmware(&self.spec));
         if found != here {
             return mismatch("sets of firmware ports", found, here);
+        }
+        let (found, here) = (self.bios.is_some().into(), has_bios(&self.spec));
+        if found != here {
+            return mismatch("sets of BIOS devices", found, here);
         }
         let pointer = DeviceType::Input as u16;
         let mut devices = self.pci_devices.iter();
@@ -125,6 +132,7 @@ impl SavedGuest {
         for (what, found, here) in [
             ("vCPUs", saved.vcpus.into(), here.vcpus.into()),
             ("firmware", has_firmware(saved), has_firmware(here)),
+            ("sets of BIOS devices", has_bios(saved), has_bios(here)),
             (
                 "screens",
                 saved.boot.kernel.has_screen().into(),
@@ -160,6 +168,11 @@ impl SavedGuest {
 /// 1 if the guest has firmware, else 0.
 fn has_firmware(spec: &GuestSpec) -> u64 {
     spec.boot.kernel.firmware().is_some().into()
+}
+
+/// 1 if that firmware is a BIOS, else 0.
+fn has_bios(spec: &GuestSpec) -> u64 {
+    (Platform::of(&spec.boot.kernel) == Platform::Bios).into()
 }
 
 /// The spec of the snapshot at `dir`, changed by `overrides` but not validated. The caller needs it
@@ -279,6 +292,9 @@ fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
         firmware.restore(state);
         if let Some(screen) = &saved.screen {
             firmware.restore_screen(screen);
+        }
+        if let Some(bios) = &saved.bios {
+            firmware.restore_bios(bios);
         }
     }
     if let (Some(flash), Some(state)) = (&machine.flash, &saved.flash) {

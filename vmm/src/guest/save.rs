@@ -52,6 +52,9 @@ pub(super) fn records(guest: &Guest) -> Result<RecordWriter, GuestError> {
         if let Some(screen) = firmware.save_screen() {
             records.push(&screen)?;
         }
+        if let Some(bios) = firmware.save_bios() {
+            records.push(&bios)?;
+        }
     }
     if let Some(flash) = &machine.flash {
         records.push(&flash.save())?;

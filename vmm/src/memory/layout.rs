@@ -20,6 +20,8 @@
 //! 0x0000_ffc8_4000  firmware, in the guest's RAM, with the reset vector at its end
 //! 0x0001_0000_0000  RAM (high)
 //! ```
+//!
+//! A guest with a BIOS has the same map without the flash, and with another window for BARs just below the I/O APIC.
 
 use std::ops::Range;
 
@@ -46,6 +48,11 @@ pub(crate) const PCI_ECAM_SIZE: u64 = 0x10_0000;
 pub(crate) const FIRMWARE_ECAM_STARTS: [u64; 2] = [0xb000_0000, PCI_ECAM_START];
 /// The windows in which firmware and its systems may place BARs.
 const FIRMWARE_PCI_WINDOWS: [Range<u64>; 2] = [0x8000_0000..0xb000_0000, 0xc000_0000..0xe000_0000];
+/// The same and the one that SeaBIOS fills, downwards from the I/O APIC.
+const BIOS_PCI_WINDOWS: [Range<u64>; 3] = {
+    let [first, second] = FIRMWARE_PCI_WINDOWS;
+    [first, second, 0xf000_0000..IOAPIC_START]
+};
 /// The end of low RAM under firmware, which expects its PCI windows behind it.
 const FIRMWARE_LOW_RAM_END: u64 = 0x8000_0000;
 /// Bytes of RAM at the end of the first 4 GiB for firmware and, before it, its variables.
@@ -57,6 +64,13 @@ pub(crate) const VARIABLES_BYTES: u64 = 0x8_4000;
 /// The ACPI ports of Q35 (Intel ICH9 datasheet, 13.8.3), as firmware sets them up. The first four are not used there and
 /// are those of [`ACPI_SLEEP_CONTROL_PORT`].
 pub(crate) const FIRMWARE_PM_PORT: u16 = 0x600;
+/// The ACPI PM1 event and control registers of a guest with a BIOS, and their interrupt line, which is never raised.
+pub(crate) const BIOS_PM_PORT: u16 = 0x678;
+pub(crate) const BIOS_SCI_IRQ: u16 = 11;
+/// The CMOS clock's interrupt line.
+pub(crate) const RTC_IRQ: u32 = 8;
+/// The data port of the firmware's configuration device.
+pub(crate) const CONFIG_DATA_PORT: u16 = 0x511;
 /// As [`KVM_IDENTITY_MAP`] and [`KVM_TSS`], one after the other, for a guest with firmware.
 pub(crate) const FIRMWARE_KVM_PAGES: u64 = 0xfeff_c000;
 
@@ -171,6 +185,8 @@ pub(crate) enum Platform {
     /// UEFI firmware in its build for Cloud Hypervisor. It is loaded and finds its memory as a kernel does, so the addresses
     /// are those of [`Platform::Direct`]. It knows the host bridge, and uses a clock and a timer.
     CloudHv,
+    /// SeaBIOS starts at the reset vector of a Q35 that has no flash, but the interrupt controllers and timers of a PC.
+    Bios,
 }
 
 impl Platform {
@@ -180,12 +196,18 @@ impl Platform {
             Kernel::BuiltIn | Kernel::File(_) => Self::Direct,
             Kernel::Firmware(_) => Self::Q35,
             Kernel::CloudHv(_) => Self::CloudHv,
+            Kernel::Bios(_) => Self::Bios,
         }
+    }
+
+    /// Whether the machine has the bridges, the address map and the screen of a Q35.
+    pub(crate) const fn is_q35(self) -> bool {
+        matches!(self, Self::Q35 | Self::Bios)
     }
 
     /// The address ranges of `size` bytes of RAM, in which those for firmware are contained.
     pub(crate) fn ram_ranges(self, size: u64) -> Vec<RamRange> {
-        if self != Self::Q35 {
+        if !self.is_q35() {
             return ram_ranges(size);
         }
         let rest = size.saturating_sub(FIRMWARE_BYTES);
@@ -205,6 +227,7 @@ impl Platform {
         match self {
             Self::Direct | Self::CloudHv => std::slice::from_ref(&DIRECT),
             Self::Q35 => &FIRMWARE_PCI_WINDOWS,
+            Self::Bios => &BIOS_PCI_WINDOWS,
         }
     }
 
@@ -212,7 +235,7 @@ impl Platform {
     pub(crate) fn ecam_starts(self) -> &'static [u64] {
         match self {
             Self::Direct | Self::CloudHv => &[PCI_ECAM_START],
-            Self::Q35 => &FIRMWARE_ECAM_STARTS,
+            Self::Q35 | Self::Bios => &FIRMWARE_ECAM_STARTS,
         }
     }
 
@@ -220,7 +243,7 @@ impl Platform {
     pub(crate) fn kvm_pages(self) -> u64 {
         match self {
             Self::Direct | Self::CloudHv => KVM_IDENTITY_MAP,
-            Self::Q35 => FIRMWARE_KVM_PAGES,
+            Self::Q35 | Self::Bios => FIRMWARE_KVM_PAGES,
         }
     }
 }

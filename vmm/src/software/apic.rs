@@ -23,6 +23,7 @@ const REQUESTED: usize = 0x20;
 const COMMAND: usize = 0x30;
 const COMMAND_HIGH: usize = 0x31;
 const LVT_TIMER: usize = 0x32;
+const LVT_LINT0: usize = 0x35;
 const LVT_END: usize = 0x38;
 const INITIAL_COUNT: usize = 0x38;
 const CURRENT_COUNT: usize = 0x39;
@@ -36,6 +37,8 @@ const ENABLED: u64 = 1 << 11;
 /// Timer modes in the timer's local vector table entry.
 const PERIODIC: u32 = 1;
 const TSC_DEADLINE: u32 = 2;
+/// The delivery mode of an entry whose vector comes from the PIC.
+const EXTERNAL: u32 = 0x700;
 
 pub(super) struct LocalApic {
     registers: [u32; REGISTERS],
@@ -113,6 +116,12 @@ impl LocalApic {
             .max(task_priority as u8)
             .max((self.registers[TASK_PRIORITY] >> 4) as u8);
         (vector >> 4 > threshold).then_some(vector)
+    }
+
+    /// Whether the PIC's interrupts reach the processor.
+    pub(super) fn passes_external(&self) -> bool {
+        self.base & ENABLED == 0
+            || self.registers[LVT_LINT0] & (MASKED as u32 | EXTERNAL) == EXTERNAL
     }
 
     pub(super) fn accept(&mut self, vector: u8) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use iced_x86::{Decoder, DecoderError, DecoderOptions, Instruction};
 
-use super::cpu::{CS, Cpu, Fault, SEG};
+use super::cpu::{Cpu, Fault};
 use super::decode::{self, Ending};
 use super::exec;
 use super::jit::Compiled;
@@ -255,9 +255,9 @@ impl CodeCache {
 }
 
 impl Cpu {
-    /// The decoding mode, which decides how the same bytes are decoded: code size and privilege.
+    /// The decoding mode, which decides how the same bytes are decoded: code size, segmentation and privilege.
     fn mode(&self) -> u8 {
-        self.bits | u8::from(self.cpl == 3)
+        self.bits | u8::from(self.is_segmented()) << 1 | u8::from(self.cpl == 3)
     }
 
     /// The block at `rip`, whose physical address is `physical`, if it has been decoded.
@@ -300,11 +300,7 @@ impl Cpu {
         let code = self.find_code(physical)?;
         // From here on no other processor can write to the page without notice.
         self.claim_code(physical & !(PAGE - 1));
-        // In real mode the decoder sees the offset in the code segment.
-        let start = match self.bits {
-            16 => rip.wrapping_sub(self.regs[SEG + CS]),
-            _ => rip,
-        };
+        let start = self.code_offset(rip);
         // Room for the longest possible block; the code ends with the page.
         let mut bytes = [0; MAX_BLOCK * LONGEST as usize + 64];
         let here = bytes.len().min((PAGE - physical % PAGE) as usize);

@@ -21,6 +21,7 @@ use super::machine::Machine;
 use super::mmu::{Access, TLB_SIZE, TlbEntry};
 use super::native::Native;
 use super::op::Op;
+use super::segmented::AFTER_RESET;
 use super::smp::{Mailbox, event};
 use crate::vcpu::{CrashCause, Exit, Outside};
 
@@ -131,8 +132,10 @@ pub(super) struct Cpu {
     /// RFLAGS without the status flags.
     pub(super) system_flags: u64,
     pub(super) selectors: [u16; 6],
+    /// The descriptors that the segment registers were loaded with. Their bases are in `regs` instead.
+    pub(super) descriptors: [u64; 6],
     pub(super) cpl: u8,
-    /// The code size: 64, 32, or 16 in real mode. In real mode `rip` includes the base of the code segment.
+    /// The code size: 64, 32 or 16. `rip` includes the base of the code segment.
     pub(super) bits: u8,
     pub(super) fault: Exception,
     pub(super) cr0: u64,
@@ -224,6 +227,7 @@ impl Cpu {
             xmm: [0; 16],
             system_flags: 2,
             selectors: [0; 6],
+            descriptors: AFTER_RESET,
             cpl: 0,
             bits: 16,
             fault: Exception::default(),
@@ -305,7 +309,7 @@ impl Cpu {
     fn init(&mut self) {
         self.regs.fill(0);
         self.regs[RDX] = 0x0005_0654;
-        self.selectors = [0; 6];
+        (self.selectors, self.descriptors) = ([0; 6], AFTER_RESET);
         self.system_flags = 2;
         self.flags = 0;
         (self.cr0, self.cr2, self.cr3) = (CR0_ET, 0, 0);
@@ -340,7 +344,7 @@ impl Cpu {
             self.init();
             self.start_up((events >> 16) as u8);
         }
-        if events & event::NMI != 0 && !self.dormant && self.is_long() {
+        if events & event::NMI != 0 && !self.dormant {
             self.halted = false;
             let _ = self.interrupt(2, None, false);
         }
@@ -424,12 +428,13 @@ impl Cpu {
                     site = Site::of(&end);
                     (end.flow, end.op)
                 },
+                None if self.is_segmented() => self.interpret::<true>(block.first),
                 None => {
                     if runs == HOT {
                         let compiled = jit::compile(block, self.bits, &mut self.native);
                         block.compiled.set(compiled);
                     }
-                    self.interpret(block.first)
+                    self.interpret::<false>(block.first)
                 }
             };
             // SAFETY: as above; after linked jumps this may be another block than the one that was called.
@@ -446,15 +451,20 @@ impl Cpu {
         }
     }
 
-    /// Runs operations until one jumps or faults, and returns that one.
+    /// Runs operations until one jumps or faults, and returns that one. With `EXACT`, a write to code ends the block too:
+    /// boot loaders change their very next instruction.
     #[inline(always)]
-    fn interpret(&mut self, mut op: *const Op) -> (Flow, *const Op) {
+    fn interpret<const EXACT: bool>(&mut self, mut op: *const Op) -> (Flow, *const Op) {
         loop {
             // SAFETY: the last operation of a block never returns `Next`.
             let current = unsafe { &*op };
             let flow = (current.run)(self, current);
             if flow != Flow::Next {
                 return (flow, op);
+            }
+            if EXACT && self.budget < 0 {
+                self.rip = self.next(current);
+                return (Flow::Jump, op);
             }
             // SAFETY: as above.
             op = unsafe { op.add(1) };
@@ -502,6 +512,7 @@ impl Cpu {
             }
             self.apic.collect(&self.machine);
             self.apic.tick(&self.tsc);
+            let until_tick = self.tick_pc_timer();
             self.budget = BUDGET;
             let shadowed = self.shadow.take() == Some(self.rip) && !self.halted;
             let vector = match self.injected.take() {
@@ -509,17 +520,21 @@ impl Cpu {
                     self.fault = exception;
                     return self.deliver_fault();
                 }
+                // Its controller has it in service already.
                 Some(Injected::Interrupt(vector)) => Some(vector),
                 // Not the whole block, which may disable interrupts again.
                 None if shadowed => match self.step() {
                     Ok(()) => continue,
                     Err(Fault) => return self.deliver_fault(),
                 },
-                None if self.system_flags & IF != 0 => self.apic.deliverable(self.cr8),
+                None if self.system_flags & IF != 0 => self.take_pc_interrupt().or_else(|| {
+                    let vector = self.apic.deliverable(self.cr8)?;
+                    self.apic.accept(vector);
+                    Some(vector)
+                }),
                 None => None,
             };
             if let Some(vector) = vector {
-                self.apic.accept(vector);
                 self.halted = false;
                 return match self.interrupt(vector, None, false) {
                     Ok(()) => None,
@@ -529,7 +544,7 @@ impl Cpu {
             if !self.halted {
                 return None;
             }
-            mailbox.wait(self.tsc.until(self.apic.deadline));
+            mailbox.wait(self.tsc.until(self.apic.deadline).min(until_tick));
         }
     }
 

@@ -4,8 +4,8 @@ use iced_x86::{Code, CpuidFeature, Instruction, Mnemonic, OpKind, Register};
 
 use super::cpu::{BLOCK, CS, Cpu, DS, ES, FS, GS, SEG, SS, ZERO};
 use super::handlers::condition;
-use super::op::{Dst, Handler, Imm, LOCK, Mem, Op, Reg};
-use super::{exec, float, msr, native, ports, rare, string, system};
+use super::op::{ADDRESS_16, ADDRESS_32, Dst, Handler, Imm, LOCK, Mem, Op, Reg};
+use super::{exec, float, msr, native, ports, rare, segmented, string, system};
 
 /// Whether an instruction ends its block.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,7 +78,7 @@ fn place(register: Register) -> u8 {
     register.full_register().number() as u8 * 8 + u8::from(high)
 }
 
-fn segment(register: Register) -> usize {
+pub(super) fn segment(register: Register) -> usize {
     match register {
         Register::ES => ES,
         Register::CS => CS,
@@ -103,8 +103,12 @@ fn address(op: &mut Op, i: &Instruction, start: u64, bits: u8) {
         op.base = BLOCK as u8;
         op.displacement = i.memory_displacement64().wrapping_sub(start) as i32;
     }
-    let narrow = i.memory_base().size() == 4 || i.memory_index().size() == 4;
-    op.narrow = narrow || (bits != 64 && i.memory_base() == Register::None);
+    op.unused_bits = match (i.memory_base().size(), i.memory_index().size()) {
+        (2, _) => ADDRESS_16,
+        (4, _) | (_, 4) => ADDRESS_32,
+        (0, _) if bits != 64 => ADDRESS_32,
+        _ => 0,
+    };
     let segment = segment(i.memory_segment());
     // In long mode the bases of the other segments are zero.
     if bits != 64 || segment >= FS {
@@ -178,16 +182,13 @@ pub(super) fn translate(i: &Instruction, start: u64, end: u16, cpu: &mut Cpu) ->
     let memory1 = kind(1) == OpKind::Memory;
     // For instructions whose single operand is read.
     let lone = |op: &mut Op| op.src = op.dst;
-    let repeat = match (i.has_repne_prefix(), i.has_rep_prefix()) {
-        (true, _) => string::REPEAT_NOT_EQUAL,
-        (_, true) => string::REPEAT,
-        _ => string::ONCE,
-    };
-    let word = match bits {
-        64 => 8,
-        32 => 4,
-        _ => i.stack_pointer_increment().unsigned_abs().max(2),
-    };
+    if cpu.is_segmented()
+        && let Some(ending) = segmented::translate(i, &mut op, start)
+    {
+        return (op, ending);
+    }
+    let repeat = string::repeat(i);
+    let word = bits / 8;
     let mut ending = Ending::None;
     use Mnemonic::*;
     op.run = match i.mnemonic() {
@@ -319,7 +320,6 @@ pub(super) fn translate(i: &Instruction, start: u64, end: u16, cpu: &mut Cpu) ->
         }
         Xlatb => {
             string_segment(&mut op, i, bits);
-            op.narrow = bits != 64;
             rare::translate_byte
         }
         Pushad => rare::push_all,
@@ -360,7 +360,6 @@ pub(super) fn translate(i: &Instruction, start: u64, end: u16, cpu: &mut Cpu) ->
                 OpKind::NearBranch16 | OpKind::NearBranch32 | OpKind::NearBranch64 => {
                     op.imm = i.near_branch_target().wrapping_sub(start);
                     match call {
-                        true if bits == 16 => sized!(word, T => exec::call_real::<T>),
                         true => sized!(word, T => exec::call::<T>),
                         false => exec::jump,
                     }
@@ -396,10 +395,7 @@ pub(super) fn translate(i: &Instruction, start: u64, end: u16, cpu: &mut Cpu) ->
         }
         Ret => {
             ending = Ending::Jump;
-            match bits {
-                16 => sized!(word, T => exec::ret_real::<T>),
-                _ => sized!(word, T => exec::ret::<T>),
-            }
+            sized!(word, T => exec::ret::<T>)
         }
         Retf => {
             ending = Ending::Jump;
@@ -412,7 +408,9 @@ pub(super) fn translate(i: &Instruction, start: u64, end: u16, cpu: &mut Cpu) ->
         Jrcxz | Jecxz | Loop | Loope | Loopne => {
             ending = Ending::Jump;
             op.imm = i.near_branch_target().wrapping_sub(start);
-            op.narrow = i.mnemonic() == Jecxz || bits == 32;
+            if i.mnemonic() == Jecxz || bits == 32 {
+                op.unused_bits = ADDRESS_32;
+            }
             op.aux = match i.mnemonic() {
                 Loop => 1,
                 Loope => 2,
@@ -549,11 +547,6 @@ pub(super) fn translate(i: &Instruction, start: u64, end: u16, cpu: &mut Cpu) ->
         Popfq | Popfd => {
             ending = Ending::Stop;
             system::popf
-        }
-        Pushf if bits == 16 => system::pushf_short,
-        Popf if bits == 16 => {
-            ending = Ending::Stop;
-            system::popf_short
         }
         Cli => system::cli,
         Sti => {

@@ -3,9 +3,10 @@
 use std::sync::atomic::{Ordering, fence};
 
 use super::cpu::{CS, Cpu, DS, ES, Fault, IF, RSP, SEG, SS, TF};
+use super::segmented::{PRESENT, REAL_DATA};
 
-const NT: u64 = 1 << 14;
-const RF: u64 = 1 << 16;
+pub(super) const NT: u64 = 1 << 14;
+pub(super) const RF: u64 = 1 << 16;
 /// The I/O privilege level, which only the kernel can change.
 pub(super) const IOPL: u64 = 0x3000;
 
@@ -22,21 +23,23 @@ const TSS_IST: u64 = 0x1c;
 pub(super) const LONG: u64 = 1 << 53;
 pub(super) const WIDE: u64 = 1 << 54;
 
-fn base_of(descriptor: u64) -> u64 {
+pub(super) fn base_of(descriptor: u64) -> u64 {
     (descriptor >> 16 & 0xff_ffff) | (descriptor >> 56 << 24)
 }
 
 impl Cpu {
-    /// Enters the handler of `vector` (Intel SDM vol. 3, 6.14). Long mode only: no supported system uses
-    /// interrupts before that.
+    /// Enters the handler of `vector` (Intel SDM vol. 3, 6.14).
     pub(super) fn interrupt(
         &mut self,
         vector: u8,
         error: Option<u32>,
         software: bool,
     ) -> Result<(), Fault> {
+        if !self.is_long() {
+            return self.segmented_interrupt(vector, error, software);
+        }
         let code = u32::from(vector) * 8 + 2;
-        if !self.is_long() || u64::from(vector) * 16 + 15 > u64::from(self.idt.limit) {
+        if u64::from(vector) * 16 + 15 > u64::from(self.idt.limit) {
             return self.raise(GENERAL_PROTECTION, Some(code));
         }
         let gate = self.idt.base.wrapping_add(u64::from(vector) * 16);
@@ -132,19 +135,20 @@ impl Cpu {
             self.bits = bits;
             self.jumps.flush(true);
         }
-        // Only 16-bit code has a segment base: a system uses it to restart through the BIOS entry.
-        let base = match bits {
-            16 => base_of(descriptor),
-            _ => 0,
+        self.descriptors[CS] = descriptor;
+        self.regs[SEG + CS] = match self.is_segmented() {
+            true => base_of(descriptor),
+            false => 0,
         };
-        self.regs[SEG + CS] = base;
-        self.rip = base.wrapping_add(offset);
+        self.set_code_offset(offset);
     }
 
     /// Call this when interrupts may have been enabled. If one is pending, no further block runs, because it could
     /// disable them again.
     pub(super) fn notice_interrupts(&mut self) {
-        if self.system_flags & IF != 0 && self.apic.deliverable(self.cr8).is_some() {
+        if self.system_flags & IF != 0
+            && (self.apic.deliverable(self.cr8).is_some() || self.has_pc_interrupt())
+        {
             self.budget = -1;
         }
     }
@@ -164,14 +168,19 @@ impl Cpu {
 
     /// Loads a data segment register.
     pub(super) fn load_segment(&mut self, segment: usize, selector: u16) -> Result<(), Fault> {
-        let base = match selector & !3 {
-            _ if self.cr0 & 1 == 0 => u64::from(selector) << 4,
-            0 => 0,
+        let (base, descriptor) = match selector & !3 {
+            // Real mode keeps the limit and the size that protected mode has left.
+            _ if self.cr0 & 1 == 0 => match self.descriptors[segment] {
+                kept if kept & PRESENT != 0 => (u64::from(selector) << 4, kept),
+                _ => (u64::from(selector) << 4, REAL_DATA),
+            },
+            0 => (0, 0),
             _ => {
                 let descriptor = self.descriptor(selector)?;
-                base_of(descriptor)
+                (base_of(descriptor), descriptor)
             }
         };
+        self.descriptors[segment] = descriptor;
         self.selectors[segment] = selector;
         self.regs[SEG + segment] = match (self.bits == 64, segment) {
             (true, ES..=DS) => 0,

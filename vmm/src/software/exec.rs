@@ -1,7 +1,7 @@
 //! Handlers of the integer instructions, one function for each combination of size and operands.
 
 use super::alu::{self, Binary, Shift, Unary};
-use super::cpu::{BLOCK, CS, Cpu, Fault, Flow, RAX, RCX, RDX, RSP, SEG, SS, flag};
+use super::cpu::{BLOCK, Cpu, Fault, Flow, RAX, RCX, RDX, RSP, SEG, SS, flag};
 use super::mmu::Int;
 use super::op::{LOCK, Mem, Op, Source, Target};
 
@@ -10,7 +10,7 @@ macro_rules! tri {
     ($result:expr) => {
         match $result {
             Ok(value) => value,
-            Err(super::cpu::Fault) => return Flow::Fault,
+            Err($crate::software::cpu::Fault) => return Flow::Fault,
         }
     };
 }
@@ -193,7 +193,7 @@ pub(super) extern "sysv64" fn sign_extend<F: Int, T: Int, S: Source>(
 
 /// The value with its sign in all upper bits.
 #[inline(always)]
-fn signed<T: Int>(value: T) -> u64 {
+pub(super) fn signed<T: Int>(value: T) -> u64 {
     let unused = 64 - T::BYTES * 8;
     ((value.wide() << unused) as i64 >> unused) as u64
 }
@@ -363,7 +363,7 @@ pub(super) extern "sysv64" fn jump_to<T: Int, S: Source>(cpu: &mut Cpu, op: &Op)
 
 /// JRCXZ and the LOOPs: `aux` is 0, 1 for LOOP, 2 for LOOPE, 3 for LOOPNE.
 pub(super) extern "sysv64" fn jump_by_count(cpu: &mut Cpu, op: &Op) -> Flow {
-    let mask = if op.narrow { 0xffff_ffff } else { u64::MAX };
+    let mask = op.address_mask();
     if op.aux > 0 {
         cpu.regs[RCX] = cpu.regs[RCX].wrapping_sub(1) & mask;
     }
@@ -381,19 +381,6 @@ pub(super) extern "sysv64" fn jump_by_count(cpu: &mut Cpu, op: &Op) -> Flow {
 pub(super) extern "sysv64" fn call<T: Int>(cpu: &mut Cpu, op: &Op) -> Flow {
     tri!(cpu.push(T::cut(cpu.next(op))));
     cpu.rip = cpu.target(op);
-    Flow::Jump
-}
-
-/// CALL and RET in real mode, where the stack has offsets in the code segment.
-pub(super) extern "sysv64" fn call_real<T: Int>(cpu: &mut Cpu, op: &Op) -> Flow {
-    tri!(cpu.push(T::cut(cpu.next(op).wrapping_sub(cpu.regs[SEG + CS]))));
-    cpu.rip = cpu.target(op);
-    Flow::Jump
-}
-
-pub(super) extern "sysv64" fn ret_real<T: Int>(cpu: &mut Cpu, op: &Op) -> Flow {
-    cpu.rip = tri!(cpu.pop::<T>()).wide().wrapping_add(cpu.regs[SEG + CS]);
-    cpu.regs[RSP] = cpu.regs[RSP].wrapping_add(op.imm);
     Flow::Jump
 }
 

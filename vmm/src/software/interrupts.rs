@@ -175,8 +175,9 @@ impl Machine {
         }
     }
 
-    /// Handles an edge on a pin of the I/O APIC.
-    fn pulse(&self, pin: usize) {
+    /// Handles an edge on a pin of the I/O APIC, and on the PIC's line with the same number.
+    pub(super) fn pulse(&self, pin: usize) {
+        self.raise_pc_line(pin);
         let entry = self.interrupts.ioapic().entries[pin];
         if entry & MASKED == 0 {
             self.send(NO_PROCESSOR, (entry >> 56) as u32, entry as u32 & 0xfff);

@@ -13,8 +13,9 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 use super::SoftwareError;
 use super::clock::Clock;
 use super::interrupts::Interrupts;
+use super::pc::PcChips;
 use super::smp::{CodeMap, Mailbox, Request};
-use crate::memory::layout::{FIRMWARE_START, HIGH_RAM_START, PAGE_SIZE, VARIABLES_BYTES};
+use crate::memory::layout::{FIRMWARE_START, HIGH_RAM_START, PAGE_SIZE, Platform, VARIABLES_BYTES};
 use crate::memory::{BitmapParts, DeviceLog, GuestMemory, GuestRam};
 
 /// The most processors of a guest: a page's code owners are the bits of one byte.
@@ -152,6 +153,8 @@ pub(super) struct Machine {
     pub(super) memory: Memory,
     pub(super) processors: Vec<Mailbox>,
     pub(super) interrupts: Interrupts,
+    /// Only with a BIOS.
+    pub(super) pc: Option<PcChips>,
     pub(super) code: CodeMap,
     pub(super) clock: Clock,
     /// Pages that were written since the log was last read; meaningless while logging is off.
@@ -161,7 +164,7 @@ pub(super) struct Machine {
     /// pages is out of date.
     stale: SharedPages,
     /// State of the legacy interrupt controllers and timer of a guest that came from KVM, kept for its return to
-    /// KVM.
+    /// KVM if there is no `pc`.
     legacy: Mutex<Option<IrqchipState>>,
 }
 
@@ -176,6 +179,7 @@ impl Machine {
             memory,
             processors: (0..vcpus).map(|_| Mailbox::new()).collect(),
             interrupts: Interrupts::default(),
+            pc: (ram.platform() == Platform::Bios).then(PcChips::new),
             code: CodeMap::new(end),
             clock: Clock::new(),
             written: SharedPages::new(end),
@@ -309,11 +313,13 @@ impl Machine {
             .clone()
             .unwrap_or_else(super::state::masked_legacy);
         state.ioapic = self.interrupts.save_ioapic();
+        self.save_pc(&mut state);
         state
     }
 
     pub(super) fn restore_irqchip(&self, state: &IrqchipState) {
         self.interrupts.restore_ioapic(&state.ioapic);
+        self.restore_pc(state);
         *self
             .legacy
             .lock()

@@ -15,7 +15,7 @@ pub(super) const TLB_SIZE: usize = 1024;
 const FLEETING: usize = 255;
 const NO_PAGE: u64 = 1;
 const LOCAL: u64 = 1;
-const ADDRESS: u64 = 0x000f_ffff_ffff_f000;
+pub(super) const ADDRESS: u64 = 0x000f_ffff_ffff_f000;
 
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -367,6 +367,9 @@ impl Cpu {
         if self.cr0 & CR0_PG == 0 {
             return Ok((address & 0xffff_ffff, true));
         }
+        if !self.is_long() {
+            return self.walk_32(address & 0xffff_ffff, access);
+        }
         if (address as i64) << 16 >> 16 != address as i64 {
             return self.raise(13, Some(0));
         }
@@ -434,7 +437,12 @@ impl Cpu {
     }
 
     #[cold]
-    fn page_fault<T>(&mut self, address: u64, access: Access, present: bool) -> Result<T, Fault> {
+    pub(super) fn page_fault<T>(
+        &mut self,
+        address: u64,
+        access: Access,
+        present: bool,
+    ) -> Result<T, Fault> {
         self.cr2 = address;
         let error = u32::from(present)
             | u32::from(access == Access::Write) << 1
@@ -461,6 +469,10 @@ impl Cpu {
     }
 
     pub(super) fn flush_page(&mut self, address: u64) {
+        // With 32 bits, a page may have 4 MiB, and a second entry for addresses that have wrapped around.
+        if !self.is_long() {
+            return self.flush(false);
+        }
         // The address may be in a large page, of which all parts are flushed. Their entries are adjacent.
         let first = (address >> 21 << 9) as usize & (TLB_SIZE - 1);
         let tlbs = self.tlbs.iter_mut();

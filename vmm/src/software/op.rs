@@ -24,8 +24,8 @@ pub(super) struct Op {
     /// Register operands as byte offsets into [`Cpu::regs`], so that AH is a byte like AL.
     pub(super) dst: u8,
     pub(super) src: u8,
-    /// Whether addresses are truncated to 32 bits.
-    pub(super) narrow: bool,
+    /// The number of upper bits that are cleared in an offset: 0, [`ADDRESS_32`] or [`ADDRESS_16`].
+    pub(super) unused_bits: u8,
     pub(super) len: u8,
     /// The offset of the next instruction from the start of the block.
     pub(super) end: u16,
@@ -34,6 +34,17 @@ pub(super) struct Op {
 }
 
 pub(super) const LOCK: u8 = 0x80;
+/// [`Op::unused_bits`] for an address size of 32 bits, and of 16.
+pub(super) const ADDRESS_32: u8 = 32;
+pub(super) const ADDRESS_16: u8 = 48;
+
+impl Op {
+    /// The bits of an offset that the address size keeps.
+    #[inline(always)]
+    pub(super) fn address_mask(&self) -> u64 {
+        u64::MAX.wrapping_shr(self.unused_bits.into())
+    }
+}
 
 impl Default for Op {
     fn default() -> Self {
@@ -48,7 +59,7 @@ impl Default for Op {
             segment: zero,
             dst: 0,
             src: 0,
-            narrow: false,
+            unused_bits: 0,
             len: 0,
             end: 0,
             aux: 0,
@@ -79,7 +90,7 @@ impl Cpu {
         let sum = base
             .wrapping_add(index << (op.scale & 3))
             .wrapping_add(i64::from(op.displacement) as u64);
-        if op.narrow { sum & 0xffff_ffff } else { sum }
+        sum & op.address_mask()
     }
 
     #[inline(always)]

@@ -80,14 +80,19 @@ impl Cpu {
     pub(super) fn port_read<T: Int>(&mut self, port: u64) -> T {
         let mut bytes = [0xff; 8];
         self.accesses += 1;
-        if let Some(outside) = &self.outside {
+        if let Some(value) = self.machine.read_pc_port(port) {
+            bytes[0] = value;
+        } else if let Some(outside) = &self.outside {
             outside.pio.read(port, &mut bytes[..T::BYTES as usize]);
         }
         T::cut(u64::from_le_bytes(bytes))
     }
 
-    fn port_write(&mut self, port: u64, bytes: &[u8]) {
+    pub(super) fn port_write(&mut self, port: u64, bytes: &[u8]) {
         self.accesses += 1;
+        if self.machine.write_pc_port(port, bytes[0]) {
+            return;
+        }
         if let Some(outside) = &self.outside {
             outside.pio.write(port, bytes);
         }

@@ -63,12 +63,7 @@ pub(super) extern "sysv64" fn enter<T: Int>(cpu: &mut Cpu, op: &Op) -> Flow {
 
 /// XLAT: AL from a table at RBX.
 pub(super) extern "sysv64" fn translate_byte(cpu: &mut Cpu, op: &Op) -> Flow {
-    let offset = cpu.regs[RBX].wrapping_add(cpu.regs[RAX] & 0xff);
-    let offset = if op.narrow {
-        offset & 0xffff_ffff
-    } else {
-        offset
-    };
+    let offset = cpu.regs[RBX].wrapping_add(cpu.regs[RAX] & 0xff) & op.address_mask();
     let value = tri!(cpu.load::<u8>(offset.wrapping_add(cpu.regs[usize::from(op.segment)])));
     cpu.set_reg(0, value);
     Flow::Next

@@ -136,7 +136,7 @@ fn is_near(i: &Instruction, op: &Op) -> bool {
             | Code::Mov_moffs32_EAX
             | Code::Mov_moffs64_RAX
     );
-    !op.narrow
+    op.unused_bits == 0
         && !absolute
         && (displacement as i32 as u64 == displacement || i.is_ip_rel_memory_operand())
 }

@@ -15,6 +15,7 @@ use super::cpu::{
     SS, Table,
 };
 use super::float::{FloatImage, MXCSR_AT, XMM_AT};
+use super::segmented::{PRESENT, VM};
 use super::smp::event;
 use super::{SoftwareError, msr};
 use crate::boot::BootRegisters;
@@ -69,7 +70,8 @@ impl Cpu {
         self.regs[RSI] = registers.general.rsi;
         self.regs[RSP] = registers.general.rsp;
         self.set_rflags(registers.general.rflags);
-        // Only 16-bit code has a segment base.
+        self.descriptors = [registers.data.descriptor(); 6];
+        self.descriptors[CS] = registers.cs.descriptor();
         self.regs[SEG + CS] = registers.cs.base;
         self.rip = registers.general.rip.wrapping_add(registers.cs.base);
         self.bits = match (registers.cs.long, is_real) {
@@ -107,11 +109,7 @@ impl Cpu {
             r13: r[13],
             r14: r[14],
             r15: r[15],
-            // In real mode KVM's `rip` is relative to the code segment.
-            rip: match self.bits {
-                16 => self.rip.wrapping_sub(r[SEG + CS]),
-                _ => self.rip,
-            },
+            rip: self.code_offset(self.rip),
             rflags: self.rflags(),
         };
         let table = |table: Table| kvm_dtable {
@@ -147,24 +145,42 @@ impl Cpu {
 
     /// A segment register, with the hidden part that corresponds to the processor's current mode.
     fn segment(&self, number: usize) -> kvm_segment {
-        let is_real = self.cr0 & 1 == 0;
         let is_code = number == CS;
-        kvm_segment {
+        let flat = kvm_segment {
             base: self.regs[SEG + number],
-            limit: if is_real { 0xffff } else { u32::MAX },
+            limit: u32::MAX,
             selector: self.selectors[number],
             type_: if is_code { CODE } else { DATA },
             present: 1,
             dpl: match number {
                 CS | SS => self.cpl,
-                _ if is_real => 0,
                 _ => 3,
             },
-            db: u8::from(!(is_real || is_code && self.bits != 32)),
+            db: u8::from(!is_code || self.bits == 32),
             s: 1,
             l: u8::from(is_code && self.bits == 64),
-            g: u8::from(!is_real),
+            g: 1,
             ..Default::default()
+        };
+        // Long mode ignores limits. SYSENTER and null selectors load no descriptor.
+        let descriptor = self.descriptors[number];
+        if self.is_long() || descriptor & PRESENT == 0 {
+            return flat;
+        }
+        let bits = |at: u32, mask: u8| (descriptor >> at) as u8 & mask;
+        let limit = (descriptor & 0xffff | descriptor >> 32 & 0xf_0000) as u32;
+        let g = bits(55, 1);
+        kvm_segment {
+            limit: if g == 1 { limit << 12 | 0xfff } else { limit },
+            // KVM needs the accessed bit, which a load sets.
+            type_: bits(40, 0xf) | 1,
+            dpl: match number {
+                CS | SS => self.cpl,
+                _ => bits(45, 3),
+            },
+            db: if is_code { flat.db } else { bits(54, 1) },
+            g,
+            ..flat
         }
     }
 
@@ -319,10 +335,7 @@ impl Cpu {
         ];
         self.regs[..16].copy_from_slice(&general);
         self.set_rflags(regs.rflags);
-        self.rip = match self.bits {
-            16 => regs.rip.wrapping_add(self.regs[SEG + CS]),
-            _ => regs.rip,
-        };
+        self.set_code_offset(regs.rip);
     }
 
     fn restore_segments(&mut self, sregs: &kvm_sregs) {
@@ -341,6 +354,7 @@ impl Cpu {
         let segments = [sregs.es, sregs.cs, sregs.ss, sregs.ds, sregs.fs, sregs.gs];
         for (number, segment) in segments.into_iter().enumerate() {
             self.selectors[number] = segment.selector;
+            self.descriptors[number] = descriptor(&segment);
             self.regs[SEG + number] = match (self.bits, number) {
                 (64, ES..=DS) => 0,
                 _ => segment.base,
@@ -375,6 +389,18 @@ impl Cpu {
     }
 }
 
+/// The descriptor in the hidden part of a segment register, without its base.
+fn descriptor(segment: &kvm_segment) -> u64 {
+    if segment.unusable != 0 || segment.present == 0 {
+        return 0;
+    }
+    let limit = u64::from(segment.limit >> if segment.g != 0 { 12 } else { 0 });
+    let access = segment.type_ & 0xf | (segment.s & 1) << 4 | (segment.dpl & 3) << 5;
+    let flags = (segment.db & 1) << 2 | (segment.g & 1) << 3;
+    let attributes = PRESENT | u64::from(access) << 40 | u64::from(flags) << 52;
+    limit & 0xffff | (limit & 0xf_0000) << 32 | attributes
+}
+
 /// The interrupt or exception whose handler was about to be entered.
 fn injected(events: &kvm_vcpu_events) -> Option<Injected> {
     let (exception, interrupt) = (events.exception, events.interrupt);
@@ -407,6 +433,9 @@ fn check(state: &VcpuState) -> Result<(), SoftwareError> {
     let events: kvm_vcpu_events = from_image(&state.events);
     if events.smi.smm != 0 {
         return refuse("a vCPU in system management mode".into());
+    }
+    if from_image::<kvm_regs>(&state.regs).rflags & VM != 0 {
+        return refuse("a vCPU in virtual-8086 mode".into());
     }
     if !matches!(
         state.mp_state,

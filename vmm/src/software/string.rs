@@ -1,5 +1,7 @@
 //! MOVS, STOS, LODS, SCAS, CMPS. Repeated moves and fills process up to a page at a time.
 
+use iced_x86::Instruction;
+
 use super::alu::{Binary, Cmp};
 use super::cpu::{Cpu, DF, Flow, RCX, RDI, RSI, flag};
 use super::exec::tri;
@@ -13,6 +15,14 @@ pub(super) const REPEAT_NOT_EQUAL: u16 = 2;
 
 const PAGE: u64 = 4096;
 
+pub(super) fn repeat(i: &Instruction) -> u16 {
+    match (i.has_repne_prefix(), i.has_rep_prefix()) {
+        (true, _) => REPEAT_NOT_EQUAL,
+        (_, true) => REPEAT,
+        _ => ONCE,
+    }
+}
+
 pub(super) fn step<T: Int>(cpu: &Cpu) -> u64 {
     if cpu.system_flags & DF != 0 {
         0u64.wrapping_sub(T::BYTES)
@@ -22,7 +32,7 @@ pub(super) fn step<T: Int>(cpu: &Cpu) -> u64 {
 }
 
 /// The number of whole elements from `address` to the end of its page.
-fn room<T: Int>(address: u64) -> u64 {
+pub(super) fn room<T: Int>(address: u64) -> u64 {
     (PAGE - address % PAGE) / T::BYTES
 }
 

@@ -60,13 +60,18 @@ pub(super) extern "sysv64" fn write_control(cpu: &mut Cpu, op: &Op) -> Flow {
     Flow::Next
 }
 
-fn set_cr0(cpu: &mut Cpu, value: u64) {
+pub(super) fn set_cr0(cpu: &mut Cpu, value: u64) {
+    let has_paging = (cpu.cr0 | value) & CR0_PG != 0;
     cpu.cr0 = value | CR0_ET;
     match value & CR0_PG != 0 && cpu.efer & EFER_LME != 0 {
         true => cpu.efer |= EFER_LMA,
         false => cpu.efer &= !EFER_LMA,
     }
-    cpu.flush(true);
+    match has_paging {
+        true => cpu.flush(true),
+        // A BIOS switches modes in every call, and the TLB stays valid. Its disk may have overwritten code, though.
+        false => cpu.jumps.flush(true),
+    }
 }
 
 pub(super) extern "sysv64" fn clts(cpu: &mut Cpu, _: &Op) -> Flow {
@@ -212,13 +217,6 @@ pub(super) extern "sysv64" fn load_limit(cpu: &mut Cpu, op: &Op) -> Flow {
 
 /// Loads CS and continues at `rip`.
 fn far(cpu: &mut Cpu, selector: u16, rip: u64) -> Result<(), Fault> {
-    if cpu.cr0 & 1 == 0 {
-        cpu.selectors[CS] = selector;
-        // A descriptor whose base is that of the selector in real mode.
-        let base = u64::from(selector) << 4;
-        cpu.go_on(base << 16, rip);
-        return Ok(());
-    }
     let descriptor = cpu.descriptor(selector)?;
     cpu.selectors[CS] = selector;
     cpu.set_cpl((selector & 3) as u8);
@@ -307,7 +305,8 @@ pub(super) extern "sysv64" fn sysenter(cpu: &mut Cpu, _: &Op) -> Flow {
     cpu.regs[RSP] = register(cpu, SYSENTER_ESP);
     let target = register(cpu, SYSENTER_EIP);
     cpu.set_cpl(0);
-    cpu.go_on(LONG, target);
+    // Outside of long mode the kernel has 32 bits.
+    cpu.go_on(LONG | WIDE, target);
     Flow::Far
 }
 
@@ -348,19 +347,6 @@ pub(super) extern "sysv64" fn pushf(cpu: &mut Cpu, _: &Op) -> Flow {
         64 => tri!(cpu.push(flags)),
         _ => tri!(cpu.push(flags as u32)),
     }
-    Flow::Next
-}
-
-/// PUSHF and POPF with 16 bits.
-pub(super) extern "sysv64" fn pushf_short(cpu: &mut Cpu, _: &Op) -> Flow {
-    tri!(cpu.push(cpu.rflags() as u16));
-    Flow::Next
-}
-
-pub(super) extern "sysv64" fn popf_short(cpu: &mut Cpu, _: &Op) -> Flow {
-    let value = u64::from(tri!(cpu.pop::<u16>()));
-    cpu.set_rflags(value | cpu.rflags() & !0xffff);
-    cpu.notice_interrupts();
     Flow::Next
 }
 

@@ -8,6 +8,7 @@ use kvm_ioctls::VcpuExit;
 
 use crate::bus::Bus;
 use crate::fence::Fence;
+use crate::memory::layout::CONFIG_DATA_PORT;
 
 /// An event that a vCPU thread reports to the machine, once, before it pauses itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,6 +134,13 @@ const EXIT_DIRTY_RING_FULL: u32 = 31;
 pub(crate) fn handle(exit: VcpuExit<'_>, outside: &Outside) -> Exit {
     let Outside { pio, mmio, .. } = outside;
     match exit {
+        // KVM delivers a whole `rep insb` in one exit. Firmware reads this port so, and it has only one byte.
+        VcpuExit::IoIn(CONFIG_DATA_PORT, data) => {
+            for byte in data.chunks_mut(1) {
+                pio.read(CONFIG_DATA_PORT.into(), byte);
+            }
+            Exit::Served
+        }
         VcpuExit::IoIn(port, data) => {
             pio.read(port.into(), data);
             Exit::Served

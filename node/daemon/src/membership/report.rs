@@ -201,12 +201,21 @@ impl Reporter {
     }
 }
 
-/// The `labels` of a node, and whether UEFI firmware is installed here: guests that need it are placed by that.
+/// The `labels` of a node, and which firmware is installed here: guests that need it are placed by that.
 fn with_firmware(labels: &Labels) -> Labels {
-    let (key, value) = Firmware::NODE_LABEL;
-    let others = labels.iter().filter(|(label, _)| *label != key);
-    let own = firmware::installed().is_ok().then_some((key, value));
-    others.chain(own).collect()
+    let kinds = [
+        (Firmware::NODE_LABEL, firmware::installed().is_ok()),
+        (
+            Firmware::BIOS_NODE_LABEL,
+            firmware::installed_bios().is_ok(),
+        ),
+    ];
+    let is_reserved = |label: &str| kinds.iter().any(|((key, _), _)| *key == label);
+    let others = labels.iter().filter(|(label, _)| !is_reserved(label));
+    let installed = kinds.iter().filter(|(_, is_installed)| *is_installed);
+    others
+        .chain(installed.map(|&((key, value), _)| (key, value)))
+        .collect()
 }
 
 /// The reason why the last report is incomplete or missing, and when that was logged.

@@ -93,6 +93,7 @@ impl Described {
         match (offered, own.firmware()) {
             (Kernel::Firmware(_), Some(path)) => Kernel::Firmware(path.into()),
             (Kernel::CloudHv(_), Some(path)) => Kernel::CloudHv(path.into()),
+            (Kernel::Bios(_), Some(path)) => Kernel::Bios(path.into()),
             _ => own.clone(),
         }
     }

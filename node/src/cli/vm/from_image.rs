@@ -44,13 +44,14 @@ pub(super) struct FromImage {
     /// installed in it, and is configured by cloud-init
     #[arg(long, value_name = "IMAGE", conflicts_with_all = ["kernel", "initrd", "payload"])]
     image: Option<String>,
-    /// Attach an ISO image (name or ID), such as an installer; repeatable. The VM boots with UEFI firmware and gets an
+    /// Attach an ISO image (name or ID), such as an installer; repeatable. The VM boots with firmware (UEFI by default) and gets an
     /// empty disk if it has no other. Remove the ISO image with `godwit vm eject`
     #[arg(long = "cdrom", value_name = "IMAGE", conflicts_with_all = ["kernel", "initrd", "payload", "cmdline"])]
     cdroms: Vec<String>,
     /// Boot from the disks with UEFI firmware: the one installed on the VM's node (ovmf package), or FILE, at the same
-    /// path on every node. Use this if the kernel cannot be extracted from the image
-    #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "auto", value_parser = firmware,
+    /// path on every node. Use this if the kernel cannot be extracted from the image. `bios` boots with the node's SeaBIOS
+    /// (seabios package) instead
+    #[arg(long, value_name = "bios|FILE", num_args = 0..=1, default_missing_value = "auto", value_parser = firmware,
         conflicts_with_all = ["kernel", "initrd", "payload", "cmdline"])]
     firmware: Option<Firmware>,
     /// Pool for the VM's disks (name or ID) [default: the pool named default, or the only pool]
@@ -301,7 +302,8 @@ impl FromImage {
             let volume = make_for(session, name, Disk::CDROM, request)?;
             add(format!("{}{index}", Disk::CDROM), true, volume);
         }
-        let variables = guest.firmware.as_ref().map(|_| {
+        let uefi = guest.firmware.as_deref().map(Firmware::from);
+        let variables = uefi.filter(|uefi| *uefi != Firmware::Bios).map(|_| {
             let request = place.volume(String::new(), VARIABLES);
             make_for(session, name, "uefi", request)
         });
@@ -375,13 +377,16 @@ fn start_from(
     image: &Image,
 ) -> Result<(), CodedError> {
     match image.startup {
+        // The import does not look for a boot loader that a BIOS can start.
+        _ if guest.firmware.as_deref().map(Firmware::from) == Some(Firmware::Bios) => Ok(()),
         Some(Startup::Nothing) => {
             let text = format!(
-                "no VM can boot from image {}: it has neither a readable Linux kernel nor \
-                 a UEFI boot loader, and VMs have no BIOS",
+                "no VM can boot from image {} without a BIOS: it has neither a readable Linux kernel nor \
+                 a UEFI boot loader",
                 image.name
             );
-            let fix = "use a UEFI image; create a data disk with `godwit volume create --image`";
+            let fix =
+                "add --firmware bios, or create a data disk with `godwit volume create --image`";
             Err(CodedError::new(ErrorCode::KernelImage, text).with_fix(fix))
         }
         Some(Startup::Firmware) if guest.boot.cmdline.is_some() => {

@@ -4,7 +4,7 @@ use godwit_proto::record::Record;
 use godwit_proto::state::block::BlockState;
 use godwit_proto::state::cdrom::CdromState;
 use godwit_proto::state::console::ConsoleState;
-use godwit_proto::state::firmware::{FirmwarePortsState, VariableFlashState};
+use godwit_proto::state::firmware::{BiosState, FirmwarePortsState, VariableFlashState};
 use godwit_proto::state::input::{InputState, PointerState};
 use godwit_proto::state::net::NetState;
 use godwit_proto::state::pci::{
@@ -45,6 +45,14 @@ pub(super) fn records() -> Vec<Sample> {
                 command: 0x10,
                 status: 0x80,
                 pages: vec![(0, vec![0x5f, 0x46]), (131, vec![0x56])],
+            },
+        ),
+        record(
+            "bios",
+            BiosState {
+                cmos: std::array::from_fn(|index| index as u8),
+                dma_address_high: 1,
+                acpi_enable: 0x0120,
             },
         ),
         record(

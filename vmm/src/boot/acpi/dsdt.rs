@@ -31,7 +31,7 @@ pub(super) fn aml(vcpus: u32, platform: Platform) -> Vec<u8> {
     pci_root(platform, &mut aml);
     motherboard(&mut aml);
     serial(&mut aml);
-    if platform == Platform::Q35 {
+    if platform.is_q35() {
         keyboard(&mut aml);
     }
     power_button(&mut aml);

@@ -3,6 +3,7 @@
 
 use acpi_tables::Aml;
 use acpi_tables::rsdp::Rsdp;
+use acpi_tables::sdt::Sdt;
 use acpi_tables::xsdt::XSDT;
 
 use super::{
@@ -33,19 +34,29 @@ const XSDT_ENTRIES: usize = 36;
 /// Offsets in the RSDP (5.2.5.3): two checksums with the lengths that they cover, and the XSDT's address.
 const RSDP_CHECKSUMS: [(usize, usize); 2] = [(8, 20), (32, 36)];
 const RSDP_XSDT: usize = 24;
+/// The offsets of the 32-bit addresses of the RSDT and the DSDT.
+const RSDP_RSDT: usize = 16;
+const FADT_SHORT_DSDT: usize = 40;
 
 /// The files for the configuration device of a guest with `vcpus` processors.
 ///
 /// # Errors
 /// [`AcpiError::Vcpus`].
-pub(crate) fn files(vcpus: u32) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiError> {
+pub(crate) fn files(
+    vcpus: u32,
+    platform: Platform,
+) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiError> {
     if !(1..=MAX_VCPUS).contains(&vcpus) {
         return Err(AcpiError::Vcpus { vcpus });
     }
     let mut tables = Tables::default();
-    let dsdt = tables.add(&dsdt(vcpus, Platform::Q35));
-    let facp = tables.add(&fadt(dsdt as u64, Platform::Q35));
-    let listed = [facp, tables.add(&madt::madt(vcpus)), tables.add(&mcfg())];
+    let dsdt = tables.add(&dsdt(vcpus, platform));
+    let facp = tables.add(&fadt(dsdt as u64, platform));
+    let mut madt = madt::madt(vcpus);
+    if platform == Platform::Bios {
+        super::pc::add_pics(&mut madt);
+    }
+    let listed = [facp, tables.add(&madt), tables.add(&mcfg())];
     let mut xsdt = XSDT::new(OEM_ID, OEM_TABLE_ID, OEM_REVISION);
     for table in listed {
         xsdt.add_entry(table as u64);
@@ -62,6 +73,9 @@ pub(crate) fn files(vcpus: u32) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiErro
         script.point(TABLES, xsdt + XSDT_ENTRIES + index * 8);
     }
     script.point(RSDP, RSDP_XSDT);
+    if platform == Platform::Bios {
+        add_short_pointers(&mut tables, &mut rsdp, &mut script, dsdt, listed);
+    }
     for table in [facp, xsdt] {
         let len = tables.length(table);
         script.sum(TABLES, &mut tables.0, table + CHECKSUM, table, len);
@@ -70,6 +84,27 @@ pub(crate) fn files(vcpus: u32) -> Result<Vec<(&'static str, Vec<u8>)>, AcpiErro
         script.sum(RSDP, &mut rsdp, at, 0, len);
     }
     Ok(vec![(SCRIPT, script.0), (TABLES, tables.0), (RSDP, rsdp)])
+}
+
+/// Adds the RSDT and the other 32-bit addresses of ACPI 1.0, the only ones that GRUB for the PC follows. The first of the
+/// `listed` tables is the FADT.
+fn add_short_pointers(
+    tables: &mut Tables,
+    rsdp: &mut [u8],
+    script: &mut Script,
+    dsdt: usize,
+    listed: [usize; 3],
+) {
+    let mut rsdt = Sdt::new(*b"RSDT", 36, 1, OEM_ID, OEM_TABLE_ID, OEM_REVISION);
+    rsdt.append_slice(&[0; 4].repeat(listed.len()));
+    let rsdt = tables.add(&rsdt);
+    let entries = (rsdt + XSDT_ENTRIES..).step_by(4).zip(listed);
+    for (at, target) in entries.chain([(listed[0] + FADT_SHORT_DSDT, dsdt)]) {
+        script.point_short(TABLES, &mut tables.0, at, target);
+    }
+    script.point_short(RSDP, rsdp, RSDP_RSDT, rsdt);
+    let len = tables.length(rsdt);
+    script.sum(TABLES, &mut tables.0, rsdt + CHECKSUM, rsdt, len);
 }
 
 /// Tables, one after the other.
@@ -107,6 +142,13 @@ impl Script {
     /// Adds the address of the tables to the 8 bytes at `offset` of `file`.
     fn point(&mut self, file: &str, offset: usize) {
         let field = [&(offset as u32).to_le_bytes()[..], &[8]].concat();
+        self.command(ADD_POINTER, &[file, TABLES], &field);
+    }
+
+    /// Makes the 4 bytes at `offset` of `file` point to the offset `target` in the tables.
+    fn point_short(&mut self, file: &str, content: &mut [u8], offset: usize, target: usize) {
+        content[offset..][..4].copy_from_slice(&(target as u32).to_le_bytes());
+        let field = [&(offset as u32).to_le_bytes()[..], &[4]].concat();
         self.command(ADD_POINTER, &[file, TABLES], &field);
     }
 

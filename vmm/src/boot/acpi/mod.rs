@@ -9,7 +9,7 @@
 //! The platform is hardware-reduced (ACPI 6.5, 4.1): no fixed event hardware, no SMI, no legacy
 //! interrupt controller. Power-off goes through the sleep control register, reset through the reset
 //! register. A press of the power button is an interrupt of the generic event device. PCI devices
-//! have no interrupt lines, only MSI-X, so there is no `_PRT`.
+//! have no interrupt lines, only MSI-X, so there is no `_PRT`. A guest with a BIOS is a [PC](pc) instead.
 //!
 //! The tables depend only on the number of vCPUs, and on the firmware if there is any. So they are the same on every host.
 
@@ -30,6 +30,7 @@ use crate::memory::layout::{
 mod dsdt;
 pub(crate) mod loader;
 mod madt;
+mod pc;
 #[cfg(test)]
 mod tests;
 
@@ -155,7 +156,7 @@ fn fadt(dsdt: u64, platform: Platform) -> impl Aml {
         .flag(Flags::SlpButton);
     let keyboard = match platform {
         Platform::Direct | Platform::CloudHv => 0,
-        Platform::Q35 => BOOT_ARCH_8042,
+        Platform::Q35 | Platform::Bios => BOOT_ARCH_8042,
     };
     fadt.iapc_boot_arch = (BOOT_ARCH | keyboard).into();
     fadt.reset_reg = io_byte(ACPI_RESET_PORT);
@@ -163,6 +164,9 @@ fn fadt(dsdt: u64, platform: Platform) -> impl Aml {
     fadt.sleep_control_reg = io_byte(ACPI_SLEEP_CONTROL_PORT);
     fadt.sleep_status_reg = io_byte(ACPI_SLEEP_STATUS_PORT);
     fadt.hypervisor_vendor_identity = u64::from_le_bytes(OEM_TABLE_ID).into();
+    if platform == Platform::Bios {
+        pc::add_fixed_hardware(&mut fadt);
+    }
     fadt.finalize()
 }
 

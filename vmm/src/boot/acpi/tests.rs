@@ -247,7 +247,10 @@ fn the_acpi_compiler_reads_every_table_and_compiles_the_dsdt_again_without_compl
 
 /// Runs the script as firmware does, with the tables at `base`; returns tables and RSDP.
 fn linked(vcpus: u32, base: u64) -> (Vec<u8>, Vec<u8>) {
-    let [script, tables, rsdp] = loader::files(vcpus).unwrap().try_into().unwrap();
+    let [script, tables, rsdp] = loader::files(vcpus, Platform::Q35)
+        .unwrap()
+        .try_into()
+        .unwrap();
     let mut files = [tables, rsdp];
     for command in script.1.chunks(128) {
         let name = |at: usize| {

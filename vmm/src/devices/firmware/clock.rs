@@ -1,7 +1,7 @@
 //! The clock of a PC with its CMOS memory (Motorola MC146818A): an index at 0x70, the register at 0x71.
 //!
 //! The clock shows the host's time, in UTC. It cannot be set, has no alarm and interrupts nobody. No memory behind the
-//! clock's registers is implemented: it reads zero.
+//! clock's registers is implemented: it reads zero. A guest with a [BIOS](super::bios) gets more.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, SystemTime};
@@ -17,13 +17,13 @@ const WEEKDAY: u8 = 0x06;
 const DAY: u8 = 0x07;
 const MONTH: u8 = 0x08;
 const YEAR: u8 = 0x09;
-const STATUS_A: u8 = 0x0a;
-const STATUS_B: u8 = 0x0b;
-const STATUS_D: u8 = 0x0d;
-const CENTURY: u8 = 0x32;
+pub(super) const STATUS_A: u8 = 0x0a;
+pub(super) const STATUS_B: u8 = 0x0b;
+pub(super) const STATUS_D: u8 = 0x0d;
+pub(super) const CENTURY: u8 = 0x32;
 
 /// Status A: a 32.768 kHz crystal and the usual rate.
-const CRYSTAL: u8 = 0x26;
+pub(super) const CRYSTAL: u8 = 0x26;
 /// Status A: the registers change within 244 microseconds, so they must not be read.
 const UPDATES: u8 = 1 << 7;
 const UPDATE_MICROSECONDS: u32 = 244;

@@ -1,11 +1,14 @@
 //! The configuration device (QEMU, `docs/specs/fw_cfg.rst`): the guest writes the number of an item to port 0x510, and
-//! reads the item's bytes from port 0x511, one after the other. Direct memory access is not offered. Only the setting of the
-//! [picture](super::picture) can be written.
+//! reads the item's bytes from port 0x511, one after the other. Direct memory access is offered only to a
+//! [BIOS](super::bios). Only the setting of the [picture](super::picture) can be written.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use vm_memory::{Bytes, GuestAddress};
 
 use super::picture::{self, PictureSetting};
 use crate::bus::BusDevice;
+use crate::memory::GuestRam;
 
 const SIGNATURE: u16 = 0x00;
 const FEATURES: u16 = 0x01;
@@ -13,8 +16,9 @@ const VCPUS: u16 = 0x05;
 const MOST_VCPUS: u16 = 0x0f;
 const DIRECTORY: u16 = 0x19;
 const FIRST_FILE: u16 = 0x20;
-/// The only feature: items are read through the ports.
+/// Features: items are read through the ports, or by direct memory access.
 const PORTS: u32 = 1;
+const DMA: u32 = 1 << 1;
 /// Bytes of a file's name in the directory, with the zero at its end.
 const NAME_BYTES: usize = 56;
 
@@ -23,6 +27,17 @@ pub(crate) struct ConfigItems {
     items: Vec<(u16, Vec<u8>)>,
     /// The number of the picture's setting.
     picture: u16,
+    /// The numbers of the items whose content is in `ram`, with its address.
+    in_memory: Vec<(u16, u64)>,
+    ram: Weak<GuestRam>,
+}
+
+/// A file whose content is in guest memory, and so migrates with the guest.
+#[derive(Clone, Copy)]
+pub(crate) struct MemoryFile {
+    pub(crate) name: &'static str,
+    pub(crate) address: u64,
+    pub(crate) len: usize,
 }
 
 impl ConfigItems {
@@ -54,14 +69,49 @@ impl ConfigItems {
             (DIRECTORY, directory),
         ];
         items.extend((FIRST_FILE..).zip(files.into_iter().map(|(_, content)| content)));
-        Self { items, picture }
+        Self {
+            items,
+            picture,
+            in_memory: Vec::new(),
+            ram: Weak::new(),
+        }
     }
 
-    /// The byte at `offset` of an item; zero behind its end, and for an item that does not exist.
-    fn byte(&self, item: u16, offset: u32) -> u8 {
+    /// As [`ConfigItems::new`], with direct memory access and further files that are `in_memory`.
+    pub(crate) fn for_bios(
+        vcpus: u32,
+        files: Vec<(&'static str, Vec<u8>)>,
+        ram: &Arc<GuestRam>,
+        in_memory: &[MemoryFile],
+    ) -> Self {
+        let sized = in_memory.iter().map(|file| (file.name, vec![0; file.len]));
+        let mut new = Self::new(vcpus, files, sized.collect());
+        new.items.retain(|(number, _)| *number != FEATURES);
+        new.items
+            .push((FEATURES, (PORTS | DMA).to_le_bytes().to_vec()));
+        let addresses = in_memory.iter().map(|file| file.address);
+        Self {
+            in_memory: (new.picture + 1..).zip(addresses).collect(),
+            ram: Arc::downgrade(ram),
+            ..new
+        }
+    }
+
+    /// Fills `bytes` from `offset` of an item; with zeros behind its end, and for an item that does not exist.
+    fn read(&self, item: u16, offset: u32, bytes: &mut [u8]) {
+        bytes.fill(0);
         let found = self.items.iter().find(|(number, _)| *number == item);
-        let byte = found.and_then(|(_, content)| content.get(offset as usize));
-        byte.copied().unwrap_or(0)
+        let rest = found.and_then(|(_, content)| content.get(offset as usize..));
+        let rest = rest.unwrap_or_default();
+        let len = rest.len().min(bytes.len());
+        bytes[..len].copy_from_slice(&rest[..len]);
+        if let Some((_, address)) = self.in_memory.iter().find(|(number, _)| *number == item)
+            && let Some(ram) = self.ram.upgrade()
+        {
+            let address = GuestAddress(address + u64::from(offset));
+            // Without memory there, the file reads as zeros.
+            let _ = ram.memory().read_slice(&mut bytes[..len], address);
+        }
     }
 }
 
@@ -86,6 +136,24 @@ impl ConfigPorts {
         *self.selected.lock().unwrap_or_else(PoisonError::into_inner) = (item, offset);
     }
 
+    /// Reads the next bytes of the selected item.
+    pub(super) fn read_item(&self, bytes: &mut [u8]) {
+        let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
+        self.items.read(selected.0, selected.1, bytes);
+        selected.1 = selected.1.saturating_add(bytes.len() as u32);
+    }
+
+    /// Writes the next bytes of the selected item, and returns whether it can be written.
+    pub(super) fn write_item(&self, bytes: &[u8]) -> bool {
+        let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_writable = selected.0 == self.items.picture;
+        for &byte in bytes.iter().filter(|_| is_writable) {
+            self.picture.write(selected.1, byte);
+            selected.1 = selected.1.saturating_add(1);
+        }
+        is_writable
+    }
+
     pub(super) fn selected(&self) -> (u16, u32) {
         *self.selected.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -94,22 +162,16 @@ impl ConfigPorts {
 impl BusDevice for ConfigPorts {
     fn read(&self, offset: u64, data: &mut [u8]) {
         data.fill(0);
-        if let (1, [byte]) = (offset, data) {
-            let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
-            *byte = self.items.byte(selected.0, selected.1);
-            selected.1 = selected.1.saturating_add(1);
+        if let (1, 1) = (offset, data.len()) {
+            self.read_item(data);
         }
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
         match (offset, data) {
             (0, &[low, high]) => self.select(u16::from_le_bytes([low, high]), 0),
-            (1, &[byte]) => {
-                let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
-                if selected.0 == self.items.picture {
-                    self.picture.write(selected.1, byte);
-                    selected.1 = selected.1.saturating_add(1);
-                }
+            (1, &[_]) => {
+                self.write_item(data);
             }
             _ => {}
         }

@@ -1,11 +1,12 @@
-//! The devices that only a guest with UEFI firmware has: ports, and the flash with its variables.
+//! The devices that only a guest with firmware has: ports, and the flash with its variables.
 //!
 //! ```text
 //! every firmware   0x070 clock with CMOS memory    0x402 messages of the firmware    0x608 ACPI timer
 //! only on a Q35    0x510 configuration: memory map, ACPI tables, number of vCPUs, picture
-//!                  0x604 power-off    0x060, 0x064 keyboard    the flash
+//!                  0x604 power-off    0x060, 0x064 keyboard    the flash, or the devices for a BIOS
 //! ```
 
+mod bios;
 mod clock;
 mod config;
 mod flash;
@@ -15,7 +16,7 @@ mod picture;
 mod power;
 mod timer;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use godwit_proto::state::firmware::FirmwarePortsState;
 use godwit_proto::state::screen::ScreenState;
@@ -25,6 +26,7 @@ use crate::devices::power::PowerListener;
 use crate::interrupt::{InterruptError, IrqLine};
 use crate::memory::layout::{FIRMWARE_PM_PORT, I8042_COMMAND_PORT, I8042_DATA_PORT};
 
+use bios::BiosDevices;
 use clock::CmosClock;
 use config::ConfigPorts;
 use keyboard::{CommandPort, DataPort, Keyboard};
@@ -33,7 +35,8 @@ use picture::PictureSetting;
 use power::PowerControl;
 use timer::PmTimer;
 
-pub(crate) use config::ConfigItems;
+pub(crate) use bios::Cmos;
+pub(crate) use config::{ConfigItems, MemoryFile};
 pub(crate) use flash::{VariableFlash, VariablesError, VariablesFile};
 pub(crate) use picture::{PIXEL_BYTES, Picture};
 
@@ -56,6 +59,8 @@ struct Q35Ports {
     config: Arc<ConfigPorts>,
     picture: Arc<PictureSetting>,
     keyboard: Arc<Keyboard>,
+    power: PowerListener,
+    bios: OnceLock<BiosDevices>,
 }
 
 impl FirmwarePorts {
@@ -92,6 +97,8 @@ impl FirmwarePorts {
             config: Arc::new(ConfigPorts::new(items, picture.clone())),
             picture,
             keyboard: Arc::new(Keyboard::new(keyboard, power.clone())),
+            power: power.clone(),
+            bios: OnceLock::new(),
         };
         let keyboard = &q35.keyboard;
         pio.insert(
@@ -121,6 +128,9 @@ impl FirmwarePorts {
             q35.picture.set(Default::default());
             q35.keyboard.reset();
         }
+        if let Some(bios) = self.bios() {
+            bios.reset();
+        }
     }
 
     /// Where the guest has its picture; `None` before it has one.
@@ -140,6 +150,7 @@ impl FirmwarePorts {
     /// # Errors
     /// [`InterruptError`] when the interrupt cannot be raised.
     pub(crate) fn resume(&self) -> Result<(), InterruptError> {
+        self.bios().map_or(Ok(()), BiosDevices::resume)?;
         match &self.q35 {
             Some(q35) => q35.keyboard.resume(),
             None => Ok(()),

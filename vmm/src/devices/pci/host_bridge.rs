@@ -4,6 +4,12 @@
 use super::{ConfigSpace, Identity, PciFunction};
 use crate::memory::layout::Platform;
 
+/// The programmable attribute map of a Q35 (Intel 3 Series chipset datasheet, 5.1.18 to 5.1.24), and its value that
+/// directs reads and writes from 0xc0000 to 0xfffff to RAM. The BIOS is copied to that shadow RAM before it starts, so the
+/// registers are fixed, and the BIOS cannot write-protect itself.
+const PAM: usize = 0x90;
+const ALL_SHADOWED: [u8; 7] = [0x30, 0x33, 0x33, 0x33, 0x33, 0x33, 0x33];
+
 /// A PCIe host bridge.
 #[derive(Debug)]
 pub(crate) struct HostBridge {
@@ -16,19 +22,21 @@ impl HostBridge {
     pub(super) fn new(platform: Platform) -> Self {
         let (vendor, device) = match platform {
             Platform::Direct => (0x1b36, 0x0008),
-            Platform::Q35 => (0x8086, 0x29c0),
+            Platform::Q35 | Platform::Bios => (0x8086, 0x29c0),
             Platform::CloudHv => (0x8086, 0x0d57),
         };
-        Self {
-            config: ConfigSpace::new(&Identity {
-                vendor,
-                device,
-                revision: 0,
-                class: 0x06_0000,
-                subsystem_vendor: 0x1af4,
-                subsystem: 0x1100,
-            }),
+        let mut config = ConfigSpace::new(&Identity {
+            vendor,
+            device,
+            revision: 0,
+            class: 0x06_0000,
+            subsystem_vendor: 0x1af4,
+            subsystem: 0x1100,
+        });
+        if platform == Platform::Bios {
+            config.set(PAM, &ALL_SHADOWED);
         }
+        Self { config }
     }
 }
 

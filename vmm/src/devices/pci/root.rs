@@ -88,7 +88,7 @@ impl PciRoot {
     pub(crate) fn new(platform: Platform) -> Arc<Self> {
         let functions: [OnceLock<Arc<dyn PciFunction>>; SLOTS as usize] = Default::default();
         functions[0].get_or_init(|| Arc::new(HostBridge::new(platform)));
-        if platform == Platform::Q35 {
+        if platform.is_q35() {
             functions[LPC_SLOT].get_or_init(|| Arc::new(LpcBridge::new()));
         }
         Arc::new(Self {

@@ -93,6 +93,7 @@ fn boot(
         kernel: match (&asked.kernel, &machine.firmware) {
             // A guest that arrives needs it too: it may restart here.
             (_, Some(Firmware::Installed)) => Kernel::Firmware(text(&firmware::installed()?)?),
+            (_, Some(Firmware::Bios)) => Kernel::Bios(text(&firmware::installed_bios()?)?),
             (_, Some(Firmware::File(path))) => {
                 firmware::in_file(find(path, ErrorCode::KernelImage)?)
             }
@@ -108,6 +109,7 @@ fn boot(
             (Kernel::File(path), None) => Kernel::File(find(path, ErrorCode::KernelImage)?),
             (Kernel::Firmware(path), None) => Kernel::Firmware(find(path, ErrorCode::KernelImage)?),
             (Kernel::CloudHv(path), None) => Kernel::CloudHv(find(path, ErrorCode::KernelImage)?),
+            (Kernel::Bios(path), None) => Kernel::Bios(find(path, ErrorCode::KernelImage)?),
         },
         initrd: match &asked.initrd {
             None => None,

@@ -474,6 +474,16 @@ fn below_level_3_an_object_is_written_with_the_released_spellings_and_read_back_
 }
 
 #[test]
+fn a_released_version_has_no_spelling_for_a_bios() {
+    let mut guest = guest_with_fields();
+    guest.template.firmware = Some("bios".into());
+    let released = guest.at_level(FeatureLevel::IMAGES);
+    assert_eq!(released.template.firmware, Some(Firmware::Bios));
+    let (version, payload) = released.to_payload().unwrap();
+    assert!(!is_released(version, &payload));
+}
+
+#[test]
 fn a_released_version_cannot_preserve_the_claim_that_a_volume_is_blank() {
     let content = Some(VolumeContent { is_blank: true });
     let blank = Volume {

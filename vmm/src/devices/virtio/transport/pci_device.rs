@@ -97,7 +97,9 @@ impl VirtioPciDevice {
         match platform {
             Platform::Direct => config.add_bar(bar_address(slot), bar::SIZE),
             // Firmware would move a wider one far beyond the windows.
-            Platform::Q35 | Platform::CloudHv => config.add_low_bar(bar_address(slot), bar::SIZE),
+            Platform::Q35 | Platform::CloudHv | Platform::Bios => {
+                config.add_low_bar(bar_address(slot), bar::SIZE);
+            }
         }
         let msix_header = config.add_capability(
             pci::MSIX_CAPABILITY_ID,

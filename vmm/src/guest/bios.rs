@@ -1,0 +1,44 @@
+//! Assembles the parts that only a guest with a BIOS has.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::error::GuestError;
+use crate::boot::{self, BootError, Entry};
+use crate::bus::Bus;
+use crate::config::GuestConfig;
+use crate::devices::firmware::{Cmos, FirmwarePorts};
+use crate::memory::layout::{Platform, RTC_IRQ};
+use crate::memory::{GuestMemory, GuestRam};
+use crate::opened::OpenedFiles;
+use crate::processor::Interrupts;
+
+/// Adds the devices for a BIOS, if the guest has one. The PCI root must have registered its ports.
+pub(super) fn add_devices(
+    firmware: Option<&FirmwarePorts>,
+    ram: &Arc<GuestRam>,
+    interrupts: &Interrupts,
+    pio: &mut Bus,
+) -> Result<(), GuestError> {
+    let (platform @ Platform::Bios, Some(firmware)) = (ram.platform(), firmware) else {
+        return Ok(());
+    };
+    let cmos = Cmos::start(&platform.ram_ranges(ram.bytes()), interrupts.line(RTC_IRQ)?);
+    let cmos = cmos.map_err(|source| GuestError::Device {
+        device: "CMOS clock",
+        source,
+    })?;
+    Ok(firmware.add_bios(cmos, ram, pio)?)
+}
+
+/// Loads the BIOS at `path`, which tries the disks in the order of their list.
+pub(super) fn load(
+    memory: &GuestMemory,
+    path: &Path,
+    config: &GuestConfig,
+    files: &OpenedFiles,
+) -> Result<Entry, BootError> {
+    let disks = config.disks.iter();
+    let devices = disks.filter_map(|disk| config.devices.disk_or_nic(&disk.id));
+    boot::bios::load(memory, path, files, devices.map(|device| device.slot))
+}
