@@ -95,7 +95,8 @@ impl From<guest::BootSpec> for Boot {
                 guest::Kernel::BuiltIn => None,
                 guest::Kernel::File(path)
                 | guest::Kernel::Firmware(path)
-                | guest::Kernel::CloudHv(path) => Some(path),
+                | guest::Kernel::CloudHv(path)
+                | guest::Kernel::Bios(path) => Some(path),
             },
             initrd: boot.initrd,
             cmdline: boot.cmdline,

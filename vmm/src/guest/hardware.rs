@@ -140,7 +140,7 @@ impl Hardware {
                 power.register_keyboard(&mut pio)?;
                 Some(Arc::new(FirmwarePorts::new(&mut pio)?))
             }
-            Platform::Q35 => {
+            Platform::Q35 | Platform::Bios => {
                 let items = config.firmware_items(u64::MAX, &ram)?;
                 let keyboard = interrupts.line(KEYBOARD_IRQ)?;
                 let ports = FirmwarePorts::of_q35(items, listener, keyboard, &mut pio)?;
@@ -181,11 +181,12 @@ impl Hardware {
             }
         }
         pci.register(&mut pio, &mut mmio)?;
+        super::bios::add_devices(firmware.as_deref(), &ram, &interrupts, &mut pio)?;
         let variables = builder.variables(&mut handles)?;
         drop(builder);
         let optional = OptionalDevices::new(&config, &pci, &interrupts, &mut pio)?;
         let flash = match platform {
-            Platform::Direct | Platform::CloudHv => None,
+            Platform::Direct | Platform::CloudHv | Platform::Bios => None,
             Platform::Q35 => {
                 let flash = flash(variables, &config, claiming)?;
                 mmio.insert(FIRMWARE_START, VARIABLES_BYTES, flash.clone())?;
@@ -281,7 +282,7 @@ impl Hardware {
         let ranges = ram_ranges(self.ram.boot_bytes());
         let cmdline = &config.cmdline;
         if let Some(system) = config.smbios()
-            && config.platform != Platform::Q35
+            && !config.platform.is_q35()
         {
             boot::smbios::write(memory, &system)?;
         }
@@ -306,6 +307,9 @@ impl Hardware {
                 let initrd = found.initrd.as_deref().map(KernelSource::Bytes);
                 boot::load(memory, &ranges, source, initrd, &cmdline, rsdp()?)?
             }
+            KernelConfig::Firmware(bios) if config.platform == Platform::Bios => {
+                super::bios::load(memory, bios, &config, &self.files)?
+            }
             KernelConfig::Firmware(firmware) => {
                 let mut file = boot::open_firmware(firmware, &self.files)?;
                 match &self.flash {
@@ -329,7 +333,7 @@ impl Hardware {
             .for_each(MemoryHandle::unplug_all);
         if let Some(firmware) = &self.firmware {
             firmware.reset();
-            if self.optional.hot_plug.is_some() && self.ram.platform() != Platform::CloudHv {
+            if self.optional.hot_plug.is_some() && self.ram.platform().is_q35() {
                 firmware.replace_items(
                     locked(&self.config)
                         .firmware_items(self.optional.present_vcpus(), &self.ram)?,

@@ -93,11 +93,6 @@ impl GuestConfig {
         present: u64,
         ram: &Arc<GuestRam>,
     ) -> Result<ConfigItems, AcpiError> {
-        boot::firmware::config_items(
-            self.vcpus,
-            self.acpi(present),
-            &self.platform.ram_ranges(ram.boot_bytes()),
-            self.smbios().as_ref(),
-        )
+        boot::firmware::config_items(self.vcpus, self.acpi(present), ram, self.smbios().as_ref())
     }
 }

@@ -9,7 +9,7 @@ use godwit_proto::guest::{GuestSpec, HugePages};
 use godwit_proto::process::Overrides;
 use godwit_proto::record::RecordReader;
 use godwit_proto::state::clock::ClockState;
-use godwit_proto::state::firmware::{FirmwarePortsState, VariableFlashState};
+use godwit_proto::state::firmware::{BiosState, FirmwarePortsState, VariableFlashState};
 use godwit_proto::state::hot_plug::HotPlugState;
 use godwit_proto::state::irqchip::IrqchipState;
 use godwit_proto::state::memory::{MemoryLayout, SnapshotMemory};
@@ -47,6 +47,8 @@ struct SavedGuest {
     screen: Option<ScreenState>,
     /// On a Q35 only. Builds without this device wrote none.
     flash: Option<VariableFlashState>,
+    /// With a BIOS only.
+    bios: Option<BiosState>,
     hot_plug: Option<HotPlugState>,
     watchdog: Option<WatchdogState>,
     pci_root: PciRootState,
@@ -66,6 +68,7 @@ impl SavedGuest {
             firmware: records.many()?,
             screen: records.optional()?,
             flash: records.optional()?,
+            bios: records.optional()?,
             hot_plug: records.optional()?,
             watchdog: records.optional()?,
             pci_root: records.one()?,
@@ -89,6 +92,10 @@ impl SavedGuest {
         let (found, here) = (self.firmware.len() as u64, has_firmware(&self.spec));
         if found != here {
             return mismatch("sets of firmware ports", found, here);
+        }
+        let (found, here) = (self.bios.is_some().into(), has_bios(&self.spec));
+        if found != here {
+            return mismatch("sets of BIOS devices", found, here);
         }
         let pointer = DeviceType::Input as u16;
         let mut devices = self.pci_devices.iter();
@@ -132,6 +139,7 @@ impl SavedGuest {
         for (what, found, here) in [
             ("vCPUs", saved.vcpus.into(), here.vcpus.into()),
             ("firmware", has_firmware(saved), has_firmware(here)),
+            ("sets of BIOS devices", has_bios(saved), has_bios(here)),
             (
                 "screens",
                 saved.boot.kernel.has_screen().into(),
@@ -190,6 +198,11 @@ fn max_vcpus(spec: &GuestSpec) -> u64 {
 /// 1 if the guest has firmware, else 0.
 fn has_firmware(spec: &GuestSpec) -> u64 {
     spec.boot.kernel.firmware().is_some().into()
+}
+
+/// 1 if that firmware is a BIOS, else 0.
+fn has_bios(spec: &GuestSpec) -> u64 {
+    (Platform::of(&spec.boot.kernel) == Platform::Bios).into()
 }
 
 /// The spec of the snapshot at `dir`, changed by `overrides` but not validated. The caller needs it
@@ -316,6 +329,9 @@ fn apply(guest: &Guest, saved: SavedGuest) -> Result<(), GuestError> {
         firmware.restore(state);
         if let Some(screen) = &saved.screen {
             firmware.restore_screen(screen);
+        }
+        if let Some(bios) = &saved.bios {
+            firmware.restore_bios(bios);
         }
     }
     if let (Some(flash), Some(state)) = (&machine.flash, &saved.flash) {

@@ -93,7 +93,7 @@ impl PciRoot {
     pub(crate) fn new(platform: Platform) -> Arc<Self> {
         let mut functions = Functions::default();
         functions[0] = Some(Arc::new(HostBridge::new(platform)));
-        if platform == Platform::Q35 {
+        if platform.is_q35() {
             functions[LPC_SLOT] = Some(Arc::new(LpcBridge::new()));
         }
         Arc::new(Self {
