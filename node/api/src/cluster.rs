@@ -3,10 +3,12 @@
 use std::pin::Pin;
 
 use godwit_control_plane::state::State;
-use godwit_proto::api::{CephAccess, GuestUsage, History, HostUsage, NodeUsage, Standing};
+use godwit_proto::api::{
+    CephAccess, GuestUsage, History, HostUsage, NodeUsage, SerialLog, Standing,
+};
 use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
 use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -70,6 +72,16 @@ pub trait Cluster: Images + super::Backups {
 
     /// Ends a guest at once; does nothing if it does not run.
     fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>>;
+
+    /// Resets a running VM, on whichever node it runs.
+    fn reset_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>>;
+
+    /// A VM's serial output `after` the epoch and the offset of an earlier part, or else the end of it.
+    fn serial_log(
+        &self,
+        guest: GuestId,
+        after: Option<(Epoch, u64)>,
+    ) -> BoxFuture<'_, Result<SerialLog, CodedError>>;
 
     /// Forecasts the move of a guest to `target`, without moving it: JSON of
     /// `godwit_migration::forecast::Forecast`.

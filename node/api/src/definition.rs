@@ -74,13 +74,13 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
         }),
         rng: template.rng,
         guest_agent: template.guest_agent,
+        hardware: template.hardware.into(),
         node_selector: label_map(&template.node_selector),
         failover: guest.failover.into(),
         replicas: None,
         tuning: guest.tuning.into(),
         start: false,
         node: None,
-        hardware: Default::default(),
     };
     VmDefinition {
         guest: request,
@@ -88,8 +88,9 @@ pub fn definition(state: &State, guest: &Guest, template: &GuestTemplate) -> VmD
     }
 }
 
-/// Removes what only one VM can have: its MAC addresses, and with them its IP addresses, and its published ports.
+/// Removes what only one VM can have: its MAC addresses, and with them its IP addresses, its UUID and its published ports.
 pub(super) fn remove_identity(request: &mut CreateGuest) {
+    request.hardware.uuid = None;
     request.networks.iter_mut().for_each(|nic| nic.mac = None);
     request
         .labels
@@ -102,5 +103,10 @@ pub(super) fn without_volumes(
     request: &CreateGuest,
     id: GuestId,
 ) -> Result<NewGuest, CodedError> {
-    placing::new_guest_with(state, request, id, |_| Ok(VolumeId::from_bytes([0; 16])))
+    // A definition without these options is from before they existed. The defaults of new VMs would change its devices.
+    let mut request = request.clone();
+    request.hardware.hot_plug.get_or_insert(false);
+    request.hardware.balloon.get_or_insert(false);
+    request.hardware.watchdog.get_or_insert(false);
+    placing::new_guest_with(state, &request, id, |_| Ok(VolumeId::from_bytes([0; 16])))
 }

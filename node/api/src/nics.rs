@@ -10,10 +10,31 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NetworkId;
 use godwit_system::random;
 
-/// A new NIC of a VM that already has the NICs in `others`.
+/// NIC number `index` of a new VM that already has the NICs in `others`.
 pub(super) fn attach(
     state: &State,
     index: u32,
+    card: &NewNetworkCard,
+    others: &[NetworkAttachment],
+) -> Result<NetworkAttachment, CodedError> {
+    let id = card.id.clone().unwrap_or_else(|| format!("net{index}"));
+    build(state, id, &format!("networks[{index}].mac"), card, others)
+}
+
+/// A new NIC of an existing VM.
+pub(super) fn add(
+    state: &State,
+    id: String,
+    card: &NewNetworkCard,
+) -> Result<NetworkAttachment, CodedError> {
+    build(state, id, "mac", card, &[])
+}
+
+/// `field` is the name of the MAC address in errors.
+fn build(
+    state: &State,
+    id: String,
+    field: &str,
     card: &NewNetworkCard,
     others: &[NetworkAttachment],
 ) -> Result<NetworkAttachment, CodedError> {
@@ -42,13 +63,13 @@ pub(super) fn attach(
         (Some(text), None) => {
             let mac = parse_mac(text).ok_or_else(|| {
                 invalid(format!(
-                    "networks[{index}].mac must be a MAC address such as 52:54:00:12:34:56"
+                    "{field} must be a MAC address such as 52:54:00:12:34:56"
                 ))
             })?;
             let number = number_of(mac);
             if is_nat && (!range.guests().contains(&number) || taken().contains(&number)) {
                 let text = format!(
-                    "networks[{index}].mac: on a NAT network the last two bytes determine the VM's IP address, \
+                    "{field}: on a NAT network the last two bytes determine the VM's IP address, \
                      and {number} is in use or out of range"
                 );
                 return Err(invalid(text).with_fix("omit the MAC address, or use another one"));
@@ -60,7 +81,7 @@ pub(super) fn attach(
     };
     let can_filter = state.feature_level() >= FeatureLevel::COMMITTED;
     let nic = NetworkAttachment {
-        id: card.id.clone().unwrap_or_else(|| format!("net{index}")),
+        id,
         network: network.id,
         mac,
         filter: NicFilter {

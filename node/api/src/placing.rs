@@ -15,12 +15,13 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Queues, Slots};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{HugePages, Kernel};
+use godwit_proto::hardware::HardwareOptions;
 use godwit_proto::id::{GuestId, NodeId, VolumeId};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::service::Api;
 use super::view::{named_guest, named_node};
-use super::{find, nics};
+use super::{find, new_hardware, nics};
 
 const MIB: u64 = 1 << 20;
 /// The least memory of a guest with firmware, bytes.
@@ -221,24 +222,13 @@ pub(super) fn new_guest_with(
                 None if state.feature_level() >= FeatureLevel::COMMITTED => Queues::PerVcpu,
                 None => Queues::default(),
             },
-            hardware: Default::default(),
+            hardware: HardwareOptions::default(),
         },
         failover: request.failover.into(),
         tuning: request.tuning.over(GuestTuning::default()),
     };
-    new.template.slots = slots(&new.template, request)?;
+    new_hardware::choose(state, request, &mut new.template)?;
     Ok(new)
-}
-
-/// The slots that `request` asks for. `template` has its disks and NICs in the same order.
-fn slots(template: &GuestTemplate, request: &CreateGuest) -> Result<Slots, CodedError> {
-    let disks = template.volumes.iter().zip(&request.disks);
-    let disks = disks.filter_map(|(disk, new)| Some((&*disk.id, new.slot?)));
-    let nics = template.networks.iter().zip(&request.networks);
-    let nics = nics.filter_map(|(nic, new)| Some((&*nic.id, new.slot?)));
-    let requested: Vec<_> = disks.chain(nics).collect();
-    let slots = template.device_set().request(&requested);
-    slots.map_err(|error| CodedError::from_error(ErrorCode::RequestInvalid, &error))
 }
 
 /// Checks what the guest boots: its files with [`path`], and whether the parts fit each other.

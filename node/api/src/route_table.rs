@@ -70,7 +70,7 @@ fn of_guests(routes: Routes) -> Routes {
                 .note("`usage` is measured by the VM's node. It is absent with `stale=true`."),
         )
         .delete_object::<stored::Guest>("Deletes a stopped VM.")
-        .note("The VM's volumes are kept.")
+        .note("The VM's volumes are kept. A VM with `delete_protection` cannot be deleted.")
         .fails(&[Conflict, WrongState])
         .post(
             "/v1/guests/{guest}/start",
@@ -105,31 +105,6 @@ fn of_guests(routes: Routes) -> Routes {
                  keep.",
             )
             .fails(&[Conflict, NoRoomForNodeLoss, Unschedulable]),
-        )
-        .put(
-            "/v1/guests/{guest}/size",
-            guests::set_size,
-            changes::<Guest>(
-                "setGuestSize",
-                "Changes the vCPU count and memory size of a stopped VM.",
-            )
-            .fails(&[Conflict, WrongState, NoRoomForNodeLoss]),
-        )
-        .put(
-            "/v1/guests/{guest}/nic",
-            guests::set_nic,
-            changes::<Guest>("setGuestNic", "Changes the filters of a stopped VM's NIC.").fails(&[
-                Conflict,
-                WrongState,
-                FeatureLevel,
-            ]),
-        )
-        .post(
-            "/v1/guests/{guest}/eject",
-            guests::eject,
-            changes::<Guest>("ejectGuest", "Ejects all CD-ROMs from a stopped VM.")
-                .note("Their volumes are kept.")
-                .fails(&[Conflict, WrongState]),
         )
         .get(
             "/v1/guests/{guest}/explain",

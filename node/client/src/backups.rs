@@ -40,7 +40,7 @@ impl Client {
         self.action::<Guest, _>(Method::GET, guest, "agent")
     }
 
-    /// Adds or removes the guest agent channel of a stopped VM.
+    /// Adds or removes the guest agent channel of a VM.
     pub fn set_guest_agent(&self, guest: &str, enabled: bool) -> Call<Written<Guest>> {
         self.action::<Guest, _>(Method::PUT, guest, "agent")
             .json(&SetGuestAgent { enabled })

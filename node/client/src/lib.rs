@@ -31,6 +31,7 @@ mod document;
 mod endpoint;
 mod error;
 mod export;
+mod guest_changes;
 mod operations;
 mod proxy;
 #[cfg(test)]

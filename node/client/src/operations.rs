@@ -139,19 +139,19 @@ impl Client {
             .json(request)
     }
 
-    /// Changes the vCPU count and memory size of a stopped VM.
+    /// Changes a VM's vCPU count, memory size or queues. Accepts [`Call::force`].
     pub fn set_guest_size(&self, guest: &str, request: &SetSize) -> Call<Written<Guest>> {
         self.action::<Guest, _>(Method::PUT, guest, "size")
             .json(request)
     }
 
-    /// Changes the filters of a stopped VM's NIC.
+    /// Changes the filters of a VM's NIC.
     pub fn set_guest_nic(&self, guest: &str, request: &SetNic) -> Call<Written<Guest>> {
         self.action::<Guest, _>(Method::PUT, guest, "nic")
             .json(request)
     }
 
-    /// Ejects all CD-ROMs from a stopped VM.
+    /// Ejects all CD-ROMs from a VM.
     pub fn eject_guest(&self, guest: &str) -> Call<Written<Guest>> {
         self.action::<Guest, _>(Method::POST, guest, "eject")
     }

@@ -81,6 +81,15 @@ impl<T: DeserializeOwned> Watch<T> {
         line
     }
 
+    /// Blocks for the next line, but at most for `limit`. `None` after that time, or at the end.
+    ///
+    /// # Errors
+    /// The request is rejected, or the stream is interrupted.
+    pub fn next_within(&mut self, limit: Duration) -> Result<Option<T>, Error> {
+        let client = self.call.client.clone();
+        client.block_on(async { timeout(limit, self.next_line()).await.unwrap_or(Ok(None)) })
+    }
+
     async fn read(&mut self) -> Result<Option<T>, Error> {
         let body = match &mut self.body {
             Some(body) => body,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use godwit_control_plane::raft::Replica;
-use godwit_proto::api::StallReason;
+use godwit_proto::api::{GuestMemory, GuestUsage, StallReason};
 use godwit_proto::id::PoolId;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -103,6 +103,30 @@ impl Collector for VmCollector {
                 .iter()
                 .filter_map(|(guest, usage)| Some((guest.as_str(), usage.dirty_bytes_per_second?))),
         )?;
+        let reported = |value: fn(GuestMemory) -> u64| {
+            usage.iter().filter_map(move |(guest, usage)| {
+                let memory = GuestUsage::from(*usage).guest_memory?;
+                Some((guest.as_str(), value(memory)))
+            })
+        };
+        of_guest(
+            "guest_memory_size",
+            "Memory that the guest of each VM on this node has, as its balloon driver reports",
+            Unit::Bytes,
+        )
+        .gauges(&mut encoder, reported(|memory| memory.total_bytes))?;
+        of_guest(
+            "guest_memory_available",
+            "Memory that the guest of each VM on this node could use without swapping",
+            Unit::Bytes,
+        )
+        .gauges(&mut encoder, reported(|memory| memory.available_bytes))?;
+        of_guest(
+            "guest_balloon",
+            "Memory that each VM on this node has given up because the node is short of memory",
+            Unit::Bytes,
+        )
+        .gauges(&mut encoder, reported(|memory| memory.balloon_bytes))?;
         let (name, help) = (
             "guest_stalled",
             "1 while a VM on this node waits for disk space (no-space) or for memory from its migration's source (post-copy)",

@@ -134,7 +134,7 @@ const fn default_memory_bytes() -> u64 {
     512 << 20
 }
 
-/// A disk for a new VM.
+/// A disk for a new VM, or for `POST /v1/guests/{guest}/disks`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -151,7 +151,8 @@ pub struct NewDisk {
     /// can be ejected with `POST /v1/guests/{guest}/eject`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cdrom: bool,
-    /// The PCI slot: 1 to 31, or 1 to 30 with firmware. Any slot other than the default requires feature level 3.
+    /// The PCI slot: 1 to 31, or 1 to 30 with firmware, or 1 to 29 with hot plug. Any slot other than the default requires
+    /// feature level 3. It cannot be chosen for a running VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
 }
@@ -370,7 +371,7 @@ pub struct Guest {
     /// Whether the VM has a channel for the guest agent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub guest_agent: bool,
-    /// Hot plug, the balloon, the watchdog and the system UUID.
+    /// Hot plug, the balloon, the watchdog and the system UUID. While the VM runs with hot plug, the maxima are those in effect.
     #[serde(default, skip_serializing_if = "Hardware::is_empty")]
     pub hardware: Hardware,
     /// A change of the VM's hardware that is not in effect yet. The other fields show what the VM has now.

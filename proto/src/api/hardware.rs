@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::hardware::HardwareOptions;
+use crate::process::DeviceStats;
 
 /// A VM's optional hardware. In a request, omitted fields are unchanged. A running VM gets a new `min_memory_bytes` at once,
 /// and the rest at its next start.
@@ -157,4 +158,17 @@ pub struct GuestMemory {
     pub available_bytes: u64,
     /// How much it has given up because its node is short of memory.
     pub balloon_bytes: u64,
+}
+
+impl GuestMemory {
+    /// The values of the balloon among a VM's `devices`. `None` until its driver has reported.
+    #[must_use]
+    pub fn of(devices: &[DeviceStats]) -> Option<Self> {
+        let mut reports = devices.iter().map(|device| Self {
+            total_bytes: device.counter(DeviceStats::GUEST_TOTAL),
+            available_bytes: device.counter(DeviceStats::GUEST_AVAILABLE),
+            balloon_bytes: device.counter(DeviceStats::BALLOON_ACTUAL),
+        });
+        reports.find(|memory| memory.total_bytes > 0)
+    }
 }

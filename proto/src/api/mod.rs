@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `error` | errors |
 //! | `guest`, `nic`, `tuning`, `placement` | VMs, their NICs and limits, and the choice of a node for them |
+//! | `hardware` | optional hardware, pending changes, and everyday operations on VMs |
 //! | `node`, `cluster` | nodes, and the cluster as a whole |
 //! | `migration`, `operation`, `rebalance` | migrations, drains and rebalances |
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Named;
 
-/// A NIC for a new VM.
+/// A NIC for a new VM, or for `POST /v1/guests/{guest}/networks`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -29,7 +29,8 @@ pub struct NewNetworkCard {
     /// which it requires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_isolation: Option<bool>,
-    /// The PCI slot: 1 to 31, or 1 to 30 with firmware. Any slot other than the default requires feature level 3.
+    /// The PCI slot: 1 to 31, or 1 to 30 with firmware, or 1 to 29 with hot plug. Any slot other than the default requires
+    /// feature level 3. It cannot be chosen for a running VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slot: Option<u8>,
 }

@@ -43,7 +43,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post(&path("forget"), forget, answers::<BackupId>(200, "deleteBackup", "Deletes a backup. A prune frees its space.").reads())
         .fails(TARGET_ERRORS)
         .post(&path("restore"), restore, queues("restoreBackup", "Creates a VM from a backup.").fails(TARGET_ERRORS))
-        .note("The VM gets a new ID. It keeps its MAC addresses and published ports unless it gets another name or they are in use.")
+        .note("The VM gets a new ID. It keeps its MAC addresses, its published ports and a `hardware.uuid` unless it gets another name or they are in use.")
         .fails(&[SnapshotNewer, Unschedulable])
         .post(&path("verify"), verify, queues("verifyBackups", "Reads the data of backups back."))
         .note("The job fails if data is missing or damaged, and names the backups that need it.")
@@ -266,9 +266,16 @@ fn restored_guest(
     let is_taken = taken
         .into_iter()
         .any(|mac| guest.networks.iter().any(|nic| nic.mac == mac));
+    // The original VM may still exist under another name.
+    let is_uuid_taken = |new: &NewGuest| {
+        let uuid = new.template.hardware.uuid;
+        let mut others = state.guests();
+        others.any(|other| Some(other.template.hardware.uuid.unwrap_or(other.id)) == uuid)
+    };
     if guest.name == original
         && !is_taken
         && let Ok(new) = without_volumes(state, &guest, id)
+        && !is_uuid_taken(&new)
     {
         return Ok(new);
     }

@@ -7,15 +7,11 @@ use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, Space, explain};
 use godwit_control_plane::state::{State, check_new_guest};
 use godwit_control_plane::{advice, grace};
-use godwit_proto::api::{
-    self, CreateGuest, LabelMap, SetNic, SetPolicy, SetSize, StartGuest, labels,
-};
+use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, StartGuest, labels};
 use godwit_proto::cluster::{
-    Applied, Command, FeatureLevel, Guest, GuestCommand, GuestOptions, GuestTemplate, ObjectRef,
-    RunIntent,
+    Applied, Command, Guest, GuestCommand, GuestOptions, ObjectRef, RunIntent, limits,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::device::Queues;
 use godwit_proto::id::{GuestId, Revision};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -26,7 +22,7 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
-use super::super::{find, nics, placing, space, view};
+use super::super::{find, placing, space, view};
 use super::replicas;
 use godwit_system::random;
 
@@ -291,119 +287,56 @@ pub(in super::super) async fn set_policy(
     Ok(written_with_advice(&api, StatusCode::OK, applied).await)
 }
 
-pub(in super::super) async fn set_size(
-    Of(api): Of<Api>,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetSize>,
-) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
-        update(state, &name, request.revision, |template| {
-            template.vcpus = request.vcpus.unwrap_or(template.vcpus);
-            template.memory_bytes = request.memory_bytes.unwrap_or(template.memory_bytes);
-            template.queues = request.queues.map_or(template.queues, Queues::requested);
-            Ok(())
-        })
-    };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
-}
-
-pub(in super::super) async fn set_nic(
-    Of(api): Of<Api>,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetNic>,
-) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
-        update(state, &name, request.revision, |template| {
-            nics::change(state, &mut template.networks, &request)
-        })
-    };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
-}
-
-/// Changes a stopped VM's template. `read` is the revision that the client last saw.
-pub(super) fn update(
-    state: &State,
-    name: &str,
-    read: Option<u64>,
-    change: impl FnOnce(&mut GuestTemplate) -> Result<(), CodedError>,
-) -> Result<Decision, CodedError> {
-    let guest = find::guest(state, name)?;
-    let mut template = guest.template.clone();
-    change(&mut template)?;
-    let command = GuestCommand::Update {
-        guest: guest.id,
-        template,
-        // The other fields stay as they were read just now.
-        expected: Some(read.map_or(guest.meta.revision, Revision::new)),
-    };
-    Ok(Decision {
-        command: Command::Guest(command),
-        again: read.is_none(),
-    })
-}
-
-pub(in super::super) async fn eject(
-    Of(api): Of<Api>,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
-        let guest = find::guest(state, &name)?;
-        let mut template = guest.template.clone();
-        template.volumes.retain(|disk| !view::is_cdrom(disk));
-        if template == guest.template {
-            let text = format!("VM {} has no CD-ROM", guest.meta.name);
-            return Err(CodedError::new(ErrorCode::WrongState, text));
-        }
-        // Older nodes cannot read slots, so with them the remaining devices move up. So do those of a VM that has too
-        // many devices to have slots.
-        if state.feature_level() >= FeatureLevel::COMMITTED {
-            let before = guest.template.devices().unwrap_or_default();
-            let slots = template.device_set().keep(&before);
-            template.slots =
-                slots.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?;
-        }
-        Ok(Decision::again(Command::Guest(GuestCommand::Update {
-            guest: guest.id,
-            template,
-            expected: Some(guest.meta.revision),
-        })))
-    };
-    let applied = api.commit(&requester.request(&()), 0, decide).await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
-}
-
 /// Responds to a committed change, with warnings about the VM.
 async fn written_with_advice(api: &Api, status: StatusCode, applied: Applied) -> Response {
     api.written_object_with(status, applied, advice::of_guest)
         .await
 }
 
+/// Query parameters for explaining the placement of a VM.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(in super::super) struct ExplainQuery {
+    /// Allow stale data: read the local state of the responding node, even without quorum.
+    #[serde(default)]
+    stale: bool,
+    /// Assume that the VM has this number of vCPUs.
+    vcpus: Option<u32>,
+    /// Assume that the VM has this memory size, in bytes.
+    memory_bytes: Option<u64>,
+}
+
 pub(in super::super) async fn explain_guest(
     Of(api): Of<Api>,
-    Query(query): Query<ReadQuery>,
+    Query(query): Query<ExplainQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
+    let most = limits::MAX_GUEST_VCPUS;
+    if query
+        .vcpus
+        .is_some_and(|vcpus| !(1..=most).contains(&vcpus))
+    {
+        return Err(ApiError::invalid(format!("vcpus must be 1 to {most}")));
+    }
+    let is_valid = |size| limits::GUEST_MEMORY_BYTES.contains(&size);
+    if !query.memory_bytes.is_none_or(is_valid) {
+        return Err(ApiError::invalid("memory_bytes must be 16 MiB to 1 TiB"));
+    }
     // A read of old data must not wait for other nodes.
     let space = match query.stale {
         true => Space::default(),
         false => space::for_guest(&api, &name).await,
     };
-    api.show(query, |state| {
-        let guest = find::guest(state, &name)?;
+    api.show(ReadQuery { stale: query.stale }, |state| {
+        let mut guest = find::guest(state, &name)?.clone();
+        let template = &mut guest.template;
+        template.vcpus = query.vcpus.unwrap_or(template.vcpus);
+        template.memory_bytes = query.memory_bytes.unwrap_or(template.memory_bytes);
         let explanation = explain(
             state,
             &space.inventory(state),
-            guest,
-            placing::purpose(guest),
+            &guest,
+            placing::purpose(&guest),
         );
         Ok(view::explanation(state, &explanation))
     })

@@ -4,9 +4,11 @@ mod backup_targets;
 mod backups;
 pub(super) mod cluster;
 pub(super) mod console;
+mod controls;
 pub(super) mod drains;
 pub(super) mod events;
 pub(super) mod guests;
+mod hardware;
 pub(super) mod health;
 mod history;
 pub(super) mod images;
@@ -34,6 +36,8 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         rules::routes,
         rebalances::routes,
         tuning::routes,
+        controls::routes,
+        hardware::routes,
         upgrade::routes,
         history::routes,
         jobs::routes,

@@ -301,6 +301,19 @@ pub(super) async fn check_failover(
     .await
 }
 
+/// Checks that a volume that is added to a VM can have the replicas that the VM's failover policy needs.
+pub(super) async fn check_new_disk(api: &Api, guest: &str, volume: &str) -> Result<(), CodedError> {
+    let policy = |state: &State| find::guest(state, guest).map(|guest| guest.failover.into());
+    let Ok(failover @ Failover::Restart { .. }) = api.look(policy) else {
+        return Ok(());
+    };
+    check_space(api, false, |state| {
+        let volume = state.resolve::<Volume>(volume)?;
+        Need::of_guest(state, std::iter::once(volume), failover, None)
+    })
+    .await
+}
+
 /// Sets the number of replicas for a VM that was just created. Its volumes are attached by then, so their replicas are placed
 /// on the same nodes.
 pub(super) async fn set_for_new_guest(

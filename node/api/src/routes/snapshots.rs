@@ -6,14 +6,14 @@ use axum::response::Response;
 use godwit_control_plane::state::{JobPlace, State};
 use godwit_proto::api::{
     self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, GuestAgent,
-    Rollback, SetGuestAgent,
+    Rollback,
 };
 use godwit_proto::cluster::{
-    BackupCommand, Command, Guest, ObjectRef, RunIntent, Task, VmSnapshot, Volume,
+    BackupCommand, Command, ObjectRef, RunIntent, Task, VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
-    self, Busy, Conflict, Disk, FeatureLevel, InUse, NodeNotReady, PeerProtocol, WrongState,
+    self, Busy, Disk, FeatureLevel, InUse, NodeNotReady, PeerProtocol, WrongState,
 };
 use godwit_proto::id::GuestId;
 use godwit_system::random;
@@ -25,13 +25,13 @@ use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoQuery};
 use super::super::find;
 use super::super::idempotency::Requester;
-use super::super::openapi::{About, Routes, answers, changes};
+use super::super::openapi::{About, Routes, answers};
 use super::super::response::json;
 use super::super::service::Api;
 use super::super::time_limit::TimeLimit;
 use super::super::view::{named_guest, named_node, named_volume};
+use super::console;
 use super::jobs::{queue, queues};
-use super::{console, guests};
 
 impl Collection for VmSnapshot {
     fn view(&self, state: &State) -> api::Snapshot {
@@ -89,8 +89,6 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .note("The image exists once the job has succeeded, and has the job's ID.")
         .get("/v1/guests/{guest}/agent", show_agent, answers::<GuestAgent>(200, "showGuestAgent", "Queries a VM's guest agent.").reads())
         .fails(&[NodeNotReady, PeerProtocol, Busy])
-        .put("/v1/guests/{guest}/agent", set_agent, changes::<api::Guest>("setGuestAgent", "Adds or removes the guest agent channel of a stopped VM."))
-        .fails(&[Conflict, WrongState, FeatureLevel])
         .get("/v1/volumes/{volume}/export", export, About::new("exportVolume", "Reads a volume as it is at one moment.").upgrades(CONSOLE_PROTOCOL).reads())
         .note(
             "The stream consists of parts: an offset (8 bytes), a length (4 bytes, at most 1 MiB), both little-endian, and the data. What no \
@@ -232,26 +230,6 @@ async fn show_agent(api: Api, Name(name): Name, _: NoQuery) -> Result<Response, 
         None => GuestAgent::default(),
     };
     Ok(json(StatusCode::OK, &agent))
-}
-
-async fn set_agent(
-    api: Api,
-    Name(name): Name,
-    requester: Requester,
-    _: NoQuery,
-    Json(request): Json<SetGuestAgent>,
-) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
-        guests::update(state, &name, None, |template| {
-            let invalid = |error| CodedError::from_error(ErrorCode::RequestInvalid, &error);
-            let before = template.devices().map_err(invalid)?;
-            template.guest_agent = request.enabled;
-            template.slots = template.device_set().keep(&before).map_err(invalid)?;
-            Ok(())
-        })
-    };
-    let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
 async fn export(

@@ -322,6 +322,31 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ),
         (
             "PUT",
+            "/v1/guests/g/hardware",
+            json!({
+                "hot_plug": true, "max_vcpus": 4, "max_memory_bytes": 1 << 30, "balloon": true,
+                "min_memory_bytes": 1 << 24, "watchdog": true, "uuid": "01234567-89ab-cdef-0123-456789abcdef",
+            }),
+        ),
+        (
+            "POST",
+            "/v1/guests/g/disks",
+            json!({"volume": "v", "id": "data", "read_only": true, "cdrom": false, "slot": 9}),
+        ),
+        (
+            "POST",
+            "/v1/guests/g/networks",
+            json!({"network": "lan", "id": "net1", "mac": "52:54:00:00:00:01", "slot": 9}),
+        ),
+        ("POST", "/v1/guests/g/remove-device", json!({"id": "disk1"})),
+        ("PUT", "/v1/guests/g/name", json!({"name": "h"})),
+        (
+            "PUT",
+            "/v1/guests/g/delete-protection",
+            json!({"enabled": true}),
+        ),
+        (
+            "PUT",
             "/v1/nodes/a/labels",
             json!({"labels": {"a": "b"}, "revision": 1}),
         ),

@@ -9,18 +9,18 @@ use std::time::Duration;
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CephAccess, GuestUsage, History, HostSpace, HostUsage, NodeUsage, PoolRoom, Standing,
+    CephAccess, GuestUsage, History, HostSpace, HostUsage, NodeUsage, PoolRoom, SerialLog, Standing,
 };
 use godwit_proto::cluster::{
-    AbortCause, Applied, Capacity, Command, CpuFeatures, CpuLevel, Entry, EntryHeader,
-    FeatureLevel, Guest, GuestCommand, GuestReport, Labels, MigrationCommand, NodeCommand, NodeCpu,
-    NodeProcessor, NodeReport, ObservedState, Owner, RaiseLevel, RbdPool, ReplicaChange,
-    ReplicaCommand, Replication, ResourceCommand, Volume, WriterReport,
+    AbortCause, Applied, Command, Entry, EntryHeader, FeatureLevel, Guest, GuestCommand,
+    GuestReport, Labels, MigrationCommand, NodeCommand, NodeProcessor, ObservedState, Owner,
+    RaiseLevel, RbdPool, ReplicaChange, ReplicaCommand, Replication, ResourceCommand, Volume,
+    WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
-    GuestId, ImageId, MigrationId, NetworkId, NodeId, PoolId, RequestId, Revision, Timestamp,
-    VolumeId,
+    Epoch, GuestId, ImageId, MigrationId, NetworkId, NodeId, PoolId, RequestId, Revision,
+    Timestamp, VolumeId,
 };
 use godwit_proto::peer::{NewVolume, VolumeSource};
 use godwit_proto::process::ConsoleKind;
@@ -28,10 +28,13 @@ use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::sync::{mpsc, watch};
 
+use self::node_report::report;
 use super::api::{BoxFuture, Bytes, Cluster, ClusterStatus, Images, Options, Stream};
 
 #[path = "fake/backups.rs"]
 mod backups;
+#[path = "fake/node_report.rs"]
+mod node_report;
 
 /// What each guest uses.
 const GUEST_USAGE: GuestUsage = GuestUsage {
@@ -316,37 +319,6 @@ fn apply(
     state.apply(&entry).into_result()
 }
 
-fn report(number: u8, name: &str) -> NodeReport {
-    NodeReport {
-        id: node_id(number),
-        name: name.into(),
-        labels: [("zone", name)].into_iter().collect(),
-        address: format!("127.0.0.{}:7400", number + 1),
-        certificate: [number; 32],
-        capacity: Capacity {
-            memory_bytes: 8 << 30,
-            reserved_bytes: 0,
-            cpus: 8,
-        },
-        cpu: NodeCpu {
-            features: CpuFeatures {
-                vendor: "GenuineIntel".into(),
-                signature: 0x0005_0654,
-                physical_bits: 46,
-                features: vec!["sse2".into()],
-                components: Vec::new(),
-            },
-            level: Some(CpuLevel::V2),
-            processor: NodeProcessor::Kvm,
-            details: None,
-            witness: false,
-        },
-        failure_domain: String::new(),
-        pools: Vec::new(),
-        networks: Vec::new(),
-    }
-}
-
 /// Files that have a size and no content.
 impl Images for Fake {
     fn image_room(&self, size_bytes: u64) -> Result<Option<String>, CodedError> {
@@ -612,6 +584,27 @@ impl Cluster for Fake {
             let _ = self.apply(Command::Guest(GuestCommand::Report(report)));
         }
         Box::pin(async { Ok(()) })
+    }
+
+    fn reset_guest(&self, _: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// A log that shows where it was read.
+    fn serial_log(
+        &self,
+        _: GuestId,
+        after: Option<(Epoch, u64)>,
+    ) -> BoxFuture<'_, Result<SerialLog, CodedError>> {
+        let (epoch, offset) = after.map_or((1, 0), |(epoch, offset)| (epoch.get(), offset));
+        let text = format!("from {offset}\n");
+        Box::pin(async move {
+            Ok(SerialLog {
+                text,
+                epoch,
+                offset,
+            })
+        })
     }
 
     fn forecast(&self, _: GuestId, target: NodeId) -> BoxFuture<'_, Result<String, CodedError>> {

@@ -1,11 +1,13 @@
 //! Tests of the router with a fake cluster.
 
 mod bad_input;
+mod controls;
 mod described;
 mod drains;
 mod fake;
 mod firmware;
 mod guests;
+mod hardware;
 mod images;
 mod members;
 mod metrics;

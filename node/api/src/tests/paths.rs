@@ -9,7 +9,7 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 17] = [
+const WITHOUT: [&str; 21] = [
     "/jobs/{}/cancel",
     "/backup-targets/{}/prune",
     "/guests/{}/upgrade",
@@ -19,6 +19,10 @@ const WITHOUT: [&str; 17] = [
     "/rebalances/{}/abort",
     "/guests/{}/eject",
     "/guests/{}/stop",
+    "/guests/{}/reboot",
+    "/guests/{}/reset",
+    "/guests/{}/pause",
+    "/guests/{}/resume",
     "/migrations/{}/cancel",
     "/operations/{}/pause",
     "/operations/{}/resume",

@@ -10,6 +10,7 @@ use godwit_proto::api;
 use godwit_proto::api::label_map;
 use godwit_proto::cluster::{Guest, ObservedState, Owner, VolumeAttachment, Window};
 
+use super::hardware::{hardware, pending};
 use super::placed::Placements;
 use super::{named_network, named_node, named_volume};
 
@@ -81,11 +82,6 @@ fn view(
         slot: slot(&card.id),
     });
     api::Guest {
-        hardware: Default::default(),
-        pending: None,
-        delete_protection: false,
-        pause_requested: false,
-        rebooting: false,
         id: guest.id.to_string(),
         name: guest.meta.name.clone(),
         labels: label_map(&guest.labels()),
@@ -129,9 +125,14 @@ fn view(
         firmware: template.firmware.as_ref().map(ToString::to_string),
         disks: disks.collect(),
         networks: networks.collect(),
-        queues: Some(template.queues.count(template.vcpus)).filter(|count| *count > 1),
+        queues: Some(template.queue_count()).filter(|count| *count > 1),
         rng: template.rng,
         guest_agent: template.guest_agent,
+        hardware: hardware(template),
+        pending: pending(guest),
+        delete_protection: guest.controls.is_protected,
+        pause_requested: guest.controls.is_paused,
+        rebooting: guest.controls.is_rebooting,
         backup: guest.backups.as_ref().map(|backups| api::BackupStatus {
             last_success: backups.last_success.map(Into::into),
             last_error: backups.last_error.clone(),

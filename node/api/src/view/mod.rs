@@ -3,6 +3,7 @@
 mod cluster;
 mod drain;
 mod guest;
+mod hardware;
 mod node;
 mod placed;
 mod placement;

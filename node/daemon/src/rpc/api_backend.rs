@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use godwit_control_plane::raft::Role;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{CephAccess, GuestUsage, History, HostUsage};
+use godwit_proto::api::{CephAccess, GuestUsage, History, HostUsage, SerialLog};
 use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
 use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
@@ -134,6 +134,18 @@ impl Cluster for ApiBackend {
 
     fn end_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(self.0.vm_requests.end(guest))
+    }
+
+    fn reset_guest(&self, guest: GuestId) -> BoxFuture<'_, Result<(), CodedError>> {
+        Box::pin(self.0.vm_requests.reset(guest))
+    }
+
+    fn serial_log(
+        &self,
+        guest: GuestId,
+        after: Option<(Epoch, u64)>,
+    ) -> BoxFuture<'_, Result<SerialLog, CodedError>> {
+        Box::pin(self.0.vm_requests.serial_log(guest, after))
     }
 
     fn forecast(

@@ -105,6 +105,8 @@ impl PeerRpc {
             | PeerRequest::WatchProgress { .. }
             | PeerRequest::Cancel { .. }
             | PeerRequest::EndGuest { .. }
+            | PeerRequest::ResetGuest { .. }
+            | PeerRequest::SerialLog { .. }
             | PeerRequest::Forecast { .. }
             | PeerRequest::AwaitForecast { .. }
             | PeerRequest::GuestUsage { .. }

@@ -9,6 +9,7 @@ use godwit_control_plane::controller;
 use godwit_control_plane::ownership::Origin;
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
+use godwit_guest::guest_process::client::Client;
 use godwit_proto::api::{GuestUsage, HostUsage, NodeUsage, StallReason};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::HugePages;
@@ -74,6 +75,15 @@ impl VmHandlers {
             PeerRequest::EndGuest { guest } => {
                 self.guests.end(guest);
                 Ok(PeerResponse::Done)
+            }
+            PeerRequest::ResetGuest { guest } => {
+                let done = self.with_guests(move |guests| reset(guests, guest)).await;
+                done.map(|()| PeerResponse::Done)
+            }
+            PeerRequest::SerialLog { guest, after } => {
+                let after = after.map(|after| *after);
+                let log = self.with_guests(move |guests| guests.serial_log(guest, after));
+                log.await.map(|log| text(Some(log)))
             }
             PeerRequest::Forecast { guest, target } => {
                 let forecast = self.forecast(guest, target).await;
@@ -330,6 +340,16 @@ pub(crate) fn no_guest() -> CodedError {
 /// The refusal of a request about an unknown migration.
 pub(crate) fn no_migration() -> CodedError {
     CodedError::new(ErrorCode::NotFound, "migration not found")
+}
+
+fn reset(guests: &Guests, guest: GuestId) -> Result<(), CodedError> {
+    let processes = guests.directories(guest).into_iter();
+    let (_, dir) = processes.max_by_key(|(epoch, _)| *epoch).ok_or_else(|| {
+        CodedError::new(ErrorCode::WrongState, "the VM has no process on this node")
+    })?;
+    let client = Client::connect(&dir.join("guest.sock"));
+    let done = client.and_then(|mut client| client.reset());
+    done.map_err(|error| error.coded())
 }
 
 fn text<T: Serialize>(usage: Option<T>) -> PeerResponse {

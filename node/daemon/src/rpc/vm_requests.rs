@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{GuestUsage, History, HostUsage};
+use godwit_proto::api::{GuestUsage, History, HostUsage, SerialLog};
 use godwit_proto::cluster::{LeaseState, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, MigrationId, NodeId};
+use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use godwit_proto::process::ConsoleKind;
 use serde::de::DeserializeOwned;
@@ -33,6 +33,8 @@ const PEER_TIME: Duration = Duration::from_secs(5);
 const FORECAST_TIME: Duration = Duration::from_secs(40);
 /// How long a node may take to check its new binary.
 const RESTART_TIME: Duration = Duration::from_secs(15);
+/// How long a reset may take, which loads the kernel again.
+const RESET_TIME: Duration = Duration::from_secs(15);
 /// How long to wait for the usage that a node reports. Without its answer the rest is shown.
 const USAGE_TIME: Duration = Duration::from_millis(500);
 
@@ -92,6 +94,32 @@ impl VmRequests {
         }
     }
 
+    /// Resets a VM, on whichever node it runs.
+    pub(crate) async fn reset(&self, guest: GuestId) -> Result<(), CodedError> {
+        let host = self
+            .replica
+            .with_state(|state| peer_of(state, owner(state, guest)?))?;
+        let request = PeerRequest::ResetGuest { guest };
+        self.call(&host, request, RESET_TIME).await.map(drop)
+    }
+
+    /// Reads a part of a VM's serial output, on whichever node it runs.
+    pub(crate) async fn serial_log(
+        &self,
+        guest: GuestId,
+        after: Option<(Epoch, u64)>,
+    ) -> Result<SerialLog, CodedError> {
+        let host = self.host_of(guest).ok_or_else(not_running)?;
+        let after = after.map(Box::new);
+        let request = PeerRequest::SerialLog { guest, after };
+        match self.call(&host, request, PEER_TIME).await? {
+            PeerResponse::Text(Some(text)) => {
+                serde_json::from_str(&text).map_err(|_| wrong_answer())
+            }
+            _ => Err(wrong_answer()),
+        }
+    }
+
     /// Forecasts the migration of a guest to `target`, and returns JSON. The guest is not moved.
     pub(crate) async fn forecast(
         &self,
@@ -139,9 +167,7 @@ impl VmRequests {
         guest: GuestId,
         request: PeerRequest,
     ) -> Result<Box<dyn Duplex>, CodedError> {
-        let host = self.host_of(guest).ok_or_else(|| {
-            CodedError::new(ErrorCode::WrongState, "the VM is not running").with_fix("start the VM")
-        })?;
+        let host = self.host_of(guest).ok_or_else(not_running)?;
         self.stream(&host, request).await
     }
 
@@ -253,10 +279,14 @@ fn owner(state: &State, guest: GuestId) -> Result<NodeId, CodedError> {
     let wrong = |text: &str, fix: &str| CodedError::new(ErrorCode::WrongState, text).with_fix(fix);
     match state.guest(guest).ok_or_else(no_guest)?.ownership.owner {
         Owner::Node { node, .. } => Ok(node),
-        Owner::Nobody => Err(wrong("the VM is not running", "start the VM")),
+        Owner::Nobody => Err(not_running()),
         Owner::Moving(_) => Err(wrong(
             "the VM is being migrated",
             "wait for the migration to finish",
         )),
     }
+}
+
+fn not_running() -> CodedError {
+    CodedError::new(ErrorCode::WrongState, "the VM is not running").with_fix("start the VM")
 }

@@ -229,7 +229,7 @@ const NO_NODE: char = 'n';
 const NO_CONNECTION: char = '-';
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 36] = [
+const TABLE: [(&str, &str); 38] = [
     ("join", "xxxxx-+"),
     ("raft append", "+vvmm-n"),
     ("raft vote", "+vvmm-n"),
@@ -257,6 +257,8 @@ const TABLE: [(&str, &str); 36] = [
     ("console", "+++mm-n"),
     ("connect", "+++mm-n"),
     ("end-guest", "+++mm-n"),
+    ("reset-guest", "+++mm-n"),
+    ("serial-log", "+++mm-n"),
     ("read-image", "+++mm-n"),
     ("read-volume", "+++mm-n"),
     ("read-disk-lease", "+++mm-n"),
@@ -395,6 +397,8 @@ fn request(
             which: ConsoleKind::Serial,
         },
         "end-guest" => PeerRequest::EndGuest { guest },
+        "reset-guest" => PeerRequest::ResetGuest { guest },
+        "serial-log" => PeerRequest::SerialLog { guest, after: None },
         "read-volume" => PeerRequest::ReadVolume { migration, volume },
         "read-disk-lease" => PeerRequest::ReadDiskLease { guest },
         "read-image" => PeerRequest::ReadImage { image },
@@ -448,6 +452,8 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::Console { .. } => &["console"],
         PeerRequest::Connect { .. } => &["connect"],
         PeerRequest::EndGuest { .. } => &["end-guest"],
+        PeerRequest::ResetGuest { .. } => &["reset-guest"],
+        PeerRequest::SerialLog { .. } => &["serial-log"],
         PeerRequest::ReadImage { .. } => &["read-image"],
         PeerRequest::ReadVolume { .. } => &["read-volume"],
         PeerRequest::ReadDiskLease { .. } => &["read-disk-lease"],

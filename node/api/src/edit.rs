@@ -1,0 +1,183 @@
+//! Turns an edit of a VM's configuration into the command that suits the VM's state.
+
+use godwit_control_plane::scheduler::Rejection;
+use godwit_control_plane::state::{Refusal, State};
+use godwit_proto::cluster::{
+    Command, FeatureLevel, Guest, GuestCommand, GuestControl, GuestTemplate, VmSnapshot,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::device::{Device, DeviceError};
+use godwit_proto::id::Revision;
+
+use super::find;
+use super::service::Decision;
+
+/// An edit of a running or stopped VM. It fails with a conflict if the VM changes before it is applied.
+pub(super) struct Edit<'a> {
+    state: &'a State,
+    pub(super) guest: &'a Guest,
+    /// The configuration to edit, which includes the VM's pending change.
+    pub(super) wanted: GuestTemplate,
+    /// The ID of a new device, and the slot that was requested for it.
+    slot: Option<(String, u8)>,
+}
+
+impl<'a> Edit<'a> {
+    pub(super) fn of(state: &'a State, name: &str) -> Result<Self, CodedError> {
+        let guest = find::guest(state, name)?;
+        Ok(Self {
+            state,
+            guest,
+            wanted: latest(guest).clone(),
+            slot: None,
+        })
+    }
+
+    /// Whether the edit changes a running VM. Below feature level 3 the cluster rejects that, and says to stop the VM.
+    pub(super) fn is_live(&self) -> bool {
+        self.guest.ownership.hosts().next().is_some()
+            && self.state.feature_level() >= FeatureLevel::COMMITTED
+    }
+
+    /// The ID of a new device: the `requested` one, or `prefix` with the lowest free number from `first` on.
+    pub(super) fn new_id(
+        &self,
+        requested: Option<&str>,
+        (prefix, first): (&str, u32),
+    ) -> Result<String, CodedError> {
+        let is_taken =
+            |id: &str| has_device(&self.guest.template, id) || has_device(&self.wanted, id);
+        if let Some(id) = requested {
+            if is_taken(id) {
+                let text = format!("VM {} already has a device {id}", self.guest.meta.name);
+                return Err(CodedError::new(ErrorCode::AlreadyExists, text)
+                    .with_fix("choose another ID, or omit it"));
+            }
+            return Ok(id.into());
+        }
+        // A rollback replaces the volume of each disk that has the ID of one in the snapshot.
+        let snapshots = self.state.objects::<VmSnapshot>();
+        let snapshots: Vec<_> = snapshots
+            .filter(|snapshot| snapshot.guest == self.guest.id)
+            .collect();
+        let is_in_snapshot = |id: &str| {
+            let mut disks = snapshots.iter().flat_map(|found| &found.template.volumes);
+            disks.any(|disk| disk.id == id)
+        };
+        let mut ids = (first..).map(|number| format!("{prefix}{number}"));
+        let free = ids.find(|id| !is_taken(id) && !is_in_snapshot(id));
+        Ok(free.expect("a VM has fewer devices than there are numbers"))
+    }
+
+    /// Puts the new device `id` in `slot`, if one is requested.
+    pub(super) fn request_slot(&mut self, id: &str, slot: Option<u8>) -> Result<(), CodedError> {
+        if slot.is_some() && self.is_live() {
+            let text = "a device that is added to a running VM gets the lowest free PCI slot";
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text)
+                .with_fix("omit the slot, or stop the VM first"));
+        }
+        self.slot = slot.map(|slot| (id.into(), slot));
+        Ok(())
+    }
+
+    /// The command. `read` is the revision that the client last saw, if it has said so.
+    pub(super) fn decide(mut self, read: Option<u64>) -> Result<Decision, CodedError> {
+        if self.is_live() {
+            return self.change(read);
+        }
+        let kept = self.keep_slots();
+        kept.map_err(|error| CodedError::from_error(ErrorCode::RequestInvalid, &error))?;
+        Ok(self.update(read))
+    }
+
+    /// The command for a stopped VM, with the slots that `wanted` has.
+    pub(super) fn update(self, read: Option<u64>) -> Decision {
+        Decision {
+            command: Command::Guest(GuestCommand::Update {
+                guest: self.guest.id,
+                expected: Some(self.expected(read)),
+                template: self.wanted,
+            }),
+            again: read.is_none(),
+        }
+    }
+
+    fn change(self, read: Option<u64>) -> Result<Decision, CodedError> {
+        let expected = self.expected(read);
+        // A client with an outdated revision must get a conflict, whatever else is wrong.
+        if expected == self.guest.meta.revision {
+            let planned = self.state.plan_change(self.guest, &self.wanted);
+            planned.map_err(|refusal| explain(&refusal))?;
+        }
+        let control = GuestControl::Change {
+            // A pending size was admitted already, perhaps by force.
+            use_reserve: !needs_more(&self.wanted, latest(self.guest)),
+            wanted: Box::new(self.wanted),
+        };
+        Ok(Decision {
+            command: Command::Guest(GuestCommand::Control {
+                guest: self.guest.id,
+                control: Box::new(control),
+                expected: Some(expected),
+            }),
+            again: read.is_none(),
+        })
+    }
+
+    /// What the edit leaves out must stay as it was read just now.
+    fn expected(&self, read: Option<u64>) -> Revision {
+        read.map_or(self.guest.meta.revision, Revision::new)
+    }
+
+    fn keep_slots(&mut self) -> Result<(), DeviceError> {
+        // A VM with too many devices has no slots.
+        let mut fixed = self.guest.template.devices().unwrap_or_default().to_vec();
+        if let Some((id, slot)) = self.slot.take() {
+            let all = self.wanted.device_set().implied()?;
+            let Some(kind) = all.disk_or_nic(&id).map(|device| device.kind) else {
+                return Err(DeviceError::NotPci { id });
+            };
+            fixed.push(Device { slot, kind, id });
+        }
+        self.wanted.slots = self.wanted.device_set().keep(&fixed)?;
+        Ok(())
+    }
+}
+
+/// Whether `template` has a disk or a NIC with this ID.
+pub(super) fn has_device(template: &GuestTemplate, id: &str) -> bool {
+    template.volumes.iter().any(|disk| disk.id == id)
+        || template.networks.iter().any(|nic| nic.id == id)
+}
+
+/// The configuration that the VM has at its next start.
+fn latest(guest: &Guest) -> &GuestTemplate {
+    let change = guest.controls.change.as_ref();
+    change.map_or(&guest.template, |change| &change.wanted)
+}
+
+/// Whether fewer nodes may be able to take the VM over.
+fn needs_more(after: &GuestTemplate, before: &GuestTemplate) -> bool {
+    after.vcpus > before.vcpus
+        || after.memory_bytes > before.memory_bytes
+        || after.volumes.len() > before.volumes.len()
+        || after.networks.len() > before.networks.len()
+}
+
+/// The usual fixes are those for a VM that has no node yet.
+fn explain(refusal: &Refusal) -> CodedError {
+    let error = refusal.to_coded_error();
+    let Refusal::DoesNotFit { rejections, .. } = refusal else {
+        return error;
+    };
+    let is_size = |rejection: &Rejection| {
+        matches!(
+            rejection,
+            Rejection::Memory { .. } | Rejection::Cpu { .. } | Rejection::SoftwareVcpus { .. }
+        )
+    };
+    error.with_fix(match rejections.iter().all(is_size) {
+        true => "choose a smaller size, or migrate the VM to a node where it fits: `godwit vm set --migrate` does that",
+        false => "use a volume or network that the VM's node has, or migrate the VM first",
+    })
+}

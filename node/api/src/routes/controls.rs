@@ -1,0 +1,196 @@
+//! Everyday operations on a VM: reboot, reset, pause, resume, rename, delete protection and the serial log.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{self, RenameGuest, SerialLog, SetDeleteProtection};
+use godwit_proto::cluster::{
+    self, Applied, Command, Guest, GuestCommand, GuestControl, ObjectRef, ObservedState, RunIntent,
+};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{
+    AlreadyExists, Conflict, Console, FeatureLevel, InUse, NodeNotReady, PeerProtocol, WrongState,
+};
+use godwit_proto::id::Epoch;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::super::error::ApiError;
+use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
+use super::super::find;
+use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::openapi::{Routes, answers, changes};
+use super::super::response::json;
+use super::super::service::{Api, Decision};
+
+/// Query parameters for reading a serial log. Without them, the response has the end of the log.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct LogQuery {
+    /// The `epoch` of the previous response. If the VM has a new log by now, the response has its beginning.
+    epoch: Option<u64>,
+    /// The `offset` of the previous response.
+    offset: Option<u64>,
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    let about = |id, summary| {
+        changes::<api::Guest>(id, summary).fails(&[Conflict, WrongState, FeatureLevel, InUse])
+    };
+    routes
+        .post("/v1/guests/{guest}/reboot", reboot, about("rebootGuest", "Shuts a VM down gracefully, and starts it again."))
+        .note("The VM has `rebooting` until it has shut down. It starts with its pending change applied.")
+        .post("/v1/guests/{guest}/reset", reset, about("resetGuest", "Resets a running VM immediately, like a reset button."))
+        .note("The VM keeps its process, and its pending change stays pending. Each request resets it, also with the same `Idempotency-Key`.")
+        .fails(&[NodeNotReady, PeerProtocol])
+        .post("/v1/guests/{guest}/pause", pause, about("pauseGuest", "Stops the vCPUs of a running VM."))
+        .note("The VM's `state` shows when it is paused. It stays paused when it migrates, but not when it restarts.")
+        .post("/v1/guests/{guest}/resume", resume, about("resumeGuest", "Resumes a paused VM."))
+        .put("/v1/guests/{guest}/name", rename, about("renameGuest", "Renames a VM."))
+        .note("Its volumes and its existing backups keep their names.")
+        .fails(&[AlreadyExists])
+        .put("/v1/guests/{guest}/delete-protection", protect, about("setDeleteProtection", "Sets whether a VM can be deleted."))
+        .get("/v1/guests/{guest}/serial-log", serial_log, answers::<SerialLog>(200, "showSerialLog", "Reads the serial output of a running VM.").reads())
+        .note("A response has at most 256 KiB of output. The log begins again when the VM starts or migrates.")
+        .fails(&[WrongState, Console, FeatureLevel, NodeNotReady, PeerProtocol])
+}
+
+async fn commit(
+    api: &Api,
+    asked: &ChangeRequest,
+    name: &str,
+    control: GuestControl,
+) -> Result<Response, ApiError> {
+    let applied = api.commit(asked, 0, |state| {
+        let guest = find::guest(state, name)?;
+        Ok(Decision::again(Command::Guest(GuestCommand::Control {
+            guest: guest.id,
+            control: Box::new(control.clone()),
+            expected: Some(guest.meta.revision),
+        })))
+    });
+    let applied = applied.await?;
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+}
+
+async fn reboot(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    commit(&api, &requester.request(&()), &name, GuestControl::Reboot).await
+}
+
+async fn pause(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    commit(&api, &requester.request(&()), &name, GuestControl::Pause).await
+}
+
+async fn resume(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    commit(&api, &requester.request(&()), &name, GuestControl::Resume).await
+}
+
+async fn rename(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<RenameGuest>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    commit(&api, &asked, &name, GuestControl::Rename(request.name)).await
+}
+
+async fn protect(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetDeleteProtection>,
+) -> Result<Response, ApiError> {
+    let control = GuestControl::Protect(request.enabled);
+    commit(&api, &requester.request(&request), &name, control).await
+}
+
+async fn reset(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
+    api.refresh(false).await?;
+    let (guest, revision) = api.look(|state| {
+        let guest = find::guest(state, &name)?;
+        check_on_node(state, guest, "resetting a VM")?;
+        check_resettable(state, guest).map(|()| (guest.id, guest.meta.revision))
+    })?;
+    api.cluster.reset_guest(guest).await?;
+    // A reset changes nothing in the cluster state, but its response is that of the other operations.
+    let object = ObjectRef::Guest(guest);
+    let applied = Applied { revision, object };
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+}
+
+fn check_resettable(state: &State, guest: &Guest) -> Result<(), CodedError> {
+    let mut jobs = state.unfinished_jobs();
+    let (found, fix) = if state.migration_of(guest).is_some() || state.follows(guest.id).is_some() {
+        ("is being migrated", "wait for the migration to finish")
+    } else if guest.intent == RunIntent::Stopped || guest.controls.is_rebooting {
+        ("is shutting down", "wait, or use `godwit vm stop --force`")
+    } else if guest.controls.is_paused {
+        ("is paused", "resume it with `godwit vm resume`")
+    } else if guest.observed.state != ObservedState::Running {
+        ("has not been reported as running", "see `godwit vm show`")
+    } else if jobs.any(|job| job.task.guest() == Some(guest.id)) {
+        (
+            "has an unfinished job",
+            "wait for it, or cancel it with `godwit job cancel`",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(CodedError::new(WrongState, format!("VM {} {found}", guest.meta.name)).with_fix(fix))
+}
+
+async fn serial_log(
+    api: Api,
+    Name(name): Name,
+    Query(query): Query<LogQuery>,
+) -> Result<Response, ApiError> {
+    if query.epoch.is_some() != query.offset.is_some() {
+        return Err(ApiError::invalid("epoch and offset must be used together"));
+    }
+    api.refresh(false).await?;
+    let guest = api.look(|state| {
+        let guest = find::guest(state, &name)?;
+        check_on_node(state, guest, "reading the serial log").map(|()| guest.id)
+    })?;
+    let after = query.epoch.map(Epoch::new).zip(query.offset);
+    let log = api.cluster.serial_log(guest, after).await?;
+    Ok(json(StatusCode::OK, &log))
+}
+
+/// Checks that the VM has a node that knows the request. An older node would only close the connection.
+fn check_on_node(state: &State, guest: &Guest, action: &str) -> Result<(), CodedError> {
+    let level = cluster::FeatureLevel::COMMITTED;
+    if state.feature_level() < level {
+        let text = format!("{action} requires feature level {level} on every node");
+        return Err(CodedError::new(FeatureLevel, text)
+            .with_fix("upgrade and start all nodes (`godwit doctor` lists them), then try again"));
+    }
+    if guest.ownership.hosts().next().is_none() {
+        let name = &guest.meta.name;
+        let text = format!("VM {name} is not running, which {action} requires");
+        return Err(CodedError::new(WrongState, text)
+            .with_fix(format!("start it with `godwit vm start {name}`")));
+    }
+    Ok(())
+}

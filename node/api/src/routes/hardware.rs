@@ -1,0 +1,346 @@
+//! Changes the hardware of a running or stopped VM: its size, options, disks and NICs.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_control_plane::state::State;
+use godwit_proto::api::{
+    self, Disk, Hardware, NewDisk, NewNetworkCard, RemoveDevice, SetGuestAgent, SetNic, SetSize,
+};
+use godwit_proto::cluster::{self, Guest, Volume, VolumeAttachment};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{
+    AlreadyExists, Conflict, FeatureLevel, InUse, LimitReached, NoRoomForNodeLoss, NodeNotReady,
+    NotFound, RequestInvalid, Unschedulable, WrongState,
+};
+use godwit_proto::device::Queues;
+use godwit_proto::guest::DiskSpec;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::super::edit::{Edit, has_device};
+use super::super::error::ApiError;
+use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
+use super::super::idempotency::{ChangeRequest, Requester};
+use super::super::openapi::{Routes, changes};
+use super::super::service::{Api, Decision, ForceQuery};
+use super::super::{new_hardware, nics, view};
+use super::replicas;
+
+const PENDING: &str = "A running VM has the change once its `pending` is absent. While `pending.status` is `applying`, its node \
+    is at work. Any other status says why the change is not in effect.";
+
+/// Query parameters for removing a device.
+#[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RemoveQuery {
+    /// Remove the boot disk or the UEFI variables disk of a stopped VM.
+    #[serde(default)]
+    force: bool,
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    let about = |id, summary| {
+        changes::<api::Guest>(id, summary).note(PENDING).fails(&[
+            Conflict,
+            WrongState,
+            FeatureLevel,
+            NodeNotReady,
+            InUse,
+            Unschedulable,
+            NoRoomForNodeLoss,
+        ])
+    };
+    routes
+        .put(
+            "/v1/guests/{guest}/size",
+            set_size,
+            about(
+                "setGuestSize",
+                "Changes a VM's vCPU count, memory size or queues.",
+            ),
+        )
+        .put(
+            "/v1/guests/{guest}/hardware",
+            set_options,
+            about(
+                "setGuestHardware",
+                "Changes a VM's hot plug, balloon, watchdog or system UUID.",
+            ),
+        )
+        .put(
+            "/v1/guests/{guest}/nic",
+            set_nic,
+            about("setGuestNic", "Changes the filters of a VM's NIC."),
+        )
+        .put(
+            "/v1/guests/{guest}/agent",
+            set_agent,
+            about(
+                "setGuestAgent",
+                "Adds or removes a VM's guest agent channel.",
+            ),
+        )
+        .post(
+            "/v1/guests/{guest}/disks",
+            add_disk,
+            about("addGuestDisk", "Adds a disk or a CD-ROM to a VM."),
+        )
+        .fails(&[AlreadyExists])
+        .post(
+            "/v1/guests/{guest}/networks",
+            add_nic,
+            about("addGuestNic", "Adds a NIC to a VM."),
+        )
+        .fails(&[AlreadyExists, LimitReached])
+        .post(
+            "/v1/guests/{guest}/remove-device",
+            remove_device,
+            about(
+                "removeGuestDevice",
+                "Removes a disk, a CD-ROM or a NIC from a VM. A volume is kept.",
+            ),
+        )
+        .post(
+            "/v1/guests/{guest}/eject",
+            eject,
+            about(
+                "ejectGuest",
+                "Removes all CD-ROMs from a VM. Their volumes are kept.",
+            ),
+        )
+        .delete(
+            "/v1/guests/{guest}/pending",
+            cancel,
+            about(
+                "cancelGuestChange",
+                "Cancels the part of a VM's change that is not in effect.",
+            ),
+        )
+}
+
+async fn commit(
+    api: &Api,
+    asked: &ChangeRequest,
+    force: ForceQuery,
+    decide: impl Fn(&State) -> Result<Decision, CodedError>,
+) -> Result<Response, ApiError> {
+    let applied = api.commit(asked, 0, |state| {
+        let Decision { command, again } = decide(state)?;
+        let command = force.apply(command);
+        Ok(Decision { command, again })
+    });
+    let applied = applied.await?;
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
+}
+
+async fn set_size(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    Query(force): Query<ForceQuery>,
+    Json(request): Json<SetSize>,
+) -> Result<Response, ApiError> {
+    commit(&api, &requester.request(&request), force, |state| {
+        let mut edit = Edit::of(state, &name)?;
+        let wanted = &mut edit.wanted;
+        wanted.vcpus = request.vcpus.unwrap_or(wanted.vcpus);
+        wanted.memory_bytes = request.memory_bytes.unwrap_or(wanted.memory_bytes);
+        wanted.queues = request.queues.map_or(wanted.queues, Queues::requested);
+        edit.decide(request.revision)
+    })
+    .await
+}
+
+async fn set_options(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<Hardware>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    commit(&api, &asked, ForceQuery::default(), |state| {
+        let mut edit = Edit::of(state, &name)?;
+        edit.wanted.hardware = new_hardware::over(&request, edit.wanted.hardware)?;
+        edit.decide(None)
+    })
+    .await
+}
+
+async fn set_nic(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetNic>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    commit(&api, &asked, ForceQuery::default(), |state| {
+        let mut edit = Edit::of(state, &name)?;
+        nics::change(state, &mut edit.wanted.networks, &request)?;
+        edit.decide(request.revision)
+    })
+    .await
+}
+
+async fn set_agent(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetGuestAgent>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    commit(&api, &asked, ForceQuery::default(), |state| {
+        let mut edit = Edit::of(state, &name)?;
+        edit.wanted.guest_agent = request.enabled;
+        edit.decide(None)
+    })
+    .await
+}
+
+async fn add_disk(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    Query(force): Query<ForceQuery>,
+    Json(request): Json<NewDisk>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    if api.look(|state| asked.done(0, state))?.is_none() {
+        replicas::check_new_disk(&api, &name, &request.volume).await?;
+    }
+    commit(&api, &asked, force, |state| {
+        let mut edit = Edit::of(state, &name)?;
+        let numbering = match request.cdrom {
+            true => (Disk::CDROM, 0),
+            // The first disk may have another name, such as `system`.
+            false => ("disk", boot_disk(edit.guest).is_some().into()),
+        };
+        let id = edit.new_id(request.id.as_deref(), numbering)?;
+        if request.cdrom && !Disk::is_cdrom(&id) {
+            let text = "the id of a CD-ROM must be cdrom followed by a number";
+            return Err(CodedError::new(RequestInvalid, text).with_fix("omit the ID"));
+        }
+        if id == DiskSpec::UEFI_VARIABLES && edit.is_live() {
+            let text = "the UEFI variables disk cannot be added to a running VM";
+            return Err(CodedError::new(WrongState, text).with_fix("stop the VM first"));
+        }
+        edit.request_slot(&id, request.slot)?;
+        edit.wanted.volumes.push(VolumeAttachment {
+            id,
+            volume: state.resolve::<Volume>(&request.volume)?.id,
+            read_only: request.read_only || request.cdrom,
+        });
+        edit.decide(None)
+    })
+    .await
+}
+
+async fn add_nic(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    Query(force): Query<ForceQuery>,
+    Json(request): Json<NewNetworkCard>,
+) -> Result<Response, ApiError> {
+    commit(&api, &requester.request(&request), force, |state| {
+        let mut edit = Edit::of(state, &name)?;
+        let id = edit.new_id(request.id.as_deref(), ("net", 0))?;
+        edit.request_slot(&id, request.slot)?;
+        edit.wanted.networks.push(nics::add(state, id, &request)?);
+        edit.decide(None)
+    })
+    .await
+}
+
+async fn remove_device(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    Query(query): Query<RemoveQuery>,
+    Json(request): Json<RemoveDevice>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    commit(&api, &asked, ForceQuery::default(), |state| {
+        let mut edit = Edit::of(state, &name)?;
+        check_removable(edit.guest, &request.id, query.force)?;
+        // If the removal is pending already, this asks the guest again.
+        edit.wanted.volumes.retain(|disk| disk.id != request.id);
+        edit.wanted.networks.retain(|nic| nic.id != request.id);
+        edit.decide(None)
+    })
+    .await
+}
+
+fn check_removable(guest: &Guest, id: &str, force: bool) -> Result<(), CodedError> {
+    let name = &guest.meta.name;
+    if !has_device(&guest.template, id) {
+        let id: String = id.chars().take(cluster::limits::MAX_NAME_BYTES).collect();
+        let text = format!("VM {name} has no disk or NIC {id:?}");
+        return Err(
+            CodedError::new(NotFound, text).with_fix(format!("`godwit vm show {name}` lists them"))
+        );
+    }
+    let role = match boot_disk(guest) {
+        Some(disk) if disk.id == id => "is the boot disk",
+        _ if id == DiskSpec::UEFI_VARIABLES => "holds the UEFI variables",
+        _ => return Ok(()),
+    };
+    let fix = match (guest.ownership.hosts().next(), force) {
+        (None, true) => return Ok(()),
+        (None, false) => "use --force to remove it anyway",
+        (Some(_), _) => "stop the VM, and use --force",
+    };
+    Err(CodedError::new(WrongState, format!("{id} {role} of VM {name}")).with_fix(fix))
+}
+
+fn boot_disk(guest: &Guest) -> Option<&VolumeAttachment> {
+    let mut disks = guest.template.volumes.iter();
+    disks.find(|disk| !view::is_cdrom(disk) && disk.id != DiskSpec::UEFI_VARIABLES)
+}
+
+async fn eject(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&());
+    commit(&api, &asked, ForceQuery::default(), |state| {
+        let mut edit = Edit::of(state, &name)?;
+        if !edit.guest.template.volumes.iter().any(view::is_cdrom) {
+            let text = format!("VM {} has no CD-ROM", edit.guest.meta.name);
+            return Err(CodedError::new(WrongState, text));
+        }
+        edit.wanted.volumes.retain(|disk| !view::is_cdrom(disk));
+        match state.feature_level() < cluster::FeatureLevel::COMMITTED {
+            // Older nodes cannot read slots, so with them the remaining devices move up.
+            true => Ok(edit.update(None)),
+            false => edit.decide(None),
+        }
+    })
+    .await
+}
+
+async fn cancel(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    _: NoBody,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&());
+    // What the VM has already needs no capacity that it does not have.
+    commit(&api, &asked, ForceQuery { force: true }, |state| {
+        let mut edit = Edit::of(state, &name)?;
+        if edit.guest.controls.change.is_none() {
+            let text = format!("VM {} has no pending change", edit.guest.meta.name);
+            return Err(CodedError::new(WrongState, text));
+        }
+        edit.wanted = edit.guest.template.clone();
+        edit.decide(None)
+    })
+    .await
+}

@@ -1,0 +1,121 @@
+//! Everyday operations on a VM.
+
+use godwit_proto::cluster::ObservedState;
+use serde_json::{Value, json};
+
+use super::World;
+
+#[tokio::test]
+async fn only_a_vm_that_runs_undisturbed_can_be_reset() {
+    let world = World::with_web(true).await;
+    let is_rejected = async |problem: &str| {
+        let error = world
+            .web("POST reset", Value::Null)
+            .await
+            .refused(409, 24)
+            .error();
+        assert!(error.contains(problem), "{error}");
+    };
+    assert_eq!(
+        world.changed("POST reset", Value::Null).await["name"],
+        "web"
+    );
+    assert_eq!(
+        world.changed("POST pause", Value::Null).await["pause_requested"],
+        true
+    );
+    is_rejected("is paused").await;
+    assert!(world.changed("POST resume", Value::Null).await["pause_requested"].is_null());
+    assert_eq!(
+        world.changed("POST reboot", Value::Null).await["rebooting"],
+        true
+    );
+    is_rejected("is shutting down").await;
+    world.fake.report("web", ObservedState::Stopped);
+    is_rejected("not been reported as running").await;
+    world.fake.report("web", ObservedState::Running);
+    world.web("POST migrate", json!({})).await.ok();
+    is_rejected("is being migrated").await;
+}
+
+#[tokio::test]
+async fn a_stopped_vm_and_an_old_cluster_say_what_an_operation_needs() {
+    let (stopped, old) = (World::with_web(false).await, World::new());
+    old.post("/v1/guests", json!({"name": "web"})).await.ok();
+    for request in [
+        "POST reboot",
+        "POST reset",
+        "POST pause",
+        "POST resume",
+        "GET serial-log",
+    ] {
+        let error = stopped
+            .web(request, Value::Null)
+            .await
+            .refused(409, 24)
+            .error();
+        assert!(error.contains("is not running"), "{error}");
+    }
+    for request in ["POST reset", "GET serial-log"] {
+        old.web(request, Value::Null).await.refused(409, 80);
+    }
+}
+
+#[tokio::test]
+async fn the_serial_log_is_read_from_its_end_or_from_a_position() {
+    let world = World::with_web(true).await;
+    let read = async |query: &str| {
+        world
+            .web(&format!("GET serial-log{query}"), Value::Null)
+            .await
+    };
+    assert_eq!(read("").await.ok()["text"], "from 0\n");
+    let part = json!({"text": "from 7\n", "epoch": 3, "offset": 7});
+    assert_eq!(read("?epoch=3&offset=7").await.ok(), part);
+    for query in ["?epoch=3", "?offset=7", "?epoch=3&offset=-1", "?tail=1"] {
+        read(query).await.refused(400, 65);
+    }
+}
+
+#[tokio::test]
+async fn a_rename_can_be_resent_after_the_old_name_has_gone_to_another_vm() {
+    let world = World::with_web(false).await;
+    let rename = async || {
+        let body = r#"{"name": "www"}"#;
+        world
+            .with_body("PUT", "/v1/guests/web/name", body, Some("key"))
+            .await
+            .ok()
+    };
+    let renamed = rename().await;
+    assert_eq!(renamed["object"]["name"], "www");
+    world.post("/v1/guests", json!({"name": "web"})).await.ok();
+    assert_eq!(rename().await["id"], renamed["id"]);
+    world
+        .web("PUT name", json!({"name": "www"}))
+        .await
+        .refused(409, 61);
+    world
+        .web("PUT name", json!({"name": "W W"}))
+        .await
+        .refused(400, 65);
+}
+
+#[tokio::test]
+async fn a_protected_vm_cannot_be_deleted() {
+    let world = World::with_web(false).await;
+    let vm = world
+        .changed("PUT delete-protection", json!({"enabled": true}))
+        .await;
+    assert_eq!(vm["delete_protection"], true);
+    let error = world
+        .delete("/v1/guests/web")
+        .await
+        .refused(409, 24)
+        .error();
+    assert!(error.contains("--protect off"), "{error}");
+    world
+        .changed("PUT delete-protection", json!({"enabled": false}))
+        .await;
+    world.delete("/v1/guests/web").await.ok();
+}

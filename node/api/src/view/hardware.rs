@@ -1,0 +1,155 @@
+//! A VM's optional hardware, and its pending change.
+
+use godwit_proto::api::{Hardware, PendingChange, PendingStatus};
+use godwit_proto::cluster::{ChangeStatus, Guest, GuestTemplate};
+use godwit_proto::device::Queues;
+use godwit_system::size::bytes;
+
+use super::is_cdrom;
+
+/// The options, with the maxima that a running VM has got.
+pub(super) fn hardware(template: &GuestTemplate) -> Hardware {
+    let mut shown = Hardware::from(template.hardware);
+    if let Some(headroom) = template.hardware.headroom {
+        shown.max_vcpus = Some(headroom.max_vcpus);
+        shown.max_memory_bytes = Some(headroom.max_memory_bytes());
+    }
+    shown
+}
+
+pub(super) fn pending(guest: &Guest) -> Option<PendingChange> {
+    let change = guest.controls.change.as_ref()?;
+    let (now, wanted) = (&guest.template, &change.wanted);
+    let (status, reason) = match &change.status {
+        ChangeStatus::Applying => (
+            PendingStatus::Applying,
+            "the VM's node is applying it".into(),
+        ),
+        ChangeStatus::AwaitsGuest(text) => (PendingStatus::AwaitsGuest, text.clone()),
+        ChangeStatus::NeedsRestart => (PendingStatus::NeedsRestart, restart_reason(now, wanted)),
+        ChangeStatus::Failed(text) => (PendingStatus::Failed, text.clone()),
+    };
+    let removed = removed(now, wanted);
+    let removals = removed
+        .iter()
+        .map(|(kind, id)| format!("remove {kind} {id}"));
+    Some(PendingChange {
+        status,
+        reason,
+        changes: settings(now, wanted).into_iter().chain(removals).collect(),
+        vcpus: wanted.vcpus,
+        memory_bytes: wanted.memory_bytes,
+        remove: removed.iter().map(|(_, id)| (*id).to_owned()).collect(),
+    })
+}
+
+fn restart_reason(now: &GuestTemplate, wanted: &GuestTemplate) -> String {
+    let is_resized = (now.vcpus, now.memory_bytes) != (wanted.vcpus, wanted.memory_bytes);
+    let limit = match now.hardware.headroom {
+        None if is_resized || !removed(now, wanted).is_empty() => {
+            "the VM was started without hot plug".into()
+        }
+        Some(room) if wanted.vcpus > room.max_vcpus => {
+            format!(
+                "the VM was started with a maximum of {} vCPUs",
+                room.max_vcpus
+            )
+        }
+        Some(room) if wanted.memory_bytes > room.max_memory_bytes() => {
+            let most = bytes(room.max_memory_bytes());
+            format!("the VM was started with a maximum of {most}")
+        }
+        Some(room) if wanted.memory_bytes < room.boot_memory_bytes => {
+            let least = bytes(room.boot_memory_bytes);
+            format!("the {least} that the VM was started with cannot be removed")
+        }
+        _ => return "it needs a restart".into(),
+    };
+    format!("it needs a restart, because {limit}")
+}
+
+/// The kinds and IDs of the devices that `wanted` lacks. It has none that `now` lacks.
+fn removed<'a>(now: &'a GuestTemplate, wanted: &GuestTemplate) -> Vec<(&'static str, &'a str)> {
+    let disks = now.volumes.iter().map(|disk| {
+        let kind = if is_cdrom(disk) { "CD-ROM" } else { "disk" };
+        (kind, &*disk.id)
+    });
+    let nics = now.networks.iter().map(|nic| ("NIC", &*nic.id));
+    let is_removed = |(_, id): &(&str, &str)| !crate::edit::has_device(wanted, id);
+    disks.chain(nics).filter(is_removed).collect()
+}
+
+/// A phrase for each setting that differs.
+fn settings(now: &GuestTemplate, wanted: &GuestTemplate) -> Vec<String> {
+    let mut phrases = Vec::new();
+    let mut value = |name: &str, show: fn(&GuestTemplate) -> String| {
+        let (old, new) = (show(now), show(wanted));
+        if old != new {
+            phrases.push(format!("change {name} from {old} to {new}"));
+        }
+    };
+    value("vCPUs", |vm| vm.vcpus.to_string());
+    value("memory", |vm| exact(vm.memory_bytes));
+    value("queues", |vm| match vm.queues {
+        Queues::PerVcpu => "auto".into(),
+        queues => queues.count(vm.vcpus).to_string(),
+    });
+    value("the maximum vCPUs", |vm| match vm.hardware.max_vcpus {
+        0 => "the default".into(),
+        most => most.to_string(),
+    });
+    value("the maximum memory", |vm| {
+        match vm.hardware.max_memory_bytes {
+            0 => "the default".into(),
+            most => exact(most),
+        }
+    });
+    value("the minimum memory", |vm| {
+        match vm.hardware.min_memory_bytes {
+            0 => "none".into(),
+            least => exact(least),
+        }
+    });
+    value("the UUID", |vm| match vm.hardware.uuid {
+        None => "the VM's ID".into(),
+        Some(uuid) => uuid.to_string(),
+    });
+    let mut switch = |name: &str, old: bool, new: bool| {
+        if old != new {
+            phrases.push(format!("turn {} {name}", if new { "on" } else { "off" }));
+        }
+    };
+    switch("hot plug", now.hardware.hot_plug, wanted.hardware.hot_plug);
+    switch("the balloon", now.hardware.balloon, wanted.hardware.balloon);
+    switch(
+        "the watchdog",
+        now.hardware.watchdog,
+        wanted.hardware.watchdog,
+    );
+    switch("the guest agent", now.guest_agent, wanted.guest_agent);
+    for new in &wanted.networks {
+        if let Some(old) = now.networks.iter().find(|old| old.id == new.id) {
+            let (id, old, new) = (&new.id, old.filter, new.filter);
+            switch(
+                &format!("anti-spoofing of {id}"),
+                old.anti_spoofing,
+                new.anti_spoofing,
+            );
+            switch(
+                &format!("host isolation of {id}"),
+                old.host_isolation,
+                new.host_isolation,
+            );
+        }
+    }
+    phrases
+}
+
+/// A size without rounding, so that different sizes never look the same.
+fn exact(size: u64) -> String {
+    match size.trailing_zeros() {
+        30.. => format!("{} GiB", size >> 30),
+        20.. => format!("{} MiB", size >> 20),
+        _ => format!("{size} bytes"),
+    }
+}
