@@ -36,6 +36,11 @@ impl Confirm {
     }
 }
 
+/// Asks a person at a terminal about something optional. Without a terminal, the answer is no.
+pub(super) fn agrees(question: &str) -> bool {
+    MustConfirm { yes: false }.ask(question).is_ok()
+}
+
 fn is_yes(answer: &str) -> bool {
     ["y", "yes"].contains(&&*answer.trim().to_lowercase())
 }

@@ -138,7 +138,10 @@ impl Managed for Image {
                 name,
                 follow_backing,
                 ..
-            } => import(session, from, name.as_deref(), *follow_backing),
+            } => {
+                let (image, line) = import(session, from, name.as_deref(), *follow_backing)?;
+                session.done(&image, &line)
+            }
         }
     }
 }
@@ -181,12 +184,13 @@ fn facts(image: &Image) -> Facts {
         .add("age", age(image.created))
 }
 
-fn import(
+/// Returns the response, and a line that reports it.
+pub(super) fn import(
     session: &mut Session,
     from: &str,
     name: Option<&str>,
     follow_backing: bool,
-) -> Result<(), CodedError> {
+) -> Result<(Written<Value>, String), CodedError> {
     let usage = |text: &str, fix: String| CodedError::new(ErrorCode::Usage, text).with_fix(fix);
     let scheme = from.split_once("://").map(|(scheme, _)| scheme);
     let guessed = name_of(from);
@@ -214,7 +218,8 @@ fn import(
         .say(&format!("{from}: {}", opened.content.line()));
     let cd = opened.startup_of_cd();
     let (disk, size) = opened.into_raw(&name, shows)?;
-    upload(session, &name, from, (disk, size), cd)
+    let image = upload(session, &name, from, (disk, size), cd)?;
+    Ok((image, format!("imported image {name}, {}", bytes(size))))
 }
 
 /// Called before an image is read, which can take long.
@@ -239,7 +244,7 @@ fn upload(
     from: &str,
     (mut disk, size): (File, u64),
     cd: Option<Startup>,
-) -> Result<(), CodedError> {
+) -> Result<Written<Value>, CodedError> {
     let shows = session.output.shows_progress();
     let (startup, mut provisioning) = match cd {
         Some(_) => (cd, Provisioning::default()),
@@ -270,7 +275,7 @@ fn upload(
     clear(shows);
     let image: Written<Value> = parse(imported?.raw().clone())?;
     session.warn(&image.warnings);
-    session.done(&image, &format!("imported image {name}, {}", bytes(size)))
+    Ok(image)
 }
 
 fn told(startup: Startup) -> &'static str {

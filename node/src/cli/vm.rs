@@ -1,21 +1,32 @@
 //! `godwit vm`: guests of the cluster.
 
 mod backup_status;
+mod control;
 mod create;
 mod delete;
+mod disk;
 mod eject;
 mod forward;
 mod from_image;
+mod hardware;
+mod iso;
+mod logs;
 mod migrate;
 mod new_volumes;
+mod nic;
+mod outcome;
+mod resize;
 mod screen;
+mod selection;
 mod set;
 mod snapshot;
 mod ssh;
 mod ssh_user;
 mod stop;
 mod tuning;
+mod wait;
 mod wait_for_port;
+mod watch;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -36,6 +47,7 @@ use self::eject::Eject;
 use self::forward::Forward;
 use self::migrate::{Forecast, Migrate};
 use self::screen::Screen;
+use self::selection::Selection;
 use self::set::Set;
 use self::ssh::Ssh;
 use self::stop::Stop;
@@ -86,10 +98,10 @@ enum Command {
     },
     /// Show a VM
     Show(Name),
-    /// Start a VM and wait until it is running
+    /// Start VMs and wait until they are running
     Start {
         #[command(flatten)]
-        guest: Name,
+        guests: Selection,
         /// Node to start the VM on (name or ID) [default: chosen by the scheduler]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
@@ -103,7 +115,19 @@ enum Command {
         wait: Wait,
     },
     Stop(Stop),
-    Set(Set),
+    #[command(flatten)]
+    Controls(control::ControlCommand),
+    Wait(wait::WaitFor),
+    Set(Box<Set>),
+    /// Add, remove, grow and list the disks of a running or stopped VM
+    #[command(subcommand)]
+    Disk(disk::DiskCommand),
+    /// Add, remove and list the NICs of a running or stopped VM
+    #[command(subcommand)]
+    Nic(nic::NicCommand),
+    /// Insert and eject ISO images
+    #[command(subcommand)]
+    Iso(iso::IsoCommand),
     Eject(Eject),
     #[command(visible_alias = "rm")]
     Delete(Delete),
@@ -115,6 +139,7 @@ enum Command {
         #[arg(long)]
         r#virtio: bool,
     },
+    Logs(logs::Logs),
     Screen(Screen),
     Ssh(Ssh),
     Forward(Forward),
@@ -158,19 +183,25 @@ impl Vm {
                 })
             }
             Command::Start {
-                guest,
+                guests,
                 node,
                 force,
                 make_room,
                 wait,
             } => {
                 let node = session.find_given::<Node>(node.as_deref())?;
-                let guest = guest.find(session, Purpose::Use)?;
-                let started = start(session, &guest, node, *force, *make_room)?;
-                tell_started(session, &started, *wait)
+                guests.each(session, Purpose::Use, |session, guest| {
+                    let started = start(session, guest, node.clone(), *force, *make_room)?;
+                    tell_started(session, &started, *wait)
+                })
             }
             Command::Stop(stop) => stop.run(session),
+            Command::Controls(command) => command.run(session),
+            Command::Wait(wait) => wait.run(session),
             Command::Set(set) => set.run(session),
+            Command::Disk(command) => command.run(session),
+            Command::Nic(command) => command.run(session),
+            Command::Iso(command) => command.run(session),
             Command::Eject(eject) => eject.run(session),
             Command::Delete(delete) => delete.run(session),
             Command::Console { guest, r#virtio } => {
@@ -181,6 +212,7 @@ impl Vm {
                 let guest = guest.find(session, Purpose::Use)?;
                 console::attach(&session.client, &guest, channel)
             }
+            Command::Logs(logs) => logs.run(session),
             Command::Screen(screen) => screen.run(session, &self.reach),
             Command::Ssh(ssh) => ssh.run(session, &self.reach),
             Command::Forward(forward) => forward.run(session, &self.reach),
@@ -303,7 +335,7 @@ fn state(guest: &Guest) -> String {
             format!("{state}, upgrading")
         }
         _ if guest.moving.is_some() => format!("{state}, migrating"),
-        _ => state.into(),
+        _ => format!("{state}{}", hardware::status(guest)),
     }
 }
 
@@ -374,7 +406,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
         (None, Some(_)) => "",
         (None, None) => "built-in test guest",
     };
-    let usage = guest.usage.as_ref();
+    let (usage, pending) = (guest.usage.as_ref(), guest.pending.as_ref());
     let facts = Facts::default()
         .add("name", &guest.name)
         .add("id", &guest.id)
@@ -399,6 +431,13 @@ fn facts(guest: &Guest, agent: &str) -> String {
         .add("accel", guest.processor.map_or("", Processor::name))
         .add("memory", bytes(guest.memory_bytes))
         .add("usage", guest.usage.as_ref().map_or_else(String::new, uses))
+        .add("in guest", hardware::guest_memory(guest))
+        .add(
+            "pending",
+            pending.map_or_else(String::new, |change| hardware::pending(change, "\n")),
+        )
+        .add("hardware", hardware::describe(&guest.hardware))
+        .add("uuid", guest.hardware.uuid.as_deref().unwrap_or(""))
         .add("firmware", firmware.map_or("", shown_firmware))
         .add("kernel", kernel)
         .add("initrd", boot.initrd.as_deref().unwrap_or(""))
@@ -429,6 +468,14 @@ fn facts(guest: &Guest, agent: &str) -> String {
         )
         .add("failover", failover(guest))
         .add("protected", protection(guest))
+        .add(
+            "deletion",
+            if guest.delete_protection {
+                "blocked"
+            } else {
+                ""
+            },
+        )
         .add("backup", backup_status::describe(guest))
         .add("agent", agent)
         .add("labels", labels(&guest.labels))

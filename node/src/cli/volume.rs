@@ -34,7 +34,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const LONGEST: Duration = Duration::from_secs(60);
 
 /// The longest time that a node may take to fetch and copy an image.
-const LONGEST_COPY: Duration = Duration::from_hours(6);
+pub(super) const LONGEST_COPY: Duration = Duration::from_hours(6);
 
 /// Manage volumes, the virtual disks stored in pools
 #[derive(Args, Debug)]

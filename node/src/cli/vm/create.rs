@@ -8,11 +8,13 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use godwit_client::parse;
 use godwit_proto::api::{
-    Boot, Cpu, CreateGuest, Failover, Guest, HugePages, LabelMap, NewDisk, NewNetworkCard, Node,
+    Boot, Cpu, CreateGuest, Failover, Guest, Hardware, HugePages, LabelMap, NewDisk,
+    NewNetworkCard, Node, Written,
 };
 use godwit_proto::cluster::{Protocol, PublishedPort};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::Kernel;
+use serde_json::Value;
 
 use super::super::guest_args::{
     Assignment, HugePagesArg, one_line, parse_queues, parse_slot, split_commas,
@@ -21,6 +23,7 @@ use super::super::replica_text::report_pending_protection;
 use super::super::session::Session;
 use super::super::waiting::Wait;
 use super::from_image::{self, FromImage};
+use super::hardware::HardwareArgs;
 use super::new_volumes;
 use super::set::parse_switch;
 use super::stop::{grace_label, parse_grace};
@@ -100,6 +103,11 @@ pub(super) struct Create {
     /// Omit the virtio entropy device
     #[arg(long)]
     no_rng: bool,
+    #[command(flatten)]
+    hardware: HardwareArgs,
+    /// System UUID that the guest sees [default: the VM's ID]
+    #[arg(long, value_name = "UUID")]
+    uuid: Option<String>,
     /// VM label, which placement rules can match; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<Assignment>,
@@ -159,7 +167,13 @@ impl Create {
         let node = request.node.take_if(|_| self.make_room);
         request.start &= !self.make_room;
         let made = session.change(session.client.create(&request).force(self.force));
-        let mut made = parse(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
+        let mut made: Written<Value> =
+            parse(made.inspect_err(|_| new_volumes::delete(session, &volumes))?)?;
+        if self.hardware.protect == Some(true) {
+            let protected = session.change(session.client.set_delete_protection(&made.id, true));
+            let failed = format!("VM {} was created but not protected", self.name);
+            made = parse(protected.map_err(|error| error.causing(failed))?)?;
+        }
         if self.make_room {
             made = start(session, &self.name, node, self.force, true).map_err(|mut error| {
                 error.message = format!(
@@ -235,6 +249,10 @@ impl Create {
             networks: self.nets.iter().map(|net| net.0.clone()).collect(),
             queues: self.queues,
             guest_agent: self.guest_agent,
+            hardware: Hardware {
+                uuid: self.uuid.clone(),
+                ..self.hardware.request()
+            },
             rng: !self.no_rng,
             node_selector: map(&self.node_selector),
             failover: self.failover.0,
@@ -242,7 +260,6 @@ impl Create {
             tuning: self.tuning.request(),
             start: !self.no_start,
             node: self.node.clone(),
-            hardware: Default::default(),
         })
     }
 }
@@ -371,7 +388,7 @@ impl FromStr for PublishArg {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct NetArg(NewNetworkCard);
+pub(super) struct NetArg(pub(super) NewNetworkCard);
 
 impl FromStr for NetArg {
     type Err = String;

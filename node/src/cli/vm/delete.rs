@@ -1,7 +1,8 @@
 //! `godwit vm delete`.
 
 use clap::Args;
-use godwit_proto::api::{Guest, Job, JobState, Snapshot};
+use godwit_client::StopMode;
+use godwit_proto::api::{Guest, Intent, Job, JobState, Snapshot};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
@@ -9,24 +10,34 @@ use super::super::confirm::Confirm;
 use super::super::find::Purpose;
 use super::super::session::Session;
 use super::super::volume::erase;
-use super::Name;
+use super::selection::Selection;
+use super::{LONGEST, watch};
 
-/// Delete a stopped VM; its volumes are kept unless --volumes is given
+/// Delete stopped VMs; their volumes are kept unless --volumes is given
 #[derive(Args, Debug)]
 pub(super) struct Delete {
     #[command(flatten)]
-    guest: Name,
+    guests: Selection,
     /// Also delete the VM's volumes and snapshots, and all data on them
     #[arg(long)]
     volumes: bool,
+    /// Force a running VM off first; this does not override delete protection
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     confirm: Confirm,
 }
 
 impl Delete {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let named = self.guest.find(session, Purpose::End)?;
-        let guest: Guest = session.get(&named)?;
+        self.guests.each(session, Purpose::End, |session, guest| {
+            self.delete(session, guest)
+        })
+    }
+
+    fn delete(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
+        let guest: Guest = session.get(guest)?;
+        check_unprotected(&guest)?;
         let name = &guest.name;
         let names: Vec<_> = guest
             .disks
@@ -50,12 +61,15 @@ impl Delete {
                 false => format!("Delete VM {name}?"),
             },
         )?;
+        if self.force {
+            self.force_off(session, &guest.id)?;
+        }
         if !snapshots.is_empty() {
             delete_snapshots(session, &guest, &snapshots)?;
         }
         let deleted = match self.volumes {
             true => delete_with_volumes(session, &guest)?,
-            false => session.client.delete::<Guest>(&named).raw().wait()?,
+            false => session.client.delete::<Guest>(&guest.id).raw().wait()?,
         };
         let line = match (names.join(", "), self.volumes) {
             (none, _) if none.is_empty() => format!("deleted VM {name}"),
@@ -66,6 +80,58 @@ impl Delete {
         };
         session.done(&deleted, &line)
     }
+
+    /// A VM whose deletion is going to be rejected must keep running.
+    fn force_off(&self, session: &Session, id: &str) -> Result<(), CodedError> {
+        // The prompt may have been open for a long time.
+        let guest = session.client.show::<Guest>(id).wait()?;
+        if guest.intent == Intent::Stopped && guest.node.is_none() {
+            return Ok(());
+        }
+        check_unprotected(&guest)?;
+        check_no_job(session, &guest)?;
+        if !self.volumes && !snapshots_of(session, &guest)?.is_empty() {
+            let text = format!("VM {} has snapshots", guest.name);
+            return Err(CodedError::new(ErrorCode::InUse, text)
+                .with_fix("delete them first, or add --volumes"));
+        }
+        match session.client.stop_guest(id, StopMode::Force).wait() {
+            // It has stopped by itself.
+            Err(error) if error.is_rejected_with(ErrorCode::WrongState) => Ok(()),
+            Err(error) => Err(error.into()),
+            Ok(_) => watch::guest(session, id, LONGEST, |guest| guest.node.is_none()).map(drop),
+        }
+    }
+}
+
+/// The cluster checks this too, but only after the steps that prepare a deletion.
+fn check_unprotected(guest: &Guest) -> Result<(), CodedError> {
+    if guest.delete_protection {
+        let name = &guest.name;
+        let text = format!("VM {name} is protected against deletion");
+        return Err(
+            CodedError::new(ErrorCode::WrongState, text).with_fix(format!(
+                "turn that off with `godwit vm set {name} --protect off`"
+            )),
+        );
+    }
+    Ok(())
+}
+
+fn check_no_job(session: &Session, guest: &Guest) -> Result<(), CodedError> {
+    let jobs = match session.client.list::<Job>().wait() {
+        // The daemon of an earlier release has no such route.
+        Err(error) if error.code() == ErrorCode::NotFound => return Ok(()),
+        jobs => jobs?.items.into_iter(),
+    };
+    let mut jobs = jobs.filter(|job| matches!(job.state, JobState::Queued | JobState::Running));
+    if let Some(job) = jobs.find(|job| job.guest.as_ref().is_some_and(|found| found.id == guest.id))
+    {
+        let text = format!("VM {} is in use by job {}", guest.name, job.name);
+        return Err(CodedError::new(ErrorCode::InUse, text)
+            .with_fix("wait for it, or cancel it with `godwit job cancel`"));
+    }
+    Ok(())
 }
 
 /// A deletion that is rejected must not cost the VM its snapshots. The cluster checks for those last.
@@ -74,14 +140,7 @@ fn delete_snapshots(
     guest: &Guest,
     snapshots: &[Snapshot],
 ) -> Result<(), CodedError> {
-    let jobs = session.client.list::<Job>().wait()?.items.into_iter();
-    let mut jobs = jobs.filter(|job| matches!(job.state, JobState::Queued | JobState::Running));
-    if let Some(job) = jobs.find(|job| job.guest.as_ref().is_some_and(|found| found.id == guest.id))
-    {
-        let text = format!("VM {} is in use by job {}", guest.name, job.name);
-        return Err(CodedError::new(ErrorCode::InUse, text)
-            .with_fix("wait for it, or cancel it with `godwit job cancel`"));
-    }
+    check_no_job(session, guest)?;
     match session.client.delete::<Guest>(&guest.id).wait() {
         Err(error)
             if snapshots.iter().any(|snapshot| {

@@ -1,4 +1,4 @@
-//! `godwit vm eject`.
+//! `godwit vm eject`, which is also `godwit vm iso eject`.
 
 use clap::Args;
 use godwit_proto::api::{Disk, Guest};
@@ -7,36 +7,44 @@ use godwit_proto::codes::CodedError;
 use super::super::find::Purpose;
 use super::super::session::Session;
 use super::super::volume::erase;
+use super::super::waiting::Wait;
 use super::Name;
 use super::new_volumes::is_made_for;
+use super::outcome::Outcome;
 
-/// Eject the ISO images from a stopped VM, and delete the volumes that `vm create --cdrom` created for them
+/// Remove a VM's CD-ROM drives, and delete the volumes that `vm create --cdrom` or `vm iso insert` created for them
 #[derive(Args, Debug)]
 pub(super) struct Eject {
     #[command(flatten)]
     guest: Name,
+    #[command(flatten)]
+    wait: Wait,
 }
 
 impl Eject {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let named = self.guest.find(session, Purpose::End)?;
         let guest: Guest = session.get(&named)?;
-        let ejected = session.client.eject_guest(&named).raw().wait()?;
-        // A volume of another name was made by somebody else, for more than this guest perhaps.
-        let (made, others): (Vec<_>, Vec<_>) = guest
-            .disks
-            .iter()
-            .filter(|disk| disk.cdrom)
-            .map(|disk| &disk.volume)
-            .partition(|volume| is_made_for(&volume.name, &guest.name, Disk::CDROM));
-        for volume in made {
-            erase(session, &volume.id, &volume.name)?;
+        let ejected = session.change(session.client.eject_guest(&guest.id))?;
+        let outcome = Outcome::of(session, ejected, self.wait)?;
+        let (mut kept, mut is_ejected) = (Vec::new(), true);
+        for disk in guest.disks.iter().filter(|disk| disk.cdrom) {
+            let (volume, is_attached) = (&disk.volume, outcome.has(&disk.id));
+            is_ejected &= !is_attached;
+            // A volume of another name may be somebody else's, for more than this VM.
+            if !is_attached && is_made_for(&volume.name, &guest.name, Disk::CDROM) {
+                erase(session, &volume.id, &volume.name)?;
+            } else {
+                kept.push(volume.name.as_str());
+            }
         }
-        let mut line = format!("ejected the CD-ROM from VM {}", guest.name);
-        if !others.is_empty() {
-            let names: Vec<_> = others.iter().map(|volume| &*volume.name).collect();
-            line += &format!("; its volumes are kept: {}", names.join(", "));
+        let mut line = match is_ejected {
+            true => format!("ejected the CD-ROM from VM {}", guest.name),
+            false => format!("the CD-ROM of VM {} is not ejected yet", guest.name),
+        };
+        if !kept.is_empty() {
+            line += &format!("; its volumes are kept: {}", kept.join(", "));
         }
-        session.done(&ejected, &line)
+        outcome.report(session, &line)
     }
 }

@@ -21,7 +21,7 @@ use super::super::seed_args::SeedArgs;
 use super::super::session::{LOOK_EVERY, Session};
 use super::super::text::seconds_since;
 use super::absolute;
-use super::new_volumes::{Place, delete, make, make_for};
+use super::new_volumes::{Place, delete, make_for, make_system};
 use super::ssh_user::{IMAGE_LABEL, USER_LABEL};
 
 /// The memory of a guest that runs a whole distribution, if no size is given, in bytes.
@@ -99,7 +99,7 @@ impl FromImage {
         if !self.cdroms.is_empty() {
             session.output.say(&format!(
                 "`godwit vm screen {guest}` shows its screen; `godwit vm eject {guest}` \
-                 ejects the ISO image once the VM has stopped"
+                 ejects the ISO image"
             ));
         }
     }
@@ -283,7 +283,7 @@ impl FromImage {
                 image: image.map(|image| image.id),
                 ..place.volume(name.clone(), size)
             };
-            add("system".into(), false, make(session, &system)?);
+            add("system".into(), false, make_system(session, system)?);
         }
         if images.seed.is_some() {
             let request = CreateVolume {

@@ -15,10 +15,11 @@ use super::super::session::{LOOK_EVERY, Session, print};
 use super::super::table::Facts;
 use super::super::terms::{Terms, mode_between_hosts};
 use super::super::waiting::{Detach, tell_on_interrupt};
+use super::selection::Selection;
 use super::{Name, explained as explain};
 use godwit_system::size::bytes;
 
-/// Migrate a VM to another node and show the progress
+/// Migrate VMs to another node and show the progress
 ///
 /// Local disks are copied first, unless the target has in-sync replicas of them. --timeout applies separately to that
 /// copy, with a default of one day. A running VM is then live-migrated. A stopped VM stays stopped.
@@ -29,7 +30,7 @@ use godwit_system::size::bytes;
 #[command(mut_arg("mode", mode_between_hosts))]
 pub(super) struct Migrate {
     #[command(flatten)]
-    guest: Name,
+    guests: Selection,
     /// Target node (name or ID) [default: chosen by the scheduler]
     #[arg(long, visible_alias = "to", value_name = "NODE")]
     target: Option<String>,
@@ -44,16 +45,21 @@ pub(super) struct Migrate {
 
 impl Migrate {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let guest = self.guest.find(session, Purpose::Use)?;
+        self.guests.each(session, Purpose::Use, |session, guest| {
+            self.migrate(session, guest)
+        })
+    }
+
+    fn migrate(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
         let target = session.find_given::<Node>(self.target.as_deref())?;
         if self.dry_run {
-            return show_plan(session, &guest, target.as_deref());
+            return show_plan(session, guest, target.as_deref());
         }
         let mut terms = self.terms.told();
         terms.urgent = session.urgency(terms.urgent)?;
         terms.transport = session.transport(terms.transport)?;
         let request = MigrateGuest { target, terms };
-        let migrate = session.client.migrate_guest(&guest, &request);
+        let migrate = session.client.migrate_guest(guest, &request);
         let begun: Written<Value> = migrate.parse_as().wait()?;
         if self.detach.is_detached() {
             let migration = session.object::<Migration>(&begun)?;

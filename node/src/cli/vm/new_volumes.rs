@@ -1,12 +1,15 @@
-//! The volumes that are made for a new guest.
+//! The volumes that are made for a VM.
 
 use godwit_client::parse;
-use godwit_proto::api::{CreateGuest, CreateVolume, Pool, PoolKind, Verdict, Volume, Written};
+use godwit_proto::api::{
+    CreateGuest, CreateVolume, Guest, Pool, PoolKind, Verdict, Volume, Written,
+};
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::super::pool::pool_for;
 use super::super::session::Session;
+use super::super::volume::LONGEST_COPY;
 
 /// The most volumes of one guest that have the same purpose, and so names that are numbered.
 const MOST_NUMBERED: usize = 32;
@@ -44,6 +47,26 @@ impl Place {
             pool: volume.pool.id,
             node: volume.node.map(|node| node.id),
         })
+    }
+
+    /// For an existing VM: in the pool that is `named`, or else in that of its first disk.
+    fn of_guest(
+        session: &mut Session,
+        guest: &Guest,
+        named: Option<&str>,
+    ) -> Result<Self, CodedError> {
+        let (pool, is_local) = match (named, guest.disks.first()) {
+            (None, Some(first)) => {
+                let volume: Volume = session.get(&first.volume.id)?;
+                (volume.pool.id, volume.node.is_some())
+            }
+            _ => {
+                let pool = pool_for(session, named)?;
+                (pool.id, pool.kind == PoolKind::Local)
+            }
+        };
+        let node = is_local.then(|| home_of(session, guest)).transpose()?;
+        Ok(Self { pool, node })
     }
 
     /// An empty volume of this size there.
@@ -87,6 +110,60 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
     }
 }
 
+/// The node that runs an existing VM, or will.
+fn home_of(session: &Session, guest: &Guest) -> Result<String, CodedError> {
+    if let Some(node) = &guest.node {
+        return Ok(node.id.clone());
+    }
+    for disk in &guest.disks {
+        if let Some(node) = session.get::<Volume>(&disk.volume.id)?.node {
+            return Ok(node.id);
+        }
+    }
+    match session.client.explain_guest(&guest.id).wait()?.chosen {
+        Some(node) => Ok(node.id),
+        None => Ok(session.client.cluster_status().wait()?.node.id),
+    }
+}
+
+/// Makes a volume for a `purpose` of an existing VM, from an image or empty. With an image, a size of 0 is that of the image.
+pub(super) fn make_later(
+    session: &mut Session,
+    guest: &Guest,
+    purpose: &str,
+    pool: Option<&str>,
+    (image, size_bytes): (Option<String>, u64),
+) -> Result<Volume, CodedError> {
+    let place = Place::of_guest(session, guest, pool)?;
+    if image.is_some() {
+        session.client = session.client.with_timeout(LONGEST_COPY);
+    }
+    let request = CreateVolume {
+        image,
+        ..place.volume(String::new(), size_bytes)
+    };
+    make_for(session, &guest.name, purpose, request)
+}
+
+/// Makes the system volume of a new VM, which has the VM's name unless a renamed VM still uses that for its own.
+pub(super) fn make_system(
+    session: &mut Session,
+    request: CreateVolume,
+) -> Result<Volume, CodedError> {
+    let error = match make(session, &request) {
+        Err(error) if error.code() == ErrorCode::AlreadyExists => error,
+        made => return made,
+    };
+    let name = request.name.clone();
+    let is_attached = session
+        .get::<Volume>(&name)
+        .is_ok_and(|volume| volume.attached.is_some());
+    match is_attached && session.get::<Guest>(&name).is_err() {
+        true => make_for(session, &name, "system", request),
+        false => Err(error),
+    }
+}
+
 /// Makes a volume.
 pub(super) fn make(session: &mut Session, request: &CreateVolume) -> Result<Volume, CodedError> {
     let made: Written<Volume> = parse(session.change(session.client.create(request))?)?;
@@ -124,7 +201,7 @@ pub(super) fn is_made_for(volume: &str, guest: &str, purpose: &str) -> bool {
     (1..=MOST_NUMBERED).any(|number| name(guest, purpose, number) == volume)
 }
 
-/// Deletes the volumes of a guest that was not created.
+/// Deletes new volumes that their VM did not get.
 pub(super) fn delete(session: &mut Session, volumes: &[Volume]) {
     for volume in volumes {
         // The first error is the one to tell; `godwit volume list` shows what is left.

@@ -11,8 +11,12 @@ use super::super::find::Purpose;
 use super::super::guest_args::{Assignment, merged, parse_queues, split_commas};
 use super::super::replica_text::report_pending_protection;
 use super::super::session::Session;
+use super::super::waiting::Wait;
 use super::Name;
 use super::create::FailoverArg;
+use super::hardware::HardwareArgs;
+use super::outcome::Outcome;
+use super::resize::ResizeArgs;
 use super::stop::{grace_label, parse_grace};
 use super::tuning::TuningArgs;
 use godwit_system::size::Size;
@@ -20,24 +24,34 @@ use godwit_system::size::Size;
 /// How often to merge the labels again if they have changed meanwhile.
 const MAX_TRIES: u32 = 8;
 
-/// Change a VM's labels, failover policy, grace period or limits, or a stopped VM's vCPUs, memory, queues or NIC filters
+/// Change a VM's vCPUs, memory, hardware options, labels, failover policy or limits
+///
+/// A running VM gets new vCPUs and memory immediately, within its maxima. What it cannot take while it runs stays pending
+/// until its next start, for example after `godwit vm reboot`.
 #[derive(Args, Debug)]
 pub(super) struct Set {
     #[command(flatten)]
     guest: Name,
-    /// Number of vCPUs, 1 to 64; the VM must be stopped
+    /// Number of vCPUs, 1 to 64
     #[arg(long, visible_alias = "cpus", value_name = "N")]
     vcpus: Option<u32>,
-    /// Memory size, in bytes or with a K, M, G or T suffix; the VM must be stopped
+    /// Memory size, in bytes or with a K, M, G or T suffix
     #[arg(long, value_name = "SIZE")]
     memory: Option<Size>,
-    /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8; the VM must be stopped
+    #[command(flatten)]
+    resize: ResizeArgs,
+    #[command(flatten)]
+    hardware: HardwareArgs,
+    /// Cancel the changes that are not in effect yet
+    #[arg(long)]
+    cancel_pending: bool,
+    /// Queues per disk and queue pairs per NIC: 1 to 16, or auto for one per vCPU, up to 8
     #[arg(long, value_name = "N", value_parser = parse_queues)]
     queues: Option<u16>,
-    /// Change a NIC's filters, as in net0,anti-spoofing=on,host-isolation=off; the VM must be stopped; repeatable
+    /// Change a NIC's filters, as in net0,anti-spoofing=on,host-isolation=off; repeatable
     #[arg(long = "nic", value_name = "ID,OPTION...", value_parser = parse_nic)]
     nics: Vec<SetNic>,
-    /// Add or remove the channel for qemu-guest-agent; the VM must be stopped
+    /// Add or remove the channel for qemu-guest-agent
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     guest_agent: Option<bool>,
     /// High availability (HA) policy if the VM's node fails: never (do nothing), or restart[=PRIORITY] to restart the VM
@@ -55,6 +69,8 @@ pub(super) struct Set {
     #[arg(long = "no-label", value_name = "KEY")]
     no_labels: Vec<String>,
     #[command(flatten)]
+    wait: Wait,
+    #[command(flatten)]
     tuning: TuningArgs,
 }
 
@@ -62,36 +78,27 @@ impl Set {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let changes_labels =
             !self.labels.is_empty() || !self.no_labels.is_empty() || self.stop_grace.is_some();
-        let changes_size = self.vcpus.is_some() || self.memory.is_some() || self.queues.is_some();
         let changes_policy = self.failover.is_some() || changes_labels;
+        let changes_hardware = self.changes_size()
+            || self.cancel_pending
+            || !self.hardware.request().is_empty()
+            || !self.nics.is_empty()
+            || self.guest_agent.is_some();
         let tuning = self.tuning.request();
-        if !changes_size
+        if !changes_hardware
             && !changes_policy
-            && self.nics.is_empty()
             && tuning.is_empty()
-            && self.guest_agent.is_none()
+            && self.hardware.protect.is_none()
         {
             let error = CodedError::new(ErrorCode::Usage, "no changes specified");
-            let fix = "use --vcpus, --memory, --queues, --nic, --failover, --stop-grace, --label, --no-label or a limit; see --help";
+            let fix = "use --vcpus, --memory, --queues, --nic, --failover, --stop-grace, --label, --no-label or another option; see --help";
             return Err(error.with_fix(fix));
         }
         let guest = self.guest.find(session, Purpose::Use)?;
-        let mut changed = Value::Null;
-        // The size first, because that change is refused while the guest runs.
-        if changes_size {
-            let size = SetSize {
-                vcpus: self.vcpus,
-                memory_bytes: self.memory.map(|memory| memory.0),
-                queues: self.queues,
-                revision: None,
-            };
-            changed = session.change(session.client.set_guest_size(&guest, &size))?;
-        }
-        for nic in &self.nics {
-            changed = session.change(session.client.set_guest_nic(&guest, nic))?;
-        }
-        if let Some(enabled) = self.guest_agent {
-            changed = session.change(session.client.set_guest_agent(&guest, enabled))?;
+        // The hardware first, because that change is the most likely to be rejected.
+        let mut changed = self.set_hardware(session, &guest)?;
+        if let Some(enabled) = self.hardware.protect {
+            changed = session.change(session.client.set_delete_protection(&guest, enabled))?;
         }
         if !tuning.is_empty() {
             changed = session.change(session.client.set_guest_tuning(&guest, &tuning))?;
@@ -104,7 +111,57 @@ impl Set {
         {
             report_pending_protection(session, &updated);
         }
-        session.done(&changed, &format!("updated VM {guest}"))
+        let line = format!("updated VM {guest}");
+        match changes_hardware {
+            true => Outcome::of(session, changed, self.wait)?.report(session, &line),
+            false => session.done(&changed, &line),
+        }
+    }
+
+    const fn changes_size(&self) -> bool {
+        self.vcpus.is_some() || self.memory.is_some() || self.queues.is_some()
+    }
+
+    /// Returns the last response, or null if there is nothing to change.
+    fn set_hardware(&self, session: &Session, guest: &str) -> Result<Value, CodedError> {
+        let (client, mut changed) = (&session.client, Value::Null);
+        if self.cancel_pending {
+            changed = session.change(client.cancel_guest_change(guest))?;
+        }
+        let mut options = Some(self.hardware.request()).filter(|options| !options.is_empty());
+        // The minimum must not exceed the memory at any step, so it goes first if the memory shrinks.
+        if let (Some(memory), Some(request)) = (self.memory, &options)
+            && request.min_memory_bytes.is_some()
+        {
+            let now: Guest = session.get(guest)?;
+            if memory.0
+                < now
+                    .pending
+                    .map_or(now.memory_bytes, |pending| pending.memory_bytes)
+            {
+                changed = session.change(client.set_guest_hardware(guest, request))?;
+                options = None;
+            }
+        }
+        if self.changes_size() {
+            let size = SetSize {
+                vcpus: self.vcpus,
+                memory_bytes: self.memory.map(|memory| memory.0),
+                queues: self.queues,
+                revision: None,
+            };
+            changed = self.resize.run(session, guest, &size, self.wait)?;
+        }
+        if let Some(request) = &options {
+            changed = session.change(client.set_guest_hardware(guest, request))?;
+        }
+        for nic in &self.nics {
+            changed = session.change(client.set_guest_nic(guest, nic))?;
+        }
+        if let Some(enabled) = self.guest_agent {
+            changed = session.change(client.set_guest_agent(guest, enabled))?;
+        }
+        Ok(changed)
     }
 
     fn set_policy(

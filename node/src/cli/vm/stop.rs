@@ -12,18 +12,19 @@ use serde_json::Value;
 use super::super::find::Purpose;
 use super::super::session::Session;
 use super::super::waiting::Wait;
-use super::{LONGEST, Name, wait_for};
+use super::selection::Selection;
+use super::{LONGEST, wait_for};
 
 /// How long the command waits beyond the grace period, unless `--timeout` is given.
 const AFTER_GRACE: Duration = Duration::from_secs(90);
 
-/// Stop a VM and wait until it has stopped
+/// Stop VMs and wait until they have stopped
 ///
 /// Presses the VM's power button. If the VM is still running after its grace period, it is forced off.
 #[derive(Args, Debug)]
 pub(super) struct Stop {
     #[command(flatten)]
-    guest: Name,
+    guests: Selection,
     /// Force the VM off immediately, like a power failure, even if it is already being stopped
     #[arg(long)]
     force: bool,
@@ -36,12 +37,17 @@ pub(super) struct Stop {
 
 impl Stop {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
-        let guest = self.guest.find(session, Purpose::End)?;
+        self.guests.each(session, Purpose::End, |session, guest| {
+            self.stop(session, guest)
+        })
+    }
+
+    fn stop(&self, session: &mut Session, guest: &str) -> Result<(), CodedError> {
         let mode = match self.force {
             true => StopMode::Force,
             false => StopMode::Graceful(self.grace),
         };
-        let stopping: Written<Value> = session.client.stop_guest(&guest, mode).parse_as().wait()?;
+        let stopping: Written<Value> = session.client.stop_guest(guest, mode).parse_as().wait()?;
         let has_stopped = |guest: &Guest| guest.node.is_none();
         let mut guest = session.object::<Guest>(&stopping)?;
         if !self.wait.is_detached() {

@@ -85,7 +85,6 @@ fn an_installer_runs_from_its_cd_moves_and_leaves_the_installed_disk() {
     cluster.done(0, &["vm", "migrate", "web", "--target", NAMES[1 - at]]);
     assert_eq!(cluster.runs_on(0, "web"), Some(1 - at));
 
-    cluster.refused(0, &["vm", "eject", "web"], 24);
     cluster.done(0, &["vm", "stop", "web", "--force"]);
     let ejected = cluster.done(0, &["vm", "eject", "web"]);
     assert_eq!(disks(&ejected["object"]), ["system", "uefi-variables"]);

@@ -9,6 +9,7 @@ mod disasters;
 mod disk_leases;
 mod drain_of_busy_guests;
 mod drains;
+mod everyday;
 mod failing;
 mod feature_level;
 mod firmware;

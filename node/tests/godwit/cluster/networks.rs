@@ -153,16 +153,9 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         ("net0,host-isolation=off", true),
         ("net0,anti-spoofing=off", false),
     ] {
-        let set = ["vm", "set", "web", "--nic", nic];
-        cluster.refused(
-            0,
-            &set,
-            CodedError::new(ErrorCode::WrongState, "")
-                .exit_code()
-                .into(),
-        );
+        let changed = cluster.done(0, &["vm", "set", "web", "--nic", nic]);
+        assert_eq!(changed["object"]["pending"]["status"], "needs-restart");
         cluster.done(0, &["vm", "stop", "--force", "web"]);
-        cluster.done(0, &set);
         cluster.done(0, &["vm", "start", "web"]);
         has_filters(anti_spoofing, false);
     }

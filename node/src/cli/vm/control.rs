@@ -1,0 +1,122 @@
+//! `godwit vm reboot`, `reset`, `pause`, `resume` and `rename`.
+
+use clap::Subcommand;
+use godwit_client::parse;
+use godwit_proto::api::{Guest, GuestState, Intent, Written};
+use godwit_proto::codes::CodedError;
+use serde_json::Value;
+
+use super::super::find::Purpose;
+use super::super::session::Session;
+use super::super::waiting::Wait;
+use super::selection::Selection;
+use super::{LONGEST, Name, grace_of, state, tell_started, watch};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ControlCommand {
+    /// Shut VMs down gracefully and start them again, which applies their pending changes
+    ///
+    /// Presses the VM's power button. If the VM is still running after its grace period, it is forced off.
+    Reboot {
+        #[command(flatten)]
+        guests: Selection,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Reset VMs immediately, like a reset button; unsaved data is lost, and pending changes stay pending
+    Reset {
+        #[command(flatten)]
+        guests: Selection,
+    },
+    /// Stop the vCPUs of VMs; they keep their memory, and can still migrate
+    Pause {
+        #[command(flatten)]
+        guests: Selection,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Resume paused VMs
+    Resume {
+        #[command(flatten)]
+        guests: Selection,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Rename a running or stopped VM; its volumes and existing backups keep their names
+    Rename {
+        #[command(flatten)]
+        guest: Name,
+        /// New name: a-z, 0-9 and dashes
+        #[arg(value_name = "NAME")]
+        new_name: String,
+    },
+}
+
+impl ControlCommand {
+    pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        match self {
+            Self::Reboot { guests, wait } => {
+                guests.each(session, Purpose::End, |session, guest| {
+                    reboot(session, guest, *wait)
+                })
+            }
+            Self::Reset { guests } => guests.each(session, Purpose::End, |session, guest| {
+                let written: Written<Value> =
+                    parse(session.change(session.client.reset_guest(guest))?)?;
+                let guest = session.object::<Guest>(&written)?;
+                session.done(&guest, &format!("reset VM {}", guest.name))
+            }),
+            Self::Pause { guests, wait } => guests.each(session, Purpose::End, |session, guest| {
+                pause(session, guest, true, *wait)
+            }),
+            Self::Resume { guests, wait } => {
+                guests.each(session, Purpose::Use, |session, guest| {
+                    pause(session, guest, false, *wait)
+                })
+            }
+            Self::Rename { guest, new_name } => {
+                let guest: Guest = session.get(&guest.find(session, Purpose::End)?)?;
+                let renamed = session.change(session.client.rename_guest(&guest.id, new_name))?;
+                let old = &guest.name;
+                if guest.backup.is_some() && old != new_name {
+                    session.output.say(&format!("the VM's existing backups keep the name {old}; see `godwit backup list {old}`"));
+                }
+                session.done(&renamed, &format!("renamed VM {old} to {new_name}"))
+            }
+        }
+    }
+}
+
+fn reboot(session: &mut Session, guest: &str, wait: Wait) -> Result<(), CodedError> {
+    let written: Written<Value> = parse(session.change(session.client.reboot_guest(guest))?)?;
+    let guest = session.object::<Guest>(&written)?;
+    if wait.is_detached() {
+        return session.done(&guest, &format!("VM {} is rebooting", guest.name));
+    }
+    // If its node cannot take it again, the VM has none for a moment.
+    let has_shut_down = |guest: &Guest| {
+        !guest.rebooting && (guest.state != GuestState::Stopped || guest.intent == Intent::Stopped)
+    };
+    let limit = wait.limit(LONGEST + grace_of(&guest));
+    watch::guest(session, &written.id, limit, has_shut_down)?;
+    tell_started(session, &written, wait)
+}
+
+fn pause(session: &Session, guest: &str, is_paused: bool, wait: Wait) -> Result<(), CodedError> {
+    let call = match is_paused {
+        true => session.client.pause_guest(guest),
+        false => session.client.resume_guest(guest),
+    };
+    let written: Written<Value> = parse(session.change(call)?)?;
+    if wait.is_detached() {
+        let guest = session.object::<Guest>(&written)?;
+        let verb = if is_paused { "pausing" } else { "resuming" };
+        return session.done(&guest, &format!("{verb} VM {}", guest.name));
+    }
+    // Another command may overtake this one, and a stall keeps the VM paused whatever is requested.
+    let is_settled = |guest: &Guest| {
+        (guest.state == GuestState::Paused) == guest.pause_requested || guest.stall.is_some()
+    };
+    let guest = watch::guest(session, &written.id, wait.limit(LONGEST), is_settled)?;
+    session.done(&guest, &format!("VM {} is {}", guest.name, state(&guest)))
+}

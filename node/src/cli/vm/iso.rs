@@ -1,0 +1,108 @@
+//! `godwit vm iso`.
+
+use std::path::Path;
+
+use clap::{Args, Subcommand};
+use godwit_proto::api::{Disk, Guest, Image, NewDisk, Volume};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::random;
+
+use super::super::find::Purpose;
+use super::super::images;
+use super::super::session::Session;
+use super::super::waiting::Wait;
+use super::eject::Eject;
+use super::{Name, disk, new_volumes};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum IsoCommand {
+    Insert(Insert),
+    Eject(Eject),
+}
+
+/// Add a CD-ROM drive with a copy of an ISO image to a VM
+#[derive(Args, Debug)]
+pub(super) struct Insert {
+    #[command(flatten)]
+    guest: Name,
+    /// Image (name or ID; see `godwit image list`), or a file on this machine
+    #[arg(value_name = "IMAGE|FILE")]
+    iso: String,
+    /// Pool for the copy (name or ID) [default: that of the VM's first disk]
+    #[arg(long, value_name = "POOL")]
+    pool: Option<String>,
+    #[command(flatten)]
+    wait: Wait,
+}
+
+impl IsoCommand {
+    pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        match self {
+            Self::Insert(insert) => insert.run(session),
+            Self::Eject(eject) => eject.run(session),
+        }
+    }
+}
+
+impl Insert {
+    fn run(&self, session: &mut Session) -> Result<(), CodedError> {
+        let guest: Guest = session.get(&self.guest.find(session, Purpose::Use)?)?;
+        let volume = match self.image(session)? {
+            Some(image) => self.copy(session, &guest, image)?,
+            None => {
+                // Only an image can be uploaded. A name derived from the file may be taken, or wanted later.
+                let name = format!("iso-insert-{:08x}", u32::from_le_bytes(random::bytes()?));
+                let (image, _) = images::import(session, &self.iso, Some(&name), false)?;
+                let copied = self.copy(session, &guest, image.id.clone());
+                if let Err(error) = session.client.delete::<Image>(&image.id).wait() {
+                    session.warn(&[format!("the temporary image {name} is left: {error}")]);
+                }
+                copied?
+            }
+        };
+        let request = NewDisk {
+            cdrom: true,
+            ..NewDisk::new(&volume.id)
+        };
+        disk::attach(
+            session,
+            &guest.id,
+            &request,
+            Some(&volume),
+            false,
+            self.wait,
+        )
+    }
+
+    /// The ID of the image that is meant, or `None` for a file.
+    fn image(&self, session: &Session) -> Result<Option<String>, CodedError> {
+        if self.iso.contains('/') {
+            return Ok(None);
+        }
+        let is_file = Path::new(&self.iso).is_file();
+        let purpose = if is_file { Purpose::End } else { Purpose::Use };
+        match session.get::<Image>(&session.find::<Image>(&self.iso, purpose)?) {
+            Ok(image) => Ok(Some(image.id)),
+            Err(error) if error.code() != ErrorCode::NotFound => Err(error),
+            Err(_) if is_file => Ok(None),
+            Err(error) => {
+                Err(error.with_fix("use a name from `godwit image list`, or the path of a file"))
+            }
+        }
+    }
+
+    fn copy(
+        &self,
+        session: &mut Session,
+        guest: &Guest,
+        image: String,
+    ) -> Result<Volume, CodedError> {
+        new_volumes::make_later(
+            session,
+            guest,
+            Disk::CDROM,
+            self.pool.as_deref(),
+            (Some(image), 0),
+        )
+    }
+}

@@ -1,0 +1,109 @@
+//! Changes a VM's size, after a migration if its node is too small.
+
+use std::time::Duration;
+
+use clap::Args;
+use godwit_proto::api::{Guest, MigrateGuest, Migration, MigrationPhase, SetSize};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde_json::Value;
+
+use super::super::confirm::agrees;
+use super::super::session::Session;
+use super::super::waiting::{Wait, tell_on_interrupt};
+use super::watch;
+
+/// What to do if there is no capacity for a new size.
+#[derive(Args, Clone, Copy, Debug)]
+pub(super) struct ResizeArgs {
+    /// If the new size does not fit on the VM's node, first migrate the VM to a node where it does
+    #[arg(long)]
+    migrate: bool,
+    /// Grow the VM even if this uses capacity reserved for failover (N+1)
+    #[arg(long)]
+    force: bool,
+}
+
+impl ResizeArgs {
+    /// Returns the response to the change.
+    pub(super) fn run(
+        self,
+        session: &Session,
+        guest: &str,
+        size: &SetSize,
+        wait: Wait,
+    ) -> Result<Value, CodedError> {
+        let resize = |guest: &str| {
+            session.change(session.client.set_guest_size(guest, size).force(self.force))
+        };
+        let rejected = match resize(guest) {
+            Err(error) if error.code() == ErrorCode::Unschedulable => error,
+            other => return other,
+        };
+        let guest: Guest = session.get(guest)?;
+        let Some(node) = &guest.node else {
+            return Err(rejected);
+        };
+        let pending = guest.pending.as_ref();
+        let vcpus = size.vcpus.or(pending.map(|pending| pending.vcpus));
+        let memory = size
+            .memory_bytes
+            .or(pending.map(|pending| pending.memory_bytes));
+        // The VM arrives with its current size, of which one part may be about to shrink.
+        let explain = session.client.explain_guest_with_size(
+            &guest.id,
+            vcpus.unwrap_or_default().max(guest.vcpus),
+            memory.unwrap_or_default().max(guest.memory_bytes),
+        );
+        let Some(target) = explain.wait()?.chosen else {
+            return Err(rejected.with_fix("choose a smaller size, or free capacity; no other node can take the VM with that size"));
+        };
+        let (name, from, to) = (&guest.name, &node.name, &target.name);
+        let question =
+            format!("The new size does not fit on node {from}. Migrate VM {name} to node {to}?");
+        if !self.migrate && !agrees(&question) {
+            return Err(rejected.with_fix(format!(
+                "add --migrate to move the VM to node {to} first, or choose a smaller size"
+            )));
+        }
+        session.output.say(&format!(
+            "migrating VM {name} from node {from} to node {to}"
+        ));
+        let migrated = migrate(session, &guest.id, &target.id, wait.limit(Duration::MAX));
+        migrated.map_err(|error| error.causing(format!("VM {name} was not resized")))?;
+        resize(&guest.id)
+    }
+}
+
+/// Also waits for the end of post-copy, during which the VM cannot change.
+fn migrate(
+    session: &Session,
+    guest: &str,
+    target: &str,
+    limit: Duration,
+) -> Result<(), CodedError> {
+    let request = MigrateGuest {
+        target: Some(target.into()),
+        ..MigrateGuest::default()
+    };
+    let id = session.client.migrate_guest(guest, &request).wait()?.id;
+    let how =
+        format!("`godwit migration watch {id}` follows the migration; resize the VM after it");
+    let _words = tell_on_interrupt(session.output, how.clone());
+    let has_ended =
+        |migration: &Migration| migration.phase.is_finished() && !migration.memory_follows;
+    let ended =
+        watch::until::<Migration>(session, &id, limit, |found| found.is_none_or(has_ended))?;
+    let Some(migration) = ended.as_deref().filter(|migration| has_ended(migration)) else {
+        return Err(
+            CodedError::new(ErrorCode::TimedOut, "its migration has not finished").with_fix(how),
+        );
+    };
+    match (migration.phase, &migration.failure) {
+        (MigrationPhase::Completed, _) => Ok(()),
+        (_, Some(failure)) => Err(failure.clone().into()),
+        (_, None) => Err(CodedError::new(
+            ErrorCode::Other,
+            "its migration was aborted",
+        )),
+    }
+}

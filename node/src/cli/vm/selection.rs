@@ -1,0 +1,98 @@
+//! Runs a command for several VMs, given by name or by label.
+
+use clap::Args;
+use godwit_proto::api::Guest;
+use godwit_proto::codes::{CodedError, ErrorCode};
+
+use super::super::find::Purpose;
+use super::super::format::Format;
+use super::super::guest_args::Assignment;
+use super::super::session::{Session, print};
+
+/// The VMs of a command.
+#[derive(Args, Clone, Debug)]
+pub(super) struct Selection {
+    /// VM names or IDs
+    #[arg(value_name = "VM", required_unless_present = "selector")]
+    names: Vec<String>,
+    /// Select the VMs with this label instead; repeatable, and all labels must match
+    #[arg(
+        short = 'l',
+        long,
+        value_name = "KEY=VALUE",
+        value_delimiter = ',',
+        conflicts_with = "names"
+    )]
+    selector: Vec<Assignment>,
+}
+
+impl Selection {
+    /// Calls `act` with the name or ID of each VM in turn, also after it has failed for one. The exit code is that of the
+    /// first failure.
+    pub(super) fn each(
+        &self,
+        session: &mut Session,
+        purpose: Purpose,
+        mut act: impl FnMut(&mut Session, &str) -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
+        let selected = self.select(session)?;
+        let mut run = |session: &mut Session, typed: &str| {
+            let guest = session.find::<Guest>(typed, purpose)?;
+            act(session, &guest)
+        };
+        if let [(_, only)] = selected.as_slice() {
+            return run(session, only);
+        }
+        let (mut failed, mut code) = (Vec::new(), None);
+        for (name, typed) in &selected {
+            if session.output.format == Format::Yaml {
+                print("---")?;
+            }
+            if let Err(mut error) = run(session, typed) {
+                error.message = format!("{name}: {}", error.message);
+                session.output.error(&error);
+                code.get_or_insert(error.exit_code());
+                failed.push(name.as_str());
+            }
+        }
+        let Some(code) = code else {
+            return Ok(());
+        };
+        let (count, all, names) = (failed.len(), selected.len(), failed.join(", "));
+        let text = format!("the command failed for {count} of {all} VMs: {names}");
+        Err(CodedError::new(ErrorCode::Other, text).with_number(code))
+    }
+
+    /// For each VM, its name in messages and what addresses it. A VM with the labels is addressed by its ID, because its
+    /// name may belong to another VM by its turn.
+    fn select(&self, session: &Session) -> Result<Vec<(String, String)>, CodedError> {
+        let mut selected = Vec::new();
+        if self.selector.is_empty() {
+            for name in &self.names {
+                let pair = (name.clone(), name.clone());
+                if !selected.contains(&pair) {
+                    selected.push(pair);
+                }
+            }
+            return Ok(selected);
+        }
+        let labels = self.selector.iter();
+        let labels = labels.map(|label| format!("{}={}", label.id, label.value));
+        let labels = Vec::from_iter(labels).join(",");
+        let list = session.client.list::<Guest>().with_labels(Some(&labels));
+        for guest in session.fetch(list)?.items {
+            // The API uses only one value of a key that is given twice.
+            let has = |label: &Assignment| guest.labels.get(&label.id) == Some(&label.value);
+            if self.selector.iter().all(has) {
+                selected.push((guest.name, guest.id));
+            }
+        }
+        if selected.is_empty() {
+            let text = format!("no VM has the labels {labels}");
+            return Err(CodedError::new(ErrorCode::NotFound, text)
+                .with_fix("`godwit vm show` lists the labels of a VM"));
+        }
+        selected.sort();
+        Ok(selected)
+    }
+}

@@ -1,0 +1,190 @@
+//! The everyday commands for VMs, and the changes that need no help from the guest.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+use godwit_proto::process::GuestState;
+use serde_json::{Value, json};
+
+use super::Cluster;
+use crate::support::GODWIT;
+
+/// How the first line of the built-in guest begins.
+const BOOT: &str = "godwit-payload version=";
+
+fn create(cluster: &Cluster, name: &str, options: &str) {
+    let options = format!("--node a --stop-grace 1 {options}");
+    let options: Vec<_> = options.split_whitespace().collect();
+    cluster.create_with(0, name, "never", "heartbeat=200", &options);
+}
+
+fn ids(list: &Value) -> Vec<&str> {
+    let items = list["items"].as_array().unwrap().iter();
+    items.map(|item| item["id"].as_str().unwrap()).collect()
+}
+
+fn names(cluster: &Cluster, kind: &str) -> Vec<String> {
+    let list = cluster.done(0, &[kind, "list"]);
+    let items = list["items"].as_array().unwrap().iter();
+    let mut names = Vec::from_iter(items.map(|item| item["name"].as_str().unwrap().to_owned()));
+    names.sort();
+    names
+}
+
+#[test]
+fn a_vm_is_reset_paused_renamed_and_rebooted_through_another_node() {
+    let cluster = Cluster::with_default_pool(2);
+    create(&cluster, "web", "");
+    let await_boots = |count: usize| {
+        cluster.until("the guest boots", |cluster| {
+            let log = cluster.run(1, "vm logs web");
+            (log["text"].as_str().unwrap().matches(BOOT).count() == count).then_some(())
+        });
+    };
+    await_boots(1);
+    let epoch = cluster.run(1, "vm show web")["epoch"].clone();
+    assert_eq!(cluster.run(1, "vm reset web")["epoch"], epoch);
+    await_boots(2);
+
+    assert_eq!(cluster.run(1, "vm pause web")["state"], "paused");
+    cluster.fails(1, "vm reset web", "is paused");
+    cluster.run(1, "vm rename web www");
+    cluster.fails(1, "vm show web", "not found");
+    cluster.run(1, "vm migrate www --to b");
+    cluster.run(0, "vm wait www --for paused");
+    assert_eq!(cluster.processes(1), [GuestState::Paused]);
+    assert_eq!(cluster.run(0, "vm resume www")["state"], "running");
+    assert_eq!(cluster.processes(1), [GuestState::Running]);
+
+    let mut follower = Command::new(GODWIT)
+        .args(["vm", "logs", "-f", "www", "--socket"])
+        .arg(cluster.socket(0))
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
+    let mut shows = |text: &str| lines.any(|line| line.unwrap().contains(text));
+    assert!(shows("heartbeat"));
+    let epoch = cluster.run(0, "vm show www")["epoch"].as_u64();
+    let rebooted = cluster.run(0, "vm reboot www");
+    assert!(rebooted["state"] == "running" && rebooted["epoch"].as_u64() > epoch);
+    assert!(shows(BOOT));
+    cluster.run(0, "vm stop www --force");
+    assert!(follower.wait().unwrap().success());
+    for command in ["logs", "reset", "reboot", "pause"] {
+        cluster.fails(0, &format!("vm {command} www"), "is not running");
+    }
+}
+
+#[test]
+fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
+    let cluster = Cluster::with_default_pool(1);
+    create(&cluster, "one", "--label tier=web --protect on");
+    create(&cluster, "two", "--label tier=web");
+    create(&cluster, "db", "--label tier=db");
+    let error = cluster.refused(0, &["vm", "stop", "--force", "none", "db"], 60);
+    assert!(error.contains("1 of 2 VMs: none"), "{error}");
+    cluster.run(0, "vm wait db --for stopped --timeout 0");
+    cluster.refused(0, &["vm", "wait", "db", "--timeout", "1"], 44);
+    cluster.refused(0, &["vm", "stop", "-l", "tier=none"], 60);
+    cluster.refused(0, &["vm", "stop", "-l", "tier=db,tier=web"], 60);
+    for arguments in [
+        &["vm", "stop"][..],
+        &["vm", "stop", "-l", ""],
+        &["vm", "stop", "db", "-l", "a=b"],
+    ] {
+        cluster.refused(0, arguments, 2);
+    }
+
+    cluster.fails(
+        0,
+        "vm rm --force --volumes -l tier=web",
+        "VM one is protected",
+    );
+    assert_eq!(names(&cluster, "vm"), ["db", "one"]);
+    assert_eq!(cluster.runs_on(0, "one"), Some(0));
+    cluster.run(0, "vm set one --protect off");
+    cluster.run(0, "vm rm --force one db");
+    cluster.run(0, "vm wait one --for deleted");
+    cluster.run(0, "vm wait -l tier=web --for deleted");
+}
+
+#[test]
+fn a_stopped_vm_takes_every_change() {
+    let cluster = Cluster::with_default_pool(1);
+    cluster.run(
+        0,
+        "vm create web --memory 64M --cmdline heartbeat=200 --no-start",
+    );
+    cluster.run(0, "vm disk add web --size 1M");
+    cluster.run(0, "vm disk add web --size 2M --id data");
+    let iso = cluster.lab.dir().join("tools.iso");
+    std::fs::write(&iso, vec![7; 1 << 20]).unwrap();
+    cluster.done(0, &["vm", "iso", "insert", "web", iso.to_str().unwrap()]);
+    assert_eq!(names(&cluster, "image"), [""; 0]);
+    assert_eq!(
+        ids(&cluster.run(0, "vm disk list web")),
+        ["disk0", "data", "cdrom0"]
+    );
+
+    cluster.fails(
+        0,
+        "vm disk add web --size 1M --id data",
+        "already has a device",
+    );
+    cluster.fails(0, "vm disk remove web disk0", "boot disk");
+    cluster.fails(0, "vm disk resize web none +1M", "has no disk");
+    cluster.fails(0, "vm nic remove web data", "has no NIC");
+    cluster.fails(0, "vm iso insert web none", "godwit image list");
+    cluster.fails(0, "vm set web --min-memory 1G", "minimum memory");
+    cluster.fails(0, "vm set web --cancel-pending", "no pending change");
+    cluster.run(0, "vm iso eject web");
+    cluster.run(0, "vm disk remove web data --delete");
+    cluster.until("only the boot disk is left", |cluster| {
+        (names(cluster, "volume") == ["web-disk"]).then_some(())
+    });
+
+    cluster.run(0, "network create lan --bridge none0");
+    cluster.run(0, "vm nic add web lan");
+    assert_eq!(ids(&cluster.run(0, "vm nic list web")), ["net0"]);
+    cluster.run(0, "vm nic remove web net0");
+    cluster.run(
+        0,
+        "vm set web --memory 128M --min-memory 96M --watchdog off",
+    );
+    cluster.run(0, "vm set web --memory 64M --min-memory 32M --max-vcpus 2");
+    let hardware = json!({
+        "hot_plug": true, "max_vcpus": 2, "max_memory_bytes": 192 << 20,
+        "balloon": true, "min_memory_bytes": 32 << 20, "watchdog": false,
+    });
+    assert_eq!(cluster.run(0, "vm start web")["hardware"], hardware);
+}
+
+#[test]
+fn a_change_beyond_the_maxima_is_pending_until_a_reboot() {
+    let cluster = Cluster::with_default_pool(1);
+    create(&cluster, "web", "--max-vcpus 1");
+    let changed = cluster.run(0, "vm set web --vcpus 2 --balloon off");
+    let pending = &changed["object"]["pending"];
+    assert_eq!(pending["status"], "needs-restart");
+    assert_eq!(
+        pending["changes"],
+        json!(["change vCPUs from 1 to 2", "turn off the balloon"])
+    );
+    cluster.refused(
+        0,
+        &["vm", "wait", "web", "--for", "applied", "--timeout", "0"],
+        44,
+    );
+    let canceled = cluster.run(0, "vm set web --cancel-pending");
+    assert!(canceled["object"]["pending"].is_null());
+    cluster.fails(0, "vm set web --memory 1T --migrate", "no other node");
+
+    cluster.run(0, "vm set web --vcpus 2");
+    cluster.run(0, "vm reboot web");
+    let vm = cluster.run(0, "vm wait web --for applied");
+    assert!(
+        vm["vcpus"] == 2 && vm["hardware"]["balloon"] == true,
+        "{vm}"
+    );
+}
