@@ -203,6 +203,11 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.disk_leases.clone().run(node.leadership.clone()));
     tasks.spawn(space.supply_drains(replica.clone(), node.leadership.clone()));
     tasks.spawn(stalls::run(me, node.log.clone(), guests.clone()));
+    tasks.spawn(
+        guests
+            .clone()
+            .control(node.log.clone(), node.volumes.clone()),
+    );
     tasks.spawn(node.jobs.clone().run());
     tasks.spawn(node.jobs.clone().lead());
     tasks.spawn(node.jobs.clone().maintain());

@@ -181,24 +181,6 @@ impl Guest {
         Ok(())
     }
 
-    /// Puts the disks in the order of `ids`, which is that of booting and of captures.
-    ///
-    /// # Errors
-    /// The guest is neither running nor paused.
-    pub fn order_disks(&self, ids: &[&str]) -> Result<(), GuestError> {
-        let _turn = self.turn_to_change()?;
-        let position = |disk: &DiskSpec| {
-            ids.iter()
-                .position(|id| *id == disk.id)
-                .unwrap_or(usize::MAX)
-        };
-        if !self.spec().disks.is_sorted_by_key(position) {
-            let (spec, config) = self.changed(&[], |spec| spec.disks.sort_by_key(position))?;
-            self.commit(spec, config);
-        }
-        Ok(())
-    }
-
     /// Makes a disk `bytes` long, unless it is as long already. Its file must have grown. Needs no hot plug.
     ///
     /// # Errors

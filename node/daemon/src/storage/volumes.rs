@@ -245,6 +245,24 @@ impl Volumes {
         }
     }
 
+    /// Prepares the file of a volume that is added to a running VM, in a blocking task. Returns whether it has had replicas.
+    pub(crate) fn prepare_plug(
+        &self,
+        revision: Revision,
+        volume: VolumeId,
+        epoch: Epoch,
+    ) -> Result<bool, CodedError> {
+        Handle::current().block_on(self.catch_up(revision))?;
+        let has_replicas = self.log.with_state(|state| {
+            state
+                .volume(volume)
+                .is_some_and(|found| found.mirrored().is_some())
+        });
+        self.storage
+            .prepare_boot(&*self.log, volume, epoch)
+            .map(|()| has_replicas)
+    }
+
     /// Waits until this node's replica is as new as the desired state, which comes from the leader.
     async fn catch_up(&self, revision: Revision) -> Result<(), CodedError> {
         let is_current = |state: &State| state.revision() >= revision;

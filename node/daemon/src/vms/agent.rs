@@ -135,6 +135,7 @@ impl AgentLoop {
                     {
                         self.volumes.send_replace(desired.volumes.clone());
                         self.guests.want_limits(desired);
+                        self.guests.want_controls(desired);
                     }
                     self.prove();
                     self.learned.notify_one();

@@ -139,6 +139,23 @@ impl<'a, C: Channel> Agent<'a, C> {
         }
     }
 
+    /// The mounted file systems, as the PCI slots of their disks and their mount points.
+    pub(super) fn mounts(channel: Option<&'a C>) -> Vec<(u8, String)> {
+        let found = Self::connect(channel)
+            .and_then(|mut agent| agent.call("guest-get-fsinfo", QUERY_TIMEOUT))
+            .unwrap_or_default();
+        let mounts = found.as_array().into_iter().flatten().flat_map(|mount| {
+            let slots = items(&mount["disk"])
+                .filter_map(|disk| u8::try_from(disk["pci-controller"]["slot"].as_u64()?).ok());
+            slots.map(|slot| (slot, printable(&mount["mountpoint"])))
+        });
+        // The first one for each slot.
+        let mut mounts: Vec<_> = mounts.collect();
+        mounts.sort_by_key(|(slot, _)| *slot);
+        mounts.dedup_by_key(|(slot, _)| *slot);
+        mounts
+    }
+
     fn call(&mut self, command: &str, timeout: Duration) -> Result<Value, String> {
         self.send(&json!({"execute": command}))?;
         let deadline = Instant::now() + timeout;

@@ -1,5 +1,6 @@
 //! The client's end of the socket of a guest process.
 
+mod control;
 mod snapshot;
 
 use std::io;

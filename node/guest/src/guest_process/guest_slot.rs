@@ -14,12 +14,14 @@
 //! completed first, for a limited time.
 
 mod capture;
+mod control;
 mod in_place;
 mod limits;
 mod moving;
 mod owned;
 mod snapshot;
 mod taps;
+mod watching;
 
 use std::collections::BTreeMap;
 use std::io::{self, PipeWriter};
@@ -28,7 +30,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::thread;
 use std::time::Duration;
 
 use godwit_migration::fault::Faults;
@@ -39,8 +40,7 @@ use godwit_proto::guest::GuestSpec;
 use godwit_proto::process::{ConsoleKind, ExitReason, Request, Response};
 use godwit_vmm::devices::terminal::InputPump;
 use godwit_vmm::guest::{
-    self, Attachments, DirtyTracking, Guest, GuestError, GuestEvent, InheritedResources,
-    RestoreOptions,
+    self, Attachments, DirtyTracking, Guest, GuestError, InheritedResources, RestoreOptions,
 };
 use godwit_vmm::opened::OpenedFiles;
 use godwit_vmm::processor::ProcessorChoice;
@@ -50,7 +50,6 @@ use self::moving::Migration;
 use self::owned::Cluster;
 use self::taps::Taps;
 use super::console::{Consoles, Ends};
-use super::exit;
 use crate::migrate::{Arrived, Described, ForecastIdentities};
 use godwit_system::wait::Flag;
 
@@ -112,6 +111,7 @@ pub struct GuestSlot {
     shared_memory: Mutex<Option<std::fs::File>>,
     io_limits: Mutex<guest::IoLimits>,
     captures: capture::Captures,
+    controls: control::Controls,
     /// Raised when the end is complete.
     ended: Flag,
     /// True when the end has begun.
@@ -173,6 +173,7 @@ impl GuestSlot {
             shared_memory: Mutex::default(),
             io_limits: Mutex::default(),
             captures: capture::Captures::default(),
+            controls: control::Controls::default(),
             ended,
             ending,
             options,
@@ -313,7 +314,7 @@ impl GuestSlot {
             }
             Request::Start | Request::Resume => self.start(),
             Request::Pause => self.change(Guest::pause),
-            Request::Reset => self.change(Guest::reset),
+            Request::Reset => self.reset_on_request(),
             Request::PowerButton => self.press_power_button(),
             Request::GuestAgent => {
                 return respond(self.describe_agent(), |agent| Response::Json(json(&agent)));
@@ -384,6 +385,7 @@ impl GuestSlot {
             | Request::TakeTaps { .. }
             | Request::ShareMemory
             | Request::TakeMemory
+            | Request::Control(_)
             | Request::Capture { .. }
             | Request::CreateFromMemory(_)
             | Request::SnapshotInto => {
@@ -534,6 +536,7 @@ impl GuestSlot {
         });
         let placed = self.place(built);
         self.apply_limits();
+        self.apply_hold();
         placed.and_then(|()| self.watch())
     }
 
@@ -553,51 +556,6 @@ impl GuestSlot {
         };
         inner.slot = slot;
         placed
-    }
-
-    /// Starts the thread that waits for the guest's end.
-    fn watch(self: &Arc<Self>) -> Result<(), CodedError> {
-        let machine = self.clone();
-        let watcher = thread::Builder::new()
-            .name("watch".into())
-            .spawn(move || machine.watch_guest());
-        watcher.map(drop).map_err(|error| {
-            let error = CodedError::from_error(ErrorCode::Other, &error);
-            self.end(ExitReason::Failed(error.clone()));
-            error
-        })
-    }
-
-    fn watch_guest(self: Arc<Self>) {
-        // If there is no guest, it has ended already.
-        let Ok(lease) = self.lease() else { return };
-        let reason = loop {
-            match lease.wait(None) {
-                None if !self.is_present(lease.present()) => return,
-                None => {}
-                Some(GuestEvent::Reset) if !self.options.end_on_reset => {
-                    self.end_migration();
-                    if let Err(error) = self.reset() {
-                        break ExitReason::Failed(error);
-                    }
-                }
-                Some(event) => {
-                    if let GuestEvent::MemoryLost { .. } = event {
-                        // A thread may wait for that memory for ever, so the guest must not be
-                        // dropped: that would wait for the thread.
-                        std::mem::forget(lease.present().clone());
-                    }
-                    break exit::reason_of(event);
-                }
-            }
-        };
-        drop(lease);
-        self.end(reason);
-    }
-
-    /// Whether `known` is still the guest, and has not ended.
-    fn is_present(&self, known: &Present) -> bool {
-        matches!(&self.inner().slot, Slot::Present(present) if Arc::ptr_eq(&present.guest, &known.guest))
     }
 
     /// Changes the guest, one caller at a time.

@@ -7,24 +7,25 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::{fmt, io, thread};
 
 use godwit_mirror::rules::Change;
 use godwit_mirror::{Host, Mirror, Start, control};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::DiskSpec;
 use godwit_proto::id::VolumeId;
 use godwit_proto::process::ExitReason;
 use godwit_vmm::guest::DiskMirror;
 use godwit_vmm::opened::OpenedFiles;
 
-use super::assignment::Assignment;
+use super::assignment::{Assignment, LocalDisk};
 use super::guest_slot::GuestSlot;
 
 /// The mirrors of a VM's local disks. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Mirrors {
-    disks: Vec<Arc<MirroredDisk>>,
+    disks: Arc<Mutex<Vec<Arc<MirroredDisk>>>>,
     slot: Arc<OnceLock<Weak<GuestSlot>>>,
 }
 
@@ -47,30 +48,81 @@ impl Mirrors {
     /// # Errors
     /// There are too many open files.
     pub fn new(assignment: &Assignment, files: &OpenedFiles) -> io::Result<Self> {
-        let mut mirrors = Self::default();
+        let mirrors = Self::default();
         for disk in &assignment.described.spec.disks {
-            let Some(local) = assignment.local_disks.get(&disk.id) else {
-                continue;
-            };
-            let start = match (local.has_replicas, assignment.disks_arrive) {
-                (false, _) => Start::Plain,
-                (true, false) => Start::Boot,
-                (true, true) => Start::Incoming,
-            };
-            let host = DiskHost {
-                id: disk.id.clone(),
-                path: disk.path.clone().into(),
-                files: files.clone(),
-                slot: mirrors.slot.clone(),
-            };
-            let mirror = Mirror::new(start, Some(Box::new(host)))?;
-            mirrors.disks.push(Arc::new(MirroredDisk {
-                id: disk.id.clone(),
-                volume: local.volume,
-                mirror,
-            }));
+            if let Some(local) = assignment.local_disks.get(&disk.id) {
+                mirrors.add(disk, *local, assignment.disks_arrive, files)?;
+            }
         }
         Ok(mirrors)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Arc<MirroredDisk>>> {
+        self.disks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn disks(&self) -> Vec<Arc<MirroredDisk>> {
+        self.lock().clone()
+    }
+
+    fn add(
+        &self,
+        disk: &DiskSpec,
+        local: LocalDisk,
+        arrives: bool,
+        files: &OpenedFiles,
+    ) -> io::Result<Arc<MirroredDisk>> {
+        let start = match (local.has_replicas, arrives) {
+            (false, _) => Start::Plain,
+            (true, false) => Start::Boot,
+            (true, true) => Start::Incoming,
+        };
+        let host = DiskHost {
+            id: disk.id.clone(),
+            path: disk.path.clone().into(),
+            files: files.clone(),
+            slot: self.slot.clone(),
+        };
+        let mirror = Mirror::new(start, Some(Box::new(host)))?;
+        let disk = Arc::new(MirroredDisk {
+            id: disk.id.clone(),
+            volume: local.volume,
+            mirror,
+        });
+        self.lock().push(disk.clone());
+        Ok(disk)
+    }
+
+    /// The mirror of a disk that is added to the running VM, once the VM may use it.
+    pub(super) fn open(
+        &self,
+        disk: &DiskSpec,
+        local: LocalDisk,
+        files: &OpenedFiles,
+    ) -> Result<Arc<dyn DiskMirror>, CodedError> {
+        let added = self
+            .add(disk, local, false, files)
+            .map_err(|error| disk_error(&disk.id, &error.to_string()))?;
+        added
+            .mirror
+            .wait_open()
+            .map_err(|reason| disk_error(&disk.id, &reason))?;
+        Ok(added)
+    }
+
+    /// Closes the mirror of a disk that the VM no longer has.
+    pub(super) fn remove(&self, id: &str) {
+        for disk in self.disks().iter().filter(|disk| disk.id == id) {
+            disk.mirror.close()();
+        }
+        self.lock().retain(|disk| disk.id != id);
+    }
+
+    /// Waits until the VM may write to all of a disk that has grown to `bytes`.
+    pub(super) fn wait_size(&self, id: &str, bytes: u64) -> Result<(), CodedError> {
+        let disk = self.disks().into_iter().find(|disk| disk.id == id);
+        disk.map_or(Ok(()), |disk| disk.mirror.wait_size(bytes))
+            .map_err(|reason| disk_error(id, &reason))
     }
 
     /// Starts to take the daemon's orders for the VM in `slot`.
@@ -79,9 +131,12 @@ impl Mirrors {
     /// The thread cannot be created.
     pub fn serve(&self, slot: &Arc<GuestSlot>, listener: UnixListener) -> io::Result<()> {
         self.slot.get_or_init(|| Arc::downgrade(slot));
-        let disks = self.disks.clone();
+        let mirrors = self.clone();
         control::serve(listener, move |order, files| {
-            let disk = disks.iter().find(|disk| disk.volume == order.volume);
+            let disk = mirrors
+                .disks()
+                .into_iter()
+                .find(|disk| disk.volume == order.volume);
             disk.map(|disk| disk.mirror.handle(order, files))
                 .unwrap_or_default()
         })
@@ -89,26 +144,29 @@ impl Mirrors {
 
     /// Whether the disks migrate as replicas. Otherwise they follow the memory as pages, as in release `249b1025`.
     pub(crate) fn are_replicated(&self) -> bool {
-        self.disks.iter().any(|disk| disk.mirror.is_replicated())
+        self.disks().iter().any(|disk| disk.mirror.is_replicated())
     }
 
     /// The disks that an in-place migration hands over. The others are files that both processes use directly.
     pub(crate) fn only_replicated(&self) -> Self {
-        let mut mirrors = self.clone();
-        mirrors.disks.retain(|disk| disk.mirror.is_replicated());
-        mirrors
+        let mut disks = self.disks();
+        disks.retain(|disk| disk.mirror.is_replicated());
+        Self {
+            disks: Arc::new(Mutex::new(disks)),
+            slot: self.slot.clone(),
+        }
     }
 
     /// The size of the disks that were copied for the migration in progress.
     pub(crate) fn migrated_bytes(&self) -> u64 {
-        self.disks
+        self.disks()
             .iter()
             .map(|disk| disk.mirror.migrated_bytes())
             .sum()
     }
 
     pub(super) fn for_vmm(&self) -> BTreeMap<String, Arc<dyn DiskMirror>> {
-        self.disks
+        self.disks()
             .iter()
             .map(|disk| (disk.id.clone(), disk.clone() as _))
             .collect()
@@ -116,7 +174,7 @@ impl Mirrors {
 
     /// Waits until the VM may boot from its disks.
     pub(super) fn wait_open(&self) -> Result<(), CodedError> {
-        self.disks.iter().try_for_each(|disk| {
+        self.disks().iter().try_for_each(|disk| {
             disk.mirror
                 .wait_open()
                 .map_err(|reason| disk_error(&disk.id, &reason))
@@ -128,8 +186,8 @@ impl Mirrors {
         &self,
         meanwhile: impl FnOnce() -> T,
     ) -> Result<T, CodedError> {
-        let checks: Vec<_> = self
-            .disks
+        let disks = self.disks();
+        let checks: Vec<_> = disks
             .iter()
             .map(|disk| (disk, disk.mirror.begin_handover()))
             .collect();
@@ -148,8 +206,8 @@ impl Mirrors {
     /// Checks that this process can write as soon as the VM is handed over to it.
     pub(crate) fn check_ready_to_take_over(&self) -> Result<(), CodedError> {
         let unready = self
-            .disks
-            .iter()
+            .disks()
+            .into_iter()
             .find(|disk| !disk.mirror.wait_ready_to_take_over());
         unready.map_or(Ok(()), |disk| {
             Err(disk_error(
@@ -160,16 +218,17 @@ impl Mirrors {
     }
 
     pub(crate) fn hand_over(&self) {
-        self.disks.iter().for_each(|disk| disk.mirror.hand_over());
+        self.disks().iter().for_each(|disk| disk.mirror.hand_over());
     }
 
     pub(crate) fn take_over(&self) {
-        self.disks.iter().for_each(|disk| disk.mirror.take_over());
+        self.disks().iter().for_each(|disk| disk.mirror.take_over());
     }
 
     /// Ends all writing, and releases the threads that wait for a replica.
     pub(super) fn close(&self) {
-        let seals: Vec<_> = self.disks.iter().map(|disk| disk.mirror.close()).collect();
+        let disks = self.disks();
+        let seals: Vec<_> = disks.iter().map(|disk| disk.mirror.close()).collect();
         seals.into_iter().for_each(|wait| wait());
     }
 }
@@ -203,9 +262,14 @@ impl Host for DiskHost {
     }
 
     fn fail(&self, reason: &str) {
-        let error = disk_error(&self.id, reason);
+        let (error, id) = (disk_error(&self.id, reason), self.id.clone());
         if let Some(slot) = self.slot.get().and_then(Weak::upgrade) {
-            thread::spawn(move || slot.end(ExitReason::Failed(error)));
+            thread::spawn(move || {
+                // A disk that cannot be added, or is being removed, must not end the VM.
+                if !slot.runs_without_disk(&id) {
+                    slot.end(ExitReason::Failed(error));
+                }
+            });
         }
     }
 }

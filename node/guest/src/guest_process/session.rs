@@ -164,6 +164,15 @@ fn requests(
                     .create_from_memory(&spec, &files[0])
                     .map_or_else(Response::Error, |()| Response::Ok)
             }
+            Request::Control(control) => {
+                let receive = |count| {
+                    respond(connection, version, &Response::Ok).map_err(std::io::Error::other)?;
+                    connection.aside(|stream| handover::take(stream, count))
+                };
+                machine
+                    .control(*control, receive)
+                    .unwrap_or_else(Response::Error)
+            }
             request => machine.serve(request),
         };
         if let Response::Exited(reason) = response {

@@ -98,7 +98,7 @@ impl Described {
     }
 
     /// The parts that a guest can see and that differ. Paths, taps and ways to open files may differ between
-    /// hosts.
+    /// hosts, and the VM may have been renamed since its process started.
     fn differing(&self, offered: &GuestSpec) -> Vec<&'static str> {
         let own = &self.spec;
         let disks = |spec: &GuestSpec| {
@@ -122,7 +122,6 @@ impl Described {
         let kernel = self.kernel(&offered.boot.kernel);
         let same_kernel = discriminant(&kernel) == discriminant(&offered.boot.kernel);
         let parts = [
-            ("name", own.name == offered.name),
             ("vcpus", own.vcpus == offered.vcpus),
             ("memory", own.memory == offered.memory),
             ("kernel", same_kernel),
@@ -138,6 +137,7 @@ impl Described {
             ("NICs", nets(own) == nets(offered)),
             ("rng", own.rng == offered.rng),
             ("guest agent", own.guest_agent == offered.guest_agent),
+            ("optional hardware", own.hardware == offered.hardware),
             (
                 "console",
                 own.console.is_some() == offered.console.is_some(),

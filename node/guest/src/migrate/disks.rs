@@ -72,7 +72,8 @@ impl Disks {
     pub(super) fn without(guest: &Guest, omitted: &[String]) -> Option<Arc<Self>> {
         let ram_pages = guest.ram().bytes() / PAGE_BYTES as u64;
         let mut end = ram_pages;
-        let moving = guest.spec().disks.iter().filter(|disk| moves(disk));
+        let spec = guest.spec();
+        let moving = spec.disks.iter().filter(|disk| moves(disk));
         let contents = moving
             .filter_map(|disk| Some((guest.disk_content(&disk.id)?, omitted.contains(&disk.id))));
         let disks: Vec<_> = contents

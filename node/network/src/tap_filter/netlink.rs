@@ -15,6 +15,9 @@ use super::bpf::Instruction;
 const HEADER_BYTES: usize = 16;
 const REQUEST_WITH_ACK: u16 = 0x1 | 0x4;
 const CREATE_EXCLUSIVELY: u16 = 0x400 | 0x200;
+const CREATE_OR_REPLACE: u16 = 0x400 | 0x100;
+/// A fixed handle, so that a new program replaces the old one at once.
+const FILTER_HANDLE: u32 = 1;
 const RTM_SETLINK: u16 = 19;
 const RTM_NEWQDISC: u16 = 36;
 const RTM_NEWTFILTER: u16 = 44;
@@ -55,10 +58,19 @@ impl Link {
     pub(super) fn filter_ingress(&self, program: &[Instruction]) -> io::Result<()> {
         let qdisc = [0, self.index, INGRESS_HANDLE, TC_H_INGRESS, 0];
         let kind = attribute(TCA_KIND, b"ingress\0");
-        self.request(RTM_NEWQDISC, CREATE_EXCLUSIVELY, &qdisc, &[kind])?;
+        match self.request(RTM_NEWQDISC, CREATE_EXCLUSIVELY, &qdisc, &[kind]) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created?,
+        }
 
         let priority_and_protocol = 1 << 16 | u32::from(ETH_P_ALL.to_be());
-        let filter = [0, self.index, 0, INGRESS_HANDLE, priority_and_protocol];
+        let filter = [
+            0,
+            self.index,
+            FILTER_HANDLE,
+            INGRESS_HANDLE,
+            priority_and_protocol,
+        ];
         let options = [
             attribute(TCA_BPF_OPS_LEN, &(program.len() as u16).to_ne_bytes()),
             attribute(TCA_BPF_OPS, program.as_flattened()),
@@ -68,7 +80,7 @@ impl Link {
             attribute(TCA_KIND, b"bpf\0"),
             attribute(TCA_OPTIONS, &options.concat()),
         ];
-        self.request(RTM_NEWTFILTER, CREATE_EXCLUSIVELY, &filter, &attributes)
+        self.request(RTM_NEWTFILTER, CREATE_OR_REPLACE, &filter, &attributes)
     }
 
     /// `fields` is a `struct ifinfomsg` or a `struct tcmsg`.

@@ -59,6 +59,18 @@ impl ControlGroups {
         }
     }
 
+    /// Replaces the limits of a process that was [placed](Self::place).
+    ///
+    /// # Errors
+    /// It has no group.
+    pub(crate) fn resize(&self, name: &str, limits: Limits) -> io::Result<()> {
+        let group = group_name(name)?;
+        match self {
+            Self::Scopes(_) => Scopes::resize(&group, limits),
+            Self::Own(groups) => groups.resize(&group, limits),
+        }
+    }
+
     /// Sets the CPU weight and limit of a process that was [placed](Self::place).
     ///
     /// # Errors

@@ -11,9 +11,9 @@ use std::time::Duration;
 use godwit_control_plane::agent::{Doing, Launch};
 use godwit_control_plane::ownership::Origin;
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::guest::{GuestSpec, HugePages};
-use godwit_proto::process::{self, AwaitRequest, DiskTerms, Mandate, Overrides};
-use godwit_storage::{LocalCopy, Storage};
+use godwit_proto::guest::GuestSpec;
+use godwit_proto::process::{self, AwaitRequest, Control, DiskTerms, Mandate, Overrides};
+use godwit_storage::LocalCopy;
 
 use super::control_group::Limits;
 use super::supervisor::{GuestSupervisor, Incoming};
@@ -99,6 +99,9 @@ impl GuestSupervisor {
         let mut client = spawned.client().map_err(|error| error.coded())?;
         let refused = |error: ClientError| error.coded();
         client.mandate(mandate).map_err(refused)?;
+        if incoming.is_some_and(|incoming| incoming.is_paused) {
+            client.control(Control::Hold(true)).map_err(refused)?;
+        }
         net::plug(&mut client, &spec.nets, &launch.machine.nets)?;
         if let Some(source_dir) = source_dir {
             in_place::share_memory(source_dir, &mut client)?;
@@ -122,21 +125,7 @@ impl GuestSupervisor {
 
     /// Limits the memory, threads and disk share of the process.
     fn bound(&self, process: i32, launch: &Launch, spec: &GuestSpec) {
-        let machine = &launch.machine;
-        let memory_bytes = match machine.huge_pages {
-            HugePages::None | HugePages::Transparent => machine.memory_bytes,
-            // Reserved huge pages are not charged to the cgroup.
-            HugePages::Huge2M => 0,
-        };
-        // Data on a disk in memory counts as memory of the process.
-        let in_memory = spec.disks.iter().zip(&machine.disks);
-        let in_memory = in_memory.filter(|(disk, _)| Storage::is_in_memory(disk.path.as_ref()));
-        let in_memory: u64 = in_memory.map(|(_, disk)| disk.size_bytes).sum();
-        let limits = Limits::of(
-            memory_bytes.saturating_add(in_memory),
-            machine.vcpus,
-            self.program.processor,
-        );
+        let limits = Limits::of_machine(&launch.machine, &spec.disks, self.program.processor);
         let placed = self
             .groups
             .as_ref()

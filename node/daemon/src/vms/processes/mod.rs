@@ -3,9 +3,11 @@
 
 mod adopt;
 mod control_group;
+pub(crate) mod controls;
 mod end;
 mod force_off;
 mod forecast;
+mod hardware;
 mod in_place;
 mod jail_check;
 mod limits;
@@ -14,9 +16,11 @@ pub(crate) mod net;
 pub(crate) mod power_off;
 pub(crate) mod reachable;
 mod readings;
+mod reclaim;
 mod revived;
 mod serial_log;
 mod spec;
+mod stage;
 pub(crate) mod stall;
 mod supervisor;
 pub(crate) mod usage;
@@ -78,6 +82,7 @@ pub(crate) struct Guests {
     /// The missing parts of the processes' jail, once that was tested.
     jail_lacks: OnceLock<Vec<String>>,
     limits: limits::Enforcement,
+    controls: controls::Wanted,
 }
 
 /// How far a migration away from this node is: a part of `godwit_migration::report::Progress`.
@@ -132,6 +137,7 @@ impl Guests {
             groups,
             jail_lacks: OnceLock::new(),
             limits: limits::Enforcement::default(),
+            controls: controls::Wanted::default(),
         });
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
@@ -251,6 +257,7 @@ impl Guests {
             source,
             moves,
             source_dir: self.source_dir(launch.guest, source)?,
+            is_paused: self.controls.is_paused(launch.guest),
         };
         let mode = StartMode::Receive(launch, incoming, self.address, volumes);
         self.begin(key, found, mode)
@@ -314,7 +321,7 @@ impl Guests {
         for ProcessKey(guest, epoch) in processes {
             let wanted = desired.guests.iter().find(|wanted| wanted.id == guest);
             if let Some(wanted) = wanted {
-                net::replug(guest, epoch, &wanted.machine.nets);
+                net::replug(guest, epoch, &wanted.machine);
             }
         }
     }

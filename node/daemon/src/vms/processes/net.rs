@@ -10,7 +10,7 @@ use std::fs::File;
 
 use data_encoding::BASE32_NOPAD;
 use godwit_network::{BRIDGE, Range, tap_filter};
-use godwit_proto::cluster::MachineNet;
+use godwit_proto::cluster::{GuestMachine, MachineNet};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::NetSpec;
 use godwit_proto::id::{Epoch, GuestId};
@@ -29,10 +29,14 @@ const PREFIX: &str = "gw";
 const HASH_BYTES: usize = 8;
 
 /// The specification of a guest's cards in this epoch, for its process.
-pub(super) fn specs(guest: GuestId, epoch: Epoch, nets: &[MachineNet]) -> Vec<NetSpec> {
-    let cards = (0..).zip(nets).map(|(card, net)| NetSpec {
+pub(super) fn specs(guest: GuestId, epoch: Epoch, machine: &GuestMachine) -> Vec<NetSpec> {
+    let cards = (0_u32..).zip(&machine.nets).map(|(card, net)| NetSpec {
         id: net.id.clone(),
-        tap: tap_name(guest, epoch, card),
+        tap: match machine.hardware.headroom {
+            // Its position changes when another NIC is removed.
+            Some(_) => tap_name(guest, epoch, net.id.as_bytes()),
+            None => tap_name(guest, epoch, &card.to_le_bytes()),
+        },
         mac: Some(net.mac),
         queue_pairs: 1,
         offload: true,
@@ -76,8 +80,8 @@ pub(super) fn plug(
 }
 
 /// Puts the taps of a guest's process, which were created for `epoch`, back on bridges that were created again.
-pub(super) fn replug(guest: GuestId, epoch: Epoch, nets: &[MachineNet]) {
-    for (spec, net) in specs(guest, epoch, nets).iter().zip(nets) {
+pub(super) fn replug(guest: GuestId, epoch: Epoch, machine: &GuestMachine) {
+    for (spec, net) in specs(guest, epoch, machine).iter().zip(&machine.nets) {
         match replug_tap(&spec.tap, &net.bridge) {
             Ok(true) => {
                 tracing::info!(
@@ -109,27 +113,37 @@ pub(crate) fn port_failed(error: &dyn std::error::Error) -> CodedError {
 
 /// Creates the taps, and returns their queues by card.
 fn make_taps(specs: &[NetSpec], nets: &[MachineNet]) -> Result<TapQueues, CodedError> {
-    let taps = specs.iter().zip(nets).map(|(spec, net)| {
-        let config = NetConfig {
-            id: spec.id.clone(),
-            tap: spec.tap.clone(),
-            mac: spec.mac,
-            queue_pairs: spec.queue_pairs,
-            offload: spec.offload,
-            mtu: None,
-        };
-        let queues = make_tap(&config, &net.bridge).map_err(|error| {
-            let error = CodedError::from_error(ErrorCode::Tap, &error);
-            CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
-        })?;
-        filter(&spec.tap, net, nets)?;
-        Ok((spec.id.clone(), queues))
-    });
+    let taps = specs
+        .iter()
+        .zip(nets)
+        .map(|(spec, net)| Ok((spec.id.clone(), make_queues(spec, net, nets)?)));
     taps.collect()
 }
 
-/// Applies a NIC's restrictions to its new tap.
-fn filter(tap: &str, net: &MachineNet, all: &[MachineNet]) -> Result<(), CodedError> {
+/// Creates the tap of `net`, which is one of `all` NICs of a VM.
+pub(super) fn make_queues(
+    spec: &NetSpec,
+    net: &MachineNet,
+    all: &[MachineNet],
+) -> Result<Vec<File>, CodedError> {
+    let config = NetConfig {
+        id: spec.id.clone(),
+        tap: spec.tap.clone(),
+        mac: spec.mac,
+        queue_pairs: spec.queue_pairs,
+        offload: spec.offload,
+        mtu: None,
+    };
+    let queues = make_tap(&config, &net.bridge).map_err(|error| {
+        let error = CodedError::from_error(ErrorCode::Tap, &error);
+        CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
+    })?;
+    filter(&spec.tap, net, all)?;
+    Ok(queues)
+}
+
+/// Applies a NIC's restrictions to its tap, in place of earlier ones.
+pub(super) fn filter(tap: &str, net: &MachineNet, all: &[MachineNet]) -> Result<(), CodedError> {
     let failed = |what: &str, error: std::io::Error| {
         CodedError::new(
             ErrorCode::Tap,
@@ -159,10 +173,10 @@ fn filter(tap: &str, net: &MachineNet, all: &[MachineNet]) -> Result<(), CodedEr
 }
 
 /// The name of a tap, unique for each card of each epoch.
-fn tap_name(guest: GuestId, epoch: Epoch, card: u32) -> String {
+fn tap_name(guest: GuestId, epoch: Epoch, card: &[u8]) -> String {
     let mut bytes = guest.as_bytes().to_vec();
     bytes.extend(epoch.get().to_le_bytes());
-    bytes.extend(card.to_le_bytes());
+    bytes.extend(card);
     let hash = digest(&SHA256, &bytes);
     let hash = BASE32_NOPAD.encode(&hash.as_ref()[..HASH_BYTES]);
     format!("{PREFIX}{}", hash.to_ascii_lowercase())

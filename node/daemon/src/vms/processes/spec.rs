@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use godwit_control_plane::agent::Launch;
-use godwit_proto::cluster::{GuestMachine, MachineCpu};
+use godwit_proto::cluster::{GuestMachine, MachineCpu, MachineDisk};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{BootSpec, DiskSpec, GuestSpec, Kernel, MemorySpec, SerialSpec};
+use godwit_proto::hardware::HardwareOptions;
 use godwit_storage::{LocalCopy, Storage};
 use godwit_system::firmware;
 use godwit_vmm::cpu::{Baseline, CpuProfile};
@@ -24,45 +25,41 @@ pub(super) fn spec(
     storage: &Storage,
     copy: LocalCopy<'_>,
 ) -> Result<GuestSpec, CodedError> {
-    let machine = &launch.machine;
-    let disks = machine.disks.iter().map(|disk| {
-        let path = match disk.is_rbd() {
-            true => Storage::rbd_disk_path(disk, dir, copy)?,
-            false => storage.disk_path(disk, copy)?,
-        };
-        Ok(DiskSpec {
-            id: disk.id.clone(),
-            path: text(&path)?,
-            read_only: disk.read_only,
-            discard: true,
-            // This host's page cache would not see what another host has written.
-            direct: disk.shared,
-            queues: None,
-        })
-    });
+    let (machine, hardware) = (&launch.machine, launch.machine.hardware);
+    let disks = machine
+        .disks
+        .iter()
+        .map(|disk| self::disk(disk, dir, storage, copy));
     let disks: Vec<DiskSpec> = disks.collect::<Result<_, CodedError>>()?;
     let boot = boot(machine, &disks, storage)?;
     let mut spec = GuestSpec {
         name: launch.name.clone(),
         vcpus: machine.vcpus,
         memory: MemorySpec {
-            size_bytes: machine.memory_bytes,
+            size_bytes: hardware
+                .headroom
+                .map_or(machine.memory_bytes, |headroom| headroom.boot_memory_bytes),
             huge_pages: machine.huge_pages,
         },
         cpu_profile: profile(&machine.cpu)?,
         boot,
         serial: SerialSpec::File(text(&dir.join(serial_log::NAME))?),
         disks,
-        nets: net::specs(launch.guest, launch.epoch, &machine.nets),
+        nets: net::specs(launch.guest, launch.epoch, machine),
         rng: machine.rng,
         guest_agent: machine.guest_agent,
         console: None,
         slots: Default::default(),
-        uuid: Some(launch.guest),
+        uuid: Some(hardware.uuid.unwrap_or(launch.guest)),
         fallback_firmware: firmware::fallback(),
-        hardware: Default::default(),
+        hardware: HardwareOptions {
+            balloon: hardware.balloon,
+            watchdog: hardware.watchdog,
+            headroom: hardware.headroom,
+            ..HardwareOptions::default()
+        },
     };
-    let queues = machine.queues.count(machine.vcpus);
+    let queues = queues(machine);
     for disk in &mut spec.disks {
         disk.set_queue_count(queues);
     }
@@ -72,6 +69,36 @@ pub(super) fn spec(
     let slots = spec.device_set().keep(machine.slots.stored());
     spec.slots = slots.map_err(|error| CodedError::from_error(ErrorCode::ConfigInvalid, &error))?;
     Ok(spec)
+}
+
+/// A disk with one queue.
+pub(super) fn disk(
+    disk: &MachineDisk,
+    dir: &Path,
+    storage: &Storage,
+    copy: LocalCopy<'_>,
+) -> Result<DiskSpec, CodedError> {
+    let path = match disk.is_rbd() {
+        true => Storage::rbd_disk_path(disk, dir, copy)?,
+        false => storage.disk_path(disk, copy)?,
+    };
+    Ok(DiskSpec {
+        id: disk.id.clone(),
+        path: text(&path)?,
+        read_only: disk.read_only,
+        discard: true,
+        // This host's page cache would not see what another host has written.
+        direct: disk.shared,
+        queues: None,
+    })
+}
+
+/// The queues of each disk and NIC.
+pub(super) fn queues(machine: &GuestMachine) -> u16 {
+    machine.hardware.headroom.map_or_else(
+        || machine.queues.count(machine.vcpus),
+        |headroom| headroom.queues,
+    )
 }
 
 pub(super) fn text(path: &Path) -> Result<String, CodedError> {
@@ -139,7 +166,7 @@ mod tests {
     use std::path::PathBuf;
 
     use godwit_control_plane::ownership::Origin;
-    use godwit_proto::cluster::{LeaseProfile, MachineDisk, MachineNet};
+    use godwit_proto::cluster::{LeaseProfile, MachineNet};
     use godwit_proto::guest::HugePages;
     use godwit_proto::id::{Epoch, GuestId, VolumeId};
 

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::agent::{Doing, End, Found, Launch, Sending, Stage};
 use godwit_control_plane::grace::Forced;
 use godwit_migration::transport::Token;
+use godwit_proto::api::GuestMemory;
 use godwit_proto::cluster::DiskOwner;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, NodeId, PAGE_BYTES};
@@ -24,7 +25,9 @@ use godwit_storage::Storage;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::control_group::ControlGroups;
+use super::controls::Counters;
 use super::readings::Readings;
+use super::stage::stage;
 use super::stall::StallWatch;
 use super::usage::{Meter, Traffic, TrafficMeter, Usage, processor_time};
 use super::{end, revived};
@@ -84,6 +87,8 @@ pub(super) struct Incoming {
     pub(super) moves: Vec<MigrationId>,
     /// The directory of the source process, if the migration is in place.
     pub(super) source_dir: Option<PathBuf>,
+    /// Whether its user has paused the VM, which must then not run here either.
+    pub(super) is_paused: bool,
 }
 
 /// The state of a process, which the supervisor shares with the rest of the daemon.
@@ -97,6 +102,8 @@ pub(super) struct Known {
     pub(super) usage: Option<Usage>,
     /// Whether the VM waits for disk space or for memory.
     pub(super) stall: StallWatch,
+    /// Those of its balloon and its watchdog.
+    pub(super) counters: Counters,
     /// Computes the CPU load.
     meter: Meter,
     /// Computes the use of disks and networks.
@@ -136,6 +143,7 @@ impl Shared {
                 pid: None,
                 usage: None,
                 stall: StallWatch::default(),
+                counters: Counters::default(),
                 meter: Meter::default(),
                 traffic_meter: TrafficMeter::default(),
                 proved: None,
@@ -592,7 +600,8 @@ impl GuestSupervisor {
                 tracing::error!(%error, dir = %self.dir.display(), "killing a VM whose memory is lost");
                 let _ = pidfd_send_signal(process, Signal::KILL);
             }
-            known.usage = stats.map(|stats| Usage {
+            known.counters = stats.as_ref().map(|stats| Counters::of(&stats.devices, requested)).unwrap_or_default();
+known.usage = stats.map(|stats| Usage {
                 resident_bytes: stats.resident_bytes,
                 processor_time,
                 processor_permille: known.meter.share(Instant::now(), processor_time),
@@ -602,7 +611,7 @@ impl GuestSupervisor {
                 traffic: known
                     .traffic_meter
                     .rate(Instant::now(), Traffic::of(&stats.devices)),
-                total_traffic: Traffic::of(&stats.devices),
+                total_traffic: Traffic::of(&stats.devices),guest_memory: GuestMemory::of(&stats.devices),
             });
             let found = &mut known.found;
             found.is_unread = false;
@@ -667,29 +676,5 @@ fn needs_disks(process: &Found) -> bool {
         Doing::Running => true,
         Doing::Ended(_) => false,
         _ => !process.is_unread && process.sending.is_none(),
-    }
-}
-
-/// The stage of a migration away. `over`: the process has given the guest up.
-fn stage(leaving: &Leaving, over: bool) -> Stage {
-    let relinquished = |serving, lost| Stage::Relinquished { serving, lost };
-    match leaving {
-        Leaving::Copying | Leaving::AwaitsWindow | Leaving::MaySwitch if over => {
-            relinquished(true, None)
-        }
-        Leaving::Copying => Stage::Copying,
-        Leaving::AwaitsWindow => Stage::WantsWindow,
-        Leaving::MaySwitch => Stage::MaySwitch,
-        // The cluster has revived the VM under a later epoch, and the process still reports its last migration.
-        Leaving::Ended {
-            parting: Parting::NeverRan(error) | Parting::Unconfirmed(error),
-            ..
-        } if !over => Stage::Kept(error.clone()),
-        Leaving::Ended { parting, .. } => match parting {
-            // If the guest never ran at the target, the target reports that.
-            Parting::Moved | Parting::NeverRan(_) => relinquished(false, None),
-            Parting::Unconfirmed(error) => relinquished(false, Some(error.clone())),
-            Parting::Kept(error) => Stage::Kept(error.clone()),
-        },
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct Usage {
     pub(crate) traffic: Option<Traffic>,
     /// The same in total.
     pub(crate) total_traffic: Traffic,
+    /// What the guest reports through its balloon.
+    pub(crate) guest_memory: Option<godwit_proto::api::GuestMemory>,
 }
 
 /// Bytes that a guest exchanges with its disks and network cards: since they were opened, or in a second.

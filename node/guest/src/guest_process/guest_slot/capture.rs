@@ -60,7 +60,8 @@ impl GuestSlot {
         let guest = self.lease()?;
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let mut disks = Vec::new();
-        for (disk, point) in guest.spec().disks.iter().zip(&capture.disks) {
+        let spec = guest.spec();
+        for (disk, point) in spec.disks.iter().zip(&capture.disks) {
             // The next backup reuses what this one reads, so a power cut must not undo a write from before the capture.
             let give_up = || Instant::now() >= deadline || self.is_ending();
             if let Some(content) = guest.disk_content(&disk.id).filter(|_| !disk.read_only) {
@@ -93,7 +94,7 @@ impl GuestSlot {
         Ok((capture.disks, captured))
     }
 
-    fn is_ending(&self) -> bool {
+    pub(super) fn is_ending(&self) -> bool {
         *self.ending.borrow()
     }
 
@@ -124,6 +125,8 @@ impl GuestSlot {
     /// # Errors
     /// There is no guest, or the VMM's error.
     pub fn press_power_button(&self) -> Result<(), CodedError> {
+        // A paused guest could not shut down.
+        self.hold(false);
         self.with_guest(|guest| {
             // During a conversation the file systems may be frozen. The daemon presses the button again.
             if let (Some(channel), Ok(_agent)) = (guest.agent(), self.captures.agent.try_lock()) {
@@ -131,6 +134,12 @@ impl GuestSlot {
             }
             guest.press_power_button()
         })
+    }
+
+    /// The PCI slots of the disks that the guest agent says are mounted, with their mount points. None without an agent.
+    pub(super) fn mounts(&self, guest: &Guest) -> Vec<(u8, String)> {
+        let _agent = locked(&self.captures.agent);
+        Agent::mounts(guest.agent())
     }
 
     pub(super) fn describe_agent(&self) -> Result<GuestAgent, CodedError> {

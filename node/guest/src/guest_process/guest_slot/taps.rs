@@ -32,6 +32,13 @@ impl Taps {
         })
     }
 
+    /// Closes the queues of one NIC.
+    pub(super) fn remove(&self, id: &str) {
+        self.kept()
+            .iter_mut()
+            .for_each(|taps| taps.retain(|(of, _)| of != id));
+    }
+
     /// Closes the queues.
     pub(super) fn clear(&self) {
         *self.kept() = None;

@@ -1,6 +1,9 @@
 //! The limits of a guest process. A healthy process never comes near them: they are for one that its guest has
 //! compromised.
 
+use godwit_proto::cluster::GuestMachine;
+use godwit_proto::guest::{DiskSpec, HugePages};
+use godwit_storage::Storage;
 use godwit_vmm::processor::ProcessorChoice;
 
 const MIB: u64 = 1 << 20;
@@ -32,6 +35,36 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
+    /// The limits for a VM whose disks have these files.
+    pub(crate) fn of_machine(
+        machine: &GuestMachine,
+        files: &[DiskSpec],
+        processor: ProcessorChoice,
+    ) -> Self {
+        let memory_bytes = match machine.huge_pages {
+            HugePages::None | HugePages::Transparent => machine.memory_bytes,
+            // Reserved huge pages are not charged to the cgroup.
+            HugePages::Huge2M => 0,
+        };
+        // Data on a disk in memory counts as memory of the process.
+        let is_in_memory = |id: &str| {
+            files
+                .iter()
+                .any(|file| file.id == id && Storage::is_in_memory(file.path.as_ref()))
+        };
+        let in_memory: u64 = machine
+            .disks
+            .iter()
+            .filter(|disk| is_in_memory(&disk.id))
+            .map(|disk| disk.size_bytes)
+            .sum();
+        Self::of(
+            memory_bytes.saturating_add(in_memory),
+            machine.vcpus,
+            processor,
+        )
+    }
+
     /// The limits for a guest with this much memory, whose vCPUs run on `processor`.
     pub(crate) fn of(guest_bytes: u64, vcpus: u32, processor: ProcessorChoice) -> Self {
         let vcpus = u64::from(vcpus);

@@ -150,6 +150,21 @@ impl OwnGroups {
         }
     }
 
+    pub(super) fn resize(&self, group: &str, limits: Limits) -> io::Result<()> {
+        self.homes.iter().try_for_each(|home| {
+            let dir = home.dir.join(group);
+            home.bound(&dir, limits).or_else(|error| {
+                // In version 1, the limit that includes swap must be raised first.
+                write(
+                    &dir.join("memory.memsw.limit_in_bytes"),
+                    &limits.memory_bytes.to_string(),
+                )
+                .map_err(|_| error)?;
+                home.bound(&dir, limits)
+            })
+        })
+    }
+
     fn try_place(&self, group: &str, pid: i32, limits: Limits) -> io::Result<()> {
         // Collect all homes first. Several can share a directory, so a later check would find the process there
         // already.

@@ -76,6 +76,19 @@ impl Scopes {
         ask("call", &request.split(' ').collect::<Vec<_>>())
     }
 
+    pub(super) fn resize(
+        group: &str,
+        Limits {
+            memory_bytes,
+            tasks,
+        }: Limits,
+    ) -> io::Result<()> {
+        let request = format!(
+            "SetUnitProperties sba(sv) {group}.scope true 3 MemoryMax t {memory_bytes} MemorySwapMax t {memory_bytes} TasksMax t {tasks}"
+        );
+        ask("call", &request.split(' ').collect::<Vec<_>>())
+    }
+
     pub(super) fn place(&self, group: &str, pid: i32, limits: Limits) -> io::Result<()> {
         let scope = format!("{group}.scope");
         if is_in(pid, &scope)? {

@@ -1,0 +1,287 @@
+//! Applies a hardware change to the process of a running VM (`docs/spec/hot-plug.md`).
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_control_plane::agent::hardware::Change;
+use godwit_guest::guest_process::client::{Client, ClientError};
+use godwit_proto::cluster::{Command, GuestMachine, MachineDisk, MachineNet};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::{DiskSpec, NetSpec};
+use godwit_proto::process::{Control, HardwareStatus, NewDevice};
+use godwit_storage::LocalCopy;
+use godwit_vmm::guest::open_disk_file;
+
+use super::control_group::Limits;
+use super::controls::Subject;
+use super::{Guests, net, spec};
+use crate::storage::volumes::Volumes;
+
+/// How long the guest has for its part, before the change counts as pending and no longer keeps migrations away.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The pause between two looks at the guest doubles from the first value to the second.
+const POLL: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(40));
+
+impl Guests {
+    /// Does the node's part of a VM's change. Returns what the cluster must learn, if anything.
+    ///
+    /// # Errors
+    /// The process has not said what it has, so nothing can be reported.
+    pub(super) fn change_hardware(
+        &self,
+        subject: &Subject,
+        volumes: &Volumes,
+    ) -> Result<Option<Command>, CodedError> {
+        let guest = &subject.guest;
+        let Some(change) = Change::of(guest) else {
+            return Ok(None);
+        };
+        let mut client = subject.connect()?;
+        let status = match client.hardware(Control::Inspect) {
+            // Without hot plug, a process has the hardware that it started with.
+            Err(ClientError::Connection(_) | ClientError::Refused(_))
+                if guest.machine.hardware.headroom.is_none() && guest.controls.is_changing =>
+            {
+                let failure = "its process is of an earlier version; run `godwit cluster upgrade` and repeat the change, or restart the VM";
+                return Ok(Some(change.report(
+                    self.node,
+                    &unchanged(&guest.machine),
+                    Some(failure.into()),
+                )));
+            }
+            status => status.map_err(|error| error.coded())?,
+        };
+        if !guest.controls.is_changing {
+            return Ok(change.progress(self.node, &status));
+        }
+        self.resize_group(subject);
+        let mut failures = Vec::new();
+        for id in change.missing(&status) {
+            if let Err(error) = self.plug(subject, volumes, id) {
+                // The device is wanted for as long as there is hope.
+                if is_transient(&error) {
+                    return Err(error);
+                }
+                failures.push(format!("cannot add {id}: {error}"));
+            }
+        }
+        let Some(status) = self.approach(subject, change, &mut client, &mut failures)? else {
+            return Ok(None);
+        };
+        failures.extend(
+            refresh_filters(subject, &status)
+                .err()
+                .map(|error| error.to_string()),
+        );
+        Ok(Some(change.report(
+            self.node,
+            &status,
+            (!failures.is_empty()).then(|| failures.join("; ")),
+        )))
+    }
+
+    /// Waits for the guest to do its part. `None` if the cluster wants something else meanwhile.
+    fn approach(
+        &self,
+        subject: &Subject,
+        change: Change<'_>,
+        client: &mut Client,
+        failures: &mut Vec<String>,
+    ) -> Result<Option<HardwareStatus>, CodedError> {
+        let guest = &subject.guest;
+        let disk_bytes = guest
+            .machine
+            .disks
+            .iter()
+            .map(|disk| (disk.id.clone(), disk.size_bytes))
+            .collect();
+        let request = Control::Approach {
+            generation: guest.generation,
+            target: change.target.clone(),
+            disk_bytes,
+        };
+        let (deadline, mut pause) = (Instant::now() + PATIENCE, POLL.0);
+        while self.controls.is_current(guest) {
+            let is_late = Instant::now() >= deadline;
+            match client.hardware(request.clone()) {
+                Ok(status) => {
+                    let mut asked = status.clone();
+                    asked
+                        .devices
+                        .retain(|id| status.mounted.iter().all(|(disk, _)| disk != id));
+                    if is_late || guest.controls.is_paused || change.awaited(&asked).is_none() {
+                        return Ok(Some(status));
+                    }
+                }
+                Err(ClientError::Refused(error)) if !is_transient(&error) => {
+                    // The file of a volume that has just grown may still be short.
+                    if is_late {
+                        failures.push(error.to_string());
+                        return client
+                            .hardware(Control::Inspect)
+                            .map(Some)
+                            .map_err(|error| error.coded());
+                    }
+                }
+                Err(error) => return Err(error.coded()),
+            }
+            sleep(pause);
+            pause = (pause * 2).min(POLL.1);
+        }
+        Ok(None)
+    }
+
+    fn plug(&self, subject: &Subject, volumes: &Volumes, id: &str) -> Result<(), CodedError> {
+        let (guest, machine) = (&subject.guest, &subject.guest.machine);
+        let slot = slot_of(machine, id)
+            .ok_or_else(|| CodedError::new(ErrorCode::ConfigInvalid, "it has no PCI slot"))?;
+        let plug = |device, files: &[_]| {
+            subject
+                .connect()?
+                .plug(
+                    Control::Plug {
+                        generation: guest.generation,
+                        slot,
+                        device,
+                    },
+                    files,
+                )
+                .map_err(|error| error.coded())
+        };
+        if let Some(disk) = machine.disks.iter().find(|disk| disk.id == id) {
+            let (device, file) = self.open_disk(subject, volumes, disk)?;
+            return plug(device, &[file]);
+        }
+        let _nat = self.nat_activation.wait_for(&machine.nets)?;
+        nics(subject)
+            .filter(|(spec, _)| spec.id == id)
+            .try_for_each(|(spec, net)| {
+                let queues = net::make_queues(&spec, net, &machine.nets)?;
+                let mtu = net::mtus(&machine.nets)[id];
+                plug(NewDevice::Nic { spec, mtu }, &queues)
+            })
+    }
+
+    fn open_disk(
+        &self,
+        subject: &Subject,
+        volumes: &Volumes,
+        disk: &MachineDisk,
+    ) -> Result<(NewDevice, std::fs::File), CodedError> {
+        let has_replicas =
+            volumes.prepare_plug(subject.revision, disk.volume, subject.guest.epoch)?;
+        let mut spec = spec::disk(disk, &subject.dir, &self.storage, LocalCopy::Current)?;
+        spec.set_queue_count(spec::queues(&subject.guest.machine));
+        let file = open_disk_file(&spec).map_err(|error| {
+            CodedError::new(
+                ErrorCode::Disk,
+                format!("cannot open {}: {error}", spec.path),
+            )
+        })?;
+        Ok((
+            NewDevice::Disk {
+                spec,
+                local: (!disk.shared).then_some((disk.volume, has_replicas)),
+            },
+            file,
+        ))
+    }
+
+    /// The process may have all that the cluster has granted the VM.
+    fn resize_group(&self, Subject { guest, dir, .. }: &Subject) {
+        let Some(groups) = &self.groups else {
+            return;
+        };
+        let files = guest
+            .machine
+            .disks
+            .iter()
+            .filter_map(|disk| spec::disk(disk, dir, &self.storage, LocalCopy::Current).ok());
+        let limits = Limits::of_machine(
+            &guest.machine,
+            &files.collect::<Vec<_>>(),
+            self.program.processor,
+        );
+        if let Err(error) = groups.resize(
+            &dir.file_name().unwrap_or_default().to_string_lossy(),
+            limits,
+        ) {
+            tracing::warn!(%error, dir = %dir.display(), "cannot change the memory and thread limits of a VM process");
+        }
+    }
+}
+
+/// Whether the same request can succeed later: the node lacks its lease or the current state, or the process is busy.
+const fn is_transient(error: &CodedError) -> bool {
+    matches!(
+        error.code(),
+        ErrorCode::NoLease | ErrorCode::NoQuorum | ErrorCode::Conflict | ErrorCode::WrongState
+    )
+}
+
+/// A machine without stored slots has its disks and NICs in the first ones.
+fn slot_of(machine: &GuestMachine, id: &str) -> Option<u8> {
+    if !machine.slots.is_implied() {
+        return machine
+            .slots
+            .stored()
+            .iter()
+            .find(|device| device.kind.is_disk_or_nic() && device.id == id)
+            .map(|device| device.slot);
+    }
+    let disks = machine
+        .disks
+        .iter()
+        .map(|disk| &disk.id)
+        .filter(|id| machine.firmware.is_none() || *id != DiskSpec::UEFI_VARIABLES);
+    (1..)
+        .zip(disks.chain(machine.nets.iter().map(|net| &net.id)))
+        .find(|(_, other)| *other == id)
+        .map(|(slot, _)| slot)
+}
+
+fn nics(
+    Subject {
+        guest, first_epoch, ..
+    }: &Subject,
+) -> impl Iterator<Item = (NetSpec, &MachineNet)> {
+    let queue_pairs = spec::queues(&guest.machine);
+    let specs = net::specs(guest.id, *first_epoch, &guest.machine).into_iter();
+    specs
+        .map(move |spec| NetSpec {
+            queue_pairs,
+            ..spec
+        })
+        .zip(&guest.machine.nets)
+}
+
+/// Each NIC on a NAT network may use the addresses of the VM's others, and that of a removed one goes to another VM.
+fn refresh_filters(subject: &Subject, status: &HardwareStatus) -> Result<(), CodedError> {
+    let has = |net: &&MachineNet| {
+        subject.guest.machine.hardware.headroom.is_some() && status.devices.contains(&net.id)
+    };
+    let all: Vec<_> = subject
+        .guest
+        .machine
+        .nets
+        .iter()
+        .filter(has)
+        .cloned()
+        .collect();
+    nics(subject)
+        .filter(|(_, net)| has(net) && net.filter.anti_spoofing)
+        .try_for_each(|(spec, net)| net::filter(&spec.tap, net, &all))
+}
+
+fn unchanged(machine: &GuestMachine) -> HardwareStatus {
+    let disks = machine.disks.iter().map(|disk| disk.id.clone());
+    HardwareStatus {
+        devices: disks
+            .chain(machine.nets.iter().map(|net| net.id.clone()))
+            .collect(),
+        vcpus: machine.vcpus,
+        memory_bytes: machine.memory_bytes,
+        plugged_memory_bytes: machine.memory_bytes,
+        ..HardwareStatus::default()
+    }
+}

@@ -1,0 +1,305 @@
+//! Pauses the VM for its user, and changes its hardware while it runs (`docs/spec/hot-plug.md`).
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use godwit_proto::cluster::HardwareTarget;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::guest::DiskSpec;
+use godwit_proto::id::{Generation, VolumeId};
+use godwit_proto::process::{Control, HardwareStatus, MandateState, NewDevice, Response};
+use godwit_vmm::devices::virtio::net::MAX_QUEUE_PAIRS;
+use godwit_vmm::guest::Guest;
+
+use super::{GuestSlot, json};
+use crate::guest_process::assignment::LocalDisk;
+
+/// How long the replicas of a disk may take to confirm its last writes.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Controls {
+    is_held: Mutex<bool>,
+    attempt: Mutex<Attempt>,
+}
+
+#[derive(Default)]
+struct Attempt {
+    /// The newest generation that has asked for a change.
+    generation: Generation,
+    /// Whether the guest has been asked for its part. It is asked once for each generation.
+    has_asked: bool,
+    mounted: Vec<(String, String)>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl GuestSlot {
+    /// Serves a request. `receive` gets a number of files from the client.
+    pub fn control(
+        &self,
+        control: Control,
+        receive: impl FnOnce(usize) -> io::Result<Vec<File>>,
+    ) -> Result<Response, CodedError> {
+        let status = |status: HardwareStatus| Response::Json(json(&status));
+        match control {
+            Control::Hold(is_held) => self.hold(is_held),
+            // The files come under the lock, so a request that its sender has given up on cannot take effect after a later one.
+            Control::Plug {
+                generation,
+                slot,
+                device,
+            } => self.change_in(generation, |guest| self.plug(guest, slot, device, receive))?,
+            Control::Approach {
+                generation,
+                target,
+                disk_bytes,
+            } => {
+                return self
+                    .change_in(generation, |guest| {
+                        self.approach(guest, &target, &disk_bytes)
+                    })
+                    .map(status);
+            }
+            Control::Inspect => return Ok(status(self.hardware_status(&*self.lease()?))),
+            Control::Balloon(bytes) => self.lease()?.request_balloon(bytes),
+            Control::Reported {
+                panics,
+                watchdog_resets,
+            } => self.lease()?.forget_reported(panics, watchdog_resets),
+        }
+        Ok(Response::Ok)
+    }
+
+    pub(super) fn hold(&self, is_held: bool) {
+        *locked(&self.controls.is_held) = is_held;
+        self.apply_hold();
+    }
+
+    pub(super) fn apply_hold(&self) {
+        let is_held = locked(&self.controls.is_held);
+        if let Ok(guest) = self.lease() {
+            guest.hold(*is_held);
+        }
+    }
+
+    /// Resets the guest for a client. A reset runs it, which only a process with the right to do so may.
+    pub(super) fn reset_on_request(&self) -> Result<(), CodedError> {
+        self.change_as(|guest| {
+            self.check_may_run()?;
+            guest.reset().map_err(|error| error.coded())
+        })
+    }
+
+    fn check_may_run(&self) -> Result<(), CodedError> {
+        match self.holder().standing() {
+            None | Some((_, MandateState::Running, _)) => Ok(()),
+            Some(_) => Err(CodedError::new(
+                ErrorCode::NoLease,
+                "the VM is suspended, because its node has no lease for it",
+            )
+            .with_fix("try again when it is running")),
+        }
+    }
+
+    fn change_in<T>(
+        &self,
+        generation: Generation,
+        change: impl FnOnce(&Guest) -> Result<T, CodedError>,
+    ) -> Result<T, CodedError> {
+        self.change_as(|guest| {
+            self.check_may_run()?;
+            let mut attempt = locked(&self.controls.attempt);
+            if generation < attempt.generation {
+                return Err(CodedError::new(
+                    ErrorCode::Conflict,
+                    "the VM has been changed again since this request",
+                ));
+            }
+            if generation > attempt.generation {
+                *attempt = Attempt {
+                    generation,
+                    ..Attempt::default()
+                };
+            }
+            drop(attempt);
+            change(guest)
+        })
+    }
+
+    fn plug(
+        &self,
+        guest: &Guest,
+        slot: u8,
+        device: NewDevice,
+        receive: impl FnOnce(usize) -> io::Result<Vec<File>>,
+    ) -> Result<(), CodedError> {
+        let failed = |error| CodedError::from_error(ErrorCode::Other, &error as &io::Error);
+        match device {
+            NewDevice::Nic { spec, mtu } => {
+                let queues =
+                    receive(spec.queue_pairs.min(MAX_QUEUE_PAIRS).into()).map_err(failed)?;
+                guest
+                    .plug_nic(slot, spec, mtu, queues)
+                    .map_err(|error| error.coded())
+            }
+            NewDevice::Disk { spec, local } => {
+                let file = receive(1).map_err(failed)?.remove(0);
+                // What follows would replace and close the file of the disk that is there.
+                if guest
+                    .spec()
+                    .disks
+                    .iter()
+                    .any(|disk| disk.id == spec.id || disk.path == spec.path)
+                {
+                    return Err(CodedError::new(
+                        ErrorCode::AlreadyExists,
+                        format!("the VM already has disk {}", spec.id),
+                    ));
+                }
+                self.options.files.add(spec.path.as_ref(), Ok(file));
+                self.plug_disk(guest, slot, &spec, local)
+                    .inspect_err(|_| self.close_disk(&spec))
+            }
+        }
+    }
+
+    fn plug_disk(
+        &self,
+        guest: &Guest,
+        slot: u8,
+        spec: &DiskSpec,
+        local: Option<(VolumeId, bool)>,
+    ) -> Result<(), CodedError> {
+        let local = local.map(|(volume, has_replicas)| LocalDisk {
+            volume,
+            has_replicas,
+        });
+        let mirror = local
+            .map(|local| self.options.mirrors.open(spec, local, &self.options.files))
+            .transpose()?;
+        guest
+            .plug_disk(slot, spec.clone(), mirror)
+            .map_err(|error| error.coded())
+    }
+
+    /// Whether there is a VM, and it does not have this disk.
+    pub(crate) fn runs_without_disk(&self, id: &str) -> bool {
+        self.lease()
+            .is_ok_and(|guest| guest.disk_content(id).is_none())
+    }
+
+    fn close_disk(&self, disk: &DiskSpec) {
+        self.options.mirrors.remove(&disk.id);
+        self.options.files.remove(Path::new(&disk.path));
+    }
+
+    fn approach(
+        &self,
+        guest: &Guest,
+        target: &HardwareTarget,
+        disk_bytes: &[(String, u64)],
+    ) -> Result<HardwareStatus, CodedError> {
+        if !locked(&self.controls.attempt).has_asked {
+            let mounted = self.ask(guest, target)?;
+            let mut attempt = locked(&self.controls.attempt);
+            (attempt.has_asked, attempt.mounted) = (true, mounted);
+        }
+        for id in target.remove.iter().filter(|id| guest.has_ejected(id)) {
+            self.unplug(guest, id)?;
+        }
+        guest
+            .remove_ejected_vcpus()
+            .map_err(|error| error.coded())?;
+        for (id, bytes) in disk_bytes {
+            if guest
+                .disk_content(id)
+                .is_some_and(|disk| disk.bytes() < *bytes)
+                && guest
+                    .spec()
+                    .disks
+                    .iter()
+                    .any(|disk| disk.id == *id && !disk.read_only)
+            {
+                self.options.mirrors.wait_size(id, *bytes)?;
+                guest.grow_disk(id, *bytes).map_err(|error| error.coded())?;
+            }
+        }
+        Ok(self.hardware_status(guest))
+    }
+
+    /// Asks the guest for its part. Returns the disks that it was not asked to eject, because Linux would do so even while it
+    /// has them mounted.
+    fn ask(
+        &self,
+        guest: &Guest,
+        target: &HardwareTarget,
+    ) -> Result<Vec<(String, String)>, CodedError> {
+        let (spec, mut mounted) = (guest.spec(), Vec::new());
+        if spec
+            .disks
+            .iter()
+            .any(|disk| target.remove.contains(&disk.id) && !guest.has_ejected(&disk.id))
+        {
+            let devices = spec.devices().unwrap_or_default();
+            for (slot, path) in self.mounts(guest) {
+                let disk = devices
+                    .iter()
+                    .find(|device| device.slot == slot && target.remove.contains(&device.id));
+                mounted.extend(disk.map(|disk| (disk.id.clone(), path)));
+            }
+        }
+        for id in guest.hardware_status().devices {
+            guest.request_removal(
+                &id,
+                target.remove.contains(&id) && mounted.iter().all(|(disk, _)| *disk != id),
+            );
+        }
+        guest.request_memory(target.memory_bytes);
+        guest
+            .request_vcpus(target.vcpus)
+            .map_err(|error| error.coded())?;
+        Ok(mounted)
+    }
+
+    /// Whoever gets a volume next must find every write of this guest, on every replica.
+    fn unplug(&self, guest: &Guest, id: &str) -> Result<(), CodedError> {
+        let disk = guest
+            .spec()
+            .disks
+            .iter()
+            .find(|disk| disk.id == id)
+            .cloned();
+        if let Some(content) = guest
+            .disk_content(id)
+            .filter(|_| disk.as_ref().is_some_and(|disk| !disk.read_only))
+        {
+            let deadline = Instant::now() + FLUSH_TIMEOUT;
+            let flushed = content.flush(&|| Instant::now() >= deadline || self.is_ending());
+            flushed.map_err(|error| {
+                CodedError::new(
+                    ErrorCode::DiskIo,
+                    format!("cannot flush disk {id}: {error}"),
+                )
+            })?;
+        }
+        guest.unplug(id).map_err(|error| error.coded())?;
+        match disk {
+            Some(disk) => self.close_disk(&disk),
+            None => self.taps.remove(id),
+        }
+        Ok(())
+    }
+
+    fn hardware_status(&self, guest: &Guest) -> HardwareStatus {
+        HardwareStatus {
+            mounted: locked(&self.controls.attempt).mounted.clone(),
+            ..guest.hardware_status()
+        }
+    }
+}
