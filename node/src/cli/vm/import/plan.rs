@@ -222,8 +222,11 @@ fn request(import: &Import, vm: &Vm) -> Result<CreateGuest, CodedError> {
         vcpus: vm.vcpus,
         memory_bytes: vm.memory_bytes,
         firmware: Some(firmware.to_string()),
-        uuid: vm.uuid.clone().filter(|_| !import.new_uuid),
-        watchdog: vm.watchdog.then_some(true),
+        hardware: godwit_proto::api::Hardware {
+            uuid: vm.uuid.clone().filter(|_| !import.new_uuid),
+            watchdog: vm.watchdog.then_some(true),
+            ..Default::default()
+        },
         guest_agent: vm.guest_agent,
         // A separate request starts it, so that a failed start cannot be taken for a failed import.
         start: false,

@@ -46,7 +46,7 @@ pub(super) fn document(plan: &Plan<'_>) -> Value {
         "name": request.name,
         "vcpus": request.vcpus,
         "memory_bytes": request.memory_bytes,
-        "uuid": request.uuid,
+        "uuid": request.hardware.uuid,
         "firmware": request.firmware,
         "uefi_variables": plan.variables.is_some(),
         "guest_agent": request.guest_agent,
@@ -80,7 +80,7 @@ pub(super) fn text(plan: &Plan<'_>) -> String {
     let mut text = Facts::default()
         .add("source", plan.vm.format.name())
         .add("name", &request.name)
-        .add("uuid", request.uuid.as_deref().unwrap_or("new"))
+        .add("uuid", request.hardware.uuid.as_deref().unwrap_or("new"))
         .add("vcpus", request.vcpus.to_string())
         .add("memory", bytes(request.memory_bytes))
         .add("firmware", firmware)
