@@ -5,39 +5,10 @@ import { readFileSync } from 'node:fs';
 
 import { browse, tools } from './browser.mjs';
 import { ask, end, sharedPath, start, until } from './cluster.mjs';
+import { HOSTILE, audit, check, finish, focused, go, heading, live, messages, open, press, shows, tab } from './page.mjs';
 
-const axe = readFileSync(tools.resolve('axe-core/axe.min.js'), 'utf8');
-/** Text that would do something if it was taken for more than text. */
-const HOSTILE = '<img src=x onerror="document.title=1"> =cmd() ${7*7}';
 const GUESTS = 1000;
 const PHASES = ['preparing', 'copying', 'opening-window', 'switching', 'handed-over', 'post-copy', 'recovering', 'unwinding'];
-
-let failed = 0;
-const check = (what, is, more = '') => {
-  if (!is) failed += 1;
-  console.log(`${is ? 'ok  ' : 'FAIL'} ${what}${more && ` (${more})`}`);
-};
-const messages = [];
-/**
- * A rollback changes a volume and deletes it at once, as a boot test does with its VM, so a tab may ask too late. The browser logs that.
- * @type {(line: import('playwright-core').ConsoleMessage) => boolean}
- */
-const isDeletedObject = (line) => line.text().includes('404') && /\/v1\/(volumes|guests)\/[\da-f-]{36}\?/.test(line.location().url);
-
-async function tab(context) {
-  const page = await context.newPage();
-  page.setDefaultTimeout(60_000);
-  page.on('console', (line) => /error|warn/.test(line.type()) && !isDeletedObject(line) && messages.push(`${line.text()} ${line.location().url}`));
-  page.on('pageerror', (error) => messages.push(error.stack));
-  return page;
-}
-const focused = (page) => page.evaluate(() => document.activeElement?.textContent.trim().slice(0, 60));
-const go = async (page, hash) => {
-  await page.evaluate((to) => (location.hash = to), hash);
-  await page.waitForTimeout(300);
-};
-const heading = (page, text) => page.locator('h1', { hasText: text }).waitFor();
-const live = (page) => page.locator('.connection', { hasText: 'Live' }).waitFor();
 
 /** Makes a guest by its form, with the keyboard alone. */
 async function makeGuest(page) {
@@ -107,21 +78,6 @@ async function showHostileText(page) {
   await ask('POST', `/v1/nodes/${other}/uncordon`);
 }
 
-/** Checks what the page shows now, in both themes and at both widths. */
-async function audit(page, what) {
-  for (const [colorScheme, width] of [['light', 1440], ['dark', 390]]) {
-    await page.emulateMedia({ colorScheme, reducedMotion: 'reduce' });
-    await page.setViewportSize({ width, height: 900 });
-    await page.waitForTimeout(300);
-    await page.evaluate(axe);
-    const found = await page.evaluate(() => globalThis.axe.run(document, { resultTypes: ['violations'] }));
-    const told = found.violations.map((one) => `${one.impact} ${one.id}: ${one.nodes.slice(0, 2).map((node) => `${node.target} ${node.any[0]?.message ?? ''}`).join(' | ')}`);
-    const wide = await page.evaluate(() => document.documentElement.scrollWidth - innerWidth);
-    if (wide > 0) told.push(`${wide} px too wide`);
-    check(`accessible, ${colorScheme}, ${width} px: ${what}`, !told.length, told.join('; '));
-  }
-}
-
 /** A phase is named in its bar only when it took long, which a real migration leaves to chance: here all took equally long. */
 async function auditPhases(page, id) {
   const receipt = await ask('GET', `/v1/migrations/${id}/receipt`);
@@ -149,16 +105,7 @@ async function auditSlowMove(page) {
   await audit(page, 'a canceled migration');
 }
 
-/** Opens a new tab, which has not polled anything yet. */
-async function open(context, address, hash) {
-  const page = await tab(context);
-  await page.goto(`${address}${hash}`);
-  await live(page);
-  return page;
-}
-const shows = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
 const detail = (page, term) => page.locator('.facts.list > div', { has: page.getByText(term, { exact: true }) }).locator('dd').innerText();
-const press = (page, name) => page.getByRole('button', { name, exact: true }).click();
 const isRunning = (name) => until(`${name} is running`, async () => (await ask('GET', `/v1/guests/${name}`)).state === 'running');
 
 async function checkCharts(context, address) {
@@ -467,5 +414,4 @@ try {
   await browser?.close();
   await end();
 }
-console.log(failed ? `${failed} failed` : 'all checks passed');
-process.exitCode = failed ? 1 : 0;
+finish();

@@ -19,6 +19,9 @@ function run(args, input) {
   return ended.stdout;
 }
 
+/** Runs a command of the CLI against node alpha. @type {(...args: string[]) => string} */
+export const cli = (...args) => run([...args, '--socket', join(dir, 'alpha', 'api.sock')]);
+
 async function freePort() {
   const socket = createSocket('udp4');
   await new Promise((bound) => socket.bind(0, '127.0.0.1', bound));

@@ -25,18 +25,22 @@ pub(crate) async fn attach(
     connection: Connection,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let is_name = guest
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    if !is_name {
-        return Err(ApiError::invalid("invalid VM name"));
-    }
+    check_name(&guest)?;
     upgrade(request, connection, async move |socket| {
         match app.client.connect(&guest, Channel::Serial).await {
             Ok(console) => carry(socket, console).await,
             Err(error) => report(socket, &error).await,
         }
     })
+}
+
+/// Checks that a name or ID from the page cannot change the path of the API request.
+pub(crate) fn check_name(guest: &str) -> Result<(), ApiError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
+    match guest.bytes().all(is_allowed) {
+        true => Ok(()),
+        false => Err(ApiError::invalid("invalid VM name")),
+    }
 }
 
 /// Runs until the console or the page ends.

@@ -37,6 +37,11 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "rebalance.js"
         "replicas.js"
         "roll.js"
+        "screen/byte-queue.js"
+        "screen/input.js"
+        "screen/rfb.js"
+        "screen/viewer.js"
+        "screen/zrle.js"
         "snapshots.js"
         "store.js"
         "theme.js"
@@ -58,7 +63,15 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "views/overview.js"
         "views/restore.js"
         "views/rules.js"
-        "views/volumes.js";
+        "views/volumes.js"
+        "vm/change.js"
+        "vm/controls.js"
+        "vm/disks.js"
+        "vm/hardware.js"
+        "vm/nics.js"
+        "vm/options.js"
+        "vm/serial-log.js"
+        "vm/size.js";
 };
 
 pub(crate) async fn serve(request: Request) -> Response {

@@ -5,6 +5,7 @@
 //!                                           --> /v1/...          as it is, to a node's API
 //!                                           --> /ui/stream/v1/.. a watch, over a WebSocket
 //!                                           --> /ui/console/...  a guest's console as rows of text
+//!                                           --> /ui/screen/...   a VM's screen: RFB over a WebSocket
 //!                                           --> /ui/export/...   a volume as a temporary file, and a ticket for it
 //!                             Host? ticket? --> /ui/download/... that file, once
 //! ```
@@ -22,6 +23,7 @@ mod console;
 mod export;
 mod files;
 mod proxy;
+mod screen;
 mod server;
 mod stream;
 mod terminal;

@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::auth::{self, Auth};
-use crate::{console, export, files, proxy, stream};
+use crate::{console, export, files, proxy, screen, stream};
 
 /// A download cannot be resumed, so it may pause for this long.
 const PATIENCE: Duration = Duration::from_mins(10);
@@ -100,6 +100,7 @@ fn router(app: App) -> Router {
         .route("/ui/session", post(auth::exchange))
         .route("/ui/stream/{*path}", get(stream::follow))
         .route("/ui/console/{guest}", get(console::attach))
+        .route("/ui/screen/{guest}", get(screen::attach))
         .route("/ui/export/{volume}/{format}", get(export::prepare))
         .route("/ui/download/{ticket}", get(export::download))
         .route(&format!("{PATH_PREFIX}{{*path}}"), any(proxy::forward))

@@ -300,6 +300,28 @@ async fn a_console_shows_what_the_guest_writes_and_passes_on_what_is_typed() {
 }
 
 #[tokio::test]
+async fn a_screen_needs_the_secret_and_carries_bytes_unchanged() {
+    let served = Served::start().await;
+    let secret = served.exchange().await;
+    let answer = served.ask("GET /ui/screen/web", "", "").await;
+    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    let authorized = bearer(&secret);
+    let answer = served.ask("GET /ui/screen/a%2Fb", &authorized, "").await;
+    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+
+    let mut socket = served.websocket("/ui/screen/web", &secret).await;
+    let greeting = timeout(PATIENCE, socket.next()).await.unwrap();
+    assert_eq!(greeting.unwrap().unwrap(), Message::binary(&b"login: "[..]));
+    let not_text = Message::binary(vec![0xff, 0, 0x80]);
+    socket.send(not_text.clone()).await.unwrap();
+    let echo = timeout(PATIENCE, socket.next()).await.unwrap();
+    assert_eq!(echo.unwrap().unwrap(), not_text);
+
+    let mut socket = served.websocket("/ui/screen/none", &secret).await;
+    assert_eq!(line(&mut socket).await["type"], "failure");
+}
+
+#[tokio::test]
 async fn an_export_needs_the_secret_and_a_download_needs_a_ticket() {
     let served = Served::start().await;
     let secret = served.exchange().await;

@@ -60,19 +60,21 @@ export async function send(method, path, body) {
 }
 
 /**
- * Calls `take` with each line of a stream until that ends. `opened` gets a function that sends text the other way.
+ * Calls `take` with each line or binary message of a stream until that ends. `opened` gets a function that sends the other way.
  * Fails when the stream could not begin, or when `signal` aborts it.
  */
 async function stream(path, take, signal, opened) {
   const socket = new WebSocket(`ws://${location.host}${path}`, [KEY, await secret()]);
+  socket.binaryType = 'arraybuffer';
   const abort = () => socket.close();
   signal.addEventListener('abort', abort);
   try {
     await new Promise((ended, failed) => {
-      socket.onopen = () => opened?.((text) => socket.send(text));
+      socket.onopen = () => opened?.((data) => socket.readyState === WebSocket.OPEN && socket.send(data));
       socket.onclose = ended;
       socket.onmessage = ({ data }) => {
         try {
+          if (typeof data !== 'string') return take(new Uint8Array(data));
           for (const text of data.split('\n')) {
             const line = text && JSON.parse(text);
             if (line?.type === 'failure') throw new Failure(line.failure, line.status);
@@ -96,6 +98,12 @@ export const watch = (path, take, signal) => stream(`/ui/stream${path}`, take, s
 
 /** Attaches to a guest's console. */
 export const attach = (guest, take, signal, opened) => stream(`/ui/console/${encodeURIComponent(guest)}`, take, signal, opened);
+
+/**
+ * Attaches to the RFB stream of a VM's screen.
+ * @type {(guest: string, take: (bytes: Uint8Array) => void, signal: AbortSignal, opened: (send: (bytes: Uint8Array) => void) => void) => Promise<void>}
+ */
+export const attachScreen = (guest, take, signal, opened) => stream(`/ui/screen/${encodeURIComponent(guest)}`, take, signal, opened);
 
 /**
  * Has `godwit ui` export a volume. The lines have the progress, and at last the path of the download.

@@ -8,9 +8,13 @@ import { GIB } from './form.js';
 const SMALLEST = 10 * GIB;
 const UEFI_VARIABLES = 2 ** 20;
 
+/** The firmware that an image needs, by its `startup`. The import does not look for a BIOS boot loader, so only trying tells. */
+const FIRMWARE = { firmware: 'auto', nothing: 'bios' };
+
 /** The guest itself, without its disks. */
-export function requestFor({ name, vcpus, memory, labels, failover, network, node, image }) {
-  const boot = !image ? {} : image.startup === 'firmware' ? { firmware: 'auto' } : { boot: { kernel: 'disk' } };
+export function requestFor({ name, vcpus, memory, labels, failover, network, node, image, firmware: chosen }) {
+  const firmware = chosen || FIRMWARE[image?.startup];
+  const boot = !image ? {} : firmware ? { firmware } : { boot: { kernel: 'disk' } };
   return {
     name, vcpus, memory_bytes: memory, failover, ...boot,
     labels: image ? { image: image.name, ...labels } : labels,
@@ -50,7 +54,7 @@ export async function makeGuest(wanted, tell) {
     // With netplan's default configuration, a guest without a NIC would wait for one.
     if (provisioner === 'cloud-init-netplan' && !wanted.network) provisioner = 'cloud-init';
     disks.push(await make('seed', { name: `${request.name}-seed`, size_bytes: 0, seed: { hostname: request.name, provisioner, ...seed } }));
-    if (request.firmware) disks.push(await make('uefi-variables', { name: `${request.name}-uefi`, size_bytes: UEFI_VARIABLES }));
+    if (request.firmware === 'auto') disks.push(await make('uefi-variables', { name: `${request.name}-uefi`, size_bytes: UEFI_VARIABLES }));
     tell('Starting the VM…');
     return await send('POST', '/v1/guests', { ...request, disks });
   } catch (failure) {

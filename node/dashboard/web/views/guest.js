@@ -1,4 +1,4 @@
-// A guest: where it is and why, where else it could go and what speaks against that, its moves, its console.
+// A guest: where it is and why, where else it could go and what speaks against that, its moves, and the tabs for the rest.
 
 import * as api from '../api.js';
 import { h } from '../dom.js';
@@ -6,9 +6,14 @@ import { ago, bytes, count, cpus, percent, rate, span } from '../format.js';
 import { openConsole } from '../console.js';
 import { loadCharts } from '../history.js';
 import { replicas } from '../replicas.js';
+import { openScreen } from '../screen/viewer.js';
 import { agentReport, backupError, clone, lastBackup, snapshotViews } from '../snapshots.js';
 import { changed, db, learn, readUsage } from '../store.js';
-import { act, ask, bar, button, fact, failed, icon, isInPlace, link, state, stateOf, to } from '../ui.js';
+import { act, bar, button, fact, failed, icon, isInPlace, link, state, stateOf, to } from '../ui.js';
+import { identityFacts, isUp, pendingNote, powerButtons } from '../vm/controls.js';
+import { hardwareTab } from '../vm/hardware.js';
+import { serialLog } from '../vm/serial-log.js';
+import { guestMemoryFacts } from '../vm/size.js';
 import { since, why } from './overview.js';
 
 const VERDICTS = { chosen: ['ok', 'Best fit'], fits: ['', 'Eligible'], rejected: ['no', 'Not eligible'] };
@@ -36,12 +41,21 @@ const TUNING = [
   ['network_bytes_per_second', 'Network limit', rate],
 ];
 
+const TABS = [['placement', 'Placement'], ['hardware', 'Hardware'], ['snapshots', 'Snapshots and backups'], ['console', 'Console'], ['screen', 'Screen'], ['log', 'Serial log']];
+const FIRMWARE = { auto: 'UEFI', bios: 'BIOS' };
+
+/** @type {(guest: {name: string}, tab: string) => string} */
+const tabLink = (guest, tab) => `${to.guest(guest)}${tab === 'placement' ? '' : `/${tab}`}`;
+
 export default function guest([name, tab = 'placement']) {
   const view = { told: null, failure: null, at: 0 };
-  let terminal = null;
+  /** The open console or screen, and the element that it fills. */
+  let attached = null;
   const path = `/v1/guests/${encodeURIComponent(name)}`;
-  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews();
-  const find = () => [...db.guests.values()].find((one) => one.name === name || one.id === name);
+  const charts = loadCharts(path), agent = agentReport(path), snapshots = snapshotViews(), hardware = hardwareTab(), log = serialLog(path);
+  const isNamed = (one) => one.name === name || one.id === name;
+  // By ID once it is known, so that the page follows a rename.
+  const find = () => db.guests.get(view.id) ?? [...db.guests.values()].find(isNamed);
 
   let asked = false;
   // Asked again when the cluster has changed, at most once a second: never by the clock.
@@ -69,18 +83,6 @@ export default function guest([name, tab = 'placement']) {
     const begun = await act('POST', `${path}/migrate`, { target: target.id });
     learn('migrations', begun);
     if (begun) location.hash = to.move(begun);
-  };
-  const stop = async () => {
-    const sure = await ask({ title: `Stop ${name}?`, text: 'This sends a shutdown request to the guest OS, like pressing the power button. The VM stays stopped until you start it.', yes: 'Stop VM', danger: true });
-    if (sure !== null) act('POST', `${path}/stop`, null, `Sent a shutdown request to ${name}`);
-  };
-  const force = async () => {
-    const sure = await ask({ title: `Force stop ${name}?`, text: 'This is like pulling the power cord. Data not yet written to disk will be lost.', yes: 'Force stop VM', danger: true });
-    if (sure !== null) act('POST', `${path}/stop?force=true`, null, `Force stopping ${name}`);
-  };
-  const remove = async () => {
-    const sure = await ask({ title: `Delete ${name}?`, text: find()?.disks.length ? 'Its volumes are kept. You can delete them separately.' : 'This VM has no volumes.', yes: 'Delete VM', danger: true });
-    if (sure !== null && (await act('DELETE', path, null, `Deleted VM ${name}`))) location.hash = '#/guests';
   };
 
   function placement(one) {
@@ -119,11 +121,14 @@ export default function guest([name, tab = 'placement']) {
     const restart = one.failover.restart;
     const { disks, protection } = view.current ?? one;
     return h('dl', { class: 'facts list' },
+      identityFacts(one),
       used ? [
         fact('CPU usage', used.processor_permille === undefined ? '–' : percent(used.processor_permille / 1000 / one.vcpus), h('small', {}, `of ${count(one.vcpus, 'vCPU')}`)),
         fact('Dirty rate', rate(used.dirty_bytes_per_second), h('small', {}, 'unique pages')),
         fact('Memory', bytes(one.memory_bytes), h('small', {}, `${bytes(used.resident_bytes)} resident`)),
       ] : [fact('vCPUs', String(one.vcpus)), fact('Memory', bytes(one.memory_bytes))],
+      guestMemoryFacts(one),
+      one.firmware ? fact('Firmware', FIRMWARE[one.firmware] ?? one.firmware) : null,
       fact('Failover (HA)', restart ? 'Restart on another node' : 'Disabled', restart ? h('small', {}, `priority ${restart.priority}`) : null),
       restart && protection ? fact('Protected', protection.survives_node_loss ? 'Yes' : h('span', { class: 'warn' }, 'No'), h('small', {}, protection.reason ?? 'it would survive the loss of its node now')) : null,
       TUNING.map(([key, name, format]) => (one.tuning?.[key] === undefined ? null : fact(name, format(one.tuning[key])))),
@@ -135,24 +140,45 @@ export default function guest([name, tab = 'placement']) {
       fact('ID', h('span', { class: 'mono' }, one.id)));
   }
 
-  const tabs = [['placement', 'Placement'], ['snapshots', 'Snapshots and backups'], ['console', 'Console']];
+  /** @type {(one: import('../vm/change.js').Guest) => Node} */
+  function content(one) {
+    const unavailable = (what) => h('p', { class: 'empty' }, `The ${what} is unavailable because the VM is not running.`);
+    if (tab === 'screen' && !one.firmware) {
+      return h('p', { class: 'empty' }, 'This VM has no screen, because it boots without firmware. Use its ', h('a', { href: tabLink(one, 'console') }, 'serial console'), ' instead.');
+    }
+    if (tab === 'console' || tab === 'screen') return isUp(one) ? h('div', { key: tab, class: 'console', keep: true }) : unavailable(tab);
+    if (tab === 'log') return isUp(one) ? log() : unavailable('serial log');
+    if (tab === 'hardware') return hardware(one);
+    if (tab === 'snapshots') return snapshots.tab(one);
+    return h('div', { class: 'columns' },
+      h('div', {}, snapshots.activeJobs(one), h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
+        charts(),
+        h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
+      h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one)));
+  }
+
   return {
     title: name,
     close() {
       view.closed = true;
-      terminal?.close();
+      attached?.close();
     },
     drawn() {
+      const one = find();
+      view.id = one?.id;
+      if (one && !isNamed(one)) location.replace(tabLink(one, tab));
+      // The element is removed when the VM stops, and a reboot brings a new one.
       const place = document.querySelector('.console');
-      if (place && !terminal && find()?.state === 'running') terminal = openConsole(place, name);
+      if (place === (attached?.place ?? null)) return;
+      attached?.close();
+      attached = place && { place, ...(tab === 'screen' ? openScreen(place, one) : openConsole(place, name)) };
     },
     render() {
       const one = find();
       if (!one) return h('div', { class: 'empty' }, h('h1', { tabindex: -1 }, `VM ${name} not found`), h('p', {}, h('a', { href: '#/guests' }, 'All VMs')));
       if (!asked) readUsage('guests', name);
       asked = true;
-      if (tab === 'placement') explain();
-      const running = one.state === 'running' || one.state === 'paused';
+      if (tab === 'placement' && isNamed(one)) explain();
       const used = db.usage.guests[one.id];
       const place = stateOf(one) === 'upgrading' ? ['in place on ', link('node', one.node)] : one.moving ? ['from ', link('node', one.node), ' to ', link('node', one.moving.target)] : one.node ? ['on ', link('node', one.node)] : ['(not assigned to a node)'];
       return h('div', { class: 'page' },
@@ -162,22 +188,14 @@ export default function guest([name, tab = 'placement']) {
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
             db.lacks.has('jobs') ? null : button('Clone', () => clone(one)),
-            running && one.intent === 'running' ? button('Stop', stop) : null,
-            running && one.intent === 'stopped' ? button('Force stop', force) : null,
-            one.intent === 'stopped' && !one.node ? [button('Delete', remove), button('Start', () => act('POST', `${path}/start`, {}, `Starting ${name}`), { class: 'primary' })] : null)),
+            powerButtons(one))),
         one.failure ? failed(one.failure) : null,
         one.stall ? failed(one.stall) : null,
         used?.limits_error ? h('p', { key: 'limits', class: 'note warn' }, icon('warn'), `Limits are not in effect: ${used.limits_error}`) : null,
         backupError(one),
-        h('nav', { class: 'tabs', 'aria-label': one.name }, tabs.map(([id, text]) =>
-          h('a', { href: `${to.guest(one)}${id === 'placement' ? '' : `/${id}`}`, 'aria-current': tab === id ? 'page' : null }, text))),
-        tab === 'console'
-          ? running ? h('div', { class: 'console', keep: true }) : h('p', { class: 'empty' }, 'The console is unavailable because the VM is not running.')
-          : tab === 'snapshots' ? snapshots.tab(one) : h('div', { class: 'columns' },
-            h('div', {}, snapshots.activeJobs(one), h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
-              charts(),
-              h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
-            h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one))));
+        pendingNote(one),
+        h('nav', { class: 'tabs', 'aria-label': one.name }, TABS.map(([id, text]) => h('a', { href: tabLink(one, id), 'aria-current': tab === id ? 'page' : null }, text))),
+        content(one));
     },
   };
 }

@@ -11,10 +11,18 @@ import { icon, say, to } from '../ui.js';
 const usual = (map) => [...map.values()].find((one) => one.name === 'default') ?? [...map.values()][0];
 const pairs = (map, told = () => '') => [...map.values()].map((one) => [one.id, `${one.name}${told(one)}`]);
 
+const FIRMWARE = [['', 'Automatic'], ['auto', 'UEFI'], ['bios', 'BIOS']];
+/** What "Automatic" means, by the image's `startup`. */
+const AUTOMATIC = {
+  kernel: 'Boots the image\'s kernel directly. Choose UEFI or BIOS to give the VM a screen.',
+  firmware: 'Uses UEFI, because no kernel can be extracted from the image.',
+  nothing: 'Uses BIOS, because the image has no readable kernel or UEFI boot loader. A data image does not boot.',
+};
+
 const RANK = { chosen: 0, fits: 1, rejected: 2 };
 
 export default function newGuest() {
-  const values = { vcpus: 1, memory: 1, failover: 'never', key: localStorage.getItem('ssh-key') ?? '' };
+  const values = { vcpus: 1, memory: 1, failover: 'never', firmware: '', key: localStorage.getItem('ssh-key') ?? '' };
   const view = { values, told: null, asked: '' };
 
   function begin() {
@@ -29,7 +37,7 @@ export default function newGuest() {
     name: values.name ?? '', vcpus: Number(values.vcpus), memory: sizeOf(values.memory), labels: labels(values.labels),
     failover: values.failover === 'never' ? 'never' : { restart: { priority: Number(values.failover) } },
     network: values.network, node: values.node, image: db.images.get(values.image), pool: db.pools.get(values.pool),
-    disk: values.disk ? sizeOf(values.disk) : null,
+    disk: values.disk ? sizeOf(values.disk) : null, firmware: values.firmware,
     seed: { ssh_keys: values.key.split('\n').map((key) => key.trim()).filter(Boolean), ...(values.password ? { password: values.password } : {}) },
   });
 
@@ -78,17 +86,19 @@ export default function newGuest() {
       if (!view.begun) begin();
       explain();
       const image = db.images.get(values.image), pool = db.pools.get(values.pool);
-      const images = [...db.images.values()].filter((one) => one.startup !== 'nothing').map((one) => [one.id, `${one.name}, ${bytes(one.size_bytes)}`]);
+      const images = [...db.images.values()].map((one) => [one.id, `${one.name}, ${bytes(one.size_bytes)}${one.startup === 'nothing' ? ' (BIOS only, or not bootable)' : ''}`]);
       const isLocal = image && pool?.kind === 'local';
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
-        h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New VM')),
+        h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'New VM'),
+          h('p', {}, 'To bring a VM from libvirt, Proxmox or VMware, run ', h('code', {}, 'godwit vm import'), ' on the machine that has its files.'))),
         h('div', { class: 'columns' },
           form(view, 'Create and start', make,
             nameEntry(values),
             entry('Image', choice(values, 'image', [...images, ['', 'Built-in test guest']]),
               images.length ? null : ['To add a distribution image, run ', h('code', {}, 'godwit image import FILE')]),
             image ? [
+              entry('Firmware', choice(values, 'firmware', FIRMWARE), values.firmware ? null : AUTOMATIC[image.startup ?? 'kernel']),
               entry('SSH key', lines(values, 'key', { placeholder: 'ssh-ed25519 AAAA… you@example' }), ['One public key per line, for example from ', h('code', {}, '~/.ssh/id_ed25519.pub')]),
               entry('Password', text(values, 'password', { type: 'password', autocomplete: 'new-password' }), 'For console login. Without a password, you can log in only with an SSH key.'),
             ] : null,

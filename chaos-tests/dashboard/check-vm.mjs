@@ -1,0 +1,253 @@
+// Changes VMs and uses their screens in the dashboard of a real cluster, in headless Chromium. See docs/TESTING.md.
+// Arguments select checks by name. With SCREENSHOTS=DIRECTORY, the audited pages are saved there.
+import './own-network.mjs';
+
+import { existsSync, writeFileSync } from 'node:fs';
+
+import { browse, tools } from './browser.mjs';
+import { ask, cli, end, sharedPath, start, until } from './cluster.mjs';
+import { HOSTILE, audit, check, finish, focused, go, heading, live, messages, open, press, shows, tab } from './page.mjs';
+import { greeting, update, zrle } from './rfb-messages.mjs';
+
+/** @typedef {import('playwright-core').Page} Page */
+/** @typedef {(context: import('playwright-core').BrowserContext, address: string) => Promise<void>} Check */
+
+const MEMORY = 2 ** 27;
+
+/** @type {(page: Page, name: string, value: string) => Promise<void>} */
+const fill = (page, name, value) => page.locator(`input[name=${name}]`).fill(value);
+/** @type {(page: Page, name: string, option: string | object) => Promise<unknown>} */
+const select = (page, name, option) => page.locator(`select[name=${name}]`).selectOption(option);
+/** @type {(page: Page, selector: string, hasText?: string) => Promise<void>} */
+const gone = (page, selector, hasText) => page.locator(selector, { hasText }).waitFor({ state: 'detached' });
+
+/** Presses a button, and confirms its dialog. @type {(page: Page, name: string, yes: string, typed?: string) => Promise<void>} */
+async function confirm(page, name, yes, typed) {
+  await press(page, name);
+  if (typed) await page.locator('dialog input').fill(typed);
+  await press(page, yes);
+}
+
+/** @type {(page: Page, name: string) => Promise<void>} */
+async function inspect(page, name) {
+  await audit(page, name);
+  await page.setViewportSize({ width: 1280, height: 900 });
+  await page.evaluate(() => scrollTo(0, 0));
+  if (process.env.SCREENSHOTS) await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, fullPage: true });
+}
+
+/** @type {Check} */
+async function stoppedVm(context, address) {
+  writeFileSync(sharedPath('tools.raw'), Buffer.alloc(2 ** 20, 1));
+  cli('image', 'import', sharedPath('tools.raw'), '--name', 'tools');
+  await ask('POST', '/v1/guests', { name: 'idle', memory_bytes: MEMORY, start: false });
+  const page = await open(context, address, '#/guests/idle/hardware');
+  await fill(page, 'vcpus', '2');
+  await fill(page, 'memory_bytes', '0.25');
+  await press(page, 'Resize');
+  await shows(page, '.told', 'Resized idle');
+  await select(page, 'watchdog', 'off');
+  await fill(page, 'min_memory_bytes', '0.125');
+  await press(page, 'Save options');
+  await shows(page, '.told', 'Saved the options');
+  await page.reload();
+  const values = await Promise.all(['vcpus', 'memory_bytes', 'min_memory_bytes', 'watchdog'].map((name) => page.locator(`[name=${name}]`).inputValue()));
+  check('a stopped VM gets a new size and options', values.join() === '2,0.25,0.125,off', values.join());
+
+  await fill(page, 'size', '0.0625');
+  for (const row of [/disk0idle-diskBoot disk64/, /disk1idle-disk-2Data64/]) {
+    await press(page, 'Add disk');
+    await shows(page, 'tbody tr', row);
+  }
+  await confirm(page, 'Grow disk1', 'Grow disk', 'large');
+  await shows(page, '.told .failure', 'not a valid size');
+  await confirm(page, 'Grow disk1', 'Grow disk', '0.125');
+  await shows(page, 'tbody tr', /disk1.*Data128/);
+  await select(page, 'image', { index: 1 });
+  await press(page, 'Insert ISO image');
+  await shows(page, 'tbody tr', /cdrom0idle-cdromCD-ROM/);
+  // Nodes have a network only if they run as root.
+  const hasNetwork = (await ask('GET', '/v1/networks')).items.length > 0;
+  if (hasNetwork) {
+    await fill(page, 'mac', '52:54:00:12:34:56');
+    await press(page, 'Add NIC');
+    await shows(page, 'tbody tr', /net0.*52:54:00:12:34:56/);
+  }
+  await inspect(page, 'hardware');
+  const removals = [['Eject', 'cdrom0', 'Eject ISO image'], ['Remove', 'disk1', 'Remove disk'], ['Remove', 'disk0', 'Remove disk']];
+  for (const [verb, id, yes] of hasNetwork ? [...removals, ['Remove', 'net0', 'Remove NIC']] : removals) {
+    await confirm(page, `${verb} ${id}`, yes);
+    await gone(page, 'tbody th', id);
+  }
+  await until('only the ISO image\'s copy is deleted', async () => (await ask('GET', '/v1/volumes')).items.map(({ name }) => name).sort().join() === 'idle-disk,idle-disk-2');
+  check('disks, ISO images and NICs are added and removed, and a disk grows', true);
+
+  await go(page, '#/guests/idle');
+  await press(page, 'Enable delete protection');
+  await shows(page, '.title button:disabled', 'Delete');
+  await confirm(page, 'Rename', 'Rename VM', 'spare');
+  await page.waitForURL(/#\/guests\/spare$/);
+  await heading(page, 'spare');
+  check('a VM is protected and renamed, and its page follows', true);
+  await inspect(page, 'details');
+
+  // The host may have no SeaBIOS.
+  await page.route(/\/v1\/(guests|volumes)$/, (route) => route.fulfill({ json: { id: 'unused' } }));
+  await page.route('**/v1/guests/explain', (route) => route.fulfill({ json: { nodes: [], remedies: [] } }));
+  await go(page, '#/new/guest');
+  await fill(page, 'name', 'legacy');
+  await fill(page, 'memory', '0.125');
+  await select(page, 'image', { index: 0 });
+  await select(page, 'firmware', 'bios');
+  await inspect(page, 'new-vm');
+  await select(page, 'node', { label: 'alpha' });
+  const [request] = await Promise.all([page.waitForRequest(/\/v1\/guests$/), press(page, 'Create and start')]);
+  const { firmware, boot, disks } = request.postDataJSON();
+  check('a BIOS VM has no UEFI variables', firmware === 'bios' && !boot && disks.map(({ id }) => id).join() === 'system,seed');
+  await page.close();
+}
+
+/** @type {Check} */
+async function runningVm(context, address) {
+  await ask('POST', '/v1/guests', { name: 'busy', memory_bytes: MEMORY, node: 'alpha' });
+  const page = await open(context, address, '#/guests/busy/screen');
+  await shows(page, '.empty', 'This VM has no screen');
+  await go(page, '#/guests/busy/log');
+  await shows(page, '.serial-log', 'heartbeat');
+  await page.route('**/serial-log*', (route) => route.fulfill({ json: { epoch: 0, offset: 0, text: `\x1b[1;31m${HOSTILE}\x1b[0m\u202e\r\n` } }));
+  await shows(page, '.serial-log', '<img');
+  check('the serial log is plain text', (await page.locator('.serial-log').textContent()).startsWith(`${HOSTILE}\n`) && !(await page.locator('img').count()));
+  await inspect(page, 'serial-log');
+
+  await go(page, '#/guests/busy/hardware');
+  for (const [name, state] of [['Pause', 'Paused'], ['Resume', 'Running']]) {
+    await press(page, name);
+    await shows(page, '.title .state', state);
+  }
+  await confirm(page, 'Reset', 'Reset VM');
+  await shows(page, '.told', 'Reset busy');
+  await select(page, 'watchdog', 'off');
+  await press(page, 'Save options');
+  await shows(page, '.pending', /next start: turn off the watchdog.*needs a restart/);
+  await inspect(page, 'pending');
+  await press(page, 'Cancel change');
+  await gone(page, '.pending');
+  check('a pending change is shown and canceled', (await page.locator('[name=watchdog]').inputValue()) === 'on');
+  await select(page, 'watchdog', 'off');
+  await press(page, 'Save options');
+  await shows(page, '.pending', 'watchdog');
+  await confirm(page, 'Reboot', 'Reboot VM');
+  await gone(page, '.pending');
+  await shows(page, '.title .state', 'Running');
+  check('a reboot applies it', (await page.locator('[name=watchdog]').inputValue()) === 'off');
+
+  // Real rejections would depend on the size of this host.
+  const rejections = ['Unschedulable', 'NoRoomForNodeLoss'];
+  await page.route('**/size', (route) => route.fulfill({ status: 409, json: { name: rejections.shift(), message: 'the VM does not fit', causes: [] } }));
+  await fill(page, 'memory_bytes', '0.25');
+  await confirm(page, 'Resize', 'Migrate and resize');
+  await press(page, 'Change anyway');
+  await shows(page, '.told', /Resized busy|Requested a change/);
+  await shows(page, '.title', 'on bravo');
+  check('a VM that outgrows its node is migrated, and resized with failover capacity', true);
+  await page.close();
+}
+
+/** @type {(page: Page) => Promise<unknown>} */
+const hasPicture = (page) => page.waitForFunction(() => {
+  const canvas = document.querySelector('.display:not(.offline) canvas');
+  if (!canvas) return false;
+  // The browser warns if one canvas is read repeatedly.
+  const copy = Object.assign(document.createElement('canvas'), { width: canvas.width, height: canvas.height }).getContext('2d');
+  copy.drawImage(canvas, 0, 0);
+  return copy.getImageData(0, 0, canvas.width, canvas.height).data.some((value, at) => at % 4 < 3 && value);
+}, null, { polling: 500, timeout: 180_000 });
+
+/** A scripted server shows exactly what the page sends. @type {Check} */
+async function screenInput(context, address) {
+  await ask('POST', '/v1/guests', { name: 'scripted', memory_bytes: MEMORY });
+  const guest = await until('the VM is running', () => ask('GET', '/v1/guests/scripted').then((one) => one.state === 'running' && { ...one, firmware: 'auto' }));
+  const page = await tab(context);
+  await page.route('**/v1/guests?*', (route) => route.fulfill({ json: { items: [guest] } }));
+  await page.route(`**/v1/guests/${guest.id}?*`, (route) => route.fulfill({ json: guest }));
+  const sent = [], sockets = [];
+  await page.routeWebSocket(/\/ui\/screen\//, (socket) => {
+    sockets.push(socket);
+    socket.onMessage((bytes) => {
+      if (bytes[0] === 255) sent.push(`${bytes[3] ? '+' : '-'}${bytes[11].toString(16)}`);
+      if (bytes[0] === 5 && bytes[1]) sent.push(`${bytes[1]}@${bytes.readUInt16BE(2)},${bytes.readUInt16BE(4)}`);
+    });
+    socket.send(Buffer.concat([greeting(64, 32), update(zrle([0, 0, 64, 32], [1, 10, 103, 128]))]));
+  });
+  await page.goto(`${address}#/guests/scripted/screen`);
+  await hasPicture(page);
+  const sends = async (what, expected, act) => {
+    sent.length = 0;
+    await act();
+    await until(what, async () => sent.length >= expected.split(' ').length);
+    check(what, sent.join(' ') === expected, sent.join(' '));
+  };
+  const canvas = page.locator('canvas'), { width, height } = await canvas.boundingBox();
+  const position = { x: (width * 48.5) / 64, y: (height * 8.5) / 32 };
+  await sends('clicks and the wheel reach the pixel under the pointer', '4@48,8 16@48,8', async () => {
+    await canvas.click({ position, button: 'right' });
+    await page.mouse.wheel(0, 120);
+  });
+  await sends('the guest gets the dashboard\'s shortcuts and Tab', '+1d +25 -25 -1d +35 -35 +f -f +c8 -c8', async () => {
+    for (const key of ['Control+k', '/', 'Tab', 'ArrowUp']) await page.keyboard.press(key);
+  });
+  await sends('Ctrl+Alt+G releases the keys', '+1d +38 -1d -38', () => page.keyboard.press('Control+Alt+g'));
+  check('and leaves the screen', (await focused(page)) === 'Send Ctrl+Alt+Del');
+  await sends('Ctrl+Alt+Del is sent', '+1d +38 +d3 -d3 -38 -1d', () => press(page, 'Send Ctrl+Alt+Del'));
+  await press(page, 'Scale to fit');
+  check('the picture is scaled, or has its actual size', width > 640 && Math.abs(width / height - 2) < 0.01 && (await canvas.boundingBox()).width === 64);
+  sockets[0].send(JSON.stringify({ type: 'failure', status: 409, failure: { message: HOSTILE } }));
+  await until('the page reconnects', async () => sockets.length === 2);
+  await hasPicture(page);
+  check('the screen reconnects after a failure', true);
+  await page.close();
+}
+
+/** @type {Check} */
+async function firmwareScreen(context, address) {
+  if (!existsSync('/usr/share/OVMF/OVMF_CODE_4M.fd')) return console.log('SKIPPED: a real screen in the dashboard; ovmf is not installed');
+  await ask('POST', '/v1/guests', { name: 'uefi', memory_bytes: 2 * MEMORY, firmware: 'auto', node: 'alpha' });
+  const page = await open(context, address, '#/guests/uefi/screen');
+  await hasPicture(page);
+  check('the screen shows the firmware\'s picture', true);
+  const reconnected = page.waitForEvent('websocket', (socket) => socket.url().includes('/ui/screen/'));
+  await ask('POST', '/v1/guests/uefi/migrate', {});
+  await reconnected;
+  await page.evaluate(() => document.querySelector('canvas').getContext('2d').reset());
+  await shows(page, '.title', /Running on bravo/);
+  await hasPicture(page);
+  check('and again after a migration', true);
+  await inspect(page, 'screen');
+  await page.close();
+}
+
+let browser = null;
+try {
+  const address = await start();
+  await until('the cluster has feature level 3', async () => (await ask('GET', '/v1/cluster')).feature_level >= 3);
+  browser = await browse(tools('playwright-core'));
+  // The accessibility checker adds its own scripts.
+  const context = await browser.newContext({ bypassCSP: true });
+  const page = await tab(context);
+  await page.goto(address);
+  await live(page);
+  await page.close();
+  const wanted = process.argv.slice(2);
+  for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen].filter(({ name }) => !wanted.length || wanted.includes(name))) {
+    await part(context, address.split('#')[0]).catch((error) => check(`${part.name} completes`, false, error.stack));
+  }
+  // The browser logs rejected requests: the scripted ones, and those for a VM's old name or of a VM that is just stopping.
+  const unexpected = messages.filter((line) => !/status of 40[49].*\/v1\/guests\//.test(line));
+  check('nothing on the console', !unexpected.length, unexpected.slice(0, 3).join(' / '));
+} catch (error) {
+  check('the script completes', false, error.stack);
+} finally {
+  await browser?.close();
+  await end();
+}
+finish();
