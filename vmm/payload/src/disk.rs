@@ -5,13 +5,16 @@ use crate::logic::span::PAGE;
 use crate::tasks::Site;
 use crate::virtio::{Device, Queue, Refused, take};
 
-const KIND: u16 = 2;
+pub const KIND: u16 = 2;
 const READ_ONLY: u64 = 1 << 5;
 const FLUSH: u64 = 1 << 9;
 const MULTIQUEUE: u64 = 1 << 12;
 /// Offset of `num_queues` in the configuration.
 const NUM_QUEUES: u64 = 34;
 const SECTOR: u64 = 512;
+
+/// The length of a serial number (5.2.6).
+pub const SERIAL_BYTES: usize = 20;
 
 /// Most requests in flight.
 pub const MAX_DEPTH: usize = 64;
@@ -23,10 +26,13 @@ pub enum Operation {
     Read = 0,
     Write = 1,
     Flush = 4,
+    /// Reads the serial number.
+    Identify = 8,
 }
 
 /// A disk in blocks of a fixed size.
 pub struct Disk {
+    device: Device,
     queue: Queue,
     control: u64,
     data: u64,
@@ -49,7 +55,19 @@ impl Disk {
         size: u64,
         poll: bool,
     ) -> Result<Self, Refused> {
-        let mut device = Device::open(&site.pci, KIND, nth)?;
+        let device = Device::open(&site.pci, KIND, nth)?;
+        Self::drive(site, device, block, depth, size, poll)
+    }
+
+    /// As [`Self::open`], for a device that has been found.
+    pub fn drive(
+        site: &mut Site<'_>,
+        mut device: Device,
+        block: u32,
+        depth: u16,
+        size: u64,
+        poll: bool,
+    ) -> Result<Self, Refused> {
         let features = device.negotiate(READ_ONLY | FLUSH | MULTIQUEUE)?;
         device.route(site.cpu)?;
         let most = depth.min(MAX_DEPTH as u16);
@@ -72,6 +90,7 @@ impl Disk {
         let data = take(site.free, (u64::from(depth) * block).div_ceil(PAGE))?;
         device.start();
         Ok(Self {
+            device,
             queue,
             control,
             data,
@@ -81,6 +100,16 @@ impl Disk {
             read_only: features & READ_ONLY != 0,
             can_flush: features & FLUSH != 0,
         })
+    }
+
+    /// The size that the device reports now, in bytes.
+    pub fn capacity(&self) -> u64 {
+        self.device.config64(0).saturating_mul(SECTOR)
+    }
+
+    /// Resets the device, so that its memory can be used for another.
+    pub fn stop(&self) {
+        self.device.stop();
     }
 
     /// Uses only one block in every `stride` bytes.
@@ -123,7 +152,11 @@ impl Disk {
         if operation == Operation::Flush {
             self.queue.offer(slot, &[header, status]);
         } else {
-            let body = (data, self.block as u32, operation == Operation::Read);
+            let len = match operation {
+                Operation::Identify => SERIAL_BYTES as u32,
+                _ => self.block as u32,
+            };
+            let body = (data, len, operation != Operation::Write);
             self.queue.offer(slot, &[header, body, status]);
         }
     }

@@ -55,6 +55,11 @@ impl Pci {
         }
     }
 
+    /// The first function in a slot of bus 0.
+    pub fn slot(&self, slot: u8) -> Function {
+        self.function(0, slot, 0)
+    }
+
     /// The `nth` function that `wanted` accepts by vendor and device id,
     /// counted over the buses in the order in which they are found.
     pub fn find(&self, nth: u32, wanted: impl Fn(Function, u32) -> bool) -> Option<Function> {
@@ -99,6 +104,11 @@ impl Pci {
 }
 
 impl Function {
+    /// The bit of its slot in a mask of bus 0; 0 on another bus.
+    pub fn slot_bit(&self) -> u32 {
+        1u32.unbounded_shl(self.bdf >> 3)
+    }
+
     /// Four bytes at an aligned offset.
     pub fn read(&self, offset: u16) -> u32 {
         match self.pci_ecam {

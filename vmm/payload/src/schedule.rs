@@ -58,6 +58,12 @@ pub fn assign(free: &mut Span, cpu: usize, task: Task) -> bool {
     true
 }
 
+/// Whether a processor has no task.
+pub fn is_idle(cpu: &CpuBlock) -> bool {
+    let slots = &SLOTS_OF[cpu.number()];
+    slots.iter().all(|slot| slot.load(Relaxed).is_null())
+}
+
 /// All tasks that end by themselves have ended.
 pub fn all_finished() -> bool {
     UNFINISHED.load(Acquire) == 0
@@ -115,7 +121,8 @@ pub fn run(cpu: &CpuBlock, tick_us: Option<u64>) -> ! {
     }
 }
 
-fn sooner(a: Next, b: Next) -> Next {
+/// The earlier of two wishes.
+pub fn sooner(a: Next, b: Next) -> Next {
     match (a, b) {
         (Next::Busy, _) | (_, Next::Busy) => Next::Busy,
         (Next::At(a), Next::At(b)) => Next::At(a.min(b)),

@@ -15,9 +15,10 @@ use crate::logic::workload::{Check, Dirty, Place, Workload};
 use crate::pci::Pci;
 use crate::platform::Machine;
 use crate::tasks::{
-    BlkBenchTask, BlkTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish, Heartbeat,
-    NetTask, RegsTask, RngTask, Site, Task,
+    BalloonTask, BlkBenchTask, BlkTask, ChaseTask, CheckTask, ConsoleTask, DirtyTask, Finish,
+    Heartbeat, HotPlugTask, NetTask, PanicTask, RegsTask, RngTask, Site, Task, WatchdogTask,
 };
+use crate::virtio::Refused;
 use crate::{paging, schedule, smp};
 
 const MS: u64 = 1_000_000;
@@ -69,6 +70,7 @@ pub fn run(cpu: &'static CpuBlock, start_info: u64, source: &str) -> Option<u64>
     for range in machine.free.ranges() {
         paging::map(range.0, range.1 - range.0);
     }
+    assign_optional(cpu, machine, &options, begin);
     assign_workloads(cpu, machine, &options);
     if options.end.is_some() || options.run_for.is_some() {
         let finish = Finish {
@@ -102,6 +104,43 @@ fn supply_tables(machine: &mut Machine) {
     }
 }
 
+/// The tasks for the optional hardware, on the first processor. They come first, because a workload may take all free memory.
+fn assign_optional(cpu: &CpuBlock, machine: &mut Machine, options: &Options, begin: u64) {
+    let every = options.every * MS;
+    let mut add = |name: &str, create: &dyn Fn(&mut Site<'_>) -> Result<Task, Refused>| {
+        let mut site = Site {
+            me: cpu,
+            cpu,
+            pci: Pci::new(machine.ecam),
+            free: &mut machine.free,
+        };
+        match create(&mut site) {
+            Ok(task) => assign(cpu, machine, 0, name, task),
+            Err(reason) => line!(cpu, "error workload={name} reason={reason}"),
+        }
+    };
+    if let Some(hot_plug) = options.hot_plug.filter(|_| HotPlugTask::has_controller()) {
+        add("hot-plug", &|site| {
+            HotPlugTask::new(site, hot_plug, options.smp, every).map(Task::HotPlug)
+        });
+    }
+    if let Some(bytes) = options.balloon {
+        add("balloon", &|site| {
+            BalloonTask::new(site, bytes, every).map(Task::Balloon)
+        });
+    }
+    let after = |ms: u64| begin.saturating_add(ms.saturating_mul(MS));
+    if let Some(watchdog) = options.watchdog {
+        let until = watchdog.ping_for.map(after);
+        add("watchdog", &|_| {
+            WatchdogTask::new(cpu, watchdog.timeout_s, until).map(Task::Watchdog)
+        });
+    }
+    if let Some(at) = options.pvpanic.map(after) {
+        add("pvpanic", &|_| Ok(Task::Panic(PanicTask { at })));
+    }
+}
+
 /// Devices first, then memory that was named, then "all that is free": the
 /// order on the command line does not decide who goes without.
 fn stage(workload: &Workload) -> u32 {
@@ -123,6 +162,8 @@ fn assign_workloads(cpu: &CpuBlock, machine: &mut Machine, options: &Options) {
             let cpus = match workload.place() {
                 Place::All => 0..smp::online(),
                 Place::One(index) => index as usize..index as usize + 1,
+                // A processor with a workload cannot be ejected.
+                Place::Turn if options.hot_plug.is_some_and(|hot_plug| hot_plug.adopt) => 0..1,
                 Place::Turn => {
                     turn = (turn + 1) % smp::online();
                     turn..turn + 1

@@ -15,7 +15,8 @@ const INIT: u32 = 0x0000_4500;
 const STARTUP: u32 = 0x0000_4600;
 const FIXED: u32 = 0x0000_4000;
 
-const STACK_PAGES: u64 = 8;
+/// A processor's own page, and its stack.
+pub const PAGES: u64 = 1 + 8;
 /// The emulator runs at low priority, so on a busy host a vCPU may wait seconds for its first turn.
 const PATIENCE_NS: u64 = 10_000_000_000;
 const REPEAT_NS: u64 = 20_000_000;
@@ -52,7 +53,7 @@ pub fn first() -> &'static CpuBlock {
 }
 
 /// Starts the processors with these APIC ids but the caller. Those that do not
-/// answer in time are left out.
+/// answer in time are left out. One that was ejected gets its memory again.
 pub fn start(me: &CpuBlock, apic_ids: &[u32], free: &mut Span) {
     // SAFETY: the two symbols bound position-independent code in the image; the
     // target page is below 1 MiB, where nothing else of ours is.
@@ -63,25 +64,32 @@ pub fn start(me: &CpuBlock, apic_ids: &[u32], free: &mut Span) {
     }
     let mine = me.apic_id.load(Relaxed);
     for apic_id in apic_ids.iter().copied().filter(|id| *id != mine) {
-        let index = online();
-        let Some(memory) = (index < MAX_CPUS)
-            .then(|| free.take(1 + STACK_PAGES))
-            .flatten()
-        else {
-            return;
+        let (index, memory) = match with_apic_id(apic_id) {
+            Some(earlier) => (earlier.number(), &raw const *earlier as u64),
+            None => match (online() < MAX_CPUS).then(|| free.take(PAGES)).flatten() {
+                Some(memory) => (online(), memory),
+                None => return,
+            },
         };
-        // SAFETY: fresh memory below 4 GiB that is ours from here on.
+        // SAFETY: memory below 4 GiB that is ours from here on. It is fresh, or that of an ejected processor, which stays
+        // halted because nobody sends it an interrupt.
         let cpu = unsafe {
             (memory as *mut u8).write_bytes(0, PAGE as usize);
             &*(memory as *const CpuBlock)
         };
-        cpu.prepare(index, apic_id, memory + (1 + STACK_PAGES) * PAGE);
+        cpu.prepare(index, apic_id, memory + PAGES * PAGE);
         set_tss_descriptor(index, cpu.tss_address());
         if wake(me, cpu) {
             CPUS[index].store(&raw const *cpu as *mut CpuBlock, Release);
-            ONLINE.store(index + 1, Release);
+            ONLINE.fetch_max(index + 1, Release);
         }
     }
+}
+
+/// The processor with this APIC id, if it has ever been online.
+pub fn with_apic_id(apic_id: u32) -> Option<&'static CpuBlock> {
+    let mut all = (0..online()).filter_map(cpu);
+    all.find(|cpu| cpu.apic_id.load(Relaxed) == apic_id)
 }
 
 /// Wakes a halted processor so that it looks at its work.

@@ -2,7 +2,8 @@
 //! interface, split queues, MSI-X.
 
 use core::sync::atomic::{
-    AtomicU8, AtomicU16, Ordering::Acquire, Ordering::Relaxed, Ordering::Release, Ordering::SeqCst,
+    AtomicU8, AtomicU16, AtomicU32, Ordering::Acquire, Ordering::Relaxed, Ordering::Release,
+    Ordering::SeqCst,
 };
 
 use crate::apic;
@@ -45,6 +46,42 @@ const QUEUE_DEVICE: u64 = 0x30;
 
 static NEXT_VECTOR: AtomicU8 = AtomicU8::new(apic::DEVICE_VECTOR);
 
+/// The slots of bus 0 whose devices were opened for good.
+static CLAIMED_SLOTS: AtomicU32 = AtomicU32::new(0);
+
+/// Whether a workload drives the device in this slot.
+pub fn is_claimed(slot: u8) -> bool {
+    CLAIMED_SLOTS.load(Relaxed) >> slot & 1 == 1
+}
+
+/// The type (5) of the device in a slot, if it is a virtio device.
+pub fn kind_in(pci: &Pci, slot: u8) -> Option<u16> {
+    let id = pci.slot(slot).read(0);
+    let kind = (id >> 16).checked_sub(FIRST_MODERN)?;
+    (id & 0xffff == VENDOR).then_some(kind as u16)
+}
+
+/// The interrupt vectors of a device.
+#[derive(Clone, Copy)]
+pub struct Vectors {
+    pub queues: u8,
+    pub config: u8,
+}
+
+impl Vectors {
+    /// Two that nobody else has. They are never returned, so devices that come and go must share theirs.
+    pub fn reserve() -> Result<Self, Refused> {
+        let first = NEXT_VECTOR.fetch_add(2, Relaxed);
+        if first + 1 >= apic::SPURIOUS_VECTOR {
+            return Err("no-vectors-left");
+        }
+        Ok(Self {
+            queues: first,
+            config: first + 1,
+        })
+    }
+}
+
 /// A register of a device.
 trait Register: Copy {}
 impl Register for u8 {}
@@ -74,6 +111,7 @@ pub struct Device {
     /// Device-specific configuration; 0 when there is none.
     config: u64,
     msix: Option<(u16, u64)>,
+    shared_vectors: Option<Vectors>,
     /// Interrupt vectors for queues and for the configuration.
     pub queue_vector: u8,
     pub config_vector: u8,
@@ -85,6 +123,16 @@ impl Device {
         let function = pci
             .find(nth, |function, id| is_kind(function, id, kind))
             .ok_or("no-device")?;
+        CLAIMED_SLOTS.fetch_or(function.slot_bit(), Relaxed);
+        Self::reset(function, None)
+    }
+
+    /// The device in a slot, reset and acknowledged, for as long as it is plugged.
+    pub fn open_slot(pci: &Pci, slot: u8, vectors: Vectors) -> Result<Self, Refused> {
+        Self::reset(pci.slot(slot), Some(vectors))
+    }
+
+    fn reset(function: Function, shared_vectors: Option<Vectors>) -> Result<Self, Refused> {
         function.enable();
         let mut device = Self {
             function,
@@ -93,6 +141,7 @@ impl Device {
             notify_multiplier: 0,
             config: 0,
             msix: None,
+            shared_vectors,
             queue_vector: 0,
             config_vector: 0,
         };
@@ -176,11 +225,8 @@ impl Device {
     /// vector, changes of the configuration on another.
     pub fn route(&mut self, cpu: &CpuBlock) -> Result<(), Refused> {
         let (at, table) = self.msix.ok_or("no-msix")?;
-        let first = NEXT_VECTOR.fetch_add(2, Relaxed);
-        if first + 1 >= apic::SPURIOUS_VECTOR {
-            return Err("no-vectors-left");
-        }
-        (self.queue_vector, self.config_vector) = (first, first + 1);
+        let vectors = self.shared_vectors.map_or_else(Vectors::reserve, Ok)?;
+        (self.queue_vector, self.config_vector) = (vectors.queues, vectors.config);
         let apic_id = cpu.apic_id.load(Relaxed);
         if apic_id > 0xff {
             return Err("apic-id-beyond-msi");
@@ -256,6 +302,11 @@ impl Device {
             self.common + STATUS,
             ACKNOWLEDGE | DRIVER | FEATURES_OK | DRIVER_OK,
         );
+    }
+
+    /// Resets the device, which then no longer uses its queues.
+    pub fn stop(&self) {
+        write(self.common + STATUS, 0u8);
     }
 
     /// A byte of the device's own configuration; 0 where there is none.

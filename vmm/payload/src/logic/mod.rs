@@ -6,6 +6,7 @@ pub(crate) mod acpi;
 pub(crate) mod block;
 pub(crate) mod fill;
 pub(crate) mod histogram;
+pub(crate) mod optional;
 pub(crate) mod options;
 pub(crate) mod packet;
 pub(crate) mod page;

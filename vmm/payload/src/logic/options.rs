@@ -2,6 +2,7 @@
 //! in the payload's README. An option that is not understood is reported and
 //! left out; the rest stands.
 
+use super::optional::{HotPlug, Watchdog, balloon_bytes};
 use super::value::{number, switch};
 use super::workload::{Workload, workload};
 
@@ -43,6 +44,13 @@ pub(crate) struct Options {
     pub(crate) cpus: Option<u32>,
     /// Start the other processors.
     pub(crate) smp: bool,
+    /// `None` ignores the hot plug controller and the memory device.
+    pub(crate) hot_plug: Option<HotPlug>,
+    /// Bytes of memory, half of which are reported to the balloon as free.
+    pub(crate) balloon: Option<u64>,
+    pub(crate) watchdog: Option<Watchdog>,
+    /// Milliseconds until a panic is reported to the host.
+    pub(crate) pvpanic: Option<u64>,
     workloads: [Option<Workload>; MAX_WORKLOADS],
 }
 
@@ -61,6 +69,10 @@ impl Options {
             end: None,
             cpus: None,
             smp: true,
+            hot_plug: Some(HotPlug::default()),
+            balloon: None,
+            watchdog: None,
+            pvpanic: None,
             workloads: [None; MAX_WORKLOADS],
         };
         if line.trim().is_empty() {
@@ -84,6 +96,12 @@ impl Options {
             "for" => self.run_for = Some(number(value)?),
             "cpus" => self.cpus = Some(u32::try_from(number(value)?).ok()?),
             "smp" => self.smp = switch(value)?,
+            "hot-plug" if value == "off" => self.hot_plug = None,
+            "hot-plug" => self.hot_plug = Some(HotPlug::parse(value)?),
+            "balloon" => self.balloon = Some(balloon_bytes(value)?),
+            "watchdog" => self.watchdog = Some(Watchdog::parse(value)?),
+            "pvpanic" if value.is_empty() => self.pvpanic = Some(0),
+            "pvpanic" => self.pvpanic = Some(number(value)?),
             "end" => self.end = Some(end(value)?),
             _ => {
                 let workload = workload(name, value, refuse)?;

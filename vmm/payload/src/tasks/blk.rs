@@ -2,10 +2,11 @@
 //! missing, no write may come twice. See `logic::block`.
 
 use super::Site;
+use super::added_disk::Label;
 use crate::cpu::CpuBlock;
 use crate::disk::{Disk, Operation};
 use crate::line;
-use crate::logic::block::{self, Survey, Verdict};
+use crate::logic::block::{self, Found, Survey, Verdict};
 use crate::logic::random::Random;
 use crate::logic::rate::Rate;
 use crate::logic::workload::Blk;
@@ -13,7 +14,7 @@ use crate::schedule::Next;
 use crate::virtio::Refused;
 
 /// Requests in flight; fewer than `MIN_BLOCKS`.
-const DEPTH: usize = 8;
+pub(super) const DEPTH: usize = 8;
 const MIN_BLOCKS: u64 = 2 * DEPTH as u64;
 /// Most blocks in use, so that the first reading ends soon.
 const MAX_BLOCKS: u64 = 4096;
@@ -27,11 +28,18 @@ enum Request {
     Write { sequence: u64 },
     Read { index: u64, acknowledged: u64 },
     Flush { up_to: u64 },
+    Probe { index: u64 },
 }
 
 pub struct BlkTask {
     disk: Disk,
     options: Blk,
+    /// Set for a disk that was added, and that no option has named.
+    label: Option<Label>,
+    /// The survey found a block that is neither zero nor ours.
+    has_other_data: bool,
+    /// A block to read only to see that it exists.
+    probe: Option<u64>,
     blocks: u64,
     requests: [Request; DEPTH],
     survey: Survey,
@@ -60,7 +68,7 @@ pub struct BlkTask {
 impl BlkTask {
     pub fn new(site: &mut Site<'_>, options: Blk, every: u64) -> Result<Self, Refused> {
         let depth = DEPTH as u16;
-        let mut disk = Disk::open(
+        let disk = Disk::open(
             site,
             options.device,
             options.block,
@@ -68,6 +76,16 @@ impl BlkTask {
             options.size,
             options.poll,
         )?;
+        Self::over(disk, options, None, every)
+    }
+
+    /// Uses a disk that is open for `DEPTH` requests and has none in flight.
+    pub(super) fn over(
+        mut disk: Disk,
+        options: Blk,
+        label: Option<Label>,
+        every: u64,
+    ) -> Result<Self, Refused> {
         disk.spread(options.stride);
         let blocks = disk.blocks.min(MAX_BLOCKS);
         if blocks < MIN_BLOCKS {
@@ -80,6 +98,9 @@ impl BlkTask {
             blocks,
             disk,
             options,
+            label,
+            has_other_data: false,
+            probe: None,
             requests: [Request::Idle; DEPTH],
             survey: Survey::new(blocks),
             surveying: true,
@@ -106,13 +127,46 @@ impl BlkTask {
         self.options.verify_only
     }
 
-    pub fn poll(&mut self, cpu: &CpuBlock, now: u64) -> Next {
+    pub(super) fn disk(&self) -> &Disk {
+        &self.disk
+    }
+
+    /// Reads this block soon. A failure counts as an error.
+    pub(super) fn probe(&mut self, index: u64) {
+        self.probe = Some(index);
+    }
+
+    /// Replaces `poll` before an eject. True once all writes are flushed and reported, or the disk keeps failing.
+    pub(super) fn drain(&mut self, cpu: &CpuBlock, now: u64) -> bool {
+        self.collect();
+        if self.errors <= MAX_ERRORS && self.requests != [Request::Idle; DEPTH] {
+            return false;
+        }
+        // It has not written.
+        if self.run == 0 {
+            return true;
+        }
+        let up_to = self.acknowledged();
+        if self.errors <= MAX_ERRORS && self.disk.can_flush && self.durable < up_to {
+            self.send(Request::Flush { up_to });
+            self.disk.kick();
+            return false;
+        }
+        self.say(cpu, now);
+        true
+    }
+
+    fn collect(&mut self) {
         while let Some(back) = self.disk.pop() {
             match back {
                 Ok((slot, done)) => self.finish(slot, done),
                 Err(_) => self.repeated += 1,
             }
         }
+    }
+
+    pub fn poll(&mut self, cpu: &CpuBlock, now: u64) -> Next {
+        self.collect();
         if self.errors > MAX_ERRORS {
             line!(
                 cpu,
@@ -159,28 +213,30 @@ impl BlkTask {
     /// The disk was read; start to write, or stop.
     fn begin(&mut self, cpu: &CpuBlock, now: u64) -> Next {
         self.surveying = false;
-        line!(
-            cpu,
-            "blk-verify device={} blocks={} last={} complete={} empty={} bad={} run={}",
-            self.options.device,
-            self.blocks,
-            self.survey.last,
-            self.survey.complete(),
-            self.survey.empty,
-            self.survey.bad,
-            self.survey.run
+        let (survey, complete) = (self.survey, self.survey.complete());
+        let found = format_args!(
+            "blocks={} last={} complete={complete} empty={} bad={} run={}",
+            self.blocks, survey.last, survey.empty, survey.bad, survey.run
         );
+        match &self.label {
+            None => line!(cpu, "blk-verify device={} {found}", self.options.device),
+            Some(label) if self.has_other_data => {
+                line!(cpu, "hot-plug unused {label} reason=has-data");
+                return Next::Done;
+            }
+            Some(label) => line!(cpu, "added-blk-verify {label} {found} time_ns={now}"),
+        }
         if self.options.verify_only {
             return Next::Done;
         }
         // Writes that were in flight when the last run ended may be missing
         // in between; they are done again so that no hole stays.
         self.run = self.survey.run + 1;
-        self.first = self
-            .survey
-            .complete()
-            .max(self.survey.last.saturating_sub(DEPTH as u64))
-            + 1;
+        self.first = match self.label {
+            None => complete.max(survey.last.saturating_sub(DEPTH as u64)) + 1,
+            // Also after a power cut, so that `durable` never counts past a gap.
+            Some(_) => complete + 1,
+        };
         self.next = self.first;
         self.rate.start(now);
         self.report = now + self.every;
@@ -189,6 +245,12 @@ impl BlkTask {
 
     fn send_due(&mut self, now: u64) -> bool {
         let mut sent = false;
+        if let Some(index) = self.probe
+            && self.send(Request::Probe { index })
+        {
+            self.probe = None;
+            return true;
+        }
         if self.disk.can_flush && self.options.flush != 0 && self.unflushed >= self.options.flush {
             sent |= self.send(Request::Flush {
                 up_to: self.acknowledged(),
@@ -254,7 +316,9 @@ impl BlkTask {
                 block::stamp(self.disk.data(slot), index, self.run, sequence);
                 (Operation::Write, index)
             }
-            Request::Read { index, .. } | Request::Survey { index } => (Operation::Read, index),
+            Request::Read { index, .. } | Request::Survey { index } | Request::Probe { index } => {
+                (Operation::Read, index)
+            }
             Request::Flush { .. } | Request::Idle => (Operation::Flush, 0),
         };
         self.disk.submit(slot, operation, index);
@@ -275,6 +339,8 @@ impl BlkTask {
         match request {
             Request::Survey { index } => {
                 let found = block::read(self.disk.data(slot), index);
+                self.has_other_data |=
+                    found == Found::Empty && self.disk.data(slot).iter().any(|word| *word != 0);
                 self.survey.add(found);
             }
             Request::Write { .. } => {
@@ -295,24 +361,28 @@ impl BlkTask {
                 }
             }
             Request::Flush { up_to } => self.durable = self.durable.max(up_to),
-            Request::Idle => {}
+            Request::Probe { .. } | Request::Idle => {}
         }
     }
 
     fn say(&mut self, cpu: &CpuBlock, now: u64) {
         self.report = now + self.every;
-        line!(
-            cpu,
-            "blk writes={} verified={} lost={} repeated={} foreign={} errors={} last={} durable={} run={} time_ns={now}",
+        let last = self.acknowledged();
+        let counters = format_args!(
+            "writes={} verified={} lost={} repeated={} foreign={} errors={} last={} durable={} run={} time_ns={now}",
             self.writes,
             self.verified,
             self.lost,
             self.repeated,
             self.foreign,
             self.errors,
-            self.acknowledged(),
+            last,
             self.durable,
             self.run
         );
+        match &self.label {
+            None => line!(cpu, "blk {counters}"),
+            Some(label) => line!(cpu, "added-blk {label} {counters}"),
+        }
     }
 }

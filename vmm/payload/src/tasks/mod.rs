@@ -1,5 +1,8 @@
 //! The workloads.
 
+mod added_disk;
+mod added_memory;
+mod balloon;
 mod blk;
 mod blk_bench;
 mod chase;
@@ -8,10 +11,14 @@ mod console;
 mod dirty;
 mod finish;
 mod heartbeat;
+mod hot_plug;
+mod marks;
 mod net;
 mod regs;
 mod rng;
+mod watchdog;
 
+pub use balloon::BalloonTask;
 pub use blk::BlkTask;
 pub use blk_bench::BlkBenchTask;
 pub use chase::ChaseTask;
@@ -20,9 +27,11 @@ pub use console::ConsoleTask;
 pub use dirty::DirtyTask;
 pub use finish::Finish;
 pub use heartbeat::Heartbeat;
+pub use hot_plug::HotPlugTask;
 pub use net::NetTask;
 pub use regs::RegsTask;
 pub use rng::RngTask;
+pub use watchdog::{PanicTask, WatchdogTask};
 
 use crate::cpu::CpuBlock;
 use crate::logic::span::Span;
@@ -52,6 +61,10 @@ pub enum Task {
     Net(NetTask),
     Rng(RngTask),
     Console(ConsoleTask),
+    HotPlug(HotPlugTask),
+    Balloon(BalloonTask),
+    Watchdog(WatchdogTask),
+    Panic(PanicTask),
     Finish(Finish),
 }
 
@@ -69,6 +82,10 @@ impl Task {
             Self::Net(task) => task.poll(cpu, now),
             Self::Rng(task) => task.poll(cpu, now),
             Self::Console(task) => task.poll(cpu, now),
+            Self::HotPlug(task) => task.poll(cpu, now),
+            Self::Balloon(task) => task.poll(cpu, now),
+            Self::Watchdog(task) => task.poll(cpu, now),
+            Self::Panic(task) => task.poll(cpu, now),
             Self::Finish(task) => task.poll(cpu, now),
         }
     }
@@ -85,6 +102,10 @@ impl Task {
             | Self::Check(_)
             | Self::Regs(_)
             | Self::Console(_)
+            | Self::HotPlug(_)
+            | Self::Balloon(_)
+            | Self::Watchdog(_)
+            | Self::Panic(_)
             | Self::Finish(_) => false,
         }
     }
