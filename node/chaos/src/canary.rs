@@ -8,8 +8,11 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::{Instant, SystemTime};
 
+use godwit_proto::process::DeviceStats;
+
 use crate::journal::{Check, Journal};
 use crate::lock;
+use crate::spare_disk::SpareDisk;
 
 /// How many writes the guest has in flight, and repeats after a boot.
 pub(crate) const QUEUE_DEPTH: u64 = 8;
@@ -53,6 +56,8 @@ struct Canary {
     rollback: Option<(u64, u64)>,
     /// A rollback has discarded the writes of earlier epochs.
     first_epoch: u64,
+    /// The disks that were plugged, by ID.
+    spares: BTreeMap<String, SpareDisk>,
     reported: BTreeSet<Check>,
 }
 
@@ -152,6 +157,51 @@ impl Canaries {
             .any(|gap| gap.contains(&last))
     }
 
+    /// Reads or changes what is known about a VM's spare disk.
+    pub(crate) fn with_spare<V>(
+        &self,
+        id: &str,
+        disk: &str,
+        access: impl FnOnce(&mut SpareDisk) -> V,
+    ) -> V {
+        let mut all = lock(&self.all);
+        let spares = &mut all.entry(key(id)).or_default().spares;
+        access(spares.entry(disk.into()).or_default())
+    }
+
+    /// Takes the devices of a process on `node`, which was running its VM when it was `asked`.
+    pub(crate) fn saw_devices(
+        &self,
+        id: &str,
+        (node, epoch): (&str, u64),
+        asked: Instant,
+        devices: &[DeviceStats],
+    ) {
+        let mut all = lock(&self.all);
+        let mut open = None;
+        for (name, disk) in &mut all.entry(key(id)).or_default().spares {
+            if disk.must_be_closed(epoch, asked) {
+                disk.samples += 1;
+                if devices.iter().any(|device| device.id == *name) {
+                    open = Some(format!(
+                        "has the detached volume {name} open on node {node} (epoch {epoch})"
+                    ));
+                }
+            }
+        }
+        drop(all);
+        if let Some(what) = open {
+            self.violation(id, Check::Detached, &what);
+        }
+    }
+
+    /// How often a process was checked for a detached disk.
+    pub(crate) fn detached_samples(&self) -> u64 {
+        let all = lock(&self.all);
+        let spares = all.values().flat_map(|canary| canary.spares.values());
+        spares.map(|disk| disk.samples).sum()
+    }
+
     /// Reports a violation, unless the VM already has one of this kind.
     pub(crate) fn violation(&self, id: &str, check: Check, what: &str) {
         let mut all = lock(&self.all);
@@ -179,6 +229,9 @@ impl Canaries {
 
 impl Canary {
     fn read(&mut self, instance: Instance, node: &str, line: &str) -> Option<(Check, String)> {
+        if let Some((disk, line)) = SpareDisk::split(line) {
+            return self.spares.get_mut(disk)?.read(instance, &line);
+        }
         let (kind, fields) = parse(line).filter(|_| instance.0 >= self.first_epoch)?;
         let field = |name: &str| fields.get(name).copied();
         let progress = &mut self.progress;
@@ -188,6 +241,11 @@ impl Canary {
                 progress.memory_checks += 1;
                 progress.wrong_pages = progress.wrong_pages.max(wrong);
                 (wrong > 0).then(|| (Check::Memory, format!("found {wrong} corrupted pages")))
+            }
+            "added-memory" => {
+                let wrong = field("wrong")?;
+                let what = format!("found {wrong} corrupted pages in added memory");
+                (wrong > 0).then_some((Check::Memory, what))
             }
             "blk" => {
                 field("time_ns")?;
@@ -238,7 +296,7 @@ impl Canary {
 }
 
 /// Rejects the fragments that a migration, a full disk or a power cut leaves in a log.
-fn parse(line: &str) -> Option<(&str, BTreeMap<&str, u64>)> {
+pub(crate) fn parse(line: &str) -> Option<(&str, BTreeMap<&str, u64>)> {
     let mut words = line.split_ascii_whitespace();
     let (kind, mut fields) = (words.next()?, BTreeMap::new());
     for word in words {

@@ -8,6 +8,7 @@ use godwit_proto::api::{
 };
 use godwit_proto::codes::CodedError;
 
+use crate::hot_plug;
 use crate::journal::{Check, Kind};
 use crate::workload::{CANARY_LABEL, Failure, Target, Workload, describe, require, retry};
 
@@ -197,6 +198,7 @@ impl Workload {
         }
         let mut stalled = None;
         for vm in &vms {
+            hot_plug::require_settled(vm)?;
             if vm.intent != Intent::Running {
                 require(vm.node.is_none(), || {
                     format!("{}, although it should be stopped", describe(vm))

@@ -16,6 +16,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::canary::QUEUE_DEPTH;
 use crate::canary_disk::CanaryDisk;
+use crate::hot_plug;
 use crate::journal::{Check, Kind};
 use crate::scenario::CopyKind;
 use crate::workload::{Failure, Target, Workload, canary_blocks, require, retry};
@@ -102,6 +103,10 @@ impl Workload {
         let api = target.api();
         let vm: Guest = api.show(name).wait()?;
         let volume = volume_of(&vm)?;
+        // The checks know only a VM's first disk.
+        require(!hot_plug::is_enabled(&vm), || {
+            "a VM with hot-plug=yes cannot be copied".into()
+        })?;
         self.copies.requests += 1;
         self.copies
             .lower_floor(name, self.canaries.progress(&vm.id).flushed_writes);

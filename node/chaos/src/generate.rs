@@ -10,7 +10,9 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
+/// The version before hot plug. Its seeds still produce their original steps.
+const WITHOUT_HOT_PLUG: u32 = 6;
 /// The version before templates and boot tests. Its seeds still produce their original steps.
 const WITHOUT_TEMPLATES: u32 = 5;
 /// The version before snapshots, rollbacks and backups. Its seeds still produce their original steps.
@@ -23,8 +25,10 @@ const MODES: [&str; 3] = ["pre-copy", "hybrid", "post-copy"];
 /// Makes the steps of a migration long enough to be hit.
 const SLOW: &str = "bandwidth=4M";
 const SLOW_RESYNC: &str = "1M";
+/// The additional canary whose hardware changes.
+const HOT_PLUG_VM: &str = "hot";
 
-/// A seed, written `7` or with the generator's version as `7@6`.
+/// A seed, written `7` or with the generator's version as `7@7`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed {
     number: u64,
@@ -45,6 +49,11 @@ impl Seed {
     pub(crate) const fn varies_transfer(self) -> bool {
         self.version > UNREPLICATED
     }
+
+    /// Whether there is one more canary, whose hardware changes.
+    pub(crate) const fn has_hot_plug(self) -> bool {
+        self.version > WITHOUT_HOT_PLUG
+    }
 }
 
 impl fmt::Display for Seed {
@@ -59,7 +68,7 @@ impl FromStr for Seed {
     fn from_str(text: &str) -> Result<Self, String> {
         let (number, version) = text.split_once('@').unzip();
         let number = number.unwrap_or(text).parse();
-        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@6")?;
+        let number = number.map_err(|_| "the seed must be a number, such as 7 or 7@7")?;
         match version.map_or(Ok(VERSION), str::parse) {
             Ok(version @ UNREPLICATED..=VERSION) => Ok(Self { number, version }),
             _ => Err(format!(
@@ -78,6 +87,8 @@ pub(crate) struct Generator {
     transfers: Option<Random>,
     /// Chooses snapshots, rollbacks and backups, and is separate for the same reason.
     copies: Option<Random>,
+    /// Chooses the rounds that change hardware, and is separate for the same reason.
+    hot_plug: Option<Random>,
     nodes: usize,
     has_replicas: bool,
     has_maintenance: bool,
@@ -120,6 +131,9 @@ impl Generator {
             random: Random::new(seed.number),
             transfers: seed.varies_transfer().then(|| Random::new(!seed.number)),
             copies: (seed.version > WITHOUT_COPIES).then(|| Random::new(seed.number ^ 0x00c0_b1e5)),
+            hot_plug: seed
+                .has_hot_plug()
+                .then(|| Random::new(seed.number ^ 0x0407_b106)),
             nodes,
             has_replicas,
             has_maintenance: seed.version > WITHOUT_MAINTENANCE,
@@ -206,6 +220,59 @@ impl Generator {
             self.lines.push_back("check".into());
             self.push(&format!("start {vm}"));
         }
+    }
+
+    /// Sometimes a round of hardware changes, with faults while one is being applied.
+    fn hot_plug_round(&mut self) {
+        let Some(random) = self.hot_plug.take() else {
+            return;
+        };
+        let main = std::mem::replace(&mut self.random, random);
+        let transfers = self.transfers.take();
+        if self.random.one_in(3) {
+            let vm = HOT_PLUG_VM;
+            // With a shared disk it has failover, and accepts both kinds of disks.
+            self.push(&format!("create {vm} disk=shared hot-plug=yes"));
+            for _ in 0..self.random.below(4) {
+                self.change_hardware("finished");
+            }
+            if self.random.one_in(3) {
+                let mode = self.random.one_of(&MODES);
+                self.push(&format!("migrate {vm} mode={mode}"));
+            }
+            self.change_hardware("started");
+            // The guest responds within a tenth of a second.
+            let pause = self.random.below(200);
+            self.lines.push_back(format!("wait {pause}ms"));
+            if !self.faults.is_empty() {
+                self.inject(vm, &[format!("host:{vm}")]);
+            }
+            self.change_hardware("started");
+            let longest = self.random.one_of(&[500, 6000]);
+            let pause = 50 + self.random.below(longest);
+            self.lines
+                .extend([format!("wait {pause}ms"), "check".into()]);
+        }
+        self.transfers = transfers;
+        self.hot_plug = Some(std::mem::replace(&mut self.random, main));
+    }
+
+    fn change_hardware(&mut self, until: &str) {
+        let vm = HOT_PLUG_VM;
+        let step = match self.random.below(9) {
+            0..3 => {
+                let disk = self.random.one_of(&["shared", "replicated"]);
+                format!("plug {vm} disk={disk}")
+            }
+            3..6 => format!("unplug {vm}"),
+            6 => format!("grow {vm}"),
+            _ => {
+                let vcpus = 1 + self.random.below(2);
+                let memory = self.random.one_of(&["32M", "40M", "64M"]);
+                format!("resize {vm} vcpus={vcpus} memory={memory}")
+            }
+        };
+        self.push(&format!("{step} until={until}"));
     }
 
     fn copy(&mut self, vm: &str, until: &str) {
@@ -316,6 +383,10 @@ impl Generator {
             return;
         }
         self.copy(vm, "started");
+        self.inject(vm, involved);
+    }
+
+    fn inject(&mut self, vm: &str, involved: &[String]) {
         // With all voters down, the log itself has to be durable.
         if self.faults.contains(&FaultKind::PowerCut) && self.random.one_in(5) {
             for node in &NODE_NAMES[..self.nodes] {
@@ -367,6 +438,7 @@ impl Iterator for Generator {
         if self.lines.is_empty() {
             self.round();
             self.lines.push_back("check".into());
+            self.hot_plug_round();
         }
         self.lines.pop_front().as_deref().map(Step::generated)
     }
@@ -425,7 +497,7 @@ mod tests {
 
     fn drawn(seed: u64, faults: &[FaultKind]) -> String {
         let steps = Generator::new(Seed::new(seed), 3, 3, faults.to_vec());
-        let steps = steps.take(2000).collect();
+        let steps = steps.take(3000).collect();
         Scenario { nodes: 3, steps }.to_string()
     }
 
@@ -447,6 +519,10 @@ mod tests {
             "try rollback ",
             "try template ",
             "try boot-test ",
+            "try plug ",
+            "try unplug ",
+            "try grow ",
+            "try resize ",
         ] {
             assert!(text.contains(step), "{step}");
         }
@@ -483,6 +559,17 @@ mod tests {
             hash.wrapping_mul(31).wrapping_add(byte.into())
         });
         assert_eq!(hash, 0xa73f_b749);
+    }
+
+    #[test]
+    fn version_7_only_adds_rounds_to_version_6() {
+        let faults = FaultKind::NAMES.map(|(_, kind)| kind);
+        let steps = |seed: &str| Generator::new(seed.parse().unwrap(), 3, 3, faults.into());
+        let mut newer = steps("7@7").take(3000);
+        for step in steps("7@6").take(1000) {
+            assert!(!step.text.contains(" hot"), "{step}");
+            assert!(newer.any(|other| other == step), "{step}");
+        }
     }
 
     #[test]

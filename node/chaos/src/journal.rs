@@ -20,6 +20,8 @@ pub enum Check {
     Replicas,
     /// Every snapshot and backup shows one moment of its VM's writes.
     Copies,
+    /// No process runs a VM with a disk that the cluster says is detached.
+    Detached,
     /// No page differs from what the guest wrote.
     Memory,
     /// After healing, every VM that should run does.
@@ -45,6 +47,7 @@ impl Check {
             Self::DurableWrites => "no flushed write is lost",
             Self::Replicas => "in-sync replicas are identical",
             Self::Copies => "each copy shows one moment",
+            Self::Detached => "detached volumes are closed",
             Self::Memory => "no memory page is corrupted",
             Self::Recovery => "VMs run after healing",
             Self::Network => "VMs echo after healing",

@@ -15,6 +15,7 @@ mod echo;
 mod faults;
 pub mod generate;
 mod history;
+mod hot_plug;
 pub mod journal;
 pub mod local;
 mod maintenance;
@@ -27,6 +28,7 @@ mod replicas;
 pub mod report;
 pub mod scenario;
 pub mod shrink;
+mod spare_disk;
 mod workload;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -77,7 +77,9 @@ impl Plan {
     /// The numbers of nodes and VMs.
     fn size(&self) -> (usize, usize) {
         match self {
-            Self::Random { nodes, vms, .. } => (*nodes, *vms),
+            Self::Random {
+                seed, nodes, vms, ..
+            } => (*nodes, *vms + usize::from(seed.has_hot_plug())),
             Self::Scenario(scenario) => {
                 let names = scenario.steps.iter().filter_map(|step| match &step.action {
                     Action::Operation(Operation::Create { vm, .. }) => Some(vm),
@@ -154,6 +156,11 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         (Check::Panics, nodes as u64, "logs"),
         (Check::Replicas, run.comparisons, "file comparisons"),
         (Check::Copies, run.workload.copies.verified, "copies"),
+        (
+            Check::Detached,
+            run.workload.canaries.detached_samples(),
+            "VM process samples",
+        ),
     ];
     let mut report = Report::new(&run.workload, &checks, result.err());
     (report.seed, report.left_out) = (seed, run.left_out);
@@ -242,6 +249,8 @@ impl Run {
             .workload
             .check_replicas(&mut self.target, self.timeout)?;
         self.check_orphans()?;
+        self.workload
+            .check_spares(&mut self.target, self.timeout, true)?;
         if !journal.has_violations() {
             let deleted = self.workload.delete_all(&mut self.target, self.timeout);
             self.workload.judge(deleted, Check::Orphans, self.timeout)?;
@@ -316,6 +325,8 @@ impl Run {
         self.comparisons += self
             .workload
             .check_replicas(&mut self.target, self.timeout)?;
+        self.workload
+            .check_spares(&mut self.target, self.timeout, false)?;
         if recovered.is_none() || !self.workload.with_nics {
             return Ok(());
         }

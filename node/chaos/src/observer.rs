@@ -153,7 +153,13 @@ fn sample(process: &VmProcess, shared: &Shared) {
     while !shared.stop.load(Ordering::Relaxed) {
         let asked = Instant::now();
         match client.stats() {
-            Ok(stats) if stats.state == GuestState::Running => shared.ran(process, asked),
+            Ok(stats) if stats.state == GuestState::Running => {
+                shared.ran(process, asked);
+                let place = (process.node.as_str(), process.epoch);
+                shared
+                    .canaries
+                    .saw_devices(&process.vm, place, asked, &stats.devices);
+            }
             // A refusal means that the process has no VM yet.
             Ok(_) | Err(ClientError::Refused(_)) => {}
             Err(_) => return,

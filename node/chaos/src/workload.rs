@@ -17,6 +17,7 @@ use godwit_proto::migrate::{Terms, TimeoutAction};
 
 use crate::canary::Canaries;
 use crate::copies::Copies;
+use crate::hot_plug::{self, Spare};
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
 use crate::{echo, host, maintenance, replicas};
@@ -137,6 +138,7 @@ pub(crate) struct Workload {
     /// The names of all volumes that were requested.
     pub(crate) volumes: Vec<String>,
     pub(crate) copies: Copies,
+    pub(crate) spares: Vec<Spare>,
     migrations: BTreeMap<String, Migration>,
     creations: usize,
     /// How long the current step may wait.
@@ -160,6 +162,7 @@ impl Workload {
             usual_resync_rate: None,
             volumes: Vec::new(),
             copies: Copies::default(),
+            spares: Vec::new(),
             migrations: BTreeMap::new(),
             creations: 0,
             timeout: STEP_TIMEOUT,
@@ -236,9 +239,17 @@ impl Workload {
                 disk,
                 node,
                 dirty_rate,
+                has_hot_plug,
             } => {
                 let node = self.resolve_any(target, node.as_ref())?;
-                let place = self.create(target, vm, *disk, node.as_deref(), *dirty_rate)?;
+                let place = self.create(
+                    target,
+                    vm,
+                    *disk,
+                    node.as_deref(),
+                    *dirty_rate,
+                    *has_hot_plug,
+                )?;
                 if matches!(disk, DiskKind::Replicated(_)) {
                     self.wait_replicas(target, vm, ReplicationState::InSync)?;
                 }
@@ -247,6 +258,9 @@ impl Workload {
             Operation::SetReplicas { vm, count } => replicas::set_count(target, vm, *count),
             Operation::ResyncRate(rate) => self.set_resync_rate(target, *rate),
             Operation::Copy { vm, kind, waits } => self.copy(target, vm, *kind, *waits),
+            Operation::Change { vm, change, waits } => {
+                self.change_hardware(target, vm, *change, *waits)
+            }
             Operation::Start(vm) => self.start(target, vm),
             Operation::Stop(vm) => self.stop(target, vm),
             Operation::Delete(vm) => self.delete(target, vm),
@@ -411,6 +425,7 @@ impl Workload {
         disk: DiskKind,
         node: Option<&str>,
         dirty_rate: u64,
+        has_hot_plug: bool,
     ) -> Result<String, Failure> {
         match show(target, vm).wait() {
             Err(error) if error.is_rejected_with(ErrorCode::NotFound) => {}
@@ -437,6 +452,9 @@ impl Workload {
                 .insert(CANARY_LABEL.into(), limits.expires.to_string());
             guest.node_selector.clone_from(&limits.selector);
             cmdline += &format!(" for={} end=poweroff", limits.lifetime.as_millis());
+        }
+        if has_hot_plug {
+            hot_plug::enable(&mut guest, &mut cmdline);
         }
         self.creations += 1;
         // Both page sizes, independently of the disk slot, which alternates.
@@ -473,7 +491,9 @@ impl Workload {
             self.volumes.push(name.clone());
             target.api().create(&request).wait()?;
             guest.disks.push(NewDisk {
-                slot: (has_slots && self.creations % 2 == 1).then_some(CANARY_DISK_SLOT),
+                // A plugged disk would fill the gap, and be the guest's first disk after a restart.
+                slot: (has_slots && !has_hot_plug && self.creations % 2 == 1)
+                    .then_some(CANARY_DISK_SLOT),
                 ..NewDisk::new(&name)
             });
             cmdline += &format!(" {load}");

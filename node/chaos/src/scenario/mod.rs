@@ -72,6 +72,8 @@ pub(crate) enum Operation {
         node: Option<NodeRef>,
         /// Bytes of memory written per second.
         dirty_rate: u64,
+        /// Whether the canary accepts [`Operation::Change`], and no copies.
+        has_hot_plug: bool,
     },
     Start(String),
     Stop(String),
@@ -95,6 +97,25 @@ pub(crate) enum Operation {
         vm: String,
         kind: CopyKind,
         waits: bool,
+    },
+    /// Unless it `waits`, the step returns when the cluster has accepted the change.
+    Change {
+        vm: String,
+        change: HardwareChange,
+        waits: bool,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HardwareChange {
+    Plug(DiskKind),
+    /// Removes the oldest plugged disk.
+    Unplug,
+    /// Grows the oldest plugged disk.
+    Grow,
+    Resize {
+        vcpus: Option<u32>,
+        memory_bytes: Option<u64>,
     },
 }
 

@@ -12,13 +12,13 @@ use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
 use super::{
-    Action, CopyKind, DiskKind, Fault, FaultKind, Migrate, NODE_NAMES, NodeRef, Operation,
-    Scenario, Stage, Step, Transfer, VERSION,
+    Action, CopyKind, DiskKind, Fault, FaultKind, HardwareChange, Migrate, NODE_NAMES, NodeRef,
+    Operation, Scenario, Stage, Step, Transfer, VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rebalance, roll, snapshot, rollback, backup, template, boot-test, \
-    wait, wait-writes, wait-replicas, wait-failover, heal, check";
+    plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
 const MAX_DURATION: Duration = Duration::from_secs(7 * 86_400);
@@ -218,6 +218,27 @@ impl<'a> Arguments<'a> {
         Ok(stage.unwrap_or(Stage::Finished))
     }
 
+    /// For steps that have no stages in between.
+    fn waits(&mut self) -> Result<bool, String> {
+        let stages = [("started", false), ("finished", true)];
+        let waits = self.option("until", |name| choice("step", name, &stages))?;
+        Ok(waits.unwrap_or(true))
+    }
+
+    fn resize(&mut self) -> Result<HardwareChange, String> {
+        let count = |text: &str| {
+            let count = text.parse::<u32>().ok().filter(|count| *count > 0);
+            count.ok_or_else(|| format!("invalid vCPU count {text:?}"))
+        };
+        match (self.option("vcpus", count)?, self.option("memory", size)?) {
+            (None, None) => Err("`resize` requires vcpus=N or memory=SIZE".into()),
+            (vcpus, memory_bytes) => Ok(HardwareChange::Resize {
+                vcpus,
+                memory_bytes,
+            }),
+        }
+    }
+
     fn finish(self) -> Result<(), String> {
         match self.subject.or(self.options.into_keys().next()) {
             Some(word) => Err(format!("`{}` does not accept {word:?}", self.verb)),
@@ -296,6 +317,7 @@ impl Known<'_> {
                 dirty_rate: args
                     .option("dirty-rate", size)?
                     .unwrap_or(DEFAULT_DIRTY_RATE),
+                has_hot_plug: args.flag("hot-plug")?,
                 node: args.option("node", |name| self.node(name))?,
             },
             "start" => Operation::Start(self.vm(args.subject("a VM")?)?),
@@ -323,11 +345,21 @@ impl Known<'_> {
                     "boot-test" => CopyKind::BootTest,
                     _ => CopyKind::Backup,
                 },
-                waits: args
-                    .option("until", |name| {
-                        choice("step", name, &[("started", false), ("finished", true)])
-                    })?
-                    .unwrap_or(true),
+                waits: args.waits()?,
+            },
+            "plug" | "unplug" | "grow" | "resize" => Operation::Change {
+                vm: self.vm(args.subject("a VM")?)?,
+                change: match args.verb {
+                    "plug" => {
+                        // An RBD volume cannot be added to a running VM.
+                        let disk = args.option("disk", |name| choice("disk", name, &disks[..3]))?;
+                        HardwareChange::Plug(disk.unwrap_or(DiskKind::Local))
+                    }
+                    "unplug" => HardwareChange::Unplug,
+                    "grow" => HardwareChange::Grow,
+                    _ => args.resize()?,
+                },
+                waits: args.waits()?,
             },
             "rebalance" => Operation::AutoRebalance(choice(
                 "mode",
