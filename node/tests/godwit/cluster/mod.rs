@@ -18,6 +18,7 @@ mod full_disks;
 mod full_pools;
 mod histories;
 mod host_shutdown;
+mod hot_plug;
 mod huge_pages;
 mod images;
 mod import;
