@@ -25,12 +25,29 @@ impl Lab {
     /// # Errors
     /// The nodes did not form a cluster.
     pub fn form(&mut self) -> Result<ClusterStatus, CodedError> {
-        let count = self.nodes.len();
-        for index in 0..count {
-            self.create_node(index)?;
-            self.start(index)?;
-            self.until_listening(index)?;
+        for index in 0..self.nodes.len() {
+            self.set_up(index)?;
         }
+        self.until_ready()
+    }
+
+    /// Creates and starts a node that was added after [`Self::form`], and waits as that does.
+    ///
+    /// # Errors
+    /// The node did not join the cluster.
+    pub fn join(&mut self, index: usize) -> Result<ClusterStatus, CodedError> {
+        self.set_up(index)?;
+        self.until_ready()
+    }
+
+    fn set_up(&mut self, index: usize) -> Result<(), CodedError> {
+        self.create_node(index)?;
+        self.start(index)?;
+        self.until_listening(index)
+    }
+
+    fn until_ready(&self) -> Result<ClusterStatus, CodedError> {
+        let count = self.nodes.len();
         // The number of voters is always odd.
         let voters = (count.min(MAX_VOTERS) - 1) | 1;
         self.until("all nodes are ready", |lab| {
