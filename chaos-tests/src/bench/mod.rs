@@ -17,6 +17,7 @@ mod emulate;
 pub mod godwit;
 pub mod guests;
 mod hosts;
+mod hot_plug;
 mod image;
 mod images;
 mod jail;
@@ -122,11 +123,13 @@ pub enum Subject {
     Disks,
     /// Snapshots and backups, beside restic.
     Backup,
+    /// Added devices beside QEMU, the balloon, and what both cost a VM that uses neither.
+    HotPlug,
 }
 
 impl Subject {
     /// All, by name.
-    pub const ALL: [(&'static str, Self); 9] = [
+    pub const ALL: [(&'static str, Self); 10] = [
         ("run", Self::Run),
         ("migrate", Self::Migrate),
         ("control", Self::Control),
@@ -136,6 +139,7 @@ impl Subject {
         ("operate", Self::Operate),
         ("disks", Self::Disks),
         ("backup", Self::Backup),
+        ("hot-plug", Self::HotPlug),
     ];
 
     /// The one called `name`.
@@ -158,6 +162,7 @@ impl Subject {
             Self::Operate => operate::parts(),
             Self::Disks => disks::parts(),
             Self::Backup => backup::parts(),
+            Self::HotPlug => hot_plug::parts(),
         }
     }
 }
@@ -171,6 +176,8 @@ pub struct Bench {
     pub only: String,
     /// The program under measurement; this one where there are no guests.
     pub godwit: PathBuf,
+    /// An earlier version's `godwit`, for the part `overhead` of `hot-plug`.
+    pub baseline: Option<PathBuf>,
     /// QEMU, if it can be had.
     pub peer: Option<Peer>,
     cloud_hypervisor: Option<CloudHypervisor>,
@@ -205,7 +212,12 @@ impl Bench {
             quick,
             only: only.to_owned(),
             godwit,
-            peer: if has_guests { Peer::find() } else { None },
+            baseline: None,
+            peer: match subject {
+                Subject::HotPlug => Peer::installed(),
+                _ if has_guests => Peer::find(),
+                _ => None,
+            },
             cloud_hypervisor: match subject {
                 Subject::Run | Subject::Migrate => CloudHypervisor::find()?,
                 _ => None,
@@ -228,6 +240,7 @@ impl Bench {
             Subject::Operate => operate::measure(self, &mut document),
             Subject::Disks => disks::measure(self, &mut document),
             Subject::Backup => backup::measure(self, &mut document),
+            Subject::HotPlug => hot_plug::measure(self, &mut document),
         }
         document
     }

@@ -118,7 +118,7 @@ impl Cluster {
 }
 
 /// Whether KVM runs the kernels of distributions here. Without these features it emulates parts of a guest that they need.
-fn has_kvm_for_linux() -> bool {
+pub(super) fn has_kvm_for_linux() -> bool {
     let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let mut words = info.split_whitespace();
     Path::new("/dev/kvm").exists() && words.any(|word| matches!(word, "vmx" | "svm"))

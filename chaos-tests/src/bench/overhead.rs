@@ -9,7 +9,7 @@ use std::fs;
 use super::BenchError;
 
 /// Godwit's guest memory: a memfd, or an unlinked file on a private tmpfs.
-const GUEST_FILE: &str = "godwit-guest-memory";
+pub(super) const GUEST_FILE: &str = "godwit-guest-memory";
 /// The smallest memory of a VM.
 const MIN_GUEST_KIB: u64 = 16 << 10;
 

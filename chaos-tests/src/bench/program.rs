@@ -37,6 +37,15 @@ impl Program {
     /// # Errors
     /// When it cannot be started.
     pub fn start(name: &str, command: &mut Command) -> Result<Self, BenchError> {
+        Self::start_with_input(name, command, Stdio::null())
+    }
+
+    /// As [`Self::start`], with this standard input.
+    pub(super) fn start_with_input(
+        name: &str,
+        command: &mut Command,
+        input: Stdio,
+    ) -> Result<Self, BenchError> {
         let failed = |source| BenchError::System {
             doing: format!("start {name}"),
             source,
@@ -44,7 +53,7 @@ impl Program {
         let errors = tempfile::tempfile().map_err(failed)?;
         let started = Instant::now();
         let mut child = command
-            .stdin(Stdio::null())
+            .stdin(input)
             .stdout(Stdio::piped())
             .stderr(errors.try_clone().map_err(failed)?)
             .spawn()

@@ -1,14 +1,16 @@
-//! `bench SUBJECT [--quick] [--json] [--only PART]`: see `docs/benchmarks.md`.
+//! `bench SUBJECT [--quick] [--json] [--only PART] [--baseline BINARY]`: see `docs/benchmarks.md`.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use godwit_chaos_tests::bench::{Bench, Subject, control};
 
 const USAGE: &str = "\
-usage: bench SUBJECT [--quick] [--json] [--only PART]
-  --quick  run fewer repetitions; finishes in minutes
-  --json   print the results as one JSON document
-  --only   run only the parts whose name contains PART";
+usage: bench SUBJECT [--quick] [--json] [--only PART] [--baseline BINARY]
+  --quick     run fewer repetitions; finishes in minutes
+  --json      print the results as one JSON document
+  --only      run only the parts whose name contains PART
+  --baseline  an earlier version's godwit, for the part `overhead` of `hot-plug`";
 
 /// How it is used, with the subjects and their parts.
 fn usage() -> String {
@@ -44,12 +46,16 @@ fn main() -> ExitCode {
         };
     }
     let (mut subject, mut quick, mut json, mut only) = (None, false, false, String::new());
+    let mut baseline = None;
     let mut arguments = arguments.into_iter();
     while let Some(argument) = arguments.next() {
         match (argument.as_str(), Subject::named(&argument)) {
             ("--quick", _) => quick = true,
             ("--json", _) => json = true,
             ("--only", _) => only = current_name(&arguments.next().unwrap_or_default()),
+            ("--baseline", _) => {
+                baseline = Some(PathBuf::from(arguments.next().unwrap_or_default()))
+            }
             ("--help" | "-h", _) => {
                 print!("{}", usage());
                 return ExitCode::SUCCESS;
@@ -70,13 +76,18 @@ fn main() -> ExitCode {
         eprintln!("bench: no part matches {only:?}; available parts: {parts}");
         return ExitCode::from(USAGE_ERROR);
     }
-    let bench = match Bench::prepare(subject, quick, &only) {
+    if let Some(path) = baseline.as_ref().filter(|path| !path.is_file()) {
+        eprintln!("bench: --baseline {path:?} is not a file");
+        return ExitCode::from(USAGE_ERROR);
+    }
+    let mut bench = match Bench::prepare(subject, quick, &only) {
         Ok(bench) => bench,
         Err(error) => {
             eprintln!("bench: {error}");
             return ExitCode::FAILURE;
         }
     };
+    bench.baseline = baseline;
     let document = bench.measure(subject);
     if json {
         match serde_json::to_string_pretty(&document) {
