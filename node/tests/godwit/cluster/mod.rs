@@ -4,6 +4,7 @@ mod admission;
 mod backups;
 mod boot_source;
 mod cloud_image;
+mod debian_hot_plug;
 mod defaults;
 mod disasters;
 mod disk_leases;
