@@ -4,9 +4,9 @@
 
 use godwit_proto::cluster::{
     Applied, Capacity, Command, CpuChoice, CpuFeatures, CpuLevel, Entry, EntryHeader,
-    FailoverPolicy, Guest, GuestCommand, GuestReport, GuestTemplate, Labels, NetworkAttachment,
-    NewGuest, NodeCommand, NodeCpu, NodeProcessor, NodeReport, ObjectRef, ObservedState, PoolKind,
-    ResourceCommand, RuleKind, Scope, Strength, VolumeAttachment,
+    FailoverPolicy, Guest, GuestCommand, GuestControl, GuestReport, GuestTemplate, Labels,
+    NetworkAttachment, NewGuest, NodeCommand, NodeCpu, NodeProcessor, NodeReport, ObjectRef,
+    ObservedState, PoolKind, ResourceCommand, RuleKind, Scope, Strength, VolumeAttachment,
 };
 use godwit_proto::guest::{BootSpec, HugePages, Kernel};
 use godwit_proto::id::{
@@ -431,6 +431,56 @@ impl Workload {
             strength,
         }));
     }
+}
+
+/// The request for a change of a running VM, on top of the one that is pending.
+pub fn change_of(guest: &Guest, edit: impl FnOnce(&mut GuestTemplate)) -> GuestControl {
+    let pending = guest.controls.change.as_ref().map(|change| &change.wanted);
+    let mut wanted = Box::new(pending.unwrap_or(&guest.template).clone());
+    edit(&mut wanted);
+    GuestControl::Change {
+        wanted,
+        use_reserve: false,
+    }
+}
+
+/// A request that resizes a running VM, or adds or removes a NIC or a disk other than the first.
+pub fn random_change(random: &mut Random, state: &State, guest: &Guest) -> GuestControl {
+    change_of(guest, |wanted| match random.below(8) {
+        0 => wanted.vcpus = 1 + random.below(6) as u32,
+        1 => wanted.memory_bytes = (1 + random.below(6)) << 30,
+        2 => {
+            let number = random.below(3) as u8;
+            wanted.networks.push(NetworkAttachment {
+                id: format!("net{number}"),
+                network: NetworkId::from_bytes([0; 16]),
+                mac: [0x52, 0x54, 0, 0, 1, number],
+                filter: Default::default(),
+            });
+        }
+        3 => drop(wanted.networks.pop()),
+        4 | 5 if wanted.volumes.len() > 1 => {
+            let others = wanted.volumes.len() as u64 - 1;
+            wanted.volumes.remove(1 + random.below(others) as usize);
+        }
+        _ => {
+            // One that the VM is about to lose can be kept after all.
+            let mut usable = state.volumes().filter(|volume| {
+                volume.attached.is_none_or(|user| user == guest.id)
+                    && volume.holder.is_none()
+                    && !volume.erasing
+                    && wanted.volumes.iter().all(|disk| disk.volume != volume.id)
+            });
+            let volume = usable
+                .nth(random.below(3) as usize / 2)
+                .map(|volume| volume.id);
+            wanted.volumes.extend(volume.map(|volume| VolumeAttachment {
+                id: format!("disk{}", volume.as_bytes()[0]),
+                volume,
+                read_only: false,
+            }));
+        }
+    })
 }
 
 /// A benchmark for the scheduler: a cluster in which guests come and go.

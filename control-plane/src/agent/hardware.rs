@@ -76,6 +76,9 @@ impl<'a> Change<'a> {
     }
 
     /// The command that ends this attempt. `failure` is why the node could not do its own part.
+    ///
+    /// The command may be committed at any later time, and frees what `status` lacks. So `status` must come from a process
+    /// that rejects all further requests of this generation (HOT-04).
     #[must_use]
     pub fn report(
         &self,
@@ -86,6 +89,7 @@ impl<'a> Change<'a> {
         let line = |text: String| {
             text[..text.floor_char_boundary(limits::MAX_TEXT_BYTES)].replace(char::is_control, " ")
         };
+        let failure = failure.or_else(|| self.shortfall(status));
         let failure = failure.map(line).map(ChangeStatus::Failed);
         self.command(GuestControl::Report(HardwareReport {
             node,
@@ -109,6 +113,14 @@ impl<'a> Change<'a> {
             && status.memory_bytes < self.guest.machine.memory_bytes;
         let has_progress = status.has_ejected || has_freed_memory || self.awaited(status).is_none();
         has_progress.then(|| self.command(GuestControl::Progress(node, self.guest.epoch)))
+    }
+
+    /// What the node has not added. The reason may have been lost with an earlier daemon.
+    fn shortfall(&self, status: &HardwareStatus) -> Option<String> {
+        let mut parts: Vec<&str> = self.missing(status).collect();
+        parts.extend((status.vcpus < self.target.vcpus).then_some("vCPUs"));
+        parts.extend((status.memory_bytes < self.target.memory_bytes).then_some("memory"));
+        (!parts.is_empty()).then(|| format!("the node could not add {}", parts.join(", ")))
     }
 
     fn command(&self, control: GuestControl) -> Command {

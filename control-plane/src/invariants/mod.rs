@@ -4,6 +4,7 @@
 //! suspects a fault, can check any state. Each returns descriptions of the violations.
 
 mod bounded;
+mod changes_fit_templates;
 mod drains_end;
 mod fresh_epochs;
 mod held_volumes;
@@ -31,7 +32,11 @@ pub struct Violation {
 type OfState = fn(&State) -> Vec<String>;
 type OfStep = fn(&State, &State) -> Vec<String>;
 
-const OF_STATE: [(&str, OfState); 9] = [
+const OF_STATE: [(&str, OfState); 10] = [
+    (
+        "a pending change fits its VM's template",
+        changes_fit_templates::check,
+    ),
     (
         "a job or snapshot has exactly the volumes that it holds",
         held_volumes::check,

@@ -19,7 +19,9 @@ pub(super) fn check(before: &State, after: &State) -> Vec<String> {
         // it.
         let taken_back = matches!(earlier.ownership.owner, Owner::Moving(handoff)
             if handoff.source == node);
-        if !fresh || taken_back {
+        // The owner has reported that the process has ended.
+        let rebooted = earlier.controls.is_rebooting && earlier.ownership.hosts().eq([node]);
+        if !fresh || taken_back || rebooted {
             continue;
         }
         for (owner, _) in earlier.ownership.runners() {

@@ -64,8 +64,9 @@ pub fn drain_round(
             draft.plan.blocked.push(blocker);
             continue;
         }
-        let is_busy =
-            !draft.may_migrate_from(node) || draft.inventory.migrations_of(node) >= parallel;
+        let is_busy = guest.controls.is_busy()
+            || !draft.may_migrate_from(node)
+            || draft.inventory.migrations_of(node) >= parallel;
         let yields = is_offline && *running_vms_wait.get_or_insert(draft.plan.waiting > 0);
         if later.contains(&guest.id) || draft.is_full() || is_busy || yields {
             draft.plan.waiting += 1;
@@ -137,11 +138,6 @@ pub(super) fn source_blocker(state: &State, guest: &Guest, node: NodeId) -> Opti
             ErrorCode::NodeNotReady,
             "the node with its disks is down",
             "start the node",
-        ),
-        _ if guest.controls.is_busy() => (
-            ErrorCode::WrongState,
-            "it is rebooting or changing its hardware",
-            "wait until that has finished",
         ),
         _ if moves(guest) => return None,
         _ => (

@@ -124,6 +124,7 @@ pub fn return_home(
         }
         let comes = standing(&draft, plan, one, guest) == Return::Waiting;
         if comes
+            && !guest.controls.is_busy()
             && draft.may_migrate_from(now)
             && draft.may_migrate_from(plan.node)
             && is_due(guest.id)

@@ -42,6 +42,7 @@ pub(super) struct Daemon {
     writing: Option<Ledger>,
     pub(super) transfers: BTreeMap<MigrationId, Transfer>,
     pub(super) attempts: BTreeMap<JobId, super::jobs::Attempt>,
+    pub(super) changes: BTreeMap<super::host::Key, super::hot_plug::Attempt>,
 }
 
 impl World {
@@ -72,6 +73,7 @@ impl World {
             writing: None,
             transfers: BTreeMap::new(),
             attempts: BTreeMap::new(),
+            changes: BTreeMap::new(),
         });
         let keys: Vec<_> = found.processes.keys().copied().collect();
         for process in found.processes.values_mut() {
@@ -175,6 +177,9 @@ impl World {
         self.migrate_offline(host);
         if self.setup.has_jobs {
             self.work_on_jobs(host);
+        }
+        if self.setup.changes_hardware() {
+            self.apply_controls(host);
         }
         if self.random.one_in(8) {
             self.reconcile_pool(host);

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestOptions, MigrationCommand,
-    MigrationReason, MoveOutcome, MoveReason, NodeCommand, Owner, RebalanceCommand, RebalanceMove,
-    RunIntent, Scheduling,
+    AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestOptions,
+    MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NodeCommand, Owner,
+    RebalanceCommand, RebalanceMove, RunIntent, Scheduling,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId, OperationId, RebalanceId, RequestId};
@@ -24,6 +24,8 @@ pub(super) enum Fault {
     Some,
     /// Makes a random user request and schedules the next one.
     User,
+    /// The same for a request to pause, reboot or change a VM.
+    Control,
     /// Cuts the link between two hosts for a while.
     Cut(usize, usize, Duration),
     /// Cuts the power of a host for a while.
@@ -38,7 +40,7 @@ pub(super) enum Fault {
     LoseLess,
     /// Ends all faults for good.
     Heal,
-    /// Uncordons nodes, as an operator would.
+    /// Uncordons nodes and resumes VMs, as an operator would.
     Tidy,
 }
 
@@ -50,6 +52,9 @@ impl World {
     pub(super) fn schedule_faults(&mut self) {
         self.after(Duration::from_secs(4), Event::Fault(Fault::Some));
         self.after(Duration::from_secs(2), Event::Fault(Fault::User));
+        if self.setup.changes_hardware() {
+            self.after(Duration::from_secs(3), Event::Fault(Fault::Control));
+        }
         self.at(FAULTS, Event::Fault(Fault::Heal));
     }
 
@@ -80,11 +85,19 @@ impl World {
                 self.after(delay, Event::Fault(Fault::Some));
             }
             Fault::User if !self.healing => {
-                self.user();
+                if let Some(command) = self.wish() {
+                    self.user(command);
+                }
                 let delay = self.between(100, if self.setup.has_jobs { 600 } else { 2_500 });
                 self.after(delay, Event::Fault(Fault::User));
             }
-            Fault::Some | Fault::User => {}
+            Fault::Control if !self.healing => {
+                let command = self.control_wish();
+                self.user(command);
+                let delay = self.between(50, 1_200);
+                self.after(delay, Event::Fault(Fault::Control));
+            }
+            Fault::Some | Fault::User | Fault::Control => {}
         }
     }
 
@@ -111,6 +124,10 @@ impl World {
             let uncordon = Command::Node(NodeCommand::Uncordon { node, plan: None });
             let leader = leader.unwrap_or(0);
             self.send(leader, leader, Message::Propose(uncordon, None));
+        }
+        let paused = self.truth.guests().filter(|guest| guest.controls.is_paused);
+        for guest in Vec::from_iter(paused.map(|guest| guest.id)) {
+            self.user(super::hot_plug::command(guest, GuestControl::Resume));
         }
         self.after(Duration::from_secs(3), Event::Fault(Fault::Tidy));
     }
@@ -278,11 +295,8 @@ impl World {
         }
     }
 
-    /// A user sends a request to a random node, based on the current state.
-    fn user(&mut self) {
-        let Some(command) = self.wish() else {
-            return;
-        };
+    /// A user sends a request to a random node.
+    fn user(&mut self, command: Command) {
         self.requests += 1;
         let mut bytes = [0xaa; 16];
         bytes[..8].copy_from_slice(&self.requests.to_le_bytes());
@@ -412,19 +426,23 @@ impl World {
                     use_reserve: false,
                 }))
             }
-            _ => {
-                let target = self.place(guest, Purpose::Move)?;
-                let prepare = MigrationCommand::Prepare {
-                    migration: MigrationId::from_bytes(self.id()),
-                    guest: id,
-                    target,
-                    reason: MigrationReason::Asked,
-                    terms: Terms::default(),
-                    expected,
-                };
-                Some(Command::Migration(self.truth.with_own_volumes(id, prepare)))
-            }
+            _ => self.migration_wish(guest),
         }
+    }
+
+    pub(super) fn migration_wish(&mut self, guest: &Guest) -> Option<Command> {
+        let target = self.place(guest, Purpose::Move)?;
+        let prepare = MigrationCommand::Prepare {
+            migration: MigrationId::from_bytes(self.id()),
+            guest: guest.id,
+            target,
+            reason: MigrationReason::Asked,
+            terms: Terms::default(),
+            expected: None,
+        };
+        Some(Command::Migration(
+            self.truth.with_own_volumes(guest.id, prepare),
+        ))
     }
 
     /// Starts a rebalance of up to three random VMs, or aborts the one that is running.

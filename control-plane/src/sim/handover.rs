@@ -346,6 +346,8 @@ impl World {
             serving: true,
             lost: None,
         };
+        let target = (sending.target, sending.to);
+        self.transfer_hardware((host, key), target);
         self.note(|| format!("host {host}: {} at {} is given up", key.0, key.1));
         if let Some(process) = self.process(host, key) {
             process.runner.relinquish();

@@ -357,6 +357,8 @@ impl World {
             self.fail(format!("{violation}, after {:?}", entry.command));
         }
         self.check_entry(&entry.command);
+        self.check_hardware();
+        self.count_control(&entry.command);
     }
 
     /// A leader asks all hosts whether it still leads.

@@ -13,6 +13,7 @@
 //! | `pool`, `volumes` | local volumes: their files, unsynced writes, full pools and power cuts |
 //! | `offline` | migrations of stopped VMs |
 //! | `jobs` | snapshots, rollbacks and backups |
+//! | `hot_plug`, `hardware` | pauses, reboots and hardware changes: the daemon's side, and that of the process and its guest |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
@@ -31,7 +32,9 @@ mod daemon;
 mod disk;
 mod faults;
 mod handover;
+mod hardware;
 mod host;
+mod hot_plug;
 mod jobs;
 mod log;
 mod offline;
@@ -94,6 +97,14 @@ enum Broken {
     RepeatedOfflineCopy,
     /// A backup becomes visible without a check that its VM is still in the same process.
     NoSourceCheck,
+    /// A process accepts more requests of a generation for which its hardware was reported.
+    NoSeal,
+    /// A daemon adds the vCPUs that a user wants, instead of those in the template.
+    UnadmittedGrowth,
+    /// The target of a migration lacks the devices whose removal is pending.
+    EarlyRemoval,
+    /// A daemon does not repeat its report of a hardware change.
+    SingleReport,
 }
 
 /// The parameters of a run.

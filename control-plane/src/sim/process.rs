@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
-use godwit_proto::cluster::DiskOwner;
+use godwit_proto::cluster::{DiskOwner, Owner};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::MigrationId;
 
 use super::disk::DiskEnd;
 use super::handover::Move;
+use super::hardware::Hardware;
 use super::host::Key;
 use super::world::{Event, World};
 use super::{Broken, MARGIN};
@@ -74,6 +75,9 @@ pub(super) struct Process {
     pub(super) disk: Option<DiskEnd>,
     /// The inode of the local volume that the process has open.
     pub(super) volume: Option<usize>,
+    pub(super) hardware: Hardware,
+    /// Whether a user has paused the VM.
+    pub(super) is_held: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +95,7 @@ impl Process {
         self.runner.is_running()
             && self.booted
             && !switching
+            && !self.is_held
             && self.stopped_until.is_none()
             && self.ended.is_none()
     }
@@ -132,7 +137,7 @@ impl World {
                     .then(|| format!("{host} {} {}", key.0, key.1)),
             },
             (None, None) if !process.booted => Doing::Starting,
-            (None, None) if process.runner.is_running() => Doing::Running,
+            (None, None) if process.runner.is_running() && !process.is_held => Doing::Running,
             (None, None) if process.fresh => Doing::Starting,
             (None, None) => Doing::Paused,
         }
@@ -212,7 +217,15 @@ impl World {
         if !slots.is_implied() {
             self.count("launches with explicit slots");
         }
-        let guest = self.truth.guest(launch.guest);
+        // A launch that is outdated may lack later hardware changes.
+        let guest = self
+            .truth
+            .guest(launch.guest)
+            .filter(|guest| match guest.ownership.owner {
+                Owner::Node { epoch, .. } => epoch == launch.epoch,
+                Owner::Moving(handoff) => handoff.successor == launch.epoch,
+                Owner::Nobody => false,
+            });
         if guest.is_some_and(|guest| guest.template.slots != *slots) {
             self.fail(format!("VM {} starts with other PCI slots", launch.name));
         }
@@ -237,6 +250,8 @@ impl World {
             sending: None,
             disk: None,
             volume: volume.ok().flatten(),
+            hardware: Hardware::of(&launch.machine),
+            is_held: false,
         };
         self.hosts[host].processes.insert(key, process);
         self.check_begun(host, key);

@@ -8,7 +8,7 @@ use godwit_proto::cluster::{
     GuestCommand, Labels, NodeCommand, Owner, PoolKind, RaiseLevel, RbdPool, ResourceCommand,
     TargetAccess, VolumeContent,
 };
-use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId};
+use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
 
 use super::host::{Disk, Host};
 use super::volumes::POOL;
@@ -119,6 +119,7 @@ impl World {
                 new.template.volumes.clear();
             }
             new.template.networks.clear();
+            new.template.hardware.hot_plug = setup.changes_hardware();
             if number % 3 == 2 && !setup.upgrades() {
                 new.template.slots = new.template.device_set().request(&[("root", 7)]).unwrap();
             }
@@ -160,6 +161,18 @@ impl World {
                 use_reserve: false,
             };
             workload.apply(Command::Guest(start)).unwrap();
+        }
+        for number in (1..=4).filter(|_| setup.changes_hardware()) {
+            let create = ResourceCommand::CreateVolume {
+                replicas: 0,
+                id: VolumeId::from_bytes([number; 16]),
+                name: format!("spare-{number}"),
+                pool: PoolId::from_bytes([number % 2; 16]),
+                node: None,
+                size_bytes: 1 << 30,
+                content: None,
+            };
+            workload.apply(Command::Resource(create)).unwrap();
         }
         let drift = i64::from(setup.drift_ppm());
         let hosts = ids.into_iter().map(|id| Host {
@@ -270,6 +283,15 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "host shutdowns",
             "revivals",
             "targets that gave up",
+            "hardware changes",
+            "failed hardware changes",
+            "hardware changes that await the guest",
+            "hardware requests that came too late",
+            "late responses of guests",
+            "failovers with a pending change",
+            "handovers with a pending removal",
+            "pauses",
+            "reboots",
         ] {
             let times = seen.get(what).copied().unwrap_or(0);
             assert!(times >= 5, "{what}: {times} times");
@@ -367,10 +389,31 @@ fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
 }
 
 #[test]
+fn each_rule_of_hardware_changes_that_is_broken_on_purpose_is_found() {
+    for (broken, expected) in [
+        (
+            Broken::NoSeal,
+            &["within the template", "same hardware"][..],
+        ),
+        (Broken::UnadmittedGrowth, &["within the template"]),
+        (Broken::EarlyRemoval, &["same hardware"]),
+        (Broken::SingleReport, &["healed"]),
+    ] {
+        let what = found(broken);
+        assert!(
+            expected.iter().any(|name| what.starts_with(name)),
+            "{broken:?}: {what}"
+        );
+    }
+}
+
+#[test]
 fn a_seed_gives_the_same_run_again() {
     let runs = [0, 1].map(|_| run(Setup::of_seed(7)).unwrap());
     assert_eq!(runs[0], runs[1]);
+    // This one also changes hardware.
     let other = run(Setup::of_seed(8)).unwrap();
+    assert_eq!(other, run(Setup::of_seed(8)).unwrap());
     assert_ne!(runs[0], other);
 }
 

@@ -12,6 +12,7 @@ use godwit_proto::id::{GuestId, MigrationId, NodeId, RequestId};
 
 use super::checks::Checks;
 use super::faults::Fault;
+use super::hardware::Request;
 use super::host::{Host, Key};
 use super::log::Log;
 use super::process::Timer;
@@ -120,6 +121,13 @@ pub(super) enum Event {
         record: DiskLease,
         lands: bool,
         told: bool,
+    },
+    /// A request arrives that the daemon no longer waits for.
+    Request {
+        host: usize,
+        key: Key,
+        birth: u64,
+        request: Request,
     },
     /// A guest process is killed.
     Kill {
@@ -261,7 +269,9 @@ impl World {
             }
             next = (next + Duration::from_secs(10)).min(end);
         }
-        if self.wrong.is_none() && self.setup.broken == Broken::Nothing {
+        if self.wrong.is_none()
+            && matches!(self.setup.broken, Broken::Nothing | Broken::SingleReport)
+        {
             self.check_acknowledged();
             self.check_healed();
             self.check_upgraded();
@@ -315,6 +325,12 @@ impl World {
             } => self.process_timer(host, key, birth, timer),
             Event::Continue { host, key, birth } => self.go_on(host, key, birth),
             Event::StartDaemon { host } => self.start_daemon(host),
+            Event::Request {
+                host,
+                key,
+                birth,
+                request,
+            } => self.serve_late(host, key, birth, &request),
             Event::Kill { host, key } => self.crash(host, key),
             Event::ReadSector { host, key, birth } => self.read_sector(host, key, birth),
             Event::WriteSector {

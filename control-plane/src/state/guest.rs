@@ -259,7 +259,7 @@ impl State {
         if guest.template.volumes != template.volumes {
             backup::end_tracking(&mut guest);
         }
-        guest.template = without_headroom(template);
+        (guest.template, guest.controls.change) = (without_headroom(template), None);
         guest.baseline = self.promised(template.cpu);
         guest.meta.generation = guest.meta.generation.next();
         self.attach(context, &guest);
@@ -361,6 +361,9 @@ impl State {
         }
         guest.intent = RunIntent::Stopped;
         (guest.controls.is_paused, guest.controls.is_rebooting) = (false, false);
+        if guest.ownership.owner == Owner::Nobody && self.migration_of(&guest).is_none() {
+            self.apply_pending_change(context, &mut guest);
+        }
         guest.meta.generation = guest.meta.generation.next();
         let message = format!("stopping VM {}", guest.meta.name);
         self.put_guest(context, guest);
@@ -413,9 +416,7 @@ impl State {
                 Ok(object)
             }
             ObservedState::Stopped if guest.controls.is_rebooting => {
-                let message = format!("VM {} shut down to reboot", guest.meta.name);
-                self.ended(context, &guest, report, EventKind::Stopped, message)?;
-                self.finish_reboot(context, guest.id, report.node);
+                self.finish_reboot(context, &guest, report.node);
                 Ok(object)
             }
             ObservedState::Stopped => {

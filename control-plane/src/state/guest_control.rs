@@ -5,7 +5,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::id::{GuestId, NodeId, Revision};
 
-use super::{Context, Refusal, State, check};
+use super::{Context, Refusal, State, as_restarted, check};
 
 impl State {
     pub(super) fn control(
@@ -22,6 +22,7 @@ impl State {
                 want_running(&guest)?;
                 let is_paused = *control == GuestControl::Pause;
                 if is_paused {
+                    check_not_lingering(&guest)?;
                     self.check_no_job(&guest)?;
                 }
                 guest.controls.is_paused = is_paused;
@@ -127,15 +128,40 @@ impl State {
         }
     }
 
-    /// Starts a VM that has shut down for a reboot. If its node cannot take it any more, the controller finds another.
-    pub(super) fn finish_reboot(&mut self, context: &Context<'_>, id: GuestId, node: NodeId) {
-        let fits = self.guest(id).is_some_and(|guest| {
-            self.check_ports(guest, node, crate::scheduler::Purpose::Start)
-                .is_ok()
-        });
-        if fits {
-            let _ = self.start(context, id, node, None);
+    /// Starts a VM again that has shut down for a reboot. It never leaves the node in between, so a cordon cannot keep it
+    /// down, and a drain does not end. The controller takes over if the node is lost, or only others fit the pending change.
+    pub(super) fn finish_reboot(&mut self, context: &Context<'_>, guest: &Guest, node: NodeId) {
+        let (object, name) = (ObjectRef::Guest(guest.id), &guest.meta.name);
+        self.happened(
+            context,
+            object,
+            EventKind::Stopped,
+            format!("VM {name} shut down to reboot"),
+        );
+        let mut restarted = as_restarted(guest);
+        let fits = self.change_fits_on(&restarted, node);
+        if self.want_ready(node).is_ok() && (fits || !self.can_restart_changed(&restarted)) {
+            if fits {
+                self.apply_pending_change(context, &mut restarted);
+            }
+            if self.give(context, restarted.clone(), node).is_ok() {
+                let message = format!("starting VM {name} on {}", self.name_of(node));
+                return self.happened(context, object, EventKind::Started, message);
+            }
         }
+        self.release(context, &restarted, ObservedState::Stopped);
+    }
+}
+
+/// Only a VM that runs shows that the process on a lost node is fenced, and no change can end before that.
+pub(super) fn check_not_lingering(guest: &Guest) -> Result<(), Refusal> {
+    match guest.ownership.lingers {
+        false => Ok(()),
+        true => Err(wrong_state(
+            guest,
+            "has not run since its failover",
+            "wait until it is running",
+        )),
     }
 }
 

@@ -10,10 +10,10 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::device::{Device, DeviceError};
 use godwit_proto::hardware::{Headroom, MEMORY_BLOCK_BYTES};
-use godwit_proto::id::{Epoch, NodeId, PoolId};
+use godwit_proto::id::{Epoch, NodeId};
 
 use super::guest::check_gone;
-use super::guest_control::{want_running, wrong_state};
+use super::guest_control::{check_not_lingering, want_running, wrong_state};
 use super::{Context, Refusal, State, backup, check};
 use crate::scheduler::{Amount, Demand, Purpose, Rejection};
 
@@ -125,6 +125,7 @@ impl State {
     pub(super) fn check_can_change(&self, guest: &Guest) -> Result<NodeId, Refusal> {
         let node = want_running(guest)?;
         self.want_ready(node)?;
+        check_not_lingering(guest)?;
         self.check_not_test_vm(guest.id)?;
         self.check_no_job(guest)?;
         match self.follows(guest.id) {
@@ -165,21 +166,7 @@ impl State {
         wanted: &GuestTemplate,
         node: NodeId,
     ) -> Result<(), Refusal> {
-        let (needed, held) = (Amount::of_guest(wanted), Amount::of_guest(&guest.template));
-        let free = self.inventory().free(node).unwrap_or_default().plus(held);
-        let mut rejections = Vec::new();
-        if needed.memory_mib > free.memory_mib {
-            rejections.push(Rejection::Memory {
-                needed_mib: needed.memory_mib,
-                free_mib: free.memory_mib,
-            });
-        }
-        if needed.cpu_milli > free.cpu_milli {
-            rejections.push(Rejection::Cpu {
-                needed_milli: needed.cpu_milli,
-                free_milli: free.cpu_milli,
-            });
-        }
+        let mut rejections = self.growth_rejections(&guest.template, wanted, node);
         let mut additions = Guest {
             template: wanted.clone(),
             ..guest.clone()
@@ -217,11 +204,40 @@ impl State {
         }
     }
 
+    /// What `node` lacks to let one of its VMs grow from `held` to `needed`. A node that is too full still lets it shrink.
+    pub(super) fn growth_rejections(
+        &self,
+        held: &GuestTemplate,
+        needed: &GuestTemplate,
+        node: NodeId,
+    ) -> Vec<Rejection> {
+        let (needed, held) = (Amount::of_guest(needed), Amount::of_guest(held));
+        let free = self.inventory().free(node).unwrap_or_default().plus(held);
+        let mut rejections = Vec::new();
+        if needed.memory_mib > free.memory_mib.max(held.memory_mib) {
+            rejections.push(Rejection::Memory {
+                needed_mib: needed.memory_mib,
+                free_mib: free.memory_mib,
+            });
+        }
+        if needed.cpu_milli > free.cpu_milli.max(held.cpu_milli) {
+            rejections.push(Rejection::Cpu {
+                needed_milli: needed.cpu_milli,
+                free_milli: free.cpu_milli,
+            });
+        }
+        rejections
+    }
+
     /// The part of a VM's pending change that is possible while it runs.
     #[must_use]
     pub fn hardware_target(&self, guest: &Guest) -> Option<HardwareTarget> {
         let change = guest.controls.change.as_ref()?;
-        Some(self.target_of(&guest.template, &change.wanted))
+        let mut target = self.target_of(&guest.template, &change.wanted);
+        // The headroom may have grown with a restart. Only what was admitted, and so is in the template, may be added.
+        target.vcpus = target.vcpus.min(guest.template.vcpus);
+        target.memory_bytes = target.memory_bytes.min(guest.template.memory_bytes);
+        Some(target)
     }
 
     fn target_of(&self, template: &GuestTemplate, wanted: &GuestTemplate) -> HardwareTarget {
@@ -242,15 +258,14 @@ impl State {
             .min(headroom.added_memory_bytes);
         target.memory_bytes =
             headroom.boot_memory_bytes + added / MEMORY_BLOCK_BYTES * MEMORY_BLOCK_BYTES;
-        let keeps_lease = self.lease_pool(template) == self.lease_pool(wanted);
-        let disks = template
-            .volumes
-            .iter()
-            .filter(|disk| !wanted.volumes.contains(disk));
-        let disks = disks.filter(|disk| match self.pool_of(disk) {
-            Some((_, PoolKind::Local)) => true,
-            Some((_, PoolKind::Shared)) => keeps_lease,
-            Some((_, PoolKind::Rbd)) | None => false,
+        // A guest releases disks in any order, and an addition may fail, so no other disk can stand in for this one.
+        let lease_disk = self.lease_disk(template);
+        let disks = template.volumes.iter().filter(|disk| {
+            !wanted.volumes.contains(disk)
+                && Some(*disk) != lease_disk
+                && self
+                    .pool_kind(disk)
+                    .is_some_and(|kind| kind != PoolKind::Rbd)
         });
         let nics = template
             .networks
@@ -271,20 +286,14 @@ impl State {
         target
     }
 
-    fn pool_of(&self, disk: &VolumeAttachment) -> Option<(PoolId, PoolKind)> {
-        let pool = self.pool(self.volume(disk.volume)?.pool)?;
-        Some((pool.id, pool.kind))
+    fn pool_kind(&self, disk: &VolumeAttachment) -> Option<PoolKind> {
+        Some(self.pool(self.volume(disk.volume)?.pool)?.kind)
     }
 
-    /// The pool with the VM's disk lease, which must be the same for its process and for the next one.
-    fn lease_pool(&self, template: &GuestTemplate) -> Option<PoolId> {
-        let mut pools = template
-            .volumes
-            .iter()
-            .filter_map(|disk| self.pool_of(disk));
-        pools
-            .find(|(_, kind)| *kind == PoolKind::Shared)
-            .map(|(id, _)| id)
+    /// The disk whose pool has the VM's disk lease. That pool must be the same for its process and for the next one.
+    fn lease_disk<'a>(&self, template: &'a GuestTemplate) -> Option<&'a VolumeAttachment> {
+        let mut disks = template.volumes.iter();
+        disks.find(|disk| self.pool_kind(disk) == Some(PoolKind::Shared))
     }
 
     /// Applies the owner's report. Returns the text of the event.
@@ -338,7 +347,7 @@ impl State {
             keep_slots(template, &before)?;
         }
         check::template(&template)?;
-        if self.lease_pool(&template) != self.lease_pool(&guest.template) {
+        if self.lease_disk(&template) != self.lease_disk(&guest.template) {
             return Err(Refusal::invalid(
                 "devices",
                 "must include the disk with the VM's lease",
@@ -383,22 +392,8 @@ impl State {
         }
     }
 
-    /// Completes the pending change of a VM whose process has ended.
-    pub(super) fn apply_pending_change(&mut self, context: &Context<'_>, guest: &mut Guest) {
-        if guest.ownership.lingers {
-            return;
-        }
-        if let Some(change) = guest.controls.change.take() {
-            if change.wanted.cpu != guest.template.cpu {
-                guest.baseline = self.promised(change.wanted.cpu);
-            }
-            guest.meta.generation = guest.meta.generation.next();
-            self.replace_template(context, guest, change.wanted);
-        }
-    }
-
     /// Frees the volumes that `template` lacks.
-    fn replace_template(
+    pub(super) fn replace_template(
         &mut self,
         context: &Context<'_>,
         guest: &mut Guest,
@@ -442,17 +437,11 @@ impl State {
 pub(super) fn begin_change(guest: &mut Guest) {
     let mut wanted = guest.template.clone();
     wanted.hardware.headroom = None;
-    let status = ChangeStatus::Applying;
-    guest
-        .controls
-        .change
-        .get_or_insert_with(|| {
-            Box::new(HardwareChange {
-                wanted,
-                status: status.clone(),
-            })
-        })
-        .status = status.clone();
+    let pending = guest.controls.change.take().map(|change| change.wanted);
+    guest.controls.change = Some(Box::new(HardwareChange {
+        wanted: pending.unwrap_or(wanted),
+        status: ChangeStatus::Applying,
+    }));
 }
 
 /// Only the VM's node uses the minimum, so it needs no restart.

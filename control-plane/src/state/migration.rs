@@ -328,7 +328,10 @@ impl State {
             node: handoff.target,
             epoch,
         };
-        guest.observed.state = ObservedState::Running;
+        guest.observed.state = match guest.controls.is_paused {
+            true => ObservedState::Paused,
+            false => ObservedState::Running,
+        };
         guest.observed.at = context.now;
         migration.phase = MigrationPhase::Completed { at: context.now };
         migration.receipt = receipt.map(Into::into);

@@ -131,7 +131,7 @@ impl State {
     /// Removes the owner of a guest, because the guest has ended or its owner is gone for good.
     pub(super) fn release(&mut self, context: &Context<'_>, guest: &Guest, state: ObservedState) {
         let mut guest = as_restarted(guest);
-        self.apply_pending_change(context, &mut guest);
+        self.settle_pending_change(context, &mut guest);
         guest.observed.state = state;
         guest.observed.at = context.now;
         self.put_guest(context, guest);

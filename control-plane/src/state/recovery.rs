@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use godwit_proto::cluster::{
     BackupCommand, EventKind, Guest, Job, ObjectRef, ObservedState, Owner, RunIntent, Window,
 };
-use godwit_proto::id::{Epoch, NodeId, Revision, Timestamp};
+use godwit_proto::id::{Epoch, Generation, NodeId, Revision, Timestamp};
 
 use super::backup::end_tracking;
 use super::ownership::{pass_on, revive, take_back};
@@ -85,6 +85,8 @@ impl State {
     ) {
         end_tracking(&mut guest);
         guest.ownership.highest = Epoch::new(skip(guest.ownership.highest.get(), 1, context.now));
+        // A process rejects hardware changes of generations below those that it has seen.
+        guest.meta.generation = Generation::new(skip(guest.meta.generation.get(), 1, context.now));
         if let Owner::Moving(handoff) = guest.ownership.owner
             && (stops_vms || lost.contains(&handoff.source) || lost.contains(&handoff.target))
         {

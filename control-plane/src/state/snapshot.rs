@@ -490,6 +490,9 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
         if amount.memory_mib > 1 << 30 || guest.template.vcpus > 1 << 20 {
             return Err(wrong(object, "exceeds the resource limits for a VM"));
         }
+        if let Some(problem) = super::controls_violation(guest) {
+            return Err(wrong(object, problem));
+        }
     }
     for node in state.nodes() {
         if state.former_node(node.id).is_some() {

@@ -376,3 +376,20 @@ fn speed_of_checks_with_5000_nodes_and_100000_guests() {
         starts.len()
     );
 }
+
+#[test]
+fn a_running_vm_grows_into_the_failover_capacity_only_by_force() {
+    let trio = Trio::with([6, 6, 6]);
+    let grow = |gib: u64| {
+        let guest = trio.state().guest_named("of-a").unwrap();
+        let change = crate::workload::change_of(guest, |vm| vm.memory_bytes = gib << 30);
+        Command::Guest(GuestCommand::Control {
+            guest: guest.id,
+            control: Box::new(change),
+            expected: None,
+        })
+    };
+    check_room(trio.state(), &grow(8)).unwrap();
+    trio.refused(&grow(12));
+    assert_ne!(grow(12).forced(), grow(12));
+}

@@ -55,6 +55,15 @@ impl World {
                     if guest.observed.state != ObservedState::Running {
                         wrong.push(format!("guest {name} is {:?}", guest.observed.state));
                     }
+                    if guest.controls.is_busy() {
+                        wrong.push(format!("guest {name} stays busy: {:?}", guest.controls));
+                    }
+                    let process = self.hosts[self.host_of(node)]
+                        .processes
+                        .get(&(guest.id, epoch));
+                    if process.is_some_and(|it| !self.matches_template(guest, &it.hardware)) {
+                        wrong.push(format!("guest {name} differs from its template"));
+                    }
                     wanted.push((self.host_of(node), (guest.id, epoch)));
                 }
                 (RunIntent::Stopped, Owner::Nobody) => {}

@@ -174,6 +174,7 @@ impl State {
         }
         (guest.template, guest.intent, guest.meta.generation) =
             (template, RunIntent::Stopped, guest.meta.generation.next());
+        guest.controls.change = None;
         end_tracking(&mut guest);
         let message = format!(
             "rolled VM {} back to snapshot {}",

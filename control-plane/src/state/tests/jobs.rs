@@ -40,11 +40,11 @@ impl Cluster {
         id
     }
 
-    fn job(&self, id: JobId) -> &Job {
+    pub(super) fn job(&self, id: JobId) -> &Job {
         self.state().object(id).unwrap()
     }
 
-    fn begin(&mut self, task: Task) -> Result<JobId, Refusal> {
+    pub(super) fn begin(&mut self, task: Task) -> Result<JobId, Refusal> {
         let id = JobId::from_bytes(self.new_id());
         self.apply(Command::Backup(BackupCommand::CreateJob(
             id,
@@ -57,7 +57,7 @@ impl Cluster {
             .map(|()| id)
     }
 
-    fn finish(&mut self, job: JobId) -> Result<(), Refusal> {
+    pub(super) fn finish(&mut self, job: JobId) -> Result<(), Refusal> {
         let sizes = vec![1 << 30; self.job(job).volumes.len()];
         self.apply(Command::Backup(BackupCommand::FinishJob {
             job,
@@ -67,7 +67,7 @@ impl Cluster {
         }))
     }
 
-    fn begin_snapshot(&mut self) -> JobId {
+    pub(super) fn begin_snapshot(&mut self) -> JobId {
         self.begin(Task::Snapshot {
             guest: VM,
             name: "before".into(),
@@ -76,7 +76,7 @@ impl Cluster {
         .unwrap()
     }
 
-    fn snapshot(&mut self) -> SnapshotId {
+    pub(super) fn snapshot(&mut self) -> SnapshotId {
         let job = self.begin_snapshot();
         self.finish(job).unwrap();
         self.state().snapshots_of(VM).next().unwrap().id

@@ -4,8 +4,9 @@
 use godwit_proto::api::Startup;
 use godwit_proto::cluster::{
     AbortCause, AdmittedMachine, ClusterCommand, Command, Entry, EntryHeader, FailoverPolicy,
-    GuestCommand, GuestReport, ImageCommand, MigrationCommand, MigrationReason, NodeCommand,
-    NodeState, ObservedState, Owner, ResourceCommand, Response, RuleKind, Scope, Strength,
+    FeatureLevel, GuestCommand, GuestControl, GuestReport, ImageCommand, MigrationCommand,
+    MigrationReason, NodeCommand, NodeState, ObservedState, Owner, RaiseLevel, ResourceCommand,
+    Response, RuleKind, Scope, Strength,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
@@ -15,11 +16,12 @@ use godwit_proto::id::{
 use godwit_proto::migrate::Terms;
 use proptest::prelude::*;
 
+use super::random_controls::control;
 use super::restored;
 use crate::invariants;
 use crate::scheduler::{Demand, Purpose, check};
 use crate::state::State;
-use crate::workload::{Random, Size, Workload};
+use crate::workload::{Random, Size, Workload, change_of};
 
 /// A generator of random commands that suit the current state.
 struct Commands {
@@ -35,9 +37,13 @@ impl Commands {
             guests: 12,
             services: 3,
         };
+        let mut workload = Workload::full(size, seed);
+        if seed % 2 == 1 {
+            enable_hot_plug(&mut workload);
+        }
         Self {
             random: Random::new(seed),
-            workload: Workload::full(size, seed),
+            workload,
             next: 0,
         }
     }
@@ -99,6 +105,13 @@ impl Commands {
     }
 
     fn command(&mut self, state: &State) -> Command {
+        if state.feature_level() >= FeatureLevel::COMMITTED && self.random.one_in(4) {
+            let busy = state.guests().find(|guest| guest.controls.is_changing());
+            let busy = busy.filter(|_| self.random.one_in(2));
+            if let Some(guest) = busy.or_else(|| state.guest(self.guest(state))) {
+                return controlling(guest.id, control(&mut self.random, state, guest));
+            }
+        }
         match self.random.below(100) {
             0 => self.admission(state),
             1..20 => Command::Node(self.node_command(state)),
@@ -384,6 +397,38 @@ impl Commands {
                 operation,
                 reason: "test".into(),
             },
+        }
+    }
+}
+
+fn controlling(guest: GuestId, control: GuestControl) -> Command {
+    Command::Guest(GuestCommand::Control {
+        guest,
+        control: Box::new(control),
+        expected: None,
+    })
+}
+
+/// Raises the feature level, and reboots the running VMs with hot plug.
+fn enable_hot_plug(workload: &mut Workload) {
+    let raise = RaiseLevel {
+        level: FeatureLevel::COMMITTED,
+        supporters: workload.state.nodes().map(|node| node.id).collect(),
+    };
+    workload.apply(Command::RaiseLevel(raise)).unwrap();
+    let running = workload
+        .state
+        .guests()
+        .filter(|vm| vm.ownership.owner != Owner::Nobody);
+    for guest in Vec::from_iter(running.cloned()) {
+        for control in [
+            change_of(&guest, |vm| vm.hardware.hot_plug = true),
+            GuestControl::Reboot,
+        ] {
+            workload.apply(controlling(guest.id, control)).unwrap();
+        }
+        for state in [ObservedState::Stopped, ObservedState::Running] {
+            workload.report(guest.id, state).unwrap();
         }
     }
 }
