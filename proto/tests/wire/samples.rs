@@ -24,6 +24,7 @@ use godwit_proto::state::vcpu::{CpuidEntry, Msr, VcpuState, Xcr};
 mod agent;
 mod cluster;
 pub(crate) mod devices;
+mod hot_plug;
 mod migrate;
 mod peer;
 mod process;
@@ -84,6 +85,7 @@ fn machine_records() -> Vec<Sample> {
         record("serial", serial()),
     ];
     samples.extend(devices::records());
+    samples.extend(hot_plug::records());
     samples
 }
 
@@ -217,6 +219,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Capture { .. } => "capture",
         Request::CreateFromMemory(_) => "create-from-memory",
         Request::GuestAgent => "guest-agent",
+        Request::Control(control) => hot_plug::request_name(control),
     }
 }
 
@@ -253,7 +256,7 @@ fn response_name(response: &Response) -> &'static str {
 }
 
 pub(crate) fn requests() -> Vec<Request> {
-    vec![
+    let mut requests = vec![
         Request::Create(guest_spec()),
         Request::Restore {
             dir: "/var/lib/godwit/snapshots/web-1".into(),
@@ -330,7 +333,9 @@ pub(crate) fn requests() -> Vec<Request> {
             disk_iops: 500,
             ..Default::default()
         })),
-    ]
+    ];
+    requests.extend(hot_plug::requests());
+    requests
 }
 
 pub(crate) fn responses() -> Vec<Response> {

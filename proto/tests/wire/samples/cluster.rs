@@ -25,6 +25,7 @@ use super::{Sample, coded_error, record};
 mod added;
 mod backups;
 mod commands;
+mod controls;
 mod rebalancing;
 mod replicas;
 
@@ -47,6 +48,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(added::records());
     samples.extend(backups::records());
     samples.extend(backups::template_and_boot_test_records());
+    samples.extend(controls::records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));

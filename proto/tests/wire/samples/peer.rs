@@ -2,7 +2,7 @@
 
 use godwit_proto::api::Seed;
 use godwit_proto::frame;
-use godwit_proto::id::{GuestId, ImageId, MigrationId, NodeId, PoolId, Revision, VolumeId};
+use godwit_proto::id::{Epoch, GuestId, ImageId, MigrationId, NodeId, PoolId, Revision, VolumeId};
 use godwit_proto::peer::{
     JoinRequest, Joined, LIMITS, NewVolume, Peer, PeerRequest, PeerResponse, VolumeSource,
 };
@@ -95,6 +95,13 @@ fn requests() -> Vec<PeerRequest> {
             VolumeId::from_bytes([7; 16]),
         ))),
         PeerRequest::WasRecovered,
+        PeerRequest::ResetGuest {
+            guest: GuestId::from_bytes([1; 16]),
+        },
+        PeerRequest::SerialLog {
+            guest: GuestId::from_bytes([1; 16]),
+            after: Some(Box::new((Epoch::new(7), 4096))),
+        },
         PeerRequest::WatchProgress { migration },
         PeerRequest::Relay(Box::new(godwit_proto::peer::Relayed {
             origin: NodeId::from_bytes([4; 16]),
@@ -163,6 +170,8 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::Restart => "restart",
         PeerRequest::Data(_) => "data",
         PeerRequest::WasRecovered => "was-recovered",
+        PeerRequest::ResetGuest { .. } => "reset-guest",
+        PeerRequest::SerialLog { .. } => "serial-log",
     }
 }
 

@@ -161,6 +161,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
         GuestCommand::FailOver { .. } => "guest-command-fail-over",
         GuestCommand::Delete { .. } => "guest-command-delete",
         GuestCommand::Tune { .. } => "guest-command-tune",
+        GuestCommand::Control { .. } => "guest-command-control",
     };
     commands.into_iter().map(move |c| (name(&c), c))
 }

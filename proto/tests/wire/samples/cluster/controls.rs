@@ -1,0 +1,117 @@
+//! Samples of the commands that pause, reboot and change running VMs, and of the fields that go with them.
+
+use godwit_proto::cluster::{
+    ChangeStatus, DesiredControls, GuestCommand, GuestControl, GuestControls, HardwareChange,
+    HardwareReport, HeartbeatAnswer,
+};
+
+use super::super::hot_plug::{options, target};
+use super::*;
+
+pub(super) fn records() -> Vec<Sample> {
+    let statuses = [
+        ("applying", ChangeStatus::Applying),
+        (
+            "awaits-guest",
+            ChangeStatus::AwaitsGuest("the guest has not released data".into()),
+        ),
+        ("needs-restart", ChangeStatus::NeedsRestart),
+        (
+            "failed",
+            ChangeStatus::Failed("the bridge does not exist".into()),
+        ),
+    ];
+    let guests =
+        statuses.map(|(name, status)| record(&format!("guest-change-{name}"), changing(status)));
+    let commands = controls().into_iter().map(|control| {
+        let name = format!("guest-command-control-{}", name(&control));
+        let (control, expected) = (Box::new(control), Some(REVISION));
+        record(
+            &name,
+            GuestCommand::Control {
+                guest: GUEST,
+                control,
+                expected,
+            },
+        )
+    });
+    let answer = record("heartbeat-answer-with-controls", answer());
+    commands.chain(guests).chain([answer]).collect()
+}
+
+fn with_hardware() -> GuestTemplate {
+    GuestTemplate {
+        hardware: options(),
+        ..template()
+    }
+}
+
+fn changing(status: ChangeStatus) -> Guest {
+    let mut wanted = with_hardware();
+    (wanted.vcpus, wanted.hardware.headroom) = (2, None);
+    Guest {
+        template: with_hardware(),
+        controls: GuestControls {
+            is_paused: status == ChangeStatus::Applying,
+            is_rebooting: status == ChangeStatus::NeedsRestart,
+            is_protected: true,
+            change: Some(Box::new(HardwareChange { wanted, status })),
+        },
+        ..guest(Owner::Node {
+            node: NODE,
+            epoch: Epoch::new(8),
+        })
+    }
+}
+
+fn answer() -> HeartbeatAnswer {
+    let mut answer = super::added::heartbeat_answer();
+    let guest = &mut answer.desired.as_mut().unwrap().guests[0];
+    guest.machine.hardware = options();
+    guest.controls = DesiredControls {
+        is_paused: false,
+        target: Some(target()),
+        is_changing: true,
+    };
+    answer
+}
+
+fn controls() -> Vec<GuestControl> {
+    vec![
+        GuestControl::Pause,
+        GuestControl::Resume,
+        GuestControl::Reboot,
+        GuestControl::Rename("web-2".into()),
+        GuestControl::Protect(true),
+        GuestControl::Change {
+            wanted: Box::new(with_hardware()),
+            use_reserve: true,
+        },
+        GuestControl::Report(HardwareReport {
+            node: NODE,
+            epoch: Epoch::new(8),
+            generation: Generation::new(5),
+            devices: vec!["root".into(), "lan".into()],
+            vcpus: 3,
+            memory_bytes: 6 << 30,
+            problem: Some(ChangeStatus::AwaitsGuest(
+                "the guest has not released lan".into(),
+            )),
+        }),
+        GuestControl::Progress(NODE, Epoch::new(8)),
+    ]
+}
+
+/// No wildcard: a new command must get a name here, and then a sample.
+fn name(control: &GuestControl) -> &'static str {
+    match control {
+        GuestControl::Pause => "pause",
+        GuestControl::Resume => "resume",
+        GuestControl::Reboot => "reboot",
+        GuestControl::Rename(_) => "rename",
+        GuestControl::Protect(_) => "protect",
+        GuestControl::Change { .. } => "change",
+        GuestControl::Report(_) => "report",
+        GuestControl::Progress(..) => "progress",
+    }
+}
