@@ -72,9 +72,9 @@ impl Pc {
         let spec = self.guest.spec();
         let attachments = Attachments {
             inherited: Some(self.guest.inherited().unwrap()),
-            ..attachments(spec, &self.output)
+            ..attachments(&spec, &self.output)
         };
-        let target = Guest::build_waiting(spec, attachments).unwrap();
+        let target = Guest::build_waiting(&spec, attachments).unwrap();
         target.take_state(&self.guest.save().unwrap()).unwrap();
         self.guest.relinquish().unwrap();
         target.resume().unwrap();

@@ -54,7 +54,7 @@ fn main() -> ExitCode {
             ("--json", _) => json = true,
             ("--only", _) => only = current_name(&arguments.next().unwrap_or_default()),
             ("--baseline", _) => {
-                baseline = Some(PathBuf::from(arguments.next().unwrap_or_default()))
+                baseline = Some(PathBuf::from(arguments.next().unwrap_or_default()));
             }
             ("--help" | "-h", _) => {
                 print!("{}", usage());

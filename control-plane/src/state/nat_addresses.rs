@@ -5,6 +5,11 @@ use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachm
 use super::{Refusal, State};
 
 impl State {
+    fn is_nat(&self, nic: &NetworkAttachment) -> bool {
+        self.network(nic.network)
+            .is_some_and(|network| network.bridge == Network::NAT_BRIDGE)
+    }
+
     /// Checks the NICs that a change adds.
     pub(super) fn check_new_nat_addresses(
         &self,
@@ -15,7 +20,7 @@ impl State {
         added.networks.retain(|nic| {
             old.networks
                 .iter()
-                .all(|old| (old.network, old.mac) != (nic.network, nic.mac))
+                .all(|old| old.mac != nic.mac || self.is_nat(old) != self.is_nat(nic))
         });
         self.check_nat_addresses(&added)
     }
@@ -25,10 +30,7 @@ impl State {
         if self.feature_level() < FeatureLevel::COMMITTED {
             return Ok(());
         }
-        let is_nat = |nic: &NetworkAttachment| {
-            let network = self.network(nic.network);
-            network.is_some_and(|network| network.bridge == Network::NAT_BRIDGE)
-        };
+        let is_nat = |nic: &NetworkAttachment| self.is_nat(nic);
         let nics = new.networks.iter();
         for nic in nics.filter(|nic| is_nat(nic)) {
             // The last two bytes of the MAC address determine the IP address.

@@ -5,6 +5,7 @@ use godwit_proto::guest::DiskSpec;
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::replica_file::MAX_VOLUME_BYTES;
 
+use super::hardware_change::begin_change;
 use super::{Context, Refusal, State, backup, may_be_created_blank, rbd};
 
 impl State {
@@ -51,14 +52,16 @@ impl State {
         let mut volume = self.volumes.want(id)?.clone();
         self.check_growth(&volume, size_bytes)?;
         let object = ObjectRef::Volume(id);
-        if size_bytes == volume.size_bytes {
+        let guest = volume.attached.and_then(|guest| self.guest(guest)).cloned();
+        // The same size again repeats a growth that the VM's node could not apply.
+        let is_pending = |guest: &Guest| guest.controls.change.is_some();
+        if size_bytes == volume.size_bytes && !guest.as_ref().is_some_and(is_pending) {
             return Ok(object);
         }
         volume.size_bytes = size_bytes;
         volume.meta.revision = context.revision;
         volume.meta.generation = volume.meta.generation.next();
         let message = format!("resized volume {} to {size_bytes} bytes", volume.meta.name);
-        let guest = volume.attached.and_then(|guest| self.guest(guest)).cloned();
         let replicas = volume
             .mirrored()
             .into_iter()
@@ -74,12 +77,12 @@ impl State {
             self.index.tell(node, context.revision);
         }
         if let Some(mut guest) = guest {
-            if guest.ownership.owner == Owner::Nobody {
-                backup::end_tracking(&mut guest);
-                self.put_guest(context, guest);
-            } else {
-                // HOTPLUG: begin change
+            backup::end_tracking(&mut guest);
+            if guest.ownership.owner != Owner::Nobody {
+                begin_change(&mut guest);
+                guest.meta.generation = guest.meta.generation.next();
             }
+            self.put_guest(context, guest);
         }
         Ok(object)
     }

@@ -127,7 +127,9 @@ impl Vmm {
             };
             options.files = open(&assignment.described.spec, assignment.lease.as_deref());
             // A VM with hot plug may get a local disk later.
-if !assignment.local_disks.is_empty() || assignment.described.spec.hardware.headroom.is_some() {
+            if !assignment.local_disks.is_empty()
+                || assignment.described.spec.hardware.headroom.is_some()
+            {
                 options.mirrors = Mirrors::new(&assignment, &options.files).map_err(failed)?;
                 let path = self.socket.with_file_name(godwit_mirror::control::SOCKET);
                 mirror_socket = Some(Socket::bind(&path).map_err(|error| error.coded())?);

@@ -119,6 +119,7 @@ impl From<Boot> for guest::BootSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::CreateGuest;
 
     #[test]
     fn a_name_is_enough_for_a_guest_that_is_started() {

@@ -40,6 +40,9 @@ pub enum Control {
         /// The resets.
         watchdog_resets: u64,
     },
+    /// Reject `Plug` and `Approach` of this generation from now on, so that a report stays true however late it arrives:
+    /// `Json` with a [`HardwareStatus`].
+    Seal(Generation),
 }
 
 /// A device that is added to a running VM.

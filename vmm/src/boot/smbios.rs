@@ -115,7 +115,10 @@ mod tests {
     #[test]
     fn the_tables_have_the_lengths_checksum_and_byte_order_of_the_specification() {
         let tables = tables(
-            "00112233-4455-6677-8899-aabbccddeeff".parse().unwrap(),
+            &System {
+                uuid: "00112233-4455-6677-8899-aabbccddeeff".parse().unwrap(),
+                oem: None,
+            },
             false,
         );
         let entry = entry_point(&tables);

@@ -13,6 +13,8 @@ use crate::plan;
 use crate::scheduler::Space;
 use crate::state::Refusal;
 
+type End = fn(&mut Cluster) -> Result<(), Refusal>;
+
 #[test]
 fn a_reboot_stops_the_process_and_starts_another_on_the_same_node_even_if_that_is_cordoned() {
     let mut cluster = Cluster::with_local_disks();
@@ -107,7 +109,7 @@ fn a_pause_lasts_through_snapshots_and_migrations_but_not_through_a_stop_or_a_fa
     cluster.complete().unwrap();
     assert!(cluster.is_on(2) && cluster.desired_vm().controls.is_paused);
     assert_eq!(cluster.vm().observed.state, ObservedState::Paused);
-    let ends: [fn(&mut Cluster) -> Result<(), Refusal>; 4] = [
+    let ends: [End; 4] = [
         |it| it.control(GuestControl::Resume),
         |it| it.control(GuestControl::Reboot),
         Cluster::stop,

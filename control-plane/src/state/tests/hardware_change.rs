@@ -321,7 +321,7 @@ fn rbd_and_unconverted_volumes_are_not_hot_plugged() {
         }))
         .unwrap();
     cluster.join(1, |report| {
-        report.pools = vec![PoolId::from_bytes([0; 16]), id]
+        report.pools = vec![PoolId::from_bytes([0; 16]), id];
     });
     cluster.create_shared(4, id);
     assert_rejected(cluster.add_disk(4), "RBD pool");
@@ -354,7 +354,7 @@ fn a_state_snapshot_has_the_pending_change_and_is_rejected_if_that_is_inconsiste
                     .headroom
                     .as_mut()
                     .unwrap()
-                    .added_memory_bytes = u64::MAX
+                    .added_memory_bytes = u64::MAX;
             }
         }
         state.guests.put(vm);

@@ -12,7 +12,7 @@ use godwit_control_plane::volumes as rules;
 use godwit_guest::guest_process::assignment::LocalDisk;
 use godwit_proto::cluster::{Command, Job, JobPhase, VmSnapshot};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{MigrationId, NodeId, Revision, VolumeId};
+use godwit_proto::id::{Epoch, MigrationId, NodeId, Revision, VolumeId};
 use godwit_rbd::Attachment;
 use godwit_storage::{JobAccess, StateReader, Storage};
 use tokio::runtime::Handle;

@@ -344,7 +344,7 @@ fn offer(guest: &Guest, options: &Options, leaver: &Leaver) -> Result<Offer, Cod
             .map_err(|error| broken(&error))?,
         pages: guest.ram().bytes() / 4096,
         cpuid: guest.cpuid(),
-        devices: fit::devices(spec)?,
+        devices: fit::devices(&spec)?,
         mode: options.mode,
         digests: if options.compare_memory {
             DigestMode::Switch

@@ -61,11 +61,12 @@ pub(super) fn parse(
             "graphics" | "video" => vm.minor(label, "remote display; use `godwit vm screen`"),
             "sound" | "audio" if kind != "none" => vm.minor(label, "no sound device"),
             "redirdev" | "redirfilter" | "hub" => vm.minor(label, "no USB"),
-            "memballoon" if device.keyword("model") != "none" => vm.minor(label, "no ballooning"),
-            "parallel" | "smartcard" | "panic" | "iommu" | "vsock" | "lease" | "crypto"
-            | "pstore" => vm.minor(label, "no such device"),
+            "parallel" | "smartcard" | "iommu" | "vsock" | "lease" | "crypto" | "pstore" => {
+                vm.minor(label, "no such device")
+            }
             // Godwit provides its own buses, input devices and entropy source.
-            "emulator" | "controller" | "input" | "rng" | "memballoon" | "sound" | "audio" => {}
+            "emulator" | "controller" | "input" | "rng" | "memballoon" | "panic" | "sound"
+            | "audio" => {}
             _ => vm.major(label, &format!("unsupported device: {}", device.summary())),
         }
     }

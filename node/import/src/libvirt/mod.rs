@@ -83,7 +83,7 @@ pub(crate) fn parse(domain: Element<'_>) -> Result<Vm, ImportError> {
         if count.saturating_mul(unit).saturating_add(1 << 20) <= vm.memory_bytes {
             vm.minor(
                 current.label(),
-                "no ballooning; the VM gets its maximum memory",
+                "the VM gets its maximum memory; see `godwit vm set --min-memory`",
             );
         }
     }

@@ -179,7 +179,10 @@ fn setting(vm: &mut Vm, key: &str, value: &str) -> Result<(), ImportError> {
         "unused" => vm.minor(key, &format!("detached volume, not copied: {value}")),
         "cpu" => vm.minor(key, "CPU model; the VM gets the cluster's model"),
         "balloon" | "numa" | "localtime" | "onboot" | "protection" | "template" if word == "0" => {}
-        "balloon" | "shares" => vm.minor(key, "no ballooning; the VM gets its maximum memory"),
+        "balloon" | "shares" => vm.minor(
+            key,
+            "the VM gets its maximum memory; see `godwit vm set --min-memory`",
+        ),
         "localtime" | "startdate" => vm.minor(key, "the VM's clock is in UTC"),
         "hotplug" => vm.minor(key, "no hotplug"),
         "numa" | "cpulimit" | "cpuunits" | "affinity" | "hugepages" | "keephugepages" => {

@@ -83,6 +83,7 @@ pub(super) fn requests() -> impl Iterator<Item = Request> {
             disk_bytes: vec![("root".into(), 20 << 30)],
         },
         Control::Inspect,
+        Control::Seal(godwit_proto::id::Generation::new(7)),
         Control::Balloon(1 << 30),
         Control::Reported {
             panics: 1,
@@ -104,6 +105,7 @@ pub(super) fn request_name(control: &Control) -> &'static str {
         },
         Control::Approach { .. } => "control-approach",
         Control::Inspect => "control-inspect",
+        Control::Seal(_) => "control-seal",
         Control::Balloon(_) => "control-balloon",
         Control::Reported { .. } => "control-reported",
     }

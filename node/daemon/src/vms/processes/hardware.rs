@@ -57,17 +57,22 @@ impl Guests {
         self.resize_group(subject);
         let mut failures = Vec::new();
         for id in change.missing(&status) {
-            if let Err(error) = self.plug(subject, volumes, id) {
-                // The device is wanted for as long as there is hope.
-                if is_transient(&error) {
-                    return Err(error);
+            match self.plug(subject, volumes, id) {
+                Err(error) if is_transient(&error) => return Err(error),
+                Err(error) if error.code() != ErrorCode::Conflict => {
+                    failures.push(format!("cannot add {id}: {error}"))
                 }
-                failures.push(format!("cannot add {id}: {error}"));
+                // An earlier attempt has sealed the change, and its report may still arrive.
+                _ => {}
             }
         }
-        let Some(status) = self.approach(subject, change, &mut client, &mut failures)? else {
+        failures.extend(self.approach(subject, change, &mut client)?);
+        if !self.controls.is_current(guest) {
             return Ok(None);
-        };
+        }
+        let status = client
+            .hardware(Control::Seal(guest.generation))
+            .map_err(|error| error.coded())?;
         failures.extend(
             refresh_filters(subject, &status)
                 .err()
@@ -80,14 +85,13 @@ impl Guests {
         )))
     }
 
-    /// Waits for the guest to do its part. `None` if the cluster wants something else meanwhile.
+    /// Waits for the guest to do its part, while the cluster wants the change. Returns why the process has failed, if it has.
     fn approach(
         &self,
         subject: &Subject,
         change: Change<'_>,
         client: &mut Client,
-        failures: &mut Vec<String>,
-    ) -> Result<Option<HardwareStatus>, CodedError> {
+    ) -> Result<Option<String>, CodedError> {
         let guest = &subject.guest;
         let disk_bytes = guest
             .machine
@@ -104,23 +108,20 @@ impl Guests {
         while self.controls.is_current(guest) {
             let is_late = Instant::now() >= deadline;
             match client.hardware(request.clone()) {
-                Ok(status) => {
-                    let mut asked = status.clone();
-                    asked
+                Ok(mut status) => {
+                    let mounted = std::mem::take(&mut status.mounted);
+                    status
                         .devices
-                        .retain(|id| status.mounted.iter().all(|(disk, _)| disk != id));
-                    if is_late || guest.controls.is_paused || change.awaited(&asked).is_none() {
-                        return Ok(Some(status));
+                        .retain(|id| mounted.iter().all(|(disk, _)| disk != id));
+                    if is_late || guest.controls.is_paused || change.awaited(&status).is_none() {
+                        break;
                     }
                 }
+                Err(ClientError::Refused(error)) if error.code() == ErrorCode::Conflict => break,
                 Err(ClientError::Refused(error)) if !is_transient(&error) => {
                     // The file of a volume that has just grown may still be short.
                     if is_late {
-                        failures.push(error.to_string());
-                        return client
-                            .hardware(Control::Inspect)
-                            .map(Some)
-                            .map_err(|error| error.coded());
+                        return Ok(Some(error.to_string()));
                     }
                 }
                 Err(error) => return Err(error.coded()),
@@ -212,10 +213,10 @@ impl Guests {
 }
 
 /// Whether the same request can succeed later: the node lacks its lease or the current state, or the process is busy.
-const fn is_transient(error: &CodedError) -> bool {
+fn is_transient(error: &CodedError) -> bool {
     matches!(
         error.code(),
-        ErrorCode::NoLease | ErrorCode::NoQuorum | ErrorCode::Conflict | ErrorCode::WrongState
+        ErrorCode::NoLease | ErrorCode::NoQuorum | ErrorCode::WrongState
     )
 }
 

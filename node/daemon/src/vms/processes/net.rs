@@ -30,12 +30,21 @@ const HASH_BYTES: usize = 8;
 
 /// The specification of a guest's cards in this epoch, for its process.
 pub(super) fn specs(guest: GuestId, epoch: Epoch, machine: &GuestMachine) -> Vec<NetSpec> {
-    let cards = (0_u32..).zip(&machine.nets).map(|(card, net)| NetSpec {
+    specs_of(
+        guest,
+        epoch,
+        &machine.nets,
+        machine.hardware.headroom.is_some(),
+    )
+}
+
+fn specs_of(guest: GuestId, epoch: Epoch, nets: &[MachineNet], has_hot_plug: bool) -> Vec<NetSpec> {
+    let cards = (0_u32..).zip(nets).map(|(card, net)| NetSpec {
         id: net.id.clone(),
-        tap: match machine.hardware.headroom {
+        tap: match has_hot_plug {
             // Its position changes when another NIC is removed.
-            Some(_) => tap_name(guest, epoch, net.id.as_bytes()),
-            None => tap_name(guest, epoch, &card.to_le_bytes()),
+            true => tap_name(guest, epoch, net.id.as_bytes()),
+            false => tap_name(guest, epoch, &card.to_le_bytes()),
         },
         mac: Some(net.mac),
         queue_pairs: 1,
@@ -205,12 +214,16 @@ mod tests {
             for epoch in 1..=50 {
                 let cards = [card("a"), card("b")];
                 let (guest, epoch) = (GuestId::from_bytes([guest; 16]), Epoch::new(epoch));
-                let specs = specs(guest, epoch, &cards);
-                assert_eq!(specs, super::specs(guest, epoch, &cards));
-                names.extend(specs.into_iter().map(|spec| spec.tap));
+                let (fixed, plugged) = (
+                    specs_of(guest, epoch, &cards, false),
+                    specs_of(guest, epoch, &cards, true),
+                );
+                assert_eq!(fixed, specs_of(guest, epoch, &cards, false));
+                assert_eq!(plugged[1..], specs_of(guest, epoch, &cards[1..], true));
+                names.extend(fixed.into_iter().chain(plugged).map(|spec| spec.tap));
             }
         }
-        assert_eq!(names.len(), 200);
+        assert_eq!(names.len(), 400);
         for name in names {
             assert_eq!(name.len(), 15);
             assert!(
@@ -223,7 +236,7 @@ mod tests {
     #[test]
     fn a_bridge_that_is_missing_is_told_with_its_card_and_what_to_do() {
         let cards = [card("lan")];
-        let specs = specs(GuestId::from_bytes([1; 16]), Epoch::new(1), &cards);
+        let specs = specs_of(GuestId::from_bytes([1; 16]), Epoch::new(1), &cards, false);
         let error = make_taps(&specs, &cards).unwrap_err();
         assert_eq!(error.code(), ErrorCode::Tap);
         let text = error.to_string();

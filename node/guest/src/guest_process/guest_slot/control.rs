@@ -32,11 +32,17 @@ struct Attempt {
     generation: Generation,
     /// Whether the guest has been asked for its part. It is asked once for each generation.
     has_asked: bool,
+    /// Whether the result has been read for a report, after which nothing may change.
+    is_sealed: bool,
     mounted: Vec<(String, String)>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn outdated() -> CodedError {
+    CodedError::new(ErrorCode::Conflict, "this change of the VM has ended")
 }
 
 impl GuestSlot {
@@ -66,6 +72,7 @@ impl GuestSlot {
                     })
                     .map(status);
             }
+            Control::Seal(generation) => return self.seal(generation).map(status),
             Control::Inspect => return Ok(status(self.hardware_status(&*self.lease()?))),
             Control::Balloon(bytes) => self.lease()?.request_balloon(bytes),
             Control::Reported {
@@ -114,22 +121,33 @@ impl GuestSlot {
     ) -> Result<T, CodedError> {
         self.change_as(|guest| {
             self.check_may_run()?;
-            let mut attempt = locked(&self.controls.attempt);
-            if generation < attempt.generation {
-                return Err(CodedError::new(
-                    ErrorCode::Conflict,
-                    "the VM has been changed again since this request",
-                ));
+            if self.attempt(generation)?.is_sealed {
+                return Err(outdated());
             }
-            if generation > attempt.generation {
-                *attempt = Attempt {
-                    generation,
-                    ..Attempt::default()
-                };
-            }
-            drop(attempt);
             change(guest)
         })
+    }
+
+    fn seal(&self, generation: Generation) -> Result<HardwareStatus, CodedError> {
+        self.change_as(|guest| {
+            self.attempt(generation)?.is_sealed = true;
+            Ok(self.hardware_status(guest))
+        })
+    }
+
+    fn attempt(&self, generation: Generation) -> Result<MutexGuard<'_, Attempt>, CodedError> {
+        let mut attempt = locked(&self.controls.attempt);
+        if generation > attempt.generation {
+            *attempt = Attempt {
+                generation,
+                ..Attempt::default()
+            };
+        }
+        if generation < attempt.generation {
+            Err(outdated())
+        } else {
+            Ok(attempt)
+        }
     }
 
     fn plug(

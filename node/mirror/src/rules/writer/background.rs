@@ -149,7 +149,7 @@ impl<M: Medium> Writer<M> {
                 self.finish_job(job.run(), now);
             }
             (Ok(Outcome::Compared(found)), Task::Compare { link, .. }) => {
-                self.repair(*link, found, now)
+                self.repair(*link, found, now);
             }
             (Ok(Outcome::Extended(found)), Task::Grow { added }) => self.grow(added, found, now),
             (Ok(_), task) => {

@@ -1,7 +1,7 @@
 use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
-use crate::devices::virtio::chain::Segment;
+use crate::memory::iovec::Segment;
 use crate::memory::{GuestRam, HugePages};
 
 const MIB: u64 = 1 << 20;
