@@ -117,6 +117,6 @@ pub(crate) fn member_name(name: &str) -> Result<String, ImportError> {
 pub(crate) fn outside_package(path: &Path) -> ImportError {
     ImportError::Outside {
         path: path.to_owned(),
-        fix: "an OVF or OVA may refer only to its own files; export the VM again".into(),
+        fix: "an OVF or OVA may refer only to its own files, which are next to the OVF and not hidden; export the VM again".into(),
     }
 }

@@ -5,7 +5,6 @@ use std::io::{Read, Seek, SeekFrom};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use flate2::read::MultiGzDecoder;
 
@@ -14,7 +13,8 @@ use crate::error::{ImportError, quoted};
 use crate::header::{Header, Layout};
 use crate::lock;
 use crate::search::Scope;
-use crate::vm::{DiskFormat, Loss};
+use crate::stamp::Stamp;
+use crate::vm::{DiskFormat, Location, Loss};
 
 /// The longest backing chain, which also ends a circular one.
 const MAX_LAYERS: usize = 16;
@@ -27,6 +27,8 @@ pub struct OpenDisk {
     id: String,
     /// The image, followed by its backing files. Never empty.
     layers: Vec<Layer>,
+    /// The backing files as the headers name them.
+    backing_names: Vec<String>,
     packing: Option<Packing>,
     /// What is lost by copying the disk.
     pub losses: Vec<Loss>,
@@ -43,7 +45,7 @@ pub struct Layer {
     pub format: DiskFormat,
     /// The length of the image, which may be less than that of a raw file.
     pub length: u64,
-    modified: Option<SystemTime>,
+    stamp: Option<Stamp>,
 }
 
 /// How an image that cannot be read in place is stored in its file.
@@ -64,7 +66,7 @@ impl Layer {
         let length = file.seek(SeekFrom::End(0));
         Ok(Self {
             length: length.map_err(ImportError::read(&path))?,
-            modified: modified(&file),
+            stamp: Stamp::of(&file),
             format: DiskFormat::Raw,
             file,
             path,
@@ -120,6 +122,12 @@ impl OpenDisk {
     #[must_use]
     pub fn backing(&self) -> &[Layer] {
         &self.layers[1..]
+    }
+
+    /// The paths of the image and its backing files.
+    #[must_use]
+    pub fn paths(&self) -> Vec<PathBuf> {
+        self.layers.iter().map(|layer| layer.path.clone()).collect()
     }
 
     /// Whether the image can be read only after [`Self::extract`].
@@ -187,13 +195,13 @@ impl OpenDisk {
         Self::new(&self.id, layer, packing.declared, None)
     }
 
-    /// Detects a writer that takes no locks, after the disk has been copied.
+    /// Detects a writer whose locks are absent or invisible, after the disk has been copied.
     ///
     /// # Errors
     /// A file was modified after it was opened.
     pub fn check_unchanged(&self) -> Result<(), ImportError> {
         let mut layers = self.layers.iter();
-        match layers.find(|layer| modified(&layer.file) != layer.modified) {
+        match layers.find(|layer| Stamp::of(&layer.file) != layer.stamp) {
             Some(layer) => Err(ImportError::Modified {
                 path: layer.path.clone(),
             }),
@@ -201,10 +209,41 @@ impl OpenDisk {
         }
     }
 
+    /// Checks that the headers lead to the backing files that the configuration declares, which are those that the guest
+    /// has seen. `is_replaced` says that the user has named the image.
+    pub(crate) fn check_chain(
+        &mut self,
+        declared: &[Location],
+        is_replaced: bool,
+    ) -> Result<(), ImportError> {
+        let names = &self.backing_names;
+        let mut links = declared.iter().zip(names).zip(self.backing());
+        if declared.len() == names.len()
+            && links.all(|((declared, name), layer)| is_declared(declared, name, &layer.path))
+        {
+            return Ok(());
+        }
+        if is_replaced && names.is_empty() {
+            self.lose(
+                "the backing files in the XML; the file given with --disk must be a flattened copy",
+            );
+            return Ok(());
+        }
+        let path = &self.image().path;
+        // `qemu-img convert` follows the headers, and would produce the same wrong data.
+        Err(ImportError::unsupported(
+            format!(
+                "the backing chain in the XML differs from that in the header of {path:?}, which is {names:?}"
+            ),
+            "flatten the image with `virsh blockpull` or `virsh blockcopy`, not with `qemu-img`, and dump the XML again",
+        ))
+    }
+
     fn empty(id: &str, packing: Option<Packing>) -> Self {
         Self {
             id: id.into(),
             layers: Vec::new(),
+            backing_names: Vec::new(),
             packing,
             losses: Vec::new(),
         }
@@ -261,6 +300,7 @@ impl OpenDisk {
                     }
                 };
                 self.layers.push(layer);
+                self.backing_names.push(name);
                 let span = Span::whole(backing.length);
                 self.add(backing, span, format, scope)?;
             }
@@ -317,7 +357,15 @@ impl OpenDisk {
     }
 }
 
-fn modified(file: &File) -> Option<SystemTime> {
-    let metadata = file.metadata().ok().filter(std::fs::Metadata::is_file)?;
-    metadata.modified().ok()
+/// Whether the backing file that a header calls `name`, and that was found at `path`, is the `declared` one.
+fn is_declared(declared: &Location, name: &str, path: &Path) -> bool {
+    let (Location::Path(declared) | Location::Volume { name: declared, .. }) = declared else {
+        return false;
+    };
+    let declared = Path::new(declared);
+    match declared.canonicalize() {
+        Ok(found) if declared.is_absolute() => found == path,
+        // Files that were copied from another host keep only their names.
+        _ => declared.file_name() == Path::new(name).file_name(),
+    }
 }

@@ -36,7 +36,7 @@ pub enum ImportError {
         fix: String,
     },
     /// The source names a file that the user has not allowed.
-    #[error("{path:?} is outside the directory of the imported file")]
+    #[error("{path:?} is hidden, or is outside the allowed directories")]
     Outside {
         /// The file.
         path: PathBuf,

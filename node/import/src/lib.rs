@@ -4,8 +4,8 @@
 //! over. [`Package::open_disk`] finds the files of a disk, checks that the import may read them, and locks them against
 //! writers. Nothing here writes to the source.
 //!
-//! The configuration and the headers of its images are untrusted, so a file that they name is read only if it is in the
-//! configuration's directory or in a place that the user has named in [`Search`].
+//! The configuration and the headers of its images are untrusted, so a file that they name is read only if it is next to
+//! the configuration and not hidden, or in a place that the user has named in [`Search`].
 
 #![forbid(unsafe_code)]
 
@@ -20,6 +20,7 @@ mod ovf;
 mod package;
 mod proxmox;
 mod search;
+mod stamp;
 mod text;
 pub mod uefi_variables;
 mod vm;

@@ -48,9 +48,14 @@ impl Package {
             }
             return Self::open_archive(canonical(path)?);
         }
+        let vm = parse(&bytes)?;
+        let extension = path.extension().unwrap_or_default();
+        if extension.eq_ignore_ascii_case("ovf") || extension.eq_ignore_ascii_case("ova") {
+            check_is_ovf(&vm, &path.to_string_lossy())?;
+        }
         let path = is_file.then(|| canonical(path)).transpose()?;
         let mut package = Self {
-            vm: parse(&bytes)?,
+            vm,
             directory: path.as_deref().and_then(Path::parent).map(Path::to_owned),
             archive: None,
             manifest: None,
@@ -71,7 +76,8 @@ impl Package {
         let id = &disk.id;
         let format = lookup(&search.formats, id).copied().or(disk.format);
         let scope = Scope::new(self.directory.as_deref(), search)?;
-        let path = match (lookup(&search.files, id), &disk.location) {
+        let replacement = lookup(&search.files, id);
+        let path = match (replacement, &disk.location) {
             (Some(path), _) => canonical(path)?,
             (None, Location::Blank(_)) => return Ok(None),
             (None, Location::Path(name)) => scope.file(id, name, None)?,
@@ -91,7 +97,11 @@ impl Package {
                 ));
             }
         };
-        OpenDisk::new(id, Layer::open(path)?, format, Some(&scope)).map(Some)
+        let mut open = OpenDisk::new(id, Layer::open(path)?, format, Some(&scope))?;
+        if let Some(chain) = &disk.backing {
+            open.check_chain(chain, replacement.is_some())?;
+        }
+        Ok(Some(open))
     }
 
     fn open_archive(path: PathBuf) -> Result<Self, ImportError> {
@@ -114,12 +124,7 @@ impl Package {
         };
         let bytes = read(span.reader(&file.file), &file.path)?;
         let vm = parse(&bytes)?;
-        // Any other format would get the laxer rules for its paths.
-        if vm.format != SourceFormat::Ovf {
-            return Err(ImportError::Invalid(format!(
-                "{name:?} is not an OVF descriptor"
-            )));
-        }
+        check_is_ovf(&vm, name)?;
         let (prefix, name) = split(name);
         let (prefix, name) = (prefix.to_owned(), name.to_owned());
         let mut package = Self {
@@ -261,6 +266,16 @@ fn parse(bytes: &[u8]) -> Result<Vm, ImportError> {
         "envelope" => ovf::parse(root),
         _ => Err(ImportError::UnknownFormat),
     }
+}
+
+/// The user takes the file `name` for a package, but any other format would get the laxer rules for its paths.
+fn check_is_ovf(vm: &Vm, name: &str) -> Result<(), ImportError> {
+    if vm.format == SourceFormat::Ovf {
+        return Ok(());
+    }
+    let format = vm.format.name();
+    let text = format!("{name:?} is not an OVF descriptor, but a {format} configuration");
+    Err(ImportError::Invalid(text))
 }
 
 /// The directory of a member with its slash, and its file name.

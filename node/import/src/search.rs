@@ -1,5 +1,6 @@
 //! Finds the files that a configuration names, and decides whether the import may read them.
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -141,8 +142,8 @@ impl Scope {
             directory
                 .is_some_and(|found| found.starts_with("/dev") && self.allowed.contains(&found))
         } else {
-            let mut directories = self.allowed.iter().chain(&self.own);
-            directories.any(|directory| path.starts_with(directory))
+            let mut directories = self.allowed.iter();
+            self.is_own(&path) || directories.any(|directory| path.starts_with(directory))
         };
         if is_allowed {
             return Ok(path);
@@ -156,6 +157,12 @@ impl Scope {
         };
         let fix = format!("if it belongs to this VM, add {option}");
         Err(ImportError::Outside { path, fix })
+    }
+
+    /// A download may be unpacked in a home directory, whose subdirectories and hidden files hold keys.
+    fn is_own(&self, path: &Path) -> bool {
+        let is_visible = |name: &OsStr| !name.as_encoded_bytes().starts_with(b".");
+        path.parent() == self.own.as_deref() && path.file_name().is_some_and(is_visible)
     }
 }
 

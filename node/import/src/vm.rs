@@ -67,6 +67,8 @@ pub struct Disk {
     pub location: Location,
     /// The declared format. Only an OVF can leave it open.
     pub format: Option<DiskFormat>,
+    /// The backing files, nearest first, if the configuration declares them. libvirt prefers them to the image's header.
+    pub backing: Option<Vec<Location>>,
     /// Whether the guest cannot write to it.
     pub read_only: bool,
     /// Whether it is a CD-ROM.
@@ -253,6 +255,7 @@ impl Disk {
             id: printable(id),
             location,
             format,
+            backing: None,
             read_only: false,
             cdrom: false,
         }

@@ -62,9 +62,9 @@ pub(super) fn parse(
             "sound" | "audio" if kind != "none" => vm.minor(label, "no sound device"),
             "redirdev" | "redirfilter" | "hub" => vm.minor(label, "no USB"),
             "parallel" | "smartcard" | "iommu" | "vsock" | "lease" | "crypto" | "pstore" => {
-                vm.minor(label, "no such device")
+                vm.minor(label, "no such device");
             }
-            // Godwit provides its own buses, input devices and entropy source.
+            // Godwit provides its own buses, input devices, entropy source, balloon and panic device.
             "emulator" | "controller" | "input" | "rng" | "memballoon" | "panic" | "sound"
             | "audio" => {}
             _ => vm.major(label, &format!("unsupported device: {}", device.summary())),
@@ -89,6 +89,13 @@ pub(super) fn location(element: Element<'_>) -> Option<Location> {
     }
     let is_empty = ["", "file", "block"].contains(&&*element.keyword("type"));
     (!is_empty).then(|| Location::Remote(source.summary()))
+}
+
+/// The nested `backingStore` elements of a disk. An empty one ends the chain, whatever the image's header says.
+fn backing_chain(device: Element<'_>) -> Option<Vec<Location>> {
+    let first = device.child("backingStore")?;
+    let stores = std::iter::successors(Some(first), |store| store.child("backingStore"));
+    Some(stores.map_while(location).collect())
 }
 
 /// Sorts by the disk's own `boot` element, then by the kinds in `os`, and puts other CD-ROMs last.
@@ -136,6 +143,7 @@ fn disk(vm: &mut Vm, device: Element<'_>) -> Result<Option<Disk>, ImportError> {
     // libvirt never probes a format, because the guest controls the content of a raw disk.
     let format = device.child_attribute("driver", "type").unwrap_or("raw");
     let mut disk = Disk::new(id, location, Some(DiskFormat::declared(id, format)?));
+    disk.backing = backing_chain(device);
     disk.cdrom = kind == "cdrom";
     disk.read_only = disk.cdrom || device.child("readonly").is_some();
     if !disk.cdrom {

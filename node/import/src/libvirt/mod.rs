@@ -9,6 +9,11 @@ use crate::xml::Element;
 
 pub(crate) fn parse(domain: Element<'_>) -> Result<Vm, ImportError> {
     let mut vm = Vm::new(SourceFormat::Libvirt);
+    // Only a running domain has a positive ID, and the locks of its block devices are invisible here.
+    if domain.keyword("id").parse::<u64>().is_ok_and(|id| id > 0) {
+        let detail = "the XML was dumped while the VM was running; shut the VM down and dump it again, or the copy may be corrupt";
+        vm.major("running VM", detail);
+    }
     for element in domain.children() {
         let label = element.label();
         match &*element.name() {

@@ -41,6 +41,20 @@ fn an_ordinary_libvirt_domain_has_no_major_loss() {
 }
 
 #[test]
+fn a_balloon_and_a_panic_device_are_not_lost() {
+    let more = "<memballoon model='virtio'/><panic model='isa'/></devices>";
+    let vm = parse(WEB.replace("</devices>", more)).unwrap();
+    assert_eq!(vm, parse(WEB).unwrap());
+}
+
+#[test]
+fn a_domain_that_was_dumped_while_running_is_a_major_loss() {
+    let with_id = |id: i32| parse(WEB.replace("<domain ", &format!("<domain id='{id}' "))).unwrap();
+    assert_eq!(losses(&with_id(3), true), ["running VM"]);
+    assert_eq!(losses(&with_id(-1), true), [""; 0]);
+}
+
+#[test]
 fn libvirt_passthrough_devices_are_named() {
     let vm = parse(PASSTHROUGH).unwrap();
     assert_eq!(vm.valid_name().as_deref(), Some("win-10"));

@@ -52,6 +52,20 @@ fn a_path_outside_the_directory_needs_the_option_that_the_error_names() {
 }
 
 #[test]
+fn hidden_files_and_subdirectories_need_an_option() {
+    let files = Files::new();
+    let search = Search {
+        directories: vec![files.path("vm")],
+        ..Search::default()
+    };
+    for name in [".hidden", "sub/a.raw"] {
+        let path = files.write(&format!("vm/{name}"), "secret");
+        assert_fails(files.open(name, "raw", &Search::default()), "--disk-dir");
+        assert_eq!(files.open(name, "raw", &search).unwrap().image().path, path);
+    }
+}
+
+#[test]
 fn a_disk_that_was_copied_from_another_host_is_found_by_its_name() {
     let files = Files::new();
     let copy = files.write("vm/a.raw", "data");
@@ -169,6 +183,54 @@ fn files_that_an_image_refers_to_follow_the_same_rules() {
 }
 
 #[test]
+fn a_backing_chain_in_the_xml_must_be_that_of_the_headers() {
+    let Some(files) = Files::with_qemu() else {
+        return;
+    };
+    files.run(
+        "qemu-img create -f qcow2 base 1M
+         qemu-img create -f qcow2 -b base -F qcow2 top 1M
+         cp base flat; cp base ../other/base",
+    );
+    let open = |image: &str, chain: &[&str], search: &Search| {
+        let stores = chain
+            .iter()
+            .rfold("<backingStore/>".to_owned(), |rest, name| {
+                let file = files.path(name);
+                format!(
+                    "<backingStore type='file'><source file='{}'/>{rest}</backingStore>",
+                    file.display()
+                )
+            });
+        let domain = WEB
+            .replace("/var/lib/libvirt/images/web.qcow2", image)
+            .replace("</disk>", &format!("{stores}</disk>"));
+        first_disk(&files.write("vm/web.xml", domain), search)
+    };
+    let none = Search::default();
+    open("flat", &[], &none).unwrap();
+    for base in ["vm/base", "another-host/base"] {
+        let disk = open("top", &[base], &none).unwrap();
+        assert_eq!(disk.paths(), [files.path("vm/top"), files.path("vm/base")]);
+    }
+    for (image, chain) in [
+        ("flat", &["vm/base"][..]),
+        ("top", &[]),
+        ("top", &["another-host/flat"]),
+        ("top", &["other/base"]),
+        ("top", &["vm/base", "vm/flat"]),
+    ] {
+        assert_fails(open(image, chain, &none), "flatten the image");
+    }
+    let flattened = Search {
+        files: vec![("vda".into(), files.path("vm/flat"))],
+        ..Search::default()
+    };
+    let disk = open("top", &["vm/base"], &flattened).unwrap();
+    assert!(disk.losses[0].detail.contains("flattened copy"));
+}
+
+#[test]
 fn a_disk_that_qemu_writes_is_declined_but_its_base_image_is_not() {
     let Some(files) = Files::with_qemu() else {
         return;
@@ -218,5 +280,28 @@ fn writers_that_use_flock_or_no_lock_are_detected() {
     assert!(idle.try_lock().is_err());
     disk.check_unchanged().unwrap();
     files.write("vm/idle", "more");
+    assert_fails(disk.check_unchanged(), "was modified");
+}
+
+#[test]
+fn a_write_to_a_block_device_is_detected() {
+    let files = Files::new();
+    if !files
+        .try_run("truncate -s 1M disk; device=$(losetup --find --show disk); ln -s $device device")
+    {
+        return godwit_testkit::say_skipped("cannot create a loop device");
+    }
+    let device = files.path("vm/device");
+    let writer = File::options().write(true).open(&device);
+    // The kernel detaches the device once it is closed, also if the test fails.
+    files.run("losetup --detach $(readlink device)");
+    let mut writer = writer.unwrap();
+    let search = Search {
+        files: vec![("vda".into(), device)],
+        ..Search::default()
+    };
+    let disk = files.open("absent", "raw", &search).unwrap();
+    disk.check_unchanged().unwrap();
+    writer.write_all(&[7; 4096]).unwrap();
     assert_fails(disk.check_unchanged(), "was modified");
 }

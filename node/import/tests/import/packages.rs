@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use godwit_import::{DiskFormat, ImportError, OpenDisk, Search};
 
-use super::{Files, VMWARE, WEB, assert_fails, first_disk};
+use super::{Files, PROXMOX, VMWARE, WEB, assert_fails, first_disk};
 
 const PACK: &str = "tar cf app.ova app.ovf app.mf app-disk1.vmdk";
 
@@ -120,6 +120,41 @@ fn a_package_cannot_refer_to_files_outside_it() {
     files.pack();
     for name in ["app.ovf", "app.ova"] {
         assert_fails(files.disk_of(name), "only to its own files");
+    }
+}
+
+#[test]
+fn a_package_cannot_refer_to_hidden_files_or_subdirectories() {
+    let Some(files) = Files::with_package() else {
+        return;
+    };
+    files.write("vm/overlay.ovf", VMWARE.replace("vmdk.html", "qcow2.html"));
+    files.write("vm/flat.ovf", VMWARE);
+    for secret in [".netrc", ".ssh/id_ed25519", "documents/key"] {
+        files.write(&format!("vm/{secret}"), [7; 512]);
+        files.run(&format!("ln -sf {secret} link"));
+        for href in [secret, "link"] {
+            files.write("vm/bad.ovf", VMWARE.replace("app-disk1.vmdk", href));
+            assert_fails(files.disk_of("bad.ovf"), "only to its own files");
+        }
+        files.run(&format!(
+            "rm app-disk1.vmdk; qemu-img create -f qcow2 -b {secret} -F raw app-disk1.vmdk"
+        ));
+        assert_fails(files.disk_of("overlay.ovf"), "only to its own files");
+        let descriptor = format!("# Disk DescriptorFile\nRW 1 FLAT \"{secret}\" 0\n");
+        files.write("vm/app-disk1.vmdk", descriptor);
+        assert_fails(files.disk_of("flat.ovf"), "only to its own files");
+    }
+}
+
+#[test]
+fn another_format_cannot_pose_as_a_package() {
+    let files = Files::new();
+    for name in ["app.ovf", "app.OVA"] {
+        for content in [WEB, PROXMOX] {
+            files.write(&format!("vm/{name}"), content);
+            assert_fails(files.disk_of(name), "not an OVF descriptor");
+        }
     }
 }
 

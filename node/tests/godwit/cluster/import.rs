@@ -160,6 +160,8 @@ fn vms_are_imported_with_their_disks_and_the_source_is_unchanged() {
     assert!(output.status.success(), "{output:?}");
     let app: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(app["name"], "app-server");
+    let messages = String::from_utf8_lossy(&output.stderr);
+    assert!(messages.contains("app.ova/app-disk1.vmdk"), "{messages}");
     assert!(volume(&app, 0) == disk);
     assert_eq!((count("vm"), count("volume"), count("image")), (3, 6, 0));
 

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::ops::ControlFlow;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use godwit_client::{NewImage, is_transient};
@@ -83,6 +84,7 @@ impl<'a> Copier<'a> {
         if plan.vm.firmware == Firmware::Uefi {
             let volume = match &plan.variables {
                 Some(store) => {
+                    announce(session, "uefi", &plan.variable_files);
                     let file = scratch_file()?;
                     file.write_all_at(store, 0).map_err(unwritable)?;
                     file.set_len(VARIABLES_BYTES).map_err(unwritable)?;
@@ -138,6 +140,7 @@ impl<'a> Copier<'a> {
         purpose: &str,
         disk: &OpenDisk,
     ) -> Result<String, CodedError> {
+        announce(session, purpose, &disk.paths());
         if !disk.is_packed() {
             return self.copy(session, vm, purpose, &source(disk)?);
         }
@@ -298,6 +301,15 @@ impl Read for Interruptible {
             true => Err(io::Error::other("the upload was interrupted")),
             false => self.0.read(buffer),
         }
+    }
+}
+
+/// An untrusted source chooses these files, so the user must see which ones end up in the VM.
+fn announce(session: &Session, purpose: &str, files: &[PathBuf]) {
+    for file in files {
+        session
+            .output
+            .say(&format!("copying {file:?} to {purpose}"));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Decides what an import creates, and collects everything that prevents it. Nothing is changed yet.
 
+use std::path::PathBuf;
+
 use godwit_image::inspect;
 use godwit_import::{Disk, Firmware, Location, Loss, OpenDisk, Package, Search, Vm};
 use godwit_proto::api::{CreateGuest, Guest};
@@ -21,6 +23,8 @@ pub(super) struct Plan<'a> {
     pub(super) disks: Vec<PlannedDisk<'a>>,
     /// The UEFI variable store, if the source has one that can be used.
     pub(super) variables: Option<Vec<u8>>,
+    /// The files that `variables` was read from.
+    pub(super) variable_files: Vec<PathBuf>,
     /// Absent only if there is a problem.
     pub(super) target: Option<Target>,
     pub(super) losses: Vec<Loss>,
@@ -51,6 +55,7 @@ impl<'a> Plan<'a> {
             request: request(import, vm)?,
             disks: Vec::new(),
             variables: None,
+            variable_files: Vec::new(),
             target: None,
             losses: vm.losses.clone(),
             problems: Vec::new(),
@@ -141,6 +146,7 @@ impl<'a> Plan<'a> {
         let opened = package.open_disk(disk, search);
         if let Some(open) = opened.map_err(|error| coded(&error))? {
             self.variables = source::variables(&open)?;
+            self.variable_files = open.paths();
         }
         if self.variables.is_none() {
             let detail = "not an OVMF variable store; the VM starts with an empty store, without its boot entries";
