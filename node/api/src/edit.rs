@@ -3,10 +3,11 @@
 use godwit_control_plane::scheduler::Rejection;
 use godwit_control_plane::state::{Refusal, State};
 use godwit_proto::cluster::{
-    Command, FeatureLevel, Guest, GuestCommand, GuestControl, GuestTemplate, VmSnapshot,
+    Command, FeatureLevel, Guest, GuestCommand, GuestControl, GuestTemplate,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Device, DeviceError};
+use godwit_proto::guest::DiskSpec;
 use godwit_proto::id::Revision;
 
 use super::find;
@@ -47,25 +48,33 @@ impl<'a> Edit<'a> {
     ) -> Result<String, CodedError> {
         let is_taken =
             |id: &str| has_device(&self.guest.template, id) || has_device(&self.wanted, id);
+        // A rollback replaces the volume of each disk that has the ID of one in the snapshot.
+        let snapshot_with = |id: &str| {
+            let mut snapshots = self.state.snapshots_of(self.guest.id);
+            let found =
+                snapshots.find(|found| found.template.volumes.iter().any(|disk| disk.id == id));
+            found.map(|found| found.meta.name.clone())
+        };
         if let Some(id) = requested {
             if is_taken(id) {
                 let text = format!("VM {} already has a device {id}", self.guest.meta.name);
                 return Err(CodedError::new(ErrorCode::AlreadyExists, text)
                     .with_fix("choose another ID, or omit it"));
             }
+            // The firmware finds its variables only under this ID.
+            if id != DiskSpec::UEFI_VARIABLES
+                && let Some(snapshot) = snapshot_with(id)
+            {
+                let text = format!(
+                    "snapshot {snapshot} has a disk {id}, which would replace the new device in a rollback"
+                );
+                return Err(CodedError::new(ErrorCode::InUse, text)
+                    .with_fix("choose another ID, or delete the snapshot"));
+            }
             return Ok(id.into());
         }
-        // A rollback replaces the volume of each disk that has the ID of one in the snapshot.
-        let snapshots = self.state.objects::<VmSnapshot>();
-        let snapshots: Vec<_> = snapshots
-            .filter(|snapshot| snapshot.guest == self.guest.id)
-            .collect();
-        let is_in_snapshot = |id: &str| {
-            let mut disks = snapshots.iter().flat_map(|found| &found.template.volumes);
-            disks.any(|disk| disk.id == id)
-        };
         let mut ids = (first..).map(|number| format!("{prefix}{number}"));
-        let free = ids.find(|id| !is_taken(id) && !is_in_snapshot(id));
+        let free = ids.find(|id| !is_taken(id) && snapshot_with(id).is_none());
         Ok(free.expect("a VM has fewer devices than there are numbers"))
     }
 

@@ -1,11 +1,13 @@
 //! Changes of the hardware of running and stopped VMs.
 
+use godwit_control_plane::state::JobPlace;
 use godwit_proto::api::CreateGuest;
 use godwit_proto::cluster::{
-    ChangeStatus, Command, GuestCommand, GuestControl, HardwareReport, ObservedState,
+    BackupCommand, ChangeStatus, Command, GuestCommand, GuestControl, HardwareReport,
+    ObservedState, Task,
 };
 use godwit_proto::hardware::HardwareOptions;
-use godwit_proto::id::GuestId;
+use godwit_proto::id::{GuestId, JobId};
 use serde_json::{Value, json};
 
 use super::{Answer, World};
@@ -46,6 +48,29 @@ impl World {
     /// `web` after a request that succeeds.
     pub(super) async fn changed(&self, request: &str, body: Value) -> Value {
         self.web(request, body).await.ok()["object"].clone()
+    }
+
+    /// Takes the snapshot `s` of `web`, as a node would.
+    fn snapshot_web(&self) {
+        let apply = |command| self.fake.apply(Command::Backup(command)).unwrap();
+        let job = JobId::from_bytes([7; 16]);
+        let web = self.fake.state().guest_named("web").unwrap().clone();
+        let task = Task::Snapshot {
+            guest: web.id,
+            name: "s".into(),
+            memory: false,
+        };
+        let JobPlace::On(node) = self.fake.state().place_of_task(job, &task) else {
+            panic!("the job has no node");
+        };
+        apply(BackupCommand::CreateJob(job, Box::new(task)));
+        apply(BackupCommand::BeginJob(job, node));
+        apply(BackupCommand::FinishJob {
+            job,
+            attempt: 1,
+            sizes: vec![1 << 20; web.template.volumes.len()],
+            result: Box::default(),
+        });
     }
 
     /// Reports as the node of `web` that it has reached its target, or that it has changed nothing. Returns the VM.
@@ -169,6 +194,42 @@ async fn the_devices_of_a_stopped_vm_keep_their_slots() {
     assert_eq!(devices(&vm), "disk1@6 cdrom0@4 net0@2 net1@20");
     let volume = world.get("/v1/volumes/root").await.ok();
     assert!(volume.get("attached").is_none());
+}
+
+#[tokio::test]
+async fn a_new_disk_cannot_take_an_id_that_a_rollback_would_replace() {
+    let world = World::with_web(false).await;
+    let cdrom = json!({"volume": "iso", "cdrom": true});
+    world.changed("POST disks", json!({"volume": "data"})).await;
+    world.changed("POST disks", cdrom.clone()).await;
+    world.snapshot_web();
+    world
+        .changed("POST remove-device", json!({"id": "disk1"}))
+        .await;
+    world.changed("POST eject", Value::Null).await;
+
+    let same_id = json!({"volume": "data", "id": "disk1"});
+    let rejected = world.web("POST disks", same_id.clone()).await;
+    assert!(rejected.refused(409, 66).error().contains("snapshot web.s"));
+    let vm = world.changed("POST disks", cdrom).await;
+    assert_eq!(vm["disks"][1]["id"], "cdrom1");
+    world.delete("/v1/snapshots/web.s").await.ok();
+    world.changed("POST disks", same_id).await;
+}
+
+#[tokio::test]
+async fn the_uefi_variables_keep_their_id_although_a_snapshot_has_it() {
+    let world = World::with_web(false).await;
+    let variables = json!({"volume": "data", "id": "uefi-variables"});
+    world.changed("POST disks", variables.clone()).await;
+    world.snapshot_web();
+    world
+        .changed(
+            "POST remove-device?force=true",
+            json!({"id": "uefi-variables"}),
+        )
+        .await;
+    world.changed("POST disks", variables).await;
 }
 
 #[tokio::test]
