@@ -28,23 +28,46 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Calls `act` with the name or ID of each VM in turn, also after it has failed for one. The exit code is that of the
-    /// first failure.
+    /// first failure. If one of several names is not found, `act` is never called.
     pub(super) fn each(
         &self,
         session: &mut Session,
         purpose: Purpose,
-        mut act: impl FnMut(&mut Session, &str) -> Result<(), CodedError>,
+        act: impl FnMut(&mut Session, &str) -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
+        if self.names.len() < 2 {
+            return self.each_even_if_missing(session, purpose, act);
+        }
+        let selected = self.resolve(session)?;
+        Self::run(session, purpose, &selected, act)
+    }
+
+    /// As [`Self::each`], for a command that changes nothing and accepts a VM that does not exist.
+    pub(super) fn each_even_if_missing(
+        &self,
+        session: &mut Session,
+        purpose: Purpose,
+        act: impl FnMut(&mut Session, &str) -> Result<(), CodedError>,
     ) -> Result<(), CodedError> {
         let selected = self.select(session)?;
+        Self::run(session, purpose, &selected, act)
+    }
+
+    fn run(
+        session: &mut Session,
+        purpose: Purpose,
+        selected: &[(String, String)],
+        mut act: impl FnMut(&mut Session, &str) -> Result<(), CodedError>,
+    ) -> Result<(), CodedError> {
         let mut run = |session: &mut Session, typed: &str| {
             let guest = session.find::<Guest>(typed, purpose)?;
             act(session, &guest)
         };
-        if let [(_, only)] = selected.as_slice() {
+        if let [(_, only)] = selected {
             return run(session, only);
         }
         let (mut failed, mut code) = (Vec::new(), None);
-        for (name, typed) in &selected {
+        for (name, typed) in selected {
             if session.output.format == Format::Yaml {
                 print("---")?;
             }
@@ -61,6 +84,27 @@ impl Selection {
         let (count, all, names) = (failed.len(), selected.len(), failed.join(", "));
         let text = format!("the command failed for {count} of {all} VMs: {names}");
         Err(CodedError::new(ErrorCode::Other, text).with_number(code))
+    }
+
+    /// The name and ID of each named VM. A word that was not meant as a VM, like the node in `vm migrate web n2`, must
+    /// fail the whole command, so it is not tried as a prefix either.
+    fn resolve(&self, session: &Session) -> Result<Vec<(String, String)>, CodedError> {
+        let mut selected = Vec::new();
+        for name in &self.names {
+            let guest = session
+                .get::<Guest>(name)
+                .map_err(|error| match error.code() {
+                    ErrorCode::NotFound => error.with_fix(
+                        "nothing was changed; with several VMs, give the full name or ID of each",
+                    ),
+                    _ => error,
+                })?;
+            let pair = (guest.name, guest.id);
+            if !selected.contains(&pair) {
+                selected.push(pair);
+            }
+        }
+        Ok(selected)
     }
 
     /// For each VM, its name in messages and what addresses it. A VM with the labels is addressed by its ID, because its

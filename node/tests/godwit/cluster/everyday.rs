@@ -82,8 +82,24 @@ fn commands_go_on_after_one_vm_fails_and_respect_delete_protection() {
     create(&cluster, "one", "--label tier=web --protect on");
     create(&cluster, "two", "--label tier=web");
     create(&cluster, "db", "--label tier=db");
-    let error = cluster.refused(0, &["vm", "stop", "--force", "none", "db"], 60);
-    assert!(error.contains("1 of 2 VMs: none"), "{error}");
+    let db = cluster.run(0, "vm show db");
+    let id = db["id"].as_str().unwrap();
+    for arguments in [
+        &["vm", "stop", "--force", "db", "none"][..],
+        &["vm", "stop", "--force", "two", &id[..8]],
+        &["vm", "rm", "--force", "--volumes", "db", "none"],
+    ] {
+        let error = cluster.refused(0, arguments, 60);
+        assert!(error.contains("nothing was changed"), "{error}");
+    }
+    cluster.run(0, "vm wait db --for running");
+    // A VM that is gone must not end the wait for the others.
+    cluster.fails(
+        0,
+        "vm wait none db --for deleted --timeout 0",
+        "1 of 2 VMs: db",
+    );
+    cluster.run(0, &format!("vm stop --force db {id}"));
     cluster.run(0, "vm wait db --for stopped --timeout 0");
     cluster.refused(0, &["vm", "wait", "db", "--timeout", "1"], 44);
     cluster.refused(0, &["vm", "stop", "-l", "tier=none"], 60);
