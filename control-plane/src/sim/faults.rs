@@ -306,8 +306,9 @@ impl World {
         let leader = leader.unwrap_or(host);
         self.note(|| format!("a user at host {host} wants {command:?}"));
         // Some requests are sent twice. They must be executed only once.
-        for _ in 0..1 + self.random.below(2) {
-            self.send(host, leader, Message::Propose(command.clone(), request));
+        let times = 1 + self.random.below(2) as usize;
+        for command in std::iter::repeat_n(command, times) {
+            self.send(host, leader, Message::Propose(command, request));
         }
     }
 

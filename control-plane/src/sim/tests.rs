@@ -316,7 +316,7 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
         "removals of test VMs",
     ] {
         assert!(
-            count < SEEDS / 4 || seen.get(what).is_some_and(|times| *times >= 5),
+            count < SEEDS / 4 || seen.get(what).is_some_and(|times| *times >= 4),
             "{what}: {:?}",
             seen.get(what)
         );

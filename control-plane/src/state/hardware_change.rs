@@ -77,24 +77,6 @@ impl State {
                 format!("{id} is in use until the guest has released the device"),
             )
         };
-        // The process may have closed it, and would need a new term to write to its replicas again.
-        let closing = self
-            .hardware_target(guest)
-            .filter(|_| guest.controls.is_changing())
-            .map(|target| target.remove)
-            .unwrap_or_default();
-        let mut ids = wanted
-            .volumes
-            .iter()
-            .map(|disk| &disk.id)
-            .chain(wanted.networks.iter().map(|nic| &nic.id));
-        if let Some(id) = ids.find(|id| closing.contains(id)) {
-            return Err(wrong_state(
-                guest,
-                &format!("is removing {id}"),
-                "try again in a few seconds",
-            ));
-        }
         for disk in &wanted.volumes {
             match guest.template.volumes.iter().find(|old| old.id == disk.id) {
                 Some(old) if old == disk => {}
@@ -114,6 +96,24 @@ impl State {
                     template.networks.push(nic.clone());
                 }
             }
+        }
+        // The process may have closed it, and would need a new term to write to its replicas again.
+        let closing = self
+            .hardware_target(guest)
+            .filter(|_| guest.controls.is_changing())
+            .map(|target| target.remove)
+            .unwrap_or_default();
+        let mut ids = wanted
+            .volumes
+            .iter()
+            .map(|disk| &disk.id)
+            .chain(wanted.networks.iter().map(|nic| &nic.id));
+        if let Some(id) = ids.find(|id| closing.contains(id)) {
+            return Err(wrong_state(
+                guest,
+                &format!("is removing {id}"),
+                "try again in a few seconds",
+            ));
         }
         // The order of the disks is the boot order, which a reset must not change.
         wanted.volumes.sort_by_key(|disk| {

@@ -325,7 +325,11 @@ impl<'a> DeviceSet<'a> {
 fn slot_in(devices: &[Device]) -> impl Fn(DeviceKind, &str) -> Option<u8> {
     move |kind, id| {
         let mut devices = devices.iter();
-        let found = devices.find(|device| device.kind == kind && device.id == id);
+        // A read-only disk becomes a CD-ROM drive when its VM falls back to firmware.
+        let is_disk = |kind| matches!(kind, DeviceKind::Disk | DeviceKind::Cdrom);
+        let found = devices.find(|device| {
+            device.id == id && (device.kind == kind || is_disk(device.kind) && is_disk(kind))
+        });
         found.map(|device| device.slot)
     }
 }

@@ -78,6 +78,7 @@ pub struct HardwareStatus {
     pub plugged_memory_bytes: u64,
     /// Whether the guest has ejected something that can be closed now.
     pub has_ejected: bool,
-    /// The disks that the guest was not asked to eject because it has mounted them, each with a mount point.
+    /// The disks that the guest was not asked to eject because it has mounted them, each with a mount point, or
+    /// an empty one if its agent has not responded.
     pub mounted: Vec<(String, String)>,
 }

@@ -102,7 +102,11 @@ impl BusDevice for Watchdog {
             FIRED => state.has_fired.into(),
             _ => 0,
         };
-        data.copy_from_slice(&u64::from(value).to_le_bytes()[..data.len()]);
+        // KVM delivers all of a string instruction at once.
+        data.fill(0);
+        data.iter_mut()
+            .zip(u32::to_le_bytes(value))
+            .for_each(|(to, from)| *to = from);
     }
 
     fn write(&self, offset: u64, data: &[u8]) {
@@ -145,6 +149,13 @@ impl BusDevice for PanicPort {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_read_may_have_any_length() {
+        let mut data = [0xff; 12];
+        Watchdog::default().read(TIMEOUT.into(), &mut data);
+        assert_eq!(data, [30, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+    }
 
     #[test]
     fn it_fires_once_and_only_when_it_runs_without_a_ping() {

@@ -81,7 +81,7 @@ impl Guest {
     ) -> Result<(), GuestError> {
         let (_turn, machine, controller) =
             (self.turn_to_change()?, &self.machine, self.controller()?);
-        let fixed = [DeviceKind::Disk, DeviceKind::Cdrom, DeviceKind::Nic].map(|kind| Device {
+        let fixed = [DeviceKind::Disk, DeviceKind::Nic].map(|kind| Device {
             slot,
             kind,
             id: id.into(),

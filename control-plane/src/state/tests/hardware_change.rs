@@ -156,6 +156,7 @@ fn a_device_without_a_free_slot_or_name_is_rejected() {
         vm.volumes.last_mut().unwrap().volume = volume(14);
     });
     assert_rejected(reuse, "disk13 is in use");
+    assert_rejected(cluster.add_disk(13), "is removing disk13");
     assert!(!cluster.is_attached(14));
     cluster.reach_target();
     cluster.add_disk(14).unwrap();

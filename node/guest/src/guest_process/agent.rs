@@ -140,10 +140,8 @@ impl<'a, C: Channel> Agent<'a, C> {
     }
 
     /// The mounted file systems, as the PCI slots of their disks and their mount points.
-    pub(super) fn mounts(channel: Option<&'a C>) -> Vec<(u8, String)> {
-        let found = Self::connect(channel)
-            .and_then(|mut agent| agent.call("guest-get-fsinfo", QUERY_TIMEOUT))
-            .unwrap_or_default();
+    pub(super) fn mounts(channel: &'a C) -> Result<Vec<(u8, String)>, String> {
+        let found = Self::connect(Some(channel))?.call("guest-get-fsinfo", QUERY_TIMEOUT)?;
         let mounts = found.as_array().into_iter().flatten().flat_map(|mount| {
             let slots = items(&mount["disk"])
                 .filter_map(|disk| u8::try_from(disk["pci-controller"]["slot"].as_u64()?).ok());
@@ -153,7 +151,7 @@ impl<'a, C: Channel> Agent<'a, C> {
         let mut mounts: Vec<_> = mounts.collect();
         mounts.sort_by_key(|(slot, _)| *slot);
         mounts.dedup_by_key(|(slot, _)| *slot);
-        mounts
+        Ok(mounts)
     }
 
     fn call(&mut self, command: &str, timeout: Duration) -> Result<Value, String> {
@@ -242,10 +240,10 @@ mod tests {
 
         fn send(&self, bytes: &[u8]) -> bool {
             let request: Value = serde_json::from_slice(&bytes[1..]).unwrap();
-            let response = match request["execute"]
-                .as_str()
-                .unwrap()
+            let command = request["execute"].as_str().unwrap();
+            let response = match command
                 .strip_prefix("guest-fsfreeze-")
+                .or(command.strip_prefix("guest-get-"))
             {
                 None => json!({"return": request["arguments"]["id"]}).to_string(),
                 Some(verb) => {
@@ -263,6 +261,18 @@ mod tests {
             std::thread::sleep(Duration::from_millis(1));
             self.output.take()
         }
+    }
+
+    #[test]
+    fn an_agent_that_does_not_list_its_mounts_is_not_taken_to_have_none() {
+        let list = r#"{"return": [{"mountpoint": "/data", "disk": [{"pci-controller": {"slot": 7}}]}, {"disk": 1}]}"#;
+        let agent = Scripted {
+            responses: vec![list, ""].into(),
+            output: RefCell::default(),
+            requests: RefCell::default(),
+        };
+        assert_eq!(Agent::mounts(&agent), Ok(vec![(7, "/data".into())]));
+        assert!(Agent::mounts(&agent).is_err());
     }
 
     #[test]

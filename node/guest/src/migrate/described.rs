@@ -245,7 +245,7 @@ mod tests {
     fn a_guest_that_is_another_is_refused_by_what_differs() {
         type Change = fn(&mut GuestSpec);
         let changes: [(&str, Change); 11] = [
-            ("name", |spec| spec.name = "db".into()),
+            ("optional hardware", |spec| spec.hardware.watchdog = true),
             ("vcpus", |spec| spec.vcpus = 3),
             ("memory", |spec| spec.memory.size_bytes = 1 << 20),
             ("kernel", |spec| spec.boot.kernel = Kernel::BuiltIn),

@@ -213,10 +213,10 @@ impl Medium for Open {
     }
 
     fn next_data(&self, offset: u64) -> u64 {
-        let disk = self.disk.borrow();
-        (offset..disk.length)
-            .find(|at| disk.cached[*at as usize] != 0)
-            .unwrap_or(disk.length)
+        let length = self.disk.borrow().length;
+        (offset..length)
+            .find(|at| self.disk.borrow().cached[*at as usize] != 0)
+            .unwrap_or(length)
     }
 
     fn sync(&self) -> io::Result<()> {

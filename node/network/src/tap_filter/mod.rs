@@ -27,6 +27,19 @@ pub fn prevent_spoofing(tap: &str, mac: [u8; 6], addresses: &[Ipv4Addr]) -> io::
     Link::open(tap)?.filter_ingress(&bpf::compile(&rules::allowed(mac, addresses)))
 }
 
+/// Deletes `tap`, if it exists, although a process may have it open.
+///
+/// # Errors
+/// The kernel's error.
+pub fn delete(tap: &str) -> io::Result<()> {
+    match Link::open(tap).and_then(|link| link.delete()) {
+        Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NODEV.raw_os_error()) => {
+            Ok(())
+        }
+        deleted => deleted,
+    }
+}
+
 /// Limits what `tap` reaches on this host to DHCP, DNS and ping. The tap must be on a NAT network.
 ///
 /// # Errors

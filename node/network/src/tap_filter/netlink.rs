@@ -18,6 +18,7 @@ const CREATE_EXCLUSIVELY: u16 = 0x400 | 0x200;
 const CREATE_OR_REPLACE: u16 = 0x400 | 0x100;
 /// A fixed handle, so that a new program replaces the old one at once.
 const FILTER_HANDLE: u32 = 1;
+const RTM_DELLINK: u16 = 17;
 const RTM_SETLINK: u16 = 19;
 const RTM_NEWQDISC: u16 = 36;
 const RTM_NEWTFILTER: u16 = 44;
@@ -48,6 +49,10 @@ impl Link {
         )?;
         let index = name_to_index(&socket, name)?;
         Ok(Self { socket, index })
+    }
+
+    pub(super) fn delete(&self) -> io::Result<()> {
+        self.request(RTM_DELLINK, 0, &[0, self.index, 0, 0], &[])
     }
 
     pub(super) fn set_group(&self, group: u32) -> io::Result<()> {

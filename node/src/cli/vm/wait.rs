@@ -43,9 +43,11 @@ impl WaitFor {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), CodedError> {
         let began = Instant::now();
         // A prefix must not find another VM once this one is gone.
-        let waited = self.guests.each(session, Purpose::End, |session, guest| {
-            self.wait(session, guest, began)
-        });
+        let waited = self
+            .guests
+            .each_even_if_missing(session, Purpose::End, |session, guest| {
+                self.wait(session, guest, began)
+            });
         match waited {
             // No VM has the labels.
             Err(error) if self.goal == Goal::Deleted && error.code() == ErrorCode::NotFound => {

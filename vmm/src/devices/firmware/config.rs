@@ -151,7 +151,11 @@ impl ConfigPorts {
     pub(super) fn write_item(&self, bytes: &[u8]) -> bool {
         let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
         let is_writable = selected.0 == self.items().picture;
-        for &byte in bytes.iter().filter(|_| is_writable) {
+        for &byte in bytes
+            .iter()
+            .take(picture::SETTING_BYTES)
+            .filter(|_| is_writable)
+        {
             self.picture.write(selected.1, byte);
             selected.1 = selected.1.saturating_add(1);
         }

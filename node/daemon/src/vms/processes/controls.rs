@@ -14,7 +14,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{Epoch, Generation, GuestId, Revision};
-use godwit_proto::process::{Control, DeviceStats};
+use godwit_proto::process::{Control, DeviceStats, GuestStats};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -58,6 +58,8 @@ impl Wanted {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Counters {
     read_at: Option<Instant>,
+    /// The memory that the guest has plugged, which may be less than it was given.
+    memory_bytes: u64,
     panics: u64,
     watchdog_resets: u64,
     balloon_requested: u64,
@@ -65,7 +67,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    pub(super) fn of(devices: &[DeviceStats], read_at: Instant) -> Self {
+    pub(super) fn of(stats: &GuestStats, read_at: Instant) -> Self {
+        let devices = &stats.devices;
         let value = |name| {
             devices
                 .iter()
@@ -75,6 +78,7 @@ impl Counters {
         };
         Self {
             read_at: Some(read_at),
+            memory_bytes: stats.memory_bytes,
             panics: value(DeviceStats::PANICS),
             watchdog_resets: value(DeviceStats::WATCHDOG_RESETS),
             balloon_requested: value(DeviceStats::BALLOON_REQUESTED),
@@ -341,7 +345,10 @@ fn size_balloons(jobs: &mut Jobs, subjects: &[Subject]) {
          }| Balloon {
             most: match guest.machine.hardware.min_memory_bytes {
                 0 => 0,
-                least => guest.machine.memory_bytes.saturating_sub(least),
+                least => counters
+                    .memory_bytes
+                    .min(guest.machine.memory_bytes)
+                    .saturating_sub(least),
             },
             requested: counters.balloon_requested,
             actual: counters.balloon_actual,

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use godwit_control_plane::agent::hardware::Change;
 use godwit_guest::guest_process::client::{Client, ClientError};
+use godwit_network::tap_filter;
 use godwit_proto::cluster::{Command, GuestMachine, MachineDisk, MachineNet};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::guest::{DiskSpec, NetSpec};
@@ -54,13 +55,17 @@ impl Guests {
         if !guest.controls.is_changing {
             return Ok(change.progress(self.node, &status));
         }
-        self.resize_group(subject);
+        self.resize_group(subject, guest.machine.memory_bytes);
         let mut failures = Vec::new();
+        // None after a failure, so that a later attempt cannot put the devices in another order than the template's.
         for id in change.missing(&status) {
+            if !failures.is_empty() {
+                break;
+            }
             match self.plug(subject, volumes, id) {
                 Err(error) if is_transient(&error) => return Err(error),
                 Err(error) if error.code() != ErrorCode::Conflict => {
-                    failures.push(format!("cannot add {id}: {error}"))
+                    failures.push(format!("cannot add {id}: {error}"));
                 }
                 // An earlier attempt has sealed the change, and its report may still arrive.
                 _ => {}
@@ -73,6 +78,14 @@ impl Guests {
         let status = client
             .hardware(Control::Seal(guest.generation))
             .map_err(|error| error.coded())?;
+        if status.memory_bytes < guest.machine.memory_bytes {
+            self.resize_group(subject, status.memory_bytes);
+        }
+        // A compromised process could keep a tap that it says it has closed.
+        for (spec, _) in nics(subject).filter(|(spec, _)| !status.devices.contains(&spec.id)) {
+            tap_filter::delete(&spec.tap)
+                .map_err(|error| CodedError::from_error(ErrorCode::Tap, &error))?;
+        }
         failures.extend(
             refresh_filters(subject, &status)
                 .err()
@@ -188,8 +201,8 @@ impl Guests {
         ))
     }
 
-    /// The process may have all that the cluster has granted the VM.
-    fn resize_group(&self, Subject { guest, dir, .. }: &Subject) {
+    /// The guest can write to blocks that it has not plugged, so only this limit keeps it to its size.
+    fn resize_group(&self, Subject { guest, dir, .. }: &Subject, memory_bytes: u64) {
         let Some(groups) = &self.groups else {
             return;
         };
@@ -198,11 +211,12 @@ impl Guests {
             .disks
             .iter()
             .filter_map(|disk| spec::disk(disk, dir, &self.storage, LocalCopy::Current).ok());
-        let limits = Limits::of_machine(
-            &guest.machine,
-            &files.collect::<Vec<_>>(),
-            self.program.processor,
-        );
+        let machine = GuestMachine {
+            memory_bytes,
+            ..guest.machine.clone()
+        };
+        let limits =
+            Limits::of_machine(&machine, &files.collect::<Vec<_>>(), self.program.processor);
         if let Err(error) = groups.resize(
             &dir.file_name().unwrap_or_default().to_string_lossy(),
             limits,

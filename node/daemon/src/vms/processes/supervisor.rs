@@ -600,7 +600,7 @@ impl GuestSupervisor {
                 tracing::error!(%error, dir = %self.dir.display(), "killing a VM whose memory is lost");
                 let _ = pidfd_send_signal(process, Signal::KILL);
             }
-            known.counters = stats.as_ref().map(|stats| Counters::of(&stats.devices, requested)).unwrap_or_default();
+            known.counters = stats.as_ref().map(|stats| Counters::of(stats, requested)).unwrap_or_default();
 known.usage = stats.map(|stats| Usage {
                 resident_bytes: stats.resident_bytes,
                 processor_time,

@@ -136,10 +136,13 @@ impl GuestSlot {
         })
     }
 
-    /// The PCI slots of the disks that the guest agent says are mounted, with their mount points. None without an agent.
-    pub(super) fn mounts(&self, guest: &Guest) -> Vec<(u8, String)> {
+    /// The PCI slots of the mounted disks, with their mount points. `None` if the guest runs no agent.
+    pub(super) fn mounts(&self, guest: &Guest) -> Option<Result<Vec<(u8, String)>, String>> {
         let _agent = locked(&self.captures.agent);
-        Agent::mounts(guest.agent())
+        guest
+            .agent()
+            .filter(|channel| channel.is_open())
+            .map(Agent::mounts)
     }
 
     pub(super) fn describe_agent(&self) -> Result<GuestAgent, CodedError> {

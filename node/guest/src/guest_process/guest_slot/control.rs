@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use godwit_proto::cluster::HardwareTarget;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::device::{Device, DeviceKind};
 use godwit_proto::guest::DiskSpec;
 use godwit_proto::id::{Generation, VolumeId};
 use godwit_proto::process::{Control, HardwareStatus, MandateState, NewDevice, Response};
@@ -34,6 +35,10 @@ struct Attempt {
     has_asked: bool,
     /// Whether the result has been read for a report, after which nothing may change.
     is_sealed: bool,
+    /// Why the last step has failed, for a daemon that comes again after the seal.
+    failure: Option<CodedError>,
+    /// Linux reports a failed flush only once, so a second one would succeed.
+    flush_failure: Option<CodedError>,
     mounted: Vec<(String, String)>,
 }
 
@@ -121,10 +126,14 @@ impl GuestSlot {
     ) -> Result<T, CodedError> {
         self.change_as(|guest| {
             self.check_may_run()?;
-            if self.attempt(generation)?.is_sealed {
-                return Err(outdated());
+            let attempt = self.attempt(generation)?;
+            if attempt.is_sealed {
+                return Err(attempt.failure.clone().unwrap_or_else(outdated));
             }
-            change(guest)
+            drop(attempt);
+            let changed = change(guest);
+            locked(&self.controls.attempt).failure = changed.as_ref().err().cloned();
+            changed
         })
     }
 
@@ -140,6 +149,7 @@ impl GuestSlot {
         if generation > attempt.generation {
             *attempt = Attempt {
                 generation,
+                mounted: std::mem::take(&mut attempt.mounted),
                 ..Attempt::default()
             };
         }
@@ -228,8 +238,14 @@ impl GuestSlot {
             let mut attempt = locked(&self.controls.attempt);
             (attempt.has_asked, attempt.mounted) = (true, mounted);
         }
+        locked(&self.controls.attempt)
+            .flush_failure
+            .clone()
+            .map_or(Ok(()), Err)?;
         for id in target.remove.iter().filter(|id| guest.has_ejected(id)) {
-            self.unplug(guest, id)?;
+            self.unplug(guest, id).inspect_err(|error| {
+                locked(&self.controls.attempt).flush_failure = Some(error.clone());
+            })?;
         }
         guest
             .remove_ejected_vcpus()
@@ -258,20 +274,7 @@ impl GuestSlot {
         guest: &Guest,
         target: &HardwareTarget,
     ) -> Result<Vec<(String, String)>, CodedError> {
-        let (spec, mut mounted) = (guest.spec(), Vec::new());
-        if spec
-            .disks
-            .iter()
-            .any(|disk| target.remove.contains(&disk.id) && !guest.has_ejected(&disk.id))
-        {
-            let devices = spec.devices().unwrap_or_default();
-            for (slot, path) in self.mounts(guest) {
-                let disk = devices
-                    .iter()
-                    .find(|device| device.slot == slot && target.remove.contains(&device.id));
-                mounted.extend(disk.map(|disk| (disk.id.clone(), path)));
-            }
-        }
+        let mounted = self.mounted(guest, target);
         for id in guest.hardware_status().devices {
             guest.request_removal(
                 &id,
@@ -283,6 +286,37 @@ impl GuestSlot {
             .request_vcpus(target.vcpus)
             .map_err(|error| error.coded())?;
         Ok(mounted)
+    }
+
+    /// The disks to be removed that are mounted, with their mount points; an empty one if the guest agent has not said.
+    fn mounted(&self, guest: &Guest, target: &HardwareTarget) -> Vec<(String, String)> {
+        let mut disks = guest.spec().devices().unwrap_or_default().to_vec();
+        disks.retain(|disk| {
+            matches!(disk.kind, DeviceKind::Disk | DeviceKind::Cdrom)
+                && target.remove.contains(&disk.id)
+                && !guest.has_ejected(&disk.id)
+        });
+        if disks.is_empty() {
+            return Vec::new();
+        }
+        let mounts = self.mounts(guest);
+        let before = &locked(&self.controls.attempt).mounted;
+        let path = |disk: &Device| match &mounts {
+            Some(Ok(mounts)) => mounts
+                .iter()
+                .find(|(slot, _)| *slot == disk.slot)
+                .map(|(_, path)| path.clone()),
+            Some(Err(_)) => Some(String::new()),
+            // The agent may be restarting.
+            None => before
+                .iter()
+                .any(|(id, _)| *id == disk.id)
+                .then(String::new),
+        };
+        disks
+            .iter()
+            .filter_map(|disk| Some((disk.id.clone(), path(disk)?)))
+            .collect()
     }
 
     /// Whoever gets a volume next must find every write of this guest, on every replica.

@@ -144,14 +144,14 @@ fn a_saved_disk_is_restored_and_a_wrong_record_changes_nothing() {
             .write(true)
             .open(&config.path)
             .unwrap()
-            .set_len(1 << 20 | 4096)
+            .set_len((1 << 20) - 4096)
             .unwrap();
     });
     other.device.quiesce();
     let error = other.device.restore(&record).unwrap_err();
     let source = std::error::Error::source(&error).unwrap().to_string();
     assert!(
-        source.contains("2048 sectors, but this one has 2056"),
+        source.contains("2048 sectors, but this one has 2040"),
         "{source}"
     );
 }
