@@ -247,7 +247,13 @@ impl Drop for Debian<'_> {
 fn two_nodes() -> Cluster {
     make_bridge();
     shell("ip address add 10.67.0.1/24 dev br0");
-    let mut cluster = Cluster::formed(false, Site::apart(2));
+    let sites = Site::apart(2);
+    // With `br_netfilter`, the NAT network's rules would drop what `br0` only bridges.
+    let setting = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+    for site in &sites {
+        site.shell(&format!("test ! -e {setting} || echo 0 > {setting}"));
+    }
+    let mut cluster = Cluster::formed(false, sites);
     if let Ok(processor) = std::env::var("GODWIT_CLOUD_PROCESSOR") {
         for node in 0..2 {
             cluster.kill(node);
