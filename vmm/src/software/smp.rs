@@ -198,7 +198,7 @@ impl super::machine::Machine {
         &self.processors[..self.present.load(Ordering::Relaxed)]
     }
 
-    /// No processor may be running. One that comes back is created anew, without translated code.
+    /// No processor may be running. One that comes back is created again, without translated code.
     pub(super) fn set_present(&self, count: usize) {
         let count = count.min(self.processors.len());
         for id in count..self.present.swap(count, Ordering::SeqCst) {

@@ -11,7 +11,7 @@ use super::debian_disk::{CMDLINE, DebianDisk};
 use super::watcher::{Device, Watcher};
 use super::{ADDED_DISK_MIB, ADDED_MEMORY_MIB, MAX_MEMORY_MIB, MAX_VCPUS, MEMORY_MIB};
 
-/// VM `debian`, with the cluster that it runs on.
+/// VM `debian`, with its cluster.
 pub(super) struct DebianVm {
     pub(super) watcher: Watcher,
     pub(super) cluster: Cluster,

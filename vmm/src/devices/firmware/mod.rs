@@ -133,7 +133,7 @@ impl FirmwarePorts {
         }
     }
 
-    /// Describes the machine anew, for firmware that starts again after vCPUs were added or removed.
+    /// Describes the machine again, for firmware that starts again after vCPUs were added or removed.
     pub(crate) fn replace_items(&self, items: ConfigItems) {
         if let Some(q35) = &self.q35 {
             *q35.config.items() = items;

@@ -18,7 +18,7 @@ use super::{Guests, ProcessKey};
 pub(super) const NAME: &str = "serial.log";
 /// The previous part.
 const OLDER: &str = "serial.old.log";
-/// The size at which the file is started anew, in bytes.
+/// The size at which the file is started again, in bytes.
 const MOST: u64 = 16 << 20;
 /// The most output in one response. As JSON it is up to six times as long, which still fits in a peer's message.
 const MAX_PART_BYTES: u64 = 256 << 10;
@@ -55,7 +55,7 @@ impl Guests {
     }
 }
 
-/// Starts the log of the process at `dir` anew if it is long, and keeps the old content as the previous part. So a
+/// Starts the log of the process at `dir` again if it is long, and keeps the old content as the previous part. So a
 /// guest that writes without end does not fill the node's disk. Output that arrives during the change is lost.
 ///
 /// # Errors
@@ -96,7 +96,7 @@ fn read(dir: &Path, from: Option<u64>, most: u64) -> io::Result<(Vec<u8>, u64)> 
     let older = || open(&dir.join(OLDER), OFlags::RDONLY).ok();
     match from {
         Some(offset) if offset <= length => part(&log, offset, most),
-        // The log has been started anew, so what the reader has missed is in the previous part.
+        // The log has been started again, so what the reader has missed is in the previous part.
         Some(offset) => {
             let missed = older().and_then(|(older, _)| part(&older, offset, most).ok());
             match missed.filter(|(bytes, _)| !bytes.is_empty()) {
