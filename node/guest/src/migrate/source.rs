@@ -80,6 +80,7 @@ pub fn move_guest(
             offer,
             options,
             disk_bytes,
+            memory_bytes,
         } = plan;
         heap::keep_freed();
         let mut receipt =
@@ -88,6 +89,7 @@ pub fn move_guest(
             explain_multiqueue(reasons);
         }
         receipt.note_disks(disk_bytes);
+        receipt.memory_bytes = memory_bytes;
         receipt.disk_bytes += replicated_bytes;
         fault::report_missed(&faults);
         Ok(receipt)
@@ -158,6 +160,8 @@ struct Plan {
     options: Options,
     /// The size of the disks whose content moves with the guest.
     disk_bytes: u64,
+    /// The memory that the guest has, without the range in which it could get more.
+    memory_bytes: u64,
 }
 
 impl Plan {
@@ -233,6 +237,7 @@ impl Plan {
         };
         let dialer = ForecastIdentities::dialer(known, token, tuning);
         let disk_bytes = memory.pages() * 4096 - guest.ram().bytes();
+        let memory_bytes = guest.hardware_status().plugged_memory_bytes;
         let throttled = guest.clone();
         let plan = Self {
             reconnect: Reconnect {
@@ -256,6 +261,7 @@ impl Plan {
             offer,
             options,
             disk_bytes,
+            memory_bytes,
         };
         Ok((runtime, plan))
     }

@@ -95,6 +95,7 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
         (found.code == Some(0)).then_some(found.document)
     });
     assert_eq!(receipt["disk_bytes"], DISK_BYTES);
+    assert_eq!(receipt["memory_bytes"], 64 << 20);
     assert!(
         receipt["bytes"]["disks"].as_u64() > Some(6 << 20),
         "{receipt:#}"
@@ -107,8 +108,8 @@ fn a_sparse_disk_of_terabytes_migrates_as_its_data() {
         "{receipt:#}"
     );
     for round in receipt["rounds"].as_array().unwrap() {
-        // 64 MiB of memory and 10 MiB of data, in the file system's units.
-        assert!(round["pages"].as_u64().unwrap() < 1 << 15, "{receipt:#}");
+        // 64 MiB of memory, the range for 128 MiB more, and 10 MiB of data, in the file system's units.
+        assert!(round["pages"].as_u64().unwrap() < 1 << 16, "{receipt:#}");
     }
 
     let target = cluster.large_disk(1);
