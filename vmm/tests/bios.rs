@@ -107,12 +107,14 @@ impl Pc {
     /// Waits for `text` on the serial port, and drops the output up to there.
     fn expect(&mut self, text: &str) {
         let find = |pc: &Self| {
-            let output = pc.output.0.lock().unwrap();
-            let mut windows = output.windows(text.len());
-            windows.position(|window| window == text.as_bytes())
+            let (ends, plain) = without_escapes(&pc.output.0.lock().unwrap());
+            let mut windows = plain.windows(text.len());
+            windows
+                .position(|window| window == text.as_bytes())
+                .map(|start| ends[start + text.len() - 1])
         };
         self.wait_until(text, |pc| find(pc).is_some());
-        let end = find(self).unwrap() + text.len();
+        let end = find(self).unwrap();
         self.output.0.lock().unwrap().drain(..end);
     }
 
@@ -176,6 +178,18 @@ fn echo_disk(dir: &Path, name: char) -> String {
     let path = dir.join(name.to_string());
     std::fs::write(&path, disk).unwrap();
     path.to_str().unwrap().into()
+}
+
+/// The bytes outside escape sequences, and where each ends in `output`. At each tick of its timer, the BIOS moves the cursor,
+/// also in the middle of a word.
+fn without_escapes(output: &[u8]) -> (Vec<usize>, Vec<u8>) {
+    let mut is_escaped = false;
+    let plain = (1_usize..).zip(output.iter().copied()).filter(|(_, byte)| {
+        let is_plain = !is_escaped && *byte != 0x1b;
+        is_escaped = !is_plain && !byte.is_ascii_alphabetic();
+        is_plain
+    });
+    plain.unzip()
 }
 
 #[test]

@@ -211,15 +211,11 @@ fn older_releases_reject_a_vm_only_if_a_disk_has_several_queues() {
 #[test]
 fn a_cdrom_keeps_its_slot_when_its_vm_falls_back_to_firmware() {
     let mut spec = spec();
-    spec.disks[0] = DiskSpec {
-        id: "cdrom0".into(),
-        read_only: true,
-        ..spec.disks[0].clone()
-    };
+    spec.boot.kernel = Kernel::BuiltIn;
+    spec.disks
+        .retain(|disk| disk.id != DiskSpec::UEFI_VARIABLES);
     spec.slots = spec.device_set().request(&[("cdrom0", 20)]).unwrap();
-    let firmware = spec
-        .with_kernel(crate::guest::Kernel::Firmware("ovmf".into()))
-        .unwrap();
+    let firmware = spec.with_kernel(Kernel::Firmware("ovmf".into())).unwrap();
     let cdrom = firmware
         .devices()
         .unwrap()

@@ -203,7 +203,13 @@ async fn a_node_that_is_not_known_to_be_a_member_has_one_request_under_way() {
 
 #[test]
 fn who_talks_on_to_a_node_that_was_killed_is_told_by_the_one_in_its_place() {
-    let [here, killed, again] = [(); 3].map(|()| tokio::runtime::Runtime::new().unwrap());
+    let [here, again] = [(); 2].map(|()| tokio::runtime::Runtime::new().unwrap());
+    // With a second worker, a connection that one drops at the shutdown could still be closed properly by the other.
+    let killed = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .unwrap();
     let authority = Authority::generate().unwrap();
     let credentials = Credentials::first(id(2), &authority).unwrap();
     let one = here.block_on(async { node(1, same(&authority)) });
