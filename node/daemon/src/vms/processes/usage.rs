@@ -75,6 +75,7 @@ impl From<Usage> for GuestUsage {
             written_bytes_per_second: usage.traffic.map(|traffic| traffic.written),
             received_bytes_per_second: usage.traffic.map(|traffic| traffic.received),
             sent_bytes_per_second: usage.traffic.map(|traffic| traffic.sent),
+            guest_memory: usage.guest_memory,
             ..Self::default()
         }
     }
