@@ -42,6 +42,26 @@ struct Attempt {
     mounted: Vec<(String, String)>,
 }
 
+impl Attempt {
+    /// Moves on to `generation` if that is newer.
+    fn advance(&mut self, generation: Generation) {
+        if generation <= self.generation {
+            return;
+        }
+        // Any edit of the VM, even of a label, begins a generation. Only a sealed attempt has put its failure in a report.
+        let flush_failure = match self.is_sealed {
+            true => None,
+            false => self.flush_failure.take(),
+        };
+        *self = Self {
+            generation,
+            flush_failure,
+            mounted: std::mem::take(&mut self.mounted),
+            ..Self::default()
+        };
+    }
+}
+
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -146,13 +166,7 @@ impl GuestSlot {
 
     fn attempt(&self, generation: Generation) -> Result<MutexGuard<'_, Attempt>, CodedError> {
         let mut attempt = locked(&self.controls.attempt);
-        if generation > attempt.generation {
-            *attempt = Attempt {
-                generation,
-                mounted: std::mem::take(&mut attempt.mounted),
-                ..Attempt::default()
-            };
-        }
+        attempt.advance(generation);
         if generation < attempt.generation {
             Err(outdated())
         } else {
@@ -353,5 +367,30 @@ impl GuestSlot {
             mounted: locked(&self.controls.attempt).mounted.clone(),
             ..guest.hardware_status()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_flush_outlasts_new_generations_until_it_is_sealed_for_a_report() {
+        let failure = CodedError::new(ErrorCode::DiskIo, "cannot flush disk data");
+        let mut attempt = Attempt {
+            generation: Generation::new(5),
+            has_asked: true,
+            flush_failure: Some(failure.clone()),
+            ..Attempt::default()
+        };
+        attempt.advance(Generation::new(6));
+        assert_eq!(attempt.flush_failure, Some(failure));
+        assert!(!attempt.has_asked);
+
+        attempt.is_sealed = true;
+        attempt.advance(Generation::new(6));
+        assert!(attempt.is_sealed);
+        attempt.advance(Generation::new(7));
+        assert!(!attempt.is_sealed && attempt.flush_failure.is_none());
     }
 }
