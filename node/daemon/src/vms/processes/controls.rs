@@ -13,7 +13,7 @@ use godwit_proto::cluster::{
     Command, DesiredGuest, DesiredState, GuestCommand, GuestNote, GuestReport, ObservedState, Role,
 };
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{Epoch, Generation, GuestId, Revision};
+use godwit_proto::id::{Epoch, Generation, GuestId, NodeId, Revision};
 use godwit_proto::process::{Control, DeviceStats, GuestStats};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -108,6 +108,23 @@ impl Subject {
         self.connect()?
             .control(control)
             .map_err(|error| error.coded())
+    }
+
+    /// Whether both the cluster and the process say that the VM runs.
+    fn is_running(&self) -> bool {
+        self.guest.observed == ObservedState::Running && !self.is_paused
+    }
+
+    /// The command that raises an event. It also reports the VM as running.
+    fn event(&self, node: NodeId, message: String) -> Command {
+        Command::Guest(GuestCommand::Report(GuestReport {
+            guest: self.guest.id,
+            node,
+            epoch: self.guest.epoch,
+            state: ObservedState::Running,
+            generation: self.guest.observed_generation,
+            note: Some(GuestNote { message }),
+        }))
     }
 }
 
@@ -259,10 +276,13 @@ impl Guests {
             || subject.is_paused
             || jobs.done.contains_key(&(subject.dir.clone(), Job::Hold))
         {
-            jobs.start(subject, Job::Hold, |subject| {
-                let is_known = crate::host::binary::recorded(&subject.dir).is_some();
-                if is_known {
-                    subject.send(Control::Hold(subject.guest.controls.is_paused))?;
+            let (node, propose) = (self.node, proposer());
+            jobs.start(subject, Job::Hold, move |subject| {
+                let (name, is_wanted) = (&subject.guest.name, subject.guest.controls.is_paused);
+                if crate::host::binary::recorded(&subject.dir).is_some() {
+                    subject.send(Control::Hold(is_wanted))?;
+                } else if let Some(text) = ignored_pause(name, is_wanted, subject.is_running()) {
+                    propose(subject.event(node, text))?;
                 }
                 Ok(true)
             });
@@ -281,24 +301,11 @@ impl Guests {
             watchdog_resets,
             ..
         } = subject.counters;
-        if (panics > 0 || watchdog_resets > 0)
-            && guest.observed == ObservedState::Running
-            && !subject.is_paused
-        {
+        if (panics > 0 || watchdog_resets > 0) && subject.is_running() {
             let (node, propose) = (self.node, proposer());
             jobs.start(subject, Job::Event, move |subject| {
-                let guest = &subject.guest;
-                let report = GuestReport {
-                    guest: guest.id,
-                    node,
-                    epoch: guest.epoch,
-                    state: ObservedState::Running,
-                    generation: guest.observed_generation,
-                    note: Some(GuestNote {
-                        message: incident(&guest.name, panics, watchdog_resets),
-                    }),
-                };
-                propose(Command::Guest(GuestCommand::Report(report)))?;
+                let text = incident(&subject.guest.name, panics, watchdog_resets);
+                propose(subject.event(node, text))?;
                 subject
                     .send(Control::Reported {
                         panics,
@@ -308,6 +315,16 @@ impl Guests {
             });
         }
     }
+}
+
+/// The event for a VM whose process is of a released version. The cluster accepts its pause, because only its node knows that.
+fn ignored_pause(name: &str, is_wanted: bool, is_running: bool) -> Option<String> {
+    (is_wanted && is_running).then(|| {
+        format!(
+            "VM {name} keeps running, because its process is of an earlier version; \
+             it pauses at its next migration unless you run `godwit vm resume`"
+        )
+    })
 }
 
 fn incident(name: &str, panics: u64, watchdog_resets: u64) -> String {
@@ -367,5 +384,19 @@ fn size_balloons(jobs: &mut Jobs, subjects: &[Subject]) {
         jobs.start(subject, Job::Balloon, move |subject| {
             subject.send(Control::Balloon(bytes)).map(|()| false)
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_that_a_released_process_ignores_becomes_an_event() {
+        let text = ignored_pause("web", true, true).unwrap();
+        assert!(text.contains("VM web keeps running"), "{text}");
+        assert_eq!(ignored_pause("web", false, true), None);
+        // The event would report a stalled VM as running.
+        assert_eq!(ignored_pause("web", true, false), None);
     }
 }
