@@ -8,7 +8,7 @@ use godwit_guest::guest_process::client::{Client, ClientError};
 use godwit_network::tap_filter;
 use godwit_proto::cluster::{Command, GuestMachine, MachineDisk, MachineNet};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::guest::{DiskSpec, NetSpec};
+use godwit_proto::guest::NetSpec;
 use godwit_proto::process::{Control, HardwareStatus, NewDevice};
 use godwit_storage::LocalCopy;
 use godwit_vmm::guest::open_disk_file;
@@ -147,7 +147,7 @@ impl Guests {
 
     fn plug(&self, subject: &Subject, volumes: &Volumes, id: &str) -> Result<(), CodedError> {
         let (guest, machine) = (&subject.guest, &subject.guest.machine);
-        let slot = slot_of(machine, id)
+        let slot = spec::slot(machine, id)
             .ok_or_else(|| CodedError::new(ErrorCode::ConfigInvalid, "it has no PCI slot"))?;
         let plug = |device, files: &[_]| {
             subject
@@ -232,27 +232,6 @@ fn is_transient(error: &CodedError) -> bool {
         error.code(),
         ErrorCode::NoLease | ErrorCode::NoQuorum | ErrorCode::WrongState
     )
-}
-
-/// A machine without stored slots has its disks and NICs in the first ones.
-fn slot_of(machine: &GuestMachine, id: &str) -> Option<u8> {
-    if !machine.slots.is_implied() {
-        return machine
-            .slots
-            .stored()
-            .iter()
-            .find(|device| device.kind.is_disk_or_nic() && device.id == id)
-            .map(|device| device.slot);
-    }
-    let disks = machine
-        .disks
-        .iter()
-        .map(|disk| &disk.id)
-        .filter(|id| machine.firmware.is_none() || *id != DiskSpec::UEFI_VARIABLES);
-    (1..)
-        .zip(disks.chain(machine.nets.iter().map(|net| &net.id)))
-        .find(|(_, other)| *other == id)
-        .map(|(slot, _)| slot)
 }
 
 fn nics(

@@ -3,11 +3,15 @@
 use std::path::Path;
 
 use godwit_control_plane::agent::Launch;
-use godwit_proto::cluster::{GuestMachine, MachineCpu, MachineDisk};
+use godwit_proto::cluster::{
+    CpuChoice, GuestMachine, GuestTemplate, Labels, MachineCpu, MachineDisk, NetworkAttachment,
+    VolumeAttachment,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{BootSpec, DiskSpec, GuestSpec, Kernel, MemorySpec, SerialSpec};
 use godwit_proto::hardware::HardwareOptions;
+use godwit_proto::id::NetworkId;
 use godwit_storage::{LocalCopy, Storage};
 use godwit_system::firmware;
 use godwit_vmm::cpu::{Baseline, CpuProfile};
@@ -99,6 +103,40 @@ pub(super) fn queues(machine: &GuestMachine) -> u16 {
         || machine.queues.count(machine.vcpus),
         |headroom| headroom.queues,
     )
+}
+
+/// The PCI slot that the cluster has assigned to a disk or a NIC.
+pub(super) fn slot(machine: &GuestMachine, id: &str) -> Option<u8> {
+    let volumes = machine.disks.iter().map(|disk| VolumeAttachment {
+        id: disk.id.clone(),
+        volume: disk.volume,
+        read_only: disk.read_only,
+    });
+    // The layout is that of the VM's template. It does not depend on the networks, the CPU model or the selector.
+    let networks = machine.nets.iter().map(|net| NetworkAttachment {
+        id: net.id.clone(),
+        network: NetworkId::from_bytes([0; 16]),
+        mac: net.mac,
+        filter: net.filter,
+    });
+    let template = GuestTemplate {
+        vcpus: machine.vcpus,
+        memory_bytes: machine.memory_bytes,
+        huge_pages: machine.huge_pages,
+        cpu: CpuChoice::Host,
+        boot: machine.boot.clone(),
+        firmware: machine.firmware.clone(),
+        volumes: volumes.collect(),
+        networks: networks.collect(),
+        rng: machine.rng,
+        node_selector: Labels::none(),
+        slots: machine.slots.clone(),
+        queues: machine.queues,
+        guest_agent: machine.guest_agent,
+        hardware: machine.hardware,
+    };
+    let devices = template.devices().ok()?;
+    devices.disk_or_nic(id).map(|device| device.slot)
 }
 
 pub(super) fn text(path: &Path) -> Result<String, CodedError> {
@@ -302,6 +340,30 @@ mod tests {
         launch.machine.slots = implied.device_set().request(&[("lan", 9)]).unwrap();
         let devices = spec(&launch, dir.path()).unwrap().devices().unwrap();
         assert_eq!(devices.disk_or_nic("lan").unwrap().slot, 9);
+    }
+
+    #[test]
+    fn a_plugged_device_gets_its_implied_or_stored_slot() {
+        let dir = tempfile::tempdir().unwrap();
+        mark(dir.path());
+        let mut launch = launch(dir.path());
+        let slots = |machine: &GuestMachine| {
+            ["root", "lan", "rng", DiskSpec::UEFI_VARIABLES].map(|id| slot(machine, id))
+        };
+        assert_eq!(slots(&launch.machine), [Some(1), Some(2), None, None]);
+
+        let mut uefi = launch.machine.clone();
+        let variables = MachineDisk {
+            id: DiskSpec::UEFI_VARIABLES.into(),
+            ..uefi.disks[0].clone()
+        };
+        uefi.disks.push(variables);
+        uefi.firmware = Some(Firmware::Installed);
+        assert_eq!(slots(&uefi), [Some(1), Some(2), None, None]);
+
+        let implied = spec(&launch, dir.path()).unwrap();
+        launch.machine.slots = implied.device_set().request(&[("lan", 9)]).unwrap();
+        assert_eq!(slots(&launch.machine), [Some(1), Some(9), None, None]);
     }
 
     #[test]
