@@ -51,8 +51,11 @@ impl<'a> Change<'a> {
             .filter(|id| status.devices.contains(id))
         {
             parts.push(match status.mounted.iter().find(|(disk, _)| disk == id) {
-                Some((_, path)) if path.is_empty() => format!("the guest agent has not said whether {id} is mounted; remove it again when the agent responds"),
-Some((_, path)) => {
+                Some((_, path)) if path.is_empty() => format!(
+                    "the guest agent has not said whether {id} is mounted; \
+                     remove it again when the agent responds"
+                ),
+                Some((_, path)) => {
                     format!("the guest has mounted {id} at {path}; unmount it, and remove it again")
                 }
                 None => format!("the guest has not released {id}"),
