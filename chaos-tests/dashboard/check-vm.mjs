@@ -109,7 +109,7 @@ async function stoppedVm(context, address) {
 
 /** @type {Check} */
 async function runningVm(context, address) {
-  await ask('POST', '/v1/guests', { name: 'busy', memory_bytes: MEMORY, node: 'alpha' });
+  const { id } = await ask('POST', '/v1/guests', { name: 'busy', memory_bytes: MEMORY, node: 'alpha', labels: { 'stop-grace': '1' } });
   const page = await open(context, address, '#/guests/busy/screen');
   await shows(page, '.empty', 'This VM has no screen');
   await go(page, '#/guests/busy/log');
@@ -144,6 +144,11 @@ async function runningVm(context, address) {
   // Real rejections would depend on the size of this host.
   const rejections = ['Unschedulable', 'NoRoomForNodeLoss'];
   await page.route('**/size', (route) => route.fulfill({ status: 409, json: { name: rejections.shift(), message: 'the VM does not fit', causes: [] } }));
+  // What the page keeps if it reads the VM just after the handover: the arrival of the last page changes only the migration.
+  await page.route(`**/v1/guests/${id}?*`, async (route) => {
+    const guest = await ask('GET', `/v1/guests/${id}`);
+    await route.fulfill({ json: { ...guest, memory_from: guest.node } });
+  });
   await fill(page, 'memory_bytes', '0.25');
   await confirm(page, 'Resize', 'Migrate and resize');
   await press(page, 'Change anyway');
@@ -239,7 +244,11 @@ try {
   await page.close();
   const wanted = process.argv.slice(2);
   for (const part of [stoppedVm, runningVm, screenInput, firmwareScreen].filter(({ name }) => !wanted.length || wanted.includes(name))) {
-    await part(context, address.split('#')[0]).catch((error) => check(`${part.name} completes`, false, error.stack));
+    await part(context, address.split('#')[0]).catch(async (error) => {
+      const shown = await context.pages().at(-1)?.locator('main').innerText();
+      const events = (await ask('GET', '/v1/events?limit=20')).items.map(({ message }) => message);
+      check(`${part.name} completes`, false, [error.stack, 'The page shows:', shown, 'The last events:', ...events].join('\n'));
+    });
   }
   // The browser logs rejected requests: the scripted ones, and those for a VM's old name or of a VM that is just stopping.
   const unexpected = messages.filter((line) => !/status of 40[49].*\/v1\/guests\//.test(line));

@@ -43,10 +43,8 @@ async function migrate(guest, target) {
   await until(() => Boolean(db.migrations.get(id)?.ended));
   const { phase, failure } = db.migrations.get(id);
   if (phase !== 'completed') throw new Failure({ message: `the VM was not resized, because its migration to ${target.name} was aborted`, causes: failure ? [failure.message] : [] });
-  await until(() => {
-    const now = db.guests.get(guest.id);
-    return !now?.moving && !now?.memory_from;
-  });
+  // Not the VM's `memory_from`: no change of the VM is reported when that ends.
+  await until(() => !db.migrations.get(id)?.memory_follows);
 }
 
 /** @type {() => (guest: Guest) => Node} */
