@@ -158,6 +158,9 @@ impl Guest {
 
     /// Asks the guest to leave `bytes` in its balloon, if it has one.
     pub fn request_balloon(&self, bytes: u64) {
+        if bytes > 0 {
+            self.ram().stop_huge_pages();
+        }
         let balloon = self.machine.handles().balloon.clone();
         if balloon.is_some_and(|balloon| balloon.request(bytes)) {
             self.notify(DeviceKind::Balloon);

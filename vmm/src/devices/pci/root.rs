@@ -301,11 +301,17 @@ impl PciRoot {
     /// The function whose BAR currently covers `len` bytes at `address`, and the offset in the BAR.
     fn covering(&self, address: u64, len: usize) -> Option<(Arc<dyn PciFunction>, u64)> {
         let end = address.checked_add(len as u64)?;
-        self.slots().iter().flatten().find_map(|function| {
-            let range = function.decoded()?;
-            (range.start <= address && end <= range.end)
-                .then(|| (function.clone(), address - range.start))
-        })
+        let hidden = self.hidden.load(Ordering::Acquire);
+        self.slots()
+            .iter()
+            .enumerate()
+            .find_map(|(slot, function)| {
+                // Another vCPU may have enabled the BAR again while the function was being ejected.
+                let function = function.as_ref().filter(|_| hidden >> slot & 1 == 0)?;
+                let range = function.decoded()?;
+                (range.start <= address && end <= range.end)
+                    .then(|| (function.clone(), address - range.start))
+            })
     }
 }
 

@@ -163,6 +163,19 @@ impl GuestRam {
         matches!(*mode, Mode::Suspended(Some(_)))
     }
 
+    /// Creates no more huge pages, each of which would fill the holes of a balloon again. Existing ones stay.
+    pub(crate) fn stop_huge_pages(&self) {
+        let mut mode = self
+            .huge
+            .mode
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        if matches!(*mode, Mode::Huge) {
+            self.advise_all(libc::MADV_NOHUGEPAGE);
+            *mode = Mode::Small;
+        }
+    }
+
     /// Enables transparent huge pages, and collapses existing 4 KiB pages in the background. No page may be missing.
     pub(crate) fn resume_huge_pages(self: &Arc<Self>) {
         if self.huge_pages != HugePages::Transparent || kernel_version() < GUARD_SINCE {

@@ -150,6 +150,7 @@ impl VirtioDevice for Balloon {
             has_statistics: activation.features & STATISTICS != 0,
             statistics_read: None,
             report_waits_since: None,
+            inflate_waits_since: None,
         };
         self.worker = Some(Requests::start(
             "virtio-balloon",
@@ -204,6 +205,7 @@ struct BalloonService {
     /// When the buffer on the statistics queue was read. The driver fills it again when it gets it back.
     statistics_read: Option<Instant>,
     report_waits_since: Option<Instant>,
+    inflate_waits_since: Option<Instant>,
 }
 
 impl Service for BalloonService {
@@ -230,8 +232,8 @@ impl Service for BalloonService {
 }
 
 impl BalloonService {
-    /// During a migration the pages stay where they are.
-    fn inflate(&self, list: &[u8]) -> Answer {
+    /// The guest never lists these pages again.
+    fn inflate(&mut self, list: &[u8]) -> Answer {
         let mut pages: Vec<u64> = list
             .as_chunks()
             .0
@@ -239,11 +241,12 @@ impl BalloonService {
             .map(|page| u32::from_le_bytes(*page).into())
             .collect();
         pages.sort_unstable();
-        for run in pages.chunk_by(|page, next| page + 1 == *next) {
+        let mut runs = pages.chunk_by(|page, next| page + 1 == *next);
+        let is_done = runs.all(|run| {
             self.discarder
-                .discard(run[0] * PAGE_SIZE, run.len() as u64 * PAGE_SIZE);
-        }
-        Answer::Done(0)
+                .discard(run[0] * PAGE_SIZE, run.len() as u64 * PAGE_SIZE)
+        });
+        answer_discard(is_done, &mut self.inflate_waits_since)
     }
 
     fn read_statistics(&mut self, entries: &[u8]) -> Answer {
@@ -270,16 +273,15 @@ impl BalloonService {
         let is_poisoned = self.handle.lock().state.poison != 0;
         let mut ranges = chain.writable.iter().filter(|_| !is_poisoned);
         let is_done = ranges.all(|range| self.discarder.discard(range.address.0, range.len.into()));
-        if !is_done
-            && self
-                .report_waits_since
-                .get_or_insert_with(Instant::now)
-                .elapsed()
-                < REPORT_PATIENCE
-        {
-            return Answer::Later(REPORT_RETRY);
-        }
-        self.report_waits_since = None;
-        Answer::Done(0)
+        answer_discard(is_done, &mut self.report_waits_since)
     }
+}
+
+/// Nothing is discarded during a migration or a snapshot. The request waits for their end, but not for long.
+fn answer_discard(is_done: bool, waits_since: &mut Option<Instant>) -> Answer {
+    if !is_done && waits_since.get_or_insert_with(Instant::now).elapsed() < REPORT_PATIENCE {
+        return Answer::Later(REPORT_RETRY);
+    }
+    *waits_since = None;
+    Answer::Done(0)
 }

@@ -16,6 +16,7 @@ fn full() -> (Arc<GuestRam>, BalloonService) {
         has_statistics: true,
         statistics_read: None,
         report_waits_since: None,
+        inflate_waits_since: None,
     };
     (ram, service)
 }
@@ -61,7 +62,10 @@ fn a_report_waits_for_a_migration_and_then_leaves_memory_alone() {
         service.take_report(&report(0, 2 << 20)),
         Answer::Done(0)
     ));
-    service.inflate(&5_u32.to_le_bytes());
+    assert!(matches!(
+        service.inflate(&5_u32.to_le_bytes()),
+        Answer::Later(_)
+    ));
     assert_eq!(ram.resident_bytes(), 16 * MIB);
     drop(migration);
     service.take_report(&report(0, 2 << 20));

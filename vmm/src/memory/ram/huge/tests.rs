@@ -100,6 +100,16 @@ fn zeros_free_whole_huge_pages_and_split_none() {
 }
 
 #[test]
+fn no_huge_page_is_created_after_a_stop() {
+    for ram in both_kinds() {
+        ram.stop_huge_pages();
+        ram.write(5 * HUGE_2M, &[3]).unwrap();
+        assert_eq!(collapse_pass(&Arc::downgrade(&ram)), None);
+        assert_eq!(ram.resident_bytes(), 2 * HUGE_2M + PAGE_SIZE);
+    }
+}
+
+#[test]
 fn nothing_fills_a_discarded_page_and_huge_pages_return_afterwards() {
     for ram in both_kinds() {
         let other = adopt(ram.file().try_clone().unwrap());
