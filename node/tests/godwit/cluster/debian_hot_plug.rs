@@ -353,6 +353,41 @@ fn remove_disk(web: &Debian<'_>) {
     web.until("[ $(ls /sys/block | grep -c ^vd) = 1 ]");
 }
 
+/// The nodes of this test's mount namespace read a copy of `/proc/meminfo`, so the host is never short of memory.
+fn reclaim_under_pressure(web: &Debian<'_>) {
+    const MIB: u64 = 1 << 20;
+    let wait = |what: &str, is_so: &dyn Fn(&Value) -> bool| {
+        let usage = web.cluster.until(what, |cluster| {
+            let usage = cluster.run(0, "vm show web")["usage"].take();
+            is_so(&usage).then_some(usage)
+        });
+        web.log(&format!("{what}: {usage}"));
+        usage["resident_bytes"].as_u64().unwrap()
+    };
+    let balloon = |usage: &Value| usage["guest_memory"]["balloon_bytes"].as_u64();
+    web.change("vm set web --min-memory 640M");
+    // The page cache is memory that the guest can give up, but does not report as free.
+    web.script("exec 3</dev/vda; head -c 600M <&3 >/dev/null; sleep 600 <&3 >/dev/null 2>&1 &");
+    let before = wait("the guest reports statistics", &|usage| {
+        balloon(usage) == Some(0)
+    });
+
+    let real = fs::read_to_string("/proc/meminfo").unwrap();
+    let line = real.lines().find(|line| line.starts_with("MemAvailable"));
+    let copy = web.cluster.lab.dir().join("meminfo");
+    fs::write(&copy, real.replace(line.unwrap(), "MemAvailable: 1 kB")).unwrap();
+    shell(&format!("mount --bind {} /proc/meminfo", copy.display()));
+    wait("the VM has shrunk to its minimum", &|usage| {
+        let resident = usage["resident_bytes"].as_u64();
+        balloon(usage) == Some(384 * MIB) && resident.is_some_and(|now| now + 128 * MIB < before)
+    });
+    shell("umount -l /proc/meminfo");
+    wait("the VM has its memory back", &|usage| {
+        balloon(usage) == Some(0)
+    });
+    web.script("for copy in /dev/shm/copy*; do cmp /run/seed $copy; done");
+}
+
 /// A kernel that has panicked no longer pings its watchdog, so one panic tests both devices. This ends the SSH session.
 fn panic_and_reset(web: &Debian<'_>) {
     web.script("test -d /sys/module/pvpanic_mmio; modprobe wdat_wdt");
@@ -421,6 +456,7 @@ fn an_imported_debian_vm_is_changed_and_migrated_during_an_ssh_session_long_form
     web.change("vm nic remove web added");
     web.until(&format!("! grep -q {ADDED_MAC} /sys/class/net/*/address"));
     remove_disk(&web);
+    reclaim_under_pressure(&web);
     let oopses = "dmesg | grep -E -A 30 'BUG:|WARNING: CPU|Oops|ACPI (BIOS )?Error' || true";
     assert_eq!(web.script(oopses), "");
     panic_and_reset(&web);
