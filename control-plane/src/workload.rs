@@ -176,6 +176,7 @@ impl Workload {
                 now: Timestamp::from_millis(now),
                 actor: "workload".into(),
                 request: None,
+                identity: None,
             },
             command,
         })

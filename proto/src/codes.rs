@@ -153,6 +153,12 @@ codes! {
     NoRoomForNodeLoss = 79,
     /// A node runs a version that is too old for the operation or for the cluster.
     FeatureLevel = 80,
+    /// The credential is missing, unknown, expired or revoked.
+    Unauthenticated = 81,
+    /// The caller's role does not allow the request.
+    Denied = 82,
+    /// The request would exceed a quota of the project.
+    QuotaExceeded = 83,
 }
 
 impl ErrorCode {

@@ -173,6 +173,14 @@ uuid_id! {
     ScheduleId
 }
 uuid_id! {
+    /// A client of the API.
+    IdentityId
+}
+uuid_id! {
+    /// A project.
+    ProjectId
+}
+uuid_id! {
     /// An idempotency key: a request that is sent twice with the same key is carried out once.
     RequestId
 }

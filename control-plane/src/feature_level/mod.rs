@@ -10,8 +10,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, FeatureLevel, GuestCommand, Image, Job, MigrationCommand, Node,
-    NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
+    ClusterCommand, Command, FeatureLevel, GuestCommand, Identity, Image, Job, MigrationCommand,
+    Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -48,6 +48,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Replica(_) => (FeatureLevel::COMMITTED, "replicating a volume"),
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
+        Command::Access(_) => Identity::REQUIRES.unwrap_or(NOTHING),
         Command::Guest(GuestCommand::Tune { .. }) => (
             FeatureLevel::COMMITTED,
             "setting a VM's limits, start priority or pinning",

@@ -204,6 +204,7 @@ impl World {
             now,
             actor,
             request,
+            identity: None,
         };
         let open = Open {
             entry: self.through_codec(host, &Entry { header, command }),

@@ -2,6 +2,7 @@
 
 use godwit_proto::cluster::{
     Capacity, CpuFeatures, FeatureLevel, GuestTemplate, Labels, Released, Settings, limits,
+    project_name,
 };
 use godwit_proto::device::Queues;
 use godwit_proto::guest::{HugePages, Kernel};
@@ -27,6 +28,21 @@ pub(super) fn name(field: &str, name: &str) -> Result<(), Refusal> {
                 quote(name)
             ),
         )),
+    }
+}
+
+/// Checks the name of an object in a project.
+pub(super) fn name_in_project(field: &str, full: &str) -> Result<(), Refusal> {
+    name(field, without_project(full))
+}
+
+/// The name within its project. An invalid prefix stays, so that the name is invalid.
+pub(super) fn without_project(full: &str) -> &str {
+    match full.split_once('/') {
+        Some((project, local)) if project != project_name::DEFAULT && name("", project).is_ok() => {
+            local
+        }
+        _ => full,
     }
 }
 

@@ -20,6 +20,7 @@ impl State {
             Command::Replica(command) => self.apply_replica(context, command),
             Command::Rebalance(command) => self.apply_rebalance(context, command),
             Command::Backup(command) => self.apply_backup(context, command),
+            Command::Access(command) => self.apply_access(context, command),
             Command::RaiseLevel(raise) => self.raise_level(context, raise),
         }
     }

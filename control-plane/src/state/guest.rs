@@ -19,7 +19,7 @@ use crate::scheduler::Purpose;
 /// # Errors
 /// A name, a label or a part of the guest that every cluster would refuse.
 pub fn check_new_guest(new: &NewGuest) -> Result<(), CodedError> {
-    check::name("VM name", &new.name)
+    check::name_in_project("VM name", &new.name)
         .and_then(|()| check::labels("labels", &new.options.with_labels(&new.labels)))
         .and_then(|()| check::template(&new.template))
         .and_then(|()| tuning::check(&new.tuning))
@@ -122,7 +122,7 @@ impl State {
         context: &Context<'_>,
         new: &NewGuest,
     ) -> Result<ObjectRef, Refusal> {
-        check::name("VM name", &new.name)?;
+        check::name_in_project("VM name", &new.name)?;
         check::labels("labels", &new.options.with_labels(&new.labels))?;
         tuning::check(&new.tuning)?;
         self.guests.check_new(new.id, &new.name)?;

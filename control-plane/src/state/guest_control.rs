@@ -74,7 +74,7 @@ impl State {
         guest: &mut Guest,
         name: &str,
     ) -> Result<(), Refusal> {
-        check::name("VM name", name)?;
+        check::name_in_project("VM name", name)?;
         if let Some(holder) = self
             .guests
             .by_name(name)

@@ -21,6 +21,7 @@ pub fn check_image_name(name: &str) -> Result<(), CodedError> {
 
 /// Checks a name: that of another object, or several with dots between them, as in `ubuntu-24.04`.
 pub(super) fn check_name(name: &str) -> Result<(), Refusal> {
+    let name = super::check::without_project(name);
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let is_part = |part: &str| {
         !part.is_empty()

@@ -12,11 +12,12 @@
 //! come with the entry. The state's time never goes back.
 //!
 //! It refuses commands that are based on outdated facts: a stale revision, a node that has filled
-//! up since, an epoch that is over. It does not check permissions: that is done before an entry is
-//! proposed.
+//! up since, an epoch that is over. It also checks the roles of the entry's identity, and the
+//! quotas of projects.
 //!
 //! The invariants are listed in [`invariants`](crate::invariants).
 
+mod access;
 mod admission;
 mod backup;
 mod check;
@@ -30,6 +31,7 @@ mod guest_control;
 mod hardware_change;
 mod image;
 mod in_place;
+mod index;
 mod journal;
 mod migration;
 mod nat_addresses;
@@ -55,7 +57,7 @@ mod tuning;
 mod volume_content;
 mod witness;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use godwit_proto::cluster::{
@@ -65,14 +67,16 @@ use godwit_proto::cluster::{
     limits,
 };
 use godwit_proto::id::{
-    BaselineId, GuestId, MigrationId, NetworkId, NodeId, OperationId, PoolId, RequestId, Revision,
-    Timestamp, VolumeId,
+    BaselineId, GuestId, IdentityId, MigrationId, NetworkId, NodeId, OperationId, PoolId,
+    RequestId, Revision, Timestamp, VolumeId,
 };
 
 use crate::scheduler::Inventory;
+use index::Index;
 use journal::Journal;
 use table::{AnyTable, Table};
 
+pub use access::denied;
 pub use admission::TIME_TO_JOIN;
 pub use backup::{JobPlace, NO_BACKUP_LABEL, VolumeSource};
 pub use disk_copy::CopiedDisks;
@@ -87,6 +91,7 @@ pub use rebalance::rebalance_migration_id;
 pub use refusal::{JOIN_ANEW, Refusal};
 pub use resource::check_volume_name;
 pub use snapshot::{Frozen, Restore, RestoreError};
+pub use table::not_found;
 pub(crate) use volume_content::may_be_created_blank;
 
 /// The cluster's state.
@@ -117,26 +122,6 @@ pub struct State {
     index: Index,
 }
 
-/// Data derived from the rest of the state, and updated with each change.
-#[derive(Clone, Debug)]
-struct Index {
-    inventory: Inventory,
-    /// The guests with an allocation on each node that has any.
-    residents: BTreeMap<NodeId, BTreeSet<GuestId>>,
-    /// The revision at which each node's desired state last changed.
-    told: BTreeMap<NodeId, Revision>,
-    /// The same for all nodes that are not in `told`.
-    told_before: Revision,
-    /// Migrations whose guests may still need memory from the source, by source.
-    serving: BTreeSet<(NodeId, MigrationId)>,
-    /// The offline migrations in progress, by VM.
-    offline: BTreeMap<GuestId, MigrationId>,
-    /// Finished migrations, the oldest first.
-    finished_migrations: BTreeSet<(Revision, MigrationId)>,
-    /// Finished operations, the oldest first.
-    finished_operations: BTreeSet<(Revision, OperationId)>,
-}
-
 /// The context in which an entry is applied.
 #[derive(Clone, Copy, Debug)]
 struct Context<'a> {
@@ -144,6 +129,7 @@ struct Context<'a> {
     revision: Revision,
     now: Timestamp,
     actor: &'a str,
+    identity: Option<IdentityId>,
 }
 
 impl State {
@@ -173,16 +159,7 @@ impl State {
             baselines: BTreeMap::new(),
             last_baseline: BaselineId::new(0),
             journal: Journal::new(Revision::new(0)),
-            index: Index {
-                inventory: Inventory::new(&settings),
-                residents: BTreeMap::new(),
-                told: BTreeMap::new(),
-                told_before: Revision::new(0),
-                serving: BTreeSet::new(),
-                offline: BTreeMap::new(),
-                finished_migrations: BTreeSet::new(),
-                finished_operations: BTreeSet::new(),
-            },
+            index: Index::empty(&settings, Revision::new(0)),
             settings,
         }
     }
@@ -215,7 +192,9 @@ impl State {
             revision: self.revision.next(),
             now: header.now.max(self.now),
             actor: &header.actor,
+            identity: header.identity,
         };
+        self.check_access(&context, &entry.command)?;
         let object = self.apply_command(&context, &entry.command)?;
         self.revision = context.revision;
         self.now = context.now;
@@ -616,68 +595,6 @@ impl State {
             )
         };
         self.operations.iter().filter(running).count()
-    }
-}
-
-impl Index {
-    fn describe(&self) -> Vec<String> {
-        let mut lines = self.inventory.describe();
-        for (node, guests) in &self.residents {
-            lines.push(format!("guests of {node}: {guests:?}"));
-        }
-        lines.push(format!("{:?}", self.serving));
-        lines.push(format!("{:?}", self.offline));
-        lines.push(format!("{:?}", self.finished_migrations));
-        lines.push(format!("{:?}", self.finished_operations));
-        lines
-    }
-
-    fn add_migration(&mut self, migration: &Migration) {
-        if migration.memory_follows {
-            self.serving.insert((migration.source, migration.id));
-        }
-        if migration.phase.is_finished() {
-            let finished = (migration.meta.revision, migration.id);
-            self.finished_migrations.insert(finished);
-        } else if migration.offline {
-            self.offline.insert(migration.guest, migration.id);
-            self.inventory
-                .count_offline_migration([migration.source, migration.target], 1);
-        }
-    }
-
-    fn remove_migration(&mut self, migration: &Migration) {
-        if migration.offline && !migration.phase.is_finished() {
-            self.offline.remove(&migration.guest);
-            self.inventory
-                .count_offline_migration([migration.source, migration.target], -1);
-        }
-        self.serving.remove(&(migration.source, migration.id));
-        let finished = (migration.meta.revision, migration.id);
-        self.finished_migrations.remove(&finished);
-    }
-
-    fn tell(&mut self, node: NodeId, revision: Revision) {
-        self.told.insert(node, revision);
-    }
-
-    fn add_guest(&mut self, guest: &Guest) {
-        self.inventory.add_guest(guest);
-        for node in guest.ownership.hosts() {
-            self.residents.entry(node).or_default().insert(guest.id);
-        }
-    }
-
-    fn remove_guest(&mut self, guest: &Guest) {
-        self.inventory.remove_guest(guest);
-        for node in guest.ownership.hosts() {
-            if let Some(guests) = self.residents.get_mut(&node) {
-                guests.remove(&guest.id);
-                if guests.is_empty() {
-                    self.residents.remove(&node);
-                }
-            }
-        }
     }
 }
 

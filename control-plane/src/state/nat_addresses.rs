@@ -1,6 +1,6 @@
 //! Keeps concurrent requests from giving two VMs one address on a NAT network.
 
-use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachment, ObjectRef};
+use godwit_proto::cluster::{FeatureLevel, GuestTemplate, Network, NetworkAttachment};
 
 use super::{Refusal, State};
 
@@ -36,14 +36,14 @@ impl State {
             // The last two bytes of the MAC address determine the IP address.
             let collides =
                 |other: &NetworkAttachment| other.mac[4..] == nic.mac[4..] && is_nat(other);
-            if let Some(holder) = self
+            if self
                 .guests()
-                .find(|vm| vm.template.networks.iter().any(collides))
+                .any(|vm| vm.template.networks.iter().any(collides))
             {
-                let holder = self.called(ObjectRef::Guest(holder.id));
+                // The VM is not named, because it may be in another project.
                 return Err(Refusal::invalid(
                     format!("the address of NIC {}", nic.id),
-                    format!("was just assigned to {holder}; try again"),
+                    "was just assigned to another VM; try again",
                 ));
             }
         }

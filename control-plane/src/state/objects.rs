@@ -4,7 +4,6 @@ use std::any::Any;
 
 use godwit_proto::api::Resource;
 use godwit_proto::cluster::{EventKind, Object, ObjectRef};
-use godwit_proto::codes::CodedError;
 
 use super::table::{AnyTable, Table};
 use super::{Context, Refusal, State};
@@ -23,19 +22,19 @@ impl State {
         self.table::<T>().iter()
     }
 
-    /// The object that a user means by a name or an ID.
-    ///
-    /// # Errors
-    /// There is no such object.
-    pub fn resolve<T: Object>(&self, name: &str) -> Result<&T, CodedError> {
-        self.table::<T>().resolve(name)
+    /// The object with exactly this stored name.
+    #[must_use]
+    pub fn object_named<T: Object>(&self, name: &str) -> Option<&T> {
+        self.table::<T>().by_name(name)
     }
 
-    /// As [`State::resolve`], for a kind as the API names it (`guest`); `None` if there is no such kind.
+    /// The project of an object; `None` if it belongs to the cluster, or does not exist.
     #[must_use]
-    pub fn resolve_any(&self, kind: &str, name: &str) -> Option<Result<ObjectRef, CodedError>> {
-        let table = self.tables().find(|it| it.definition().kind == kind)?;
-        Some(table.resolve_reference(name))
+    pub fn project_of(&self, object: ObjectRef) -> Option<&str> {
+        let kind = object.kind();
+        self.tables()
+            .find(|table| table.definition().kind == kind)?
+            .project_of(object)
     }
 
     /// The plural name, the number of objects and the limit of each kind.

@@ -36,6 +36,7 @@ impl State {
         now: Timestamp,
     ) -> Result<(), Refusal> {
         let context = &Context {
+            identity: None,
             revision: Revision::new(skip(self.revision.get(), REVISIONS_PER_SECOND, now)),
             now: now.max(self.now),
             actor: "recovery",

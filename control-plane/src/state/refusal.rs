@@ -224,6 +224,47 @@ pub enum Refusal {
         /// The cause.
         reason: String,
     },
+    /// The project does not exist.
+    #[error("project {name:?} not found")]
+    NoProject {
+        /// Its name.
+        name: String,
+    },
+    /// The entry's identity is unknown, revoked or expired.
+    #[error("the credential {0}")]
+    Unauthenticated(&'static str),
+    /// The roles of the entry's identity do not allow the command.
+    #[error("permission denied: {action} requires the role {needed}")]
+    Denied {
+        /// What was attempted.
+        action: &'static str,
+        /// The role and where it is needed, as a phrase.
+        needed: String,
+    },
+    /// The command would exceed a quota.
+    #[error(
+        "project {project} would exceed its quota: it uses {used} of {limit} {what}, and this needs {more} more"
+    )]
+    Quota {
+        /// The project's name.
+        project: String,
+        /// What the quota limits, with its unit.
+        what: &'static str,
+        /// The amount in use.
+        used: u64,
+        /// The quota.
+        limit: u64,
+        /// The amount that the command adds.
+        more: u64,
+    },
+    /// The state of an identity or a project does not allow the command.
+    #[error("{message}")]
+    Access {
+        /// What is wrong.
+        message: String,
+        /// What to do about it.
+        fix: &'static str,
+    },
     /// The idempotency key was used for another request.
     #[error("the idempotency key was already used for a different request")]
     KeyReused,
@@ -241,7 +282,10 @@ impl Refusal {
     #[must_use]
     pub const fn code(&self) -> ErrorCode {
         match self {
-            Self::NotFound { .. } => ErrorCode::NotFound,
+            Self::NotFound { .. } | Self::NoProject { .. } => ErrorCode::NotFound,
+            Self::Unauthenticated(_) => ErrorCode::Unauthenticated,
+            Self::Denied { .. } => ErrorCode::Denied,
+            Self::Quota { .. } => ErrorCode::QuotaExceeded,
             Self::Exists { .. } | Self::NameTaken { .. } | Self::OtherCertificate { .. } => {
                 ErrorCode::AlreadyExists
             }
@@ -257,6 +301,7 @@ impl Refusal {
             | Self::LastHost { .. }
             | Self::Rebalancing { .. }
             | Self::Unavailable { .. }
+            | Self::Access { .. }
             | Self::OperationEnded => ErrorCode::WrongState,
             Self::StaleEpoch { .. } => ErrorCode::StaleEpoch,
             Self::DoesNotFit { .. } => ErrorCode::Unschedulable,
@@ -307,6 +352,11 @@ impl Refusal {
             }
             Self::LastHost { .. } => "start or add another host first".into(),
             Self::Witness { .. } => "choose another node, or run the command on one; see `godwit node list`".into(),
+            Self::Access { fix, .. } => (*fix).into(),
+            Self::NoProject { .. } => "`godwit project list` shows the projects".into(),
+            Self::Unauthenticated(_) => "ask an administrator for a new one (`godwit identity create`)".into(),
+            Self::Denied { .. } => "`godwit whoami` shows your roles".into(),
+            Self::Quota { .. } => "delete or shrink something, or ask an administrator to raise the quota with `godwit project set`".into(),
             Self::KeyReused => "use a new key for each request".into(),
             _ => return None,
         })

@@ -16,6 +16,11 @@ impl State {
     pub fn check_growth(&self, volume: &Volume, size_bytes: u64) -> Result<(), Refusal> {
         let is_rbd = self.pools.want(volume.pool)?.kind == PoolKind::Rbd;
         check_size(volume, is_rbd, size_bytes)?;
+        let more = size_bytes.saturating_sub(volume.size_bytes);
+        self.check_quota(
+            &volume.meta.name,
+            godwit_proto::cluster::Resources::disk(more),
+        )?;
         let guest = volume.attached.and_then(|guest| self.guest(guest));
         // An RBD image grows only when it is attached.
         if let Some(guest) = guest.filter(|guest| is_rbd && guest.ownership.owner != Owner::Nobody)

@@ -1,9 +1,9 @@
 //! Commands that concern pools, volumes, networks and placement rules.
 
 use godwit_proto::cluster::{
-    BackupSchedule, BackupTarget, EventKind, Job, Labels, Meta, Network, Node, ObjectRef,
-    PlacementRule, Pool, PoolKind, Rebalance, Replication, ResourceCommand, RuleKind, Strength,
-    VmSnapshot, Volume,
+    BackupSchedule, BackupTarget, EventKind, Identity, Job, Labels, Meta, Network, Node, ObjectRef,
+    PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand, Resources,
+    RuleKind, Strength, VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -20,6 +20,8 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
         Box::new(Table::<BackupSchedule>::new()),
         Box::new(Table::<VmSnapshot>::new()),
         Box::new(Table::<Job>::new()),
+        Box::new(Table::<Project>::new()),
+        Box::new(Table::<Identity>::new()),
     ]
 }
 
@@ -28,7 +30,7 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
 /// # Errors
 /// A name that every cluster would refuse.
 pub fn check_volume_name(name: &str) -> Result<(), CodedError> {
-    check::name("volume name", name).map_err(|refusal| refusal.to_coded_error())
+    check::name_in_project("volume name", name).map_err(|refusal| refusal.to_coded_error())
 }
 
 impl State {
@@ -164,8 +166,9 @@ impl State {
     /// The refusal of [`ResourceCommand::CreateVolume`].
     pub fn check_new_volume(&self, volume: &Volume) -> Result<(), Refusal> {
         let name = &volume.meta.name;
-        check::name("volume name", name)?;
+        check::name_in_project("volume name", name)?;
         self.volumes.check_new(volume.id, name)?;
+        self.check_quota(name, Resources::disk(volume.size_bytes))?;
         if volume.size_bytes == 0 || !volume.size_bytes.is_multiple_of(512) {
             return Err(Refusal::invalid(
                 "size",

@@ -4,7 +4,7 @@
 //! megabyte. The first chunk starts with a [`StateHeader`]. The same state has the same chunks on
 //! every member. Derived data (the inventory, indexes) is not included; it is rebuilt.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -18,7 +18,6 @@ use godwit_proto::record::{Kind, RawRecord, Record, RecordError, RecordReader, R
 use super::journal::Journal;
 use super::table::{AnyTable, Table};
 use super::{Index, State};
-use crate::scheduler::Inventory;
 
 /// The number of records in a chunk.
 const CHUNK_RECORDS: usize = 1024;
@@ -543,40 +542,4 @@ fn check_references(state: &State) -> Result<(), RestoreError> {
         ));
     }
     Ok(())
-}
-
-impl Index {
-    /// Derives the index from the rest of the state.
-    pub(super) fn build(state: &State) -> Self {
-        let mut index = Self {
-            inventory: Inventory::new(state.settings()),
-            residents: BTreeMap::new(),
-            told: BTreeMap::new(),
-            told_before: state.revision(),
-            serving: BTreeSet::new(),
-            offline: BTreeMap::new(),
-            finished_migrations: BTreeSet::new(),
-            finished_operations: BTreeSet::new(),
-        };
-        for node in state.nodes() {
-            index.inventory.set_node(node, std::iter::empty());
-        }
-        for baseline in state.baselines() {
-            index.inventory.add_baseline(baseline, state.nodes());
-        }
-        for rule in state.rules() {
-            index.inventory.add_rule(rule, std::iter::empty());
-        }
-        for guest in state.guests() {
-            index.add_guest(guest);
-        }
-        for migration in state.migrations() {
-            index.add_migration(migration);
-        }
-        for operation in state.operations().filter(|o| o.state.is_finished()) {
-            let finished = (operation.meta.revision, operation.id);
-            index.finished_operations.insert(finished);
-        }
-        index
-    }
 }

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use godwit_proto::api::Resource;
-use godwit_proto::cluster::{Meta, Object, ObjectRef};
+use godwit_proto::cluster::{Meta, Object, ObjectRef, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::Revision;
 use godwit_proto::record::{Kind, RawRecord, RecordError};
@@ -44,17 +44,6 @@ impl<T: Object> Table<T> {
         }
         let named = self.iter().filter(|object| object.meta().name == name);
         named.max_by_key(|object| object.meta().created)
-    }
-
-    /// The object that a user means by a name or an ID.
-    pub(super) fn resolve(&self, name: &str) -> Result<&T, CodedError> {
-        // A name may look like an ID. The ID takes precedence, because it never changes.
-        let by_id = name.parse().ok().and_then(|id| self.find(id));
-        by_id.or_else(|| self.by_name(name)).ok_or_else(|| {
-            let name: String = name.chars().take(MAX_QUOTED).collect();
-            let message = format!("{} {name:?} not found", T::Document::NOUN);
-            CodedError::new(ErrorCode::NotFound, message)
-        })
     }
 
     /// The object, or the refusal for a command that names it.
@@ -123,9 +112,32 @@ impl<T: Object> Table<T> {
         self.objects.values().map(|object| &**object)
     }
 
+    /// The objects of one project, in any order. It needs [`Object::UNIQUE_NAMES`].
+    pub(super) fn in_project<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a T> {
+        // `0` follows `/`. The names in `default` have no common prefix.
+        let names = match project {
+            project_name::DEFAULT => self.names.range::<String, _>(..),
+            _ => self
+                .names
+                .range(format!("{project}/")..format!("{project}0")),
+        };
+        let objects = names.filter_map(|(_, id)| self.find(*id));
+        objects.filter(move |object| object.project() == Some(project))
+    }
+
     pub(super) fn len(&self) -> usize {
         self.objects.len()
     }
+}
+
+/// The error for a name or an ID that a user has written.
+#[must_use]
+pub fn not_found<T: Object>(name: &str) -> CodedError {
+    let name: String = name.chars().take(MAX_QUOTED).collect();
+    CodedError::new(
+        ErrorCode::NotFound,
+        format!("{} {name:?} not found", T::Document::NOUN),
+    )
 }
 
 /// The constants of an [`Object`], for code that handles all kinds.
@@ -147,8 +159,8 @@ pub(super) trait AnyTable: Any + Debug + Send + Sync {
     /// The name of an object, if it is in this table.
     fn name_of(&self, object: ObjectRef) -> Option<&str>;
 
-    /// As [`Table::resolve`].
-    fn resolve_reference(&self, name: &str) -> Result<ObjectRef, CodedError>;
+    /// As [`Object::project`], if the object is in this table.
+    fn project_of(&self, object: ObjectRef) -> Option<&str>;
 
     /// All objects by ID, shared with the table.
     fn freeze(&self) -> Box<dyn FrozenTable>;
@@ -178,8 +190,8 @@ impl<T: Object> AnyTable for Table<T> {
         Some(&self.find(object.id_of::<T>()?)?.meta().name)
     }
 
-    fn resolve_reference(&self, name: &str) -> Result<ObjectRef, CodedError> {
-        Ok(T::REFERENCE(self.resolve(name)?.id()))
+    fn project_of(&self, object: ObjectRef) -> Option<&str> {
+        self.find(object.id_of::<T>()?)?.project()
     }
 
     fn freeze(&self) -> Box<dyn FrozenTable> {

@@ -1,6 +1,6 @@
 //! Prepares the files of a volume for a start or a migration. The caller [reconciles](super::reconcile()) them first.
 
-use godwit_proto::cluster::{Migration, MigrationPhase, Volume};
+use godwit_proto::cluster::{Migration, MigrationPhase, Volume, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, MigrationId, NodeId};
 
@@ -98,6 +98,12 @@ pub fn before_boot(
     let found_bytes = files.main.map_or(0, |main| main.size_bytes);
     if found_bytes < volume.size_bytes && !may_be_created_blank(volume, epoch) {
         return Err(VolumeError::Missing);
+    }
+    // The file grows before the commit, which a quota may reject. Files in `default` may have been enlarged by hand.
+    if found_bytes > volume.size_bytes
+        && project_name::project(&volume.meta.name) != project_name::DEFAULT
+    {
+        return Err(VolumeError::Larger(found_bytes));
     }
     // An operator may have given a blank volume a smaller image.
     let create = (found_bytes < volume.size_bytes).then(|| FileOp::Create {

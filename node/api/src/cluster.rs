@@ -4,11 +4,14 @@ use std::pin::Pin;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CephAccess, GuestUsage, History, HostUsage, NodeUsage, SerialLog, Standing,
+    AuditPage, AuditQuery, AuditRecord, CephAccess, GuestUsage, History, HostUsage, NodeUsage,
+    SerialLog, Standing,
 };
 use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::CodedError;
-use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
+use godwit_proto::id::{
+    Epoch, GuestId, IdentityId, MigrationId, NodeId, PoolId, RequestId, Revision,
+};
 use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -35,6 +38,7 @@ pub trait Cluster: Images + super::Backups {
         &self,
         command: Command,
         actor: String,
+        identity: Option<IdentityId>,
         request: Option<RequestId>,
     ) -> BoxFuture<'_, Result<Applied, CodedError>>;
 
@@ -141,6 +145,15 @@ pub trait Cluster: Images + super::Backups {
         guest: GuestId,
         which: ConsoleKind,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, CodedError>>;
+
+    /// The SHA-256 of the cluster's CA certificate.
+    fn authority(&self) -> [u8; 32];
+
+    /// Appends a record to this node's audit log, with this node's name in `node`. Does not wait.
+    fn audit(&self, record: AuditRecord);
+
+    /// The records of all nodes that `query` selects.
+    fn read_audit(&self, query: AuditQuery) -> BoxFuture<'_, AuditPage>;
 
     /// Adds the daemon's own metrics to those of the API; called once.
     fn register_metrics(&self, registry: &mut Registry);

@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::Resource;
 use godwit_proto::cluster::{Applied, Command, Object};
 use godwit_proto::codes::CodedError;
@@ -14,15 +13,21 @@ use super::idempotency::Requester;
 use super::list::ListQuery;
 use super::openapi::{Routes, changes, lists, shows};
 use super::service::{Api, Decision, ReadQuery};
+use crate::access::Scoped;
 
 /// A kind of object that the API serves.
 pub(super) trait Collection: Object<Document: JsonSchema + Send> {
     /// The object as the API shows it.
-    fn view(&self, state: &State) -> Self::Document;
+    fn view(&self, state: &Scoped<'_>) -> Self::Document;
 
     /// The object that a path names.
-    fn find<'a>(state: &'a State, name: &str) -> Result<&'a Self, CodedError> {
+    fn find<'a>(state: &'a Scoped<'_>, name: &str) -> Result<&'a Self, CodedError> {
         state.resolve(name)
+    }
+
+    /// The objects of its list, by ID.
+    fn all<'a>(state: &'a Scoped<'_>) -> impl Iterator<Item = &'a Self> {
+        state.visible::<Self>().map(|object| -> &'a Self { object })
     }
 }
 
@@ -72,9 +77,9 @@ impl Api {
         &self,
         status: StatusCode,
         applied: Applied,
-        warnings: impl FnOnce(&State, &T) -> Vec<String>,
+        warnings: impl FnOnce(&Scoped<'_>, &T) -> Vec<String>,
     ) -> Response {
-        let view = |state: &State| {
+        let view = |state: &Scoped<'_>| {
             let object = state.object::<T>(applied.object.id_of::<T>()?)?;
             Some((object.view(state), warnings(state, object)))
         };
@@ -88,7 +93,7 @@ async fn list<T: Collection>(
 ) -> Result<Response, ApiError> {
     query.without_node()?;
     api.list::<T::Id, T::Document>(&query, |state, part| {
-        Ok(part.take(state.objects::<T>(), |object| object.view(state)))
+        Ok(part.take(T::all(state), |object| object.view(state)))
     })
     .await
 }
@@ -109,7 +114,7 @@ async fn delete<T: Deletable>(
     _: NoQuery,
     _: NoBody,
 ) -> Result<Response, ApiError> {
-    let decide = |state: &State| Ok(Decision::again(T::find(state, &name)?.delete_command()));
+    let decide = |state: &Scoped<'_>| Ok(Decision::again(T::find(state, &name)?.delete_command()));
     let applied = api.commit(&requester.request(&()), 0, decide).await?;
     Ok(api.written_object::<T>(StatusCode::OK, applied).await)
 }

@@ -8,6 +8,7 @@ use axum::http::request::Parts;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::sync::watch;
 
+use super::access::Access;
 use super::error::ApiError;
 use super::serve::connection_limit::Slot;
 
@@ -16,8 +17,34 @@ use super::serve::connection_limit::Slot;
 pub struct Caller {
     /// A name for people, as in `root` or `uid 1000`.
     pub name: String,
-    /// The certificate that the caller has shown, if it came over TLS.
-    pub certificate: Option<Certificate>,
+    /// Its IP address and port, or `local`.
+    pub source: String,
+    /// What the connection proves about it.
+    pub proof: Proof,
+}
+
+impl Caller {
+    /// A caller that has reached a socket which needs no credential.
+    pub(super) fn trusted(name: impl Into<String>, source: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            source: source.into(),
+            proof: Proof::Trusted,
+        }
+    }
+}
+
+/// What a connection proves about its caller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Proof {
+    /// It may open the socket.
+    Trusted,
+    /// Nothing, so each request needs a token.
+    Nothing,
+    /// It has a certificate from `godwit cluster client`.
+    Client(Certificate),
+    /// It has the certificate of an identity, with this SHA-256.
+    Certificate([u8; 32]),
 }
 
 /// The certificate of a client of the API.
@@ -38,6 +65,8 @@ pub struct Connection {
     /// Becomes true when the server stops.
     stopping: Option<watch::Receiver<bool>>,
     slot: Option<Arc<Slot>>,
+    /// The rights with which the request was admitted.
+    pub(super) access: Option<Arc<Access>>,
 }
 
 impl Connection {
@@ -46,6 +75,7 @@ impl Connection {
             caller,
             stopping: Some(stopping),
             slot: Some(slot),
+            access: None,
         }
     }
 
@@ -57,7 +87,13 @@ impl Connection {
 
     /// Counts the connection as a stream, which a watch or a console is. An error if there are too many.
     pub(super) fn stream(&self) -> Result<(), ApiError> {
-        let counted = self.slot.as_ref().map_or(Ok(()), |slot| slot.stream());
+        // Its administrators can create more identities, so the share is that of a project.
+        let member = self.access.as_ref().filter(|access| access.is_member());
+        let project = member.and_then(|access| access.grants.first()?.project.as_deref());
+        let counted = self
+            .slot
+            .as_ref()
+            .map_or(Ok(()), |slot| slot.stream(project));
         counted.map_err(|most| {
             let message = format!("limit of {most} open watches and consoles reached");
             let error = CodedError::new(ErrorCode::Busy, message)
@@ -66,12 +102,21 @@ impl Connection {
         })
     }
 
-    /// Waits until the server stops.
+    /// Waits until the server stops, or the caller loses the rights with which it was admitted.
     pub async fn stopped(&mut self) {
-        match &mut self.stopping {
-            // A server that was dropped has stopped.
-            Some(stopping) => drop(stopping.wait_for(|stopping| *stopping).await),
-            None => std::future::pending().await,
+        let server = async {
+            match &mut self.stopping {
+                // A server that was dropped has stopped.
+                Some(stopping) => drop(stopping.wait_for(|stopping| *stopping).await),
+                None => std::future::pending().await,
+            }
+        };
+        match &self.access {
+            Some(access) => tokio::select! {
+                () = server => {}
+                () = access.lost() => {}
+            },
+            None => server.await,
         }
     }
 }
@@ -83,12 +128,10 @@ impl<S: Sync> FromRequestParts<S> for Connection {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
         let connection = parts.extensions.get::<Self>().cloned();
         Ok(connection.unwrap_or_else(|| Self {
-            caller: Caller {
-                name: "internal".into(),
-                certificate: None,
-            },
+            caller: Caller::trusted("internal", "local"),
             stopping: None,
             slot: None,
+            access: None,
         }))
     }
 }

@@ -4,9 +4,10 @@
 //! checked against the state -> its node makes the file -> the volume is committed, or the file removed
 //! ```
 
-use godwit_control_plane::state::State;
 use godwit_proto::api::{CreateVolume, Seed};
-use godwit_proto::cluster::{Applied, Image, Meta, ObjectRef, Pool, PoolKind, Volume};
+use godwit_proto::cluster::{
+    Applied, Image, Meta, ObjectRef, Pool, PoolKind, Volume, project_name,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
 use godwit_proto::peer::{NewVolume, VolumeSource};
@@ -15,6 +16,7 @@ use godwit_system::size::bytes;
 use super::images::has_created;
 use super::service::Api;
 use super::{find, pool_space};
+use crate::access::Scoped;
 
 /// The size of a volume is a multiple of this many bytes.
 const SECTOR: u64 = 512;
@@ -60,7 +62,7 @@ impl Content {
 }
 
 fn plan(
-    state: &State,
+    state: &Scoped<'_>,
     here: NodeId,
     id: VolumeId,
     request: &mut CreateVolume,
@@ -86,7 +88,10 @@ fn plan(
         }
         (None, Some(seed)) if request.size_bytes == 0 => {
             seed.check_level(state.feature_level())?;
-            let hostname = seed.hostname.clone().or_else(|| Some(request.name.clone()));
+            let hostname = seed
+                .hostname
+                .clone()
+                .or_else(|| Some(project_name::local(&request.name).into()));
             VolumeSource::Seed(Seed {
                 hostname,
                 ..seed.clone()

@@ -10,6 +10,7 @@ use godwit_proto::device::Queues;
 use godwit_proto::id::{GuestId, VolumeId};
 
 use super::{placing, view};
+use crate::access::Scoped;
 
 /// The name of a disk's file in a backup.
 #[must_use]
@@ -99,7 +100,7 @@ pub(super) fn remove_identity(request: &mut CreateGuest) {
 
 /// The VM of `request`, whose volumes a job has yet to create.
 pub(super) fn without_volumes(
-    state: &State,
+    state: &Scoped<'_>,
     request: &CreateGuest,
     id: GuestId,
 ) -> Result<NewGuest, CodedError> {

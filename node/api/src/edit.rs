@@ -12,6 +12,7 @@ use godwit_proto::id::Revision;
 
 use super::find;
 use super::service::Decision;
+use crate::access::Scoped;
 
 /// An edit of a running or stopped VM. It fails with a conflict if the VM changes before it is applied.
 pub(super) struct Edit<'a> {
@@ -24,7 +25,7 @@ pub(super) struct Edit<'a> {
 }
 
 impl<'a> Edit<'a> {
-    pub(super) fn of(state: &'a State, name: &str) -> Result<Self, CodedError> {
+    pub(super) fn of(state: &'a Scoped<'_>, name: &str) -> Result<Self, CodedError> {
         let guest = find::guest(state, name)?;
         Ok(Self {
             state,

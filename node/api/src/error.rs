@@ -49,6 +49,12 @@ impl IntoResponse for ApiError {
             let headers = response.headers_mut();
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
+        if self.status == StatusCode::UNAUTHORIZED {
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response.extensions_mut().insert::<CodedError>(*self.error);
         response
     }
 }
@@ -82,7 +88,11 @@ pub(super) const fn status_of(code: ErrorCode) -> StatusCode {
         | ErrorCode::CpuIncompatible
         | ErrorCode::DeviceIncompatible => StatusCode::UNPROCESSABLE_ENTITY,
         ErrorCode::MigrationLimit => StatusCode::TOO_MANY_REQUESTS,
-        ErrorCode::TokenInvalid | ErrorCode::CertificateInvalid => StatusCode::FORBIDDEN,
+        ErrorCode::Unauthenticated => StatusCode::UNAUTHORIZED,
+        ErrorCode::TokenInvalid
+        | ErrorCode::CertificateInvalid
+        | ErrorCode::Denied
+        | ErrorCode::QuotaExceeded => StatusCode::FORBIDDEN,
         ErrorCode::NoQuorum | ErrorCode::NoDaemon | ErrorCode::NoLease | ErrorCode::Busy => {
             StatusCode::SERVICE_UNAVAILABLE
         }

@@ -2,21 +2,31 @@
 
 use std::collections::BTreeSet;
 
-use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Event, Guest, Migration, Node, ObjectRef};
+use godwit_control_plane::state::{State, not_found};
+use godwit_proto::api::Resource;
+use godwit_proto::cluster::{self, Event, Guest, Migration, Node, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
 
-pub(super) fn guest<'a>(state: &'a State, name: &str) -> Result<&'a Guest, CodedError> {
+use crate::access::Scoped;
+use crate::collection::Collection;
+
+pub(super) fn guest<'a>(state: &'a Scoped<'_>, name: &str) -> Result<&'a Guest, CodedError> {
     state.resolve(name)
 }
 
 pub(super) fn node<'a>(state: &'a State, name: &str) -> Result<&'a Node, CodedError> {
-    state.resolve(name)
+    let by_id = name.parse().ok().and_then(|id| state.node(id));
+    by_id
+        .or_else(|| state.node_named(name))
+        .ok_or_else(|| not_found::<Node>(name))
 }
 
 /// A migration; the latest if several have the name. Otherwise the latest migration of the VM with that name or ID.
-pub(super) fn migration<'a>(state: &'a State, name: &str) -> Result<&'a Migration, CodedError> {
+pub(super) fn migration<'a>(
+    state: &'a Scoped<'_>,
+    name: &str,
+) -> Result<&'a Migration, CodedError> {
     state.resolve(name).or_else(|missing| {
         let guest = guest(state, name).ok().map(|guest| guest.id);
         let of_guest = state.migrations().filter(|m| Some(m.guest) == guest);
@@ -36,7 +46,7 @@ pub(super) fn node_or_admitted(state: &State, name: &str) -> Result<NodeId, Code
 /// Tells which events are about an object: any by its id, or by kind and name as in `guest/web`. Events of a guest include
 /// those of its migrations.
 pub(super) fn events_about(
-    state: &State,
+    state: &Scoped<'_>,
     name: &str,
 ) -> Result<impl Fn(&Event) -> bool, CodedError> {
     let id = match name.split_once('/') {
@@ -44,10 +54,7 @@ pub(super) fn events_about(
         None => name.to_owned(),
         Some(("vm", name)) => guest(state, name)?.id.to_string(),
         Some(("migration", name)) => migration(state, name)?.id.to_string(),
-        Some((kind, name)) => {
-            let object = state.resolve_any(kind, name).transpose()?;
-            object.and_then(ObjectRef::id).unwrap_or_default()
-        }
+        Some((kind, name)) => id_of(state, kind, name).transpose()?.unwrap_or_default(),
     };
     if id.parse::<GuestId>().is_err() {
         let text = "object must be an ID or KIND/NAME, such as guest/web";
@@ -59,4 +66,34 @@ pub(super) fn events_about(
         ObjectRef::Migration(migration) if moves.contains(&migration) => true,
         object => object.id().as_deref() == Some(&id),
     })
+}
+
+/// The ID of an object of a kind as the API names it; `None` if there is no such kind.
+fn id_of(state: &Scoped<'_>, kind: &str, name: &str) -> Option<Result<String, CodedError>> {
+    fn of<T: Collection>(
+        state: &Scoped<'_>,
+        kind: &str,
+        name: &str,
+    ) -> Option<Result<String, CodedError>> {
+        (kind == T::Document::KIND)
+            .then(|| T::find(state, name).map(|object| object.id().to_string()))
+    }
+    let kinds = [
+        of::<Guest>,
+        of::<Node>,
+        of::<cluster::Pool>,
+        of::<cluster::Volume>,
+        of::<cluster::Image>,
+        of::<cluster::Network>,
+        of::<cluster::PlacementRule>,
+        of::<cluster::Operation>,
+        of::<cluster::Rebalance>,
+        of::<cluster::Job>,
+        of::<cluster::VmSnapshot>,
+        of::<cluster::BackupTarget>,
+        of::<cluster::BackupSchedule>,
+        of::<cluster::Identity>,
+        of::<cluster::Project>,
+    ];
+    kinds.into_iter().find_map(|find| find(state, kind, name))
 }

@@ -24,6 +24,7 @@ use godwit_proto::id::RequestId;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::access::Access;
 use super::connection::Connection;
 use super::error::ApiError;
 
@@ -45,11 +46,16 @@ impl<S: Sync> FromRequestParts<S> for Requester {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Ok(connection) = Connection::from_request_parts(parts, state).await;
+        let access = connection.access.as_deref();
         let key = match parts.headers.get(IDEMPOTENCY_KEY) {
             None => None,
             Some(value) => match value.as_bytes() {
                 key if (1..=MAX_KEY_BYTES).contains(&key.len()) && value.to_str().is_ok() => {
-                    Some(xxh3_64(key))
+                    // No caller can replay the request of another identity, or use up its keys.
+                    let identity = access.and_then(Access::identity);
+                    Some(xxh3_64(
+                        &[identity.as_ref().map_or(&[][..], |id| id.as_bytes()), key].concat(),
+                    ))
                 }
                 _ => {
                     return Err(ApiError::invalid(format!(
@@ -59,8 +65,11 @@ impl<S: Sync> FromRequestParts<S> for Requester {
             },
         };
         Ok(Self {
-            name: connection.caller.name,
-            target: format!("{} {}", parts.method, parts.uri),
+            name: connection.caller.name.clone(),
+            target: match access.and_then(|access| access.project.as_ref()) {
+                Some(project) => format!("{} {} in {project}", parts.method, parts.uri),
+                None => format!("{} {}", parts.method, parts.uri),
+            },
             key,
         })
     }

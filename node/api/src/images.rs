@@ -68,6 +68,9 @@ pub(super) fn has_created(
             | ErrorCode::LimitReached
             | ErrorCode::RequestInvalid
             | ErrorCode::KeyReused
+            | ErrorCode::Unauthenticated
+            | ErrorCode::Denied
+            | ErrorCode::QuotaExceeded
             | ErrorCode::Unschedulable
             | ErrorCode::FeatureLevel
     );

@@ -7,6 +7,8 @@
 //!                                              '-> view: the object as JSON
 //! ```
 //!
+//! `access` authenticates each request, checks its role and audits it. A route sees the state only as its caller may.
+//!
 //! `route_table` is also the source of the OpenAPI document. `collection` has the routes that all kinds of objects share.
 //!
 //! The API makes no decisions of its own: the scheduler places guests, and the state machine checks
@@ -18,6 +20,7 @@
 //! API panic. An error names the field that is wrong, and has a code and a fix. The rules are
 //! numbered in `docs/spec/api.md`.
 
+mod access;
 mod backups;
 mod cluster;
 mod collection;
@@ -66,7 +69,7 @@ mod write_timeout;
 
 pub use backups::Backups;
 pub use cluster::{BoxFuture, Cluster, ClusterStatus, Stream};
-pub use connection::{Caller, Connection};
+pub use connection::{Caller, Certificate, Connection, Proof};
 pub use definition::{definition, disk_file_name};
 pub use error::ApiError;
 pub use images::{Bytes, Images};

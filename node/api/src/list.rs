@@ -4,7 +4,6 @@ use std::str::FromStr;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::Page;
 use godwit_proto::cluster::{Labels, Object};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -14,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::error::ApiError;
 use super::response::{as_of, json};
 use super::service::Api;
+use crate::access::Scoped;
 
 /// The most objects on a page.
 const MAX_ITEMS: usize = 1000;
@@ -107,7 +107,7 @@ impl Api {
     pub(super) async fn list<I: FromStr, V: Serialize>(
         &self,
         query: &ListQuery,
-        take: impl FnOnce(&State, &Part<I>) -> Result<(Vec<V>, Option<String>), CodedError>,
+        take: impl FnOnce(&Scoped<'_>, &Part<I>) -> Result<(Vec<V>, Option<String>), CodedError>,
     ) -> Result<Response, ApiError> {
         let part = query.part()?;
         self.refresh(query.stale).await?;

@@ -85,8 +85,9 @@ impl Metrics {
 
     /// Notes when the certificate of a caller ends, if the connection has shown one.
     pub(super) fn called_over(&self, connection: Option<&Connection>) {
-        let certificate = connection.and_then(|connection| connection.caller.certificate.as_ref());
-        if let Some(certificate) = certificate {
+        if let Some(super::connection::Proof::Client(certificate)) =
+            connection.map(|connection| &connection.caller.proof)
+        {
             self.certificates.shown(certificate);
         }
     }

@@ -72,10 +72,10 @@ impl Accept for MonitoringSocket {
 
     async fn accept(&mut self) -> io::Result<Self::Handshake> {
         let (stream, address) = self.0.accept().await?;
-        let caller = Caller {
-            name: format!("monitoring at {}", address.ip()),
-            certificate: None,
-        };
+        let caller = Caller::trusted(
+            format!("monitoring at {}", address.ip()),
+            address.to_string(),
+        );
         Ok(ready(Ok((stream, caller))))
     }
 }

@@ -1,8 +1,8 @@
 //! The addresses and filters of a VM's NICs.
 
+use crate::access::Scoped;
 use std::collections::BTreeSet;
 
-use godwit_control_plane::state::State;
 use godwit_network::Range;
 use godwit_proto::api::{NewNetworkCard, SetNic};
 use godwit_proto::cluster::{FeatureLevel, Network, NetworkAttachment, NicFilter};
@@ -12,7 +12,7 @@ use godwit_system::random;
 
 /// NIC number `index` of a new VM that already has the NICs in `others`.
 pub(super) fn attach(
-    state: &State,
+    state: &Scoped<'_>,
     index: u32,
     card: &NewNetworkCard,
     others: &[NetworkAttachment],
@@ -23,7 +23,7 @@ pub(super) fn attach(
 
 /// A new NIC of an existing VM.
 pub(super) fn add(
-    state: &State,
+    state: &Scoped<'_>,
     id: String,
     card: &NewNetworkCard,
 ) -> Result<NetworkAttachment, CodedError> {
@@ -32,7 +32,7 @@ pub(super) fn add(
 
 /// `field` is the name of the MAC address in errors.
 fn build(
-    state: &State,
+    state: &Scoped<'_>,
     id: String,
     field: &str,
     card: &NewNetworkCard,
@@ -95,7 +95,7 @@ fn build(
 
 /// Applies `request` to the one of `nics` that it names.
 pub(super) fn change(
-    state: &State,
+    state: &Scoped<'_>,
     nics: &mut [NetworkAttachment],
     request: &SetNic,
 ) -> Result<(), CodedError> {
@@ -109,7 +109,7 @@ pub(super) fn change(
     check_filter(state, nic)
 }
 
-fn check_filter(state: &State, nic: &NetworkAttachment) -> Result<(), CodedError> {
+fn check_filter(state: &Scoped<'_>, nic: &NetworkAttachment) -> Result<(), CodedError> {
     if nic.filter.host_isolation && !is_nat(state, nic.network) {
         let text = format!("NIC {}: host isolation requires a NAT network", nic.id);
         return Err(invalid(text)
@@ -137,7 +137,7 @@ fn fixed_number(range: Range, address: &str, taken: &BTreeSet<u16>) -> Result<u1
     }
 }
 
-fn is_nat(state: &State, network: NetworkId) -> bool {
+fn is_nat(state: &Scoped<'_>, network: NetworkId) -> bool {
     state
         .network(network)
         .is_some_and(|network| network.bridge == godwit_network::BRIDGE)
@@ -153,7 +153,7 @@ const fn number_of(mac: [u8; 6]) -> u16 {
 }
 
 /// The numbers of the NICs on all NAT networks, which share one subnet, with those in `more`.
-fn numbers(state: &State, more: &[NetworkAttachment]) -> BTreeSet<u16> {
+fn numbers(state: &Scoped<'_>, more: &[NetworkAttachment]) -> BTreeSet<u16> {
     let cards = state.guests().flat_map(|guest| &guest.template.networks);
     let cards = cards.chain(more).filter(|card| is_nat(state, card.network));
     cards.map(|card| number_of(card.mac)).collect()

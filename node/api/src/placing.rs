@@ -8,8 +8,8 @@ use godwit_control_plane::scheduler::{Demand, Inventory, Purpose, Scheduler, Spa
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Boot, CreateGuest, Disk, NewDisk, labels};
 use godwit_proto::cluster::{
-    FeatureLevel, Guest, GuestOptions, GuestTemplate, GuestTuning, NewGuest, Owner, Volume,
-    VolumeAttachment,
+    AccessRole, FeatureLevel, Guest, GuestOptions, GuestTemplate, GuestTuning, NewGuest, Owner,
+    Volume, VolumeAttachment,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::device::{Queues, Slots};
@@ -22,6 +22,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use super::service::Api;
 use super::view::{named_guest, named_node};
 use super::{find, new_hardware, nics};
+use crate::access::Scoped;
 
 const MIB: u64 = 1 << 20;
 /// The least memory of a guest with firmware, bytes.
@@ -161,7 +162,7 @@ pub(super) const fn purpose(guest: &Guest) -> Purpose {
 
 /// Converts a request for a new guest, and finds the objects that it names.
 pub(super) fn new_guest(
-    state: &State,
+    state: &Scoped<'_>,
     request: &CreateGuest,
     id: GuestId,
 ) -> Result<NewGuest, CodedError> {
@@ -172,7 +173,7 @@ pub(super) fn new_guest(
 
 /// As [`new_guest`], with the function that finds a volume.
 pub(super) fn new_guest_with(
-    state: &State,
+    state: &Scoped<'_>,
     request: &CreateGuest,
     id: GuestId,
     volume: impl Fn(&str) -> Result<VolumeId, CodedError>,
@@ -265,6 +266,9 @@ pub(super) async fn boot(api: &Api, request: &CreateGuest) -> Result<(), CodedEr
 /// Refuses a relative path, which would differ between nodes, and a path from which guests may not use files according to
 /// this node. Each node checks the path again before it uses it.
 pub(super) async fn path(api: &Api, field: &str, path: &str) -> Result<(), CodedError> {
+    // The answer would tell which files the host has.
+    api.access
+        .require("using a file of the host", AccessRole::Operator, None)?;
     if !path.starts_with('/') {
         let message = format!("{field} must be an absolute path");
         return Err(CodedError::new(ErrorCode::RequestInvalid, message));

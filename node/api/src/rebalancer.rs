@@ -105,7 +105,7 @@ async fn check(cluster: &Arc<dyn Cluster>) -> Result<(), CodedError> {
     };
     for command in Figures::collect(cluster).await.with(decide).await? {
         cluster
-            .propose(Command::Rebalance(command), ACTOR.into(), None)
+            .propose(Command::Rebalance(command), ACTOR.into(), None, None)
             .await?;
     }
     Ok(())

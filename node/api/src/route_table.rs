@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::State as Of;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use godwit_proto::api::{
@@ -464,7 +463,7 @@ fn of_this_node(routes: Routes) -> Routes {
         )
 }
 
-async fn show_metrics(Of(api): Of<Api>) -> Response {
+async fn show_metrics(api: Api) -> Response {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(header::CONTENT_TYPE, kind)], api.metrics.text()).into_response()
 }

@@ -1,4 +1,4 @@
-//! What all requests pass through: the time limit, the count, and the answer to unknown paths.
+//! What all requests pass through: the time limit, the count, access control, and the answer to unknown paths.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,6 +10,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::access::{Access, Gate, admit};
 use super::cluster::Cluster;
 use super::error::ApiError;
 use super::metrics::Metrics;
@@ -25,6 +26,7 @@ pub fn router(cluster: Arc<dyn Cluster>, options: Options) -> Router {
     let survival = KnownSurvival::default();
     let metrics = Arc::new(Metrics::new(&cluster, survival.clone()));
     let api = Api {
+        access: Arc::new(Access::none(cluster.clone())),
         cluster,
         metrics,
         options,
@@ -37,6 +39,7 @@ pub fn router(cluster: Arc<dyn Cluster>, options: Options) -> Router {
         .into_router()
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
+        .layer(from_fn_with_state(Gate::new(api.cluster.clone()), admit))
         .layer(from_fn_with_state(api.clone(), answer_in_time))
         .with_state(api)
 }

@@ -34,7 +34,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use self::connection_limit::{ConnectionLimit, Slot};
-use super::connection::{Caller, Connection};
+use super::connection::{Caller, Connection, Proof};
 use super::error::ApiError;
 use super::write_timeout::WriteTimeout;
 use godwit_system::log::Gate;
@@ -184,7 +184,8 @@ async fn one<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let slot = Arc::new(slot);
     let connection = Connection::new(caller, stop.clone(), slot.clone());
     let service = service_fn(move |mut request: Request<Incoming>| {
-        let has_place = connection.settle();
+        // A caller with a token keeps its slot once that is verified.
+        let has_place = connection.caller.proof == Proof::Nothing || connection.settle();
         request.extensions_mut().insert(connection.clone());
         let router = TowerToHyperService::new(router.clone());
         async move {

@@ -10,12 +10,13 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{Read, Written};
-use godwit_proto::cluster::{Applied, Command};
+use godwit_proto::cluster::{AccessRole, Applied, Command};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Revision, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::access::{Access, Scoped};
 use super::cluster::Cluster;
 use super::error::ApiError;
 use super::idempotency::ChangeRequest;
@@ -66,14 +67,25 @@ pub(super) struct Api {
     pub(super) turns: Turns,
     pub(super) survival: KnownSurvival,
     pub(super) usage: Arc<UsageReadings>,
+    /// The rights of the request's caller.
+    pub(super) access: Arc<Access>,
 }
 
 /// Lets a handler take the API as an argument.
 impl FromRequestParts<Self> for Api {
     type Rejection = Infallible;
 
-    async fn from_request_parts(_: &mut Parts, api: &Self) -> Result<Self, Infallible> {
-        Ok(api.clone())
+    async fn from_request_parts(parts: &mut Parts, api: &Self) -> Result<Self, Infallible> {
+        // The router's own value has no rights.
+        let access = parts
+            .extensions
+            .get::<Arc<Access>>()
+            .unwrap_or(&api.access)
+            .clone();
+        Ok(Self {
+            access,
+            ..api.clone()
+        })
     }
 }
 
@@ -96,6 +108,18 @@ pub(super) struct ForceQuery {
 }
 
 impl ForceQuery {
+    /// Denies `force` to members of projects, before any part of the request takes effect.
+    pub(super) fn check(self, api: &Api) -> Result<(), CodedError> {
+        match self.force {
+            true => api.access.require(
+                "using the capacity that is reserved for failover",
+                AccessRole::Operator,
+                None,
+            ),
+            false => Ok(()),
+        }
+    }
+
     /// The command as the user wants it.
     pub(super) fn apply(self, command: Command) -> Command {
         match self.force {
@@ -130,15 +154,17 @@ impl Decision {
 }
 
 impl Api {
-    /// Calls `look` with the state of this node's replica.
-    pub(super) fn look<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        self::look(&self.cluster, look)
+    /// Calls `look` with the state of this node's replica, as the caller may see it.
+    pub(super) fn look<R>(&self, look: impl FnOnce(&Scoped<'_>) -> R) -> R {
+        self::look(&self.cluster, |state| {
+            look(&Scoped::new(state, &self.access))
+        })
     }
 
     /// Waits until this node's replica is at least as new as the request, unless old data is
     /// acceptable.
     pub(super) async fn refresh(&self, stale: bool) -> Result<(), CodedError> {
-        match stale {
+        let refreshed = match stale {
             true => Ok(()),
             false => self
                 .cluster
@@ -155,14 +181,16 @@ impl Api {
                     }
                     _ => error,
                 }),
-        }
+        };
+        // The caller was admitted by an older state.
+        refreshed.and_then(|()| self.access.check_current())
     }
 
     /// Responds with one object.
     pub(super) async fn show<T: Serialize>(
         &self,
         query: ReadQuery,
-        find: impl FnOnce(&State) -> Result<T, CodedError>,
+        find: impl FnOnce(&Scoped<'_>) -> Result<T, CodedError>,
     ) -> Result<Response, ApiError> {
         let (revision, object) = self.read(query, find).await?;
         Ok(shown(query, revision, object))
@@ -172,7 +200,7 @@ impl Api {
     pub(super) async fn read<T>(
         &self,
         query: ReadQuery,
-        find: impl FnOnce(&State) -> Result<T, CodedError>,
+        find: impl FnOnce(&Scoped<'_>) -> Result<T, CodedError>,
     ) -> Result<(Revision, T), CodedError> {
         self.refresh(query.stale).await?;
         let (revision, found) = self.look(|state| (state.revision(), find(state)));
@@ -185,7 +213,7 @@ impl Api {
         &self,
         asked: &ChangeRequest,
         step: u8,
-        decide: impl Fn(&State) -> Result<Decision, CodedError>,
+        decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError>,
     ) -> Result<Applied, CodedError> {
         let mut decisions = 0;
         loop {
@@ -193,11 +221,21 @@ impl Api {
             if let Some(applied) = self.look(|state| asked.done(step, state))? {
                 return Ok(applied);
             }
+            self.access.check_current()?;
             let Decision { command, again } = self.look(&decide)?;
             decisions += 1;
             let id = asked.id(step);
-            let refused = match self.cluster.propose(command, asked.actor.clone(), id).await {
-                Ok(applied) => return Ok(applied),
+            // The state checks this again. Here it keeps denied commands out of the log.
+            self.look(|state| state.authorize(&self.access.grants, &command))
+                .map_err(|refusal| refusal.to_coded_error())?;
+            let proposed =
+                self.cluster
+                    .propose(command, asked.actor.clone(), self.access.identity(), id);
+            let refused = match proposed.await {
+                Ok(applied) => {
+                    self.access.committed(applied.revision);
+                    return Ok(applied);
+                }
                 Err(refused) => refused,
             };
             let is_outdated = match refused.code() {
@@ -219,9 +257,9 @@ impl Api {
         &self,
         status: StatusCode,
         applied: Applied,
-        view: impl FnOnce(&State) -> Option<T>,
+        view: impl FnOnce(&Scoped<'_>) -> Option<T>,
     ) -> Response {
-        let view = |state: &State| Some((view(state)?, Vec::new()));
+        let view = |state: &Scoped<'_>| Some((view(state)?, Vec::new()));
         self.written_with_warnings(status, applied, view).await
     }
 
@@ -230,7 +268,7 @@ impl Api {
         &self,
         status: StatusCode,
         applied: Applied,
-        view: impl FnOnce(&State) -> Option<(T, Vec<String>)>,
+        view: impl FnOnce(&Scoped<'_>) -> Option<(T, Vec<String>)>,
     ) -> Response {
         let written = |seen: Option<(T, Vec<String>)>| {
             let (object, warnings) = seen.unzip();
@@ -241,7 +279,10 @@ impl Api {
                     .id()
                     .unwrap_or_else(|| applied.object.kind().into()),
                 object,
-                warnings: warnings.unwrap_or_default(),
+                // Warnings are about the whole cluster, and name the VMs of any project.
+                warnings: warnings
+                    .filter(|_| !self.access.is_member())
+                    .unwrap_or_default(),
             }
         };
         if !self.has_applied(applied.revision).await {

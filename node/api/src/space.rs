@@ -1,11 +1,11 @@
 //! Measures the space in local pools for requests that place migrations.
 
 use godwit_control_plane::scheduler::{Space, has_local_volumes};
-use godwit_control_plane::state::State;
 
 use super::find;
 use super::service::Api;
 use super::usage::ask_nodes;
+use crate::access::Scoped;
 
 /// The space for a migration of the VM with this name.
 pub(super) async fn for_guest(api: &Api, name: &str) -> Space {
@@ -27,7 +27,7 @@ pub(super) async fn for_drain(api: &Api, name: &str, move_replicas: bool) -> Spa
 }
 
 /// Asks all nodes, but only if the request `copies_volumes`: a node that does not respond delays it.
-pub(super) async fn measure(api: &Api, copies_volumes: impl FnOnce(&State) -> bool) -> Space {
+pub(super) async fn measure(api: &Api, copies_volumes: impl FnOnce(&Scoped<'_>) -> bool) -> Space {
     let Some(revision) = api.look(|state| copies_volumes(state).then(|| state.revision())) else {
         return Space::default();
     };

@@ -1,7 +1,7 @@
-//! The API on TCP, under TLS 1.3 with certificates on both sides.
+//! The API on TCP, under TLS 1.3.
 //!
-//! A node shows its own certificate. A client must show one that the cluster's authority issued to a
-//! client of the API (`NAME.client.godwit`). Clients without a certificate, and nodes, are refused.
+//! A node shows its own certificate. A client shows one that the cluster's CA has issued to a client of the API, or none,
+//! and then needs a token. The certificates of nodes are rejected.
 //!
 //! Anyone can connect and send nothing. So a connection keeps its slot for the handshake only until others need it,
 //! and an address that connects often loses its slots to those that connect rarely. Thus a client with a certificate
@@ -23,11 +23,11 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::connection::{Caller, Certificate};
+use super::connection::{Caller, Certificate, Proof};
 use super::serve::Accept;
 use super::serve::connection_limit::ConnectionLimit;
-use godwit_peers::identity::Credentials;
 use godwit_peers::identity::verify::{Clients, VerifyError, client_in, provider};
+use godwit_peers::identity::{Credentials, sha256};
 
 /// The most connections at a time that have not authenticated. A new one takes the slot of
 /// another.
@@ -139,7 +139,7 @@ impl Accept for TlsSocket {
         Ok(Box::pin(async move {
             let shaken = tokio::select! {
                 biased;
-                shaken = timeout(HANDSHAKE_TIME, handshake(acceptor, clients, stream)) => {
+                shaken = timeout(HANDSHAKE_TIME, handshake(acceptor, clients, stream, address)) => {
                     shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
                 }
                 () = slot.lost() => Err(io::Error::other("handshake dropped in favor of another connection")),
@@ -163,6 +163,7 @@ async fn handshake(
     acceptor: TlsAcceptor,
     clients: Arc<Clients>,
     mut stream: TcpStream,
+    address: SocketAddr,
 ) -> io::Result<(TlsStream<TcpStream>, Caller)> {
     stream.set_nodelay(true)?;
     let mut first = [0];
@@ -172,12 +173,22 @@ async fn handshake(
     let stream = acceptor.accept(stream).await?;
     let (_, session) = stream.get_ref();
     let shown = session.peer_certificates().and_then(<[_]>::first);
-    let named = shown.and_then(|shown| Some((client_in(shown)?, shown)));
-    let (client, shown) = named.ok_or_else(|| io::Error::other("not an API client certificate"))?;
-    let ends_at = clients.end_of(shown);
+    let stranger = format!("address {}", network_of(address.ip()));
+    let (name, proof) = match shown.map(|shown| (shown, client_in(shown))) {
+        None => (stranger, Proof::Nothing),
+        Some((shown, None)) => (stranger, Proof::Certificate(sha256(shown))),
+        Some((shown, Some(client))) => {
+            let ends_at = clients.end_of(shown).unwrap_or(u64::MAX);
+            (
+                format!("client {client}"),
+                Proof::Client(Certificate { client, ends_at }),
+            )
+        }
+    };
     let caller = Caller {
-        name: format!("client {client}"),
-        certificate: ends_at.map(|ends_at| Certificate { client, ends_at }),
+        name,
+        source: address.to_string(),
+        proof,
     };
     Ok((stream, caller))
 }
@@ -185,7 +196,7 @@ async fn handshake(
 /// Responds to a client without TLS that it must use TLS.
 async fn say_what_is_spoken(stream: &mut TcpStream) -> io::Error {
     let error = CodedError::new(ErrorCode::RequestInvalid, "this port accepts only TLS")
-        .with_fix("use https:// with a client certificate from `godwit cluster client`");
+        .with_fix("use https:// with an API token or a client certificate");
     let failure = godwit_proto::api::Failure::from(&error);
     let body = serde_json::to_string(&failure).unwrap_or_default();
     let answer = format!("{PLAIN}{}\r\n\r\n{body}", body.len());

@@ -75,12 +75,9 @@ impl Accept for UnixSocket {
 
     async fn accept(&mut self) -> io::Result<Self::Handshake> {
         let (stream, _) = self.listener.accept().await?;
-        let named = stream.peer_cred().map(|peer| Caller {
-            name: match peer.uid() {
-                0 => "root".into(),
-                uid => format!("uid {uid}"),
-            },
-            certificate: None,
+        let named = stream.peer_cred().map(|peer| match peer.uid() {
+            0 => Caller::trusted("root", "local"),
+            uid => Caller::trusted(format!("uid {uid}"), "local"),
         });
         Ok(ready(named.map(|caller| (stream, caller))))
     }

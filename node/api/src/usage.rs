@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use axum::body::Bytes;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{GuestUsage, HostUsage, Usage};
+use godwit_proto::cluster::ObjectRef;
 use godwit_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -67,7 +68,30 @@ pub(super) async fn latest(api: &Api) -> (Instant, Bytes) {
             _ => latest.insert(Reading::begin(api.cluster.clone())).clone(),
         }
     };
-    (reading.began, reading.line().await)
+    (reading.began, visible_part(api, reading.line().await))
+}
+
+/// The part of a reading that the request sees.
+fn visible_part(api: &Api, line: Bytes) -> Bytes {
+    if api.access.sees_all() {
+        return line;
+    }
+    let mut usage: Usage = serde_json::from_slice(&line).expect("this node has written it");
+    usage.nodes.retain(|_, _| !api.access.is_member());
+    api.look(|state| {
+        usage.guests.retain(|id, _| {
+            id.parse()
+                .is_ok_and(|id| state.sees_reference(ObjectRef::Guest(id)))
+        });
+    });
+    usage.guests = usage
+        .guests
+        .into_iter()
+        .map(|(id, usage)| (id, api.access.redacted(usage)))
+        .collect();
+    let mut text = Vec::new();
+    write_line(&usage, &mut text);
+    text.into()
 }
 
 /// Asks all nodes concurrently, and returns the usage of those that respond.

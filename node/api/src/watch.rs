@@ -5,9 +5,13 @@
 //! told to read everything again. [`WriteTimeout`](super::write_timeout) closes the connection of one that reads
 //! nothing.
 
-use godwit_control_plane::state::{State, Watch as Changes};
+use std::collections::BTreeSet;
+
+use godwit_control_plane::state::Watch as Changes;
 use godwit_proto::api::{Event, WatchLine};
-use godwit_proto::cluster::limits;
+use godwit_proto::cluster::{
+    Change, Guest, Image, Job, Migration, Object, ObjectRef, VmSnapshot, Volume, limits,
+};
 use godwit_proto::id::Revision;
 use hyper::body::Bytes;
 use tokio::sync::watch;
@@ -17,6 +21,7 @@ use super::connection::Connection;
 use super::lines::{Lines, write_line};
 use super::service::Api;
 use super::view::named_node;
+use crate::access::Scoped;
 
 /// About how many changes are sent in one piece.
 const BATCH: usize = 256;
@@ -32,6 +37,8 @@ pub(super) struct Watch {
     pub(super) connection: Connection,
     /// Whether anything was sent.
     pub(super) began: bool,
+    /// For a member of projects, the objects that it has seen. The state no longer has the project of a deleted one.
+    pub(super) known: BTreeSet<ObjectRef>,
 }
 
 impl Lines for Watch {
@@ -39,11 +46,14 @@ impl Lines for Watch {
     async fn next(mut self) -> (Option<Bytes>, Self) {
         let heartbeat = Instant::now() + self.api.options.heartbeat;
         loop {
+            if !self.api.access.is_current() {
+                return (None, self);
+            }
             // Marked as seen first, so that `changed` below notices every later change.
             self.changes.borrow_and_update();
             let (mut lines, next) = self
                 .api
-                .look(|state| lines(state, self.since, self.with_changes));
+                .look(|state| lines(state, self.since, self.with_changes, &mut self.known));
             self.since = next;
             // A heartbeat says that everything up to `next` was sent, even if the last change has no line.
             let is_behind = |line| revision_of(line) < next.get();
@@ -52,6 +62,11 @@ impl Lines for Watch {
             }
             if !lines.is_empty() {
                 return (Some(self.told(&lines)), self);
+            }
+            // A batch of other projects' changes has no line, and more may follow.
+            if next < self.api.look(|state| state.revision()) && self.began {
+                tokio::task::yield_now().await;
+                continue;
             }
             // The first line is sent at once, because it has the revision at which the watch
             // begins.
@@ -94,8 +109,34 @@ impl Watch {
     }
 }
 
+/// The first value of [`Watch::known`].
+pub(super) fn visible_objects(state: &Scoped<'_>) -> BTreeSet<ObjectRef> {
+    fn add<T: Object>(state: &Scoped<'_>, known: &mut BTreeSet<ObjectRef>) {
+        known.extend(state.visible::<T>().map(|object| T::REFERENCE(object.id())));
+    }
+    let mut known = BTreeSet::new();
+    if state.access.is_member() {
+        for add in [
+            add::<Guest>,
+            add::<Volume>,
+            add::<Image>,
+            add::<VmSnapshot>,
+            add::<Job>,
+            add::<Migration>,
+        ] {
+            add(state, &mut known);
+        }
+    }
+    known
+}
+
 /// The lines after `since`, or the first part of them, and the revision up to which they go.
-fn lines(state: &State, since: Revision, with_changes: bool) -> (Vec<WatchLine>, Revision) {
+fn lines(
+    state: &Scoped<'_>,
+    since: Revision,
+    with_changes: bool,
+    known: &mut BTreeSet<ObjectRef>,
+) -> (Vec<WatchLine>, Revision) {
     let resync = |next: Revision| {
         let revision = next.get();
         (vec![WatchLine::Resync { revision }], next)
@@ -117,12 +158,23 @@ fn lines(state: &State, since: Revision, with_changes: bool) -> (Vec<WatchLine>,
         .rev()
         .skip_while(|event| event.revision > next)
         .take_while(|event| event.revision > since)
-        .map(Event::from)
+        .filter(|event| state.sees_event(event) || known.contains(&event.object))
+        .map(|event| state.access.redacted(Event::from(event)))
         .collect();
     events.reverse();
     let mut lines = Vec::new();
     let mut events = events.into_iter().peekable();
-    for change in changes.iter().filter(|_| with_changes) {
+    let mut is_seen = |change: &&Change| {
+        let is_seen = state.sees_reference(change.object);
+        if is_seen && state.access.is_member() && state.project_of(change.object).is_some() {
+            known.insert(change.object);
+        }
+        is_seen || change.deleted && known.remove(&change.object)
+    };
+    for change in changes
+        .iter()
+        .filter(|change| is_seen(change) && with_changes)
+    {
         let revision = change.revision.get();
         while let Some(event) = events.next_if(|event| event.revision < revision) {
             lines.push(WatchLine::Event(event));

@@ -164,7 +164,9 @@ impl<T> Call<T> {
             Key::None => request,
         };
         let request = request.body(Full::new(spec.body.clone().unwrap_or_default()));
-        Ok(request.map_err(SendError::Request)?)
+        let mut request = request.map_err(SendError::Request)?;
+        self.client.identify(request.headers_mut())?;
+        Ok(request)
     }
 
     /// Sends the request until it succeeds or the client's retries are used up. A pooled connection may break, which is

@@ -1,11 +1,15 @@
 //! The client: its endpoints, its settings, and the runtime for blocking use.
 
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use godwit_proto::api::PROJECT;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::error::SendError;
 use crate::transport::Pool;
 use crate::{Endpoint, Error};
 
@@ -19,7 +23,13 @@ pub struct Client {
     pub(crate) timeout: Duration,
     /// `None` sends each request exactly once.
     pub(crate) retry_for: Option<Duration>,
+    authorization: Option<Secret>,
+    project: Option<Arc<str>>,
 }
+
+/// Text that `Debug` omits.
+#[derive(Clone)]
+struct Secret(Arc<str>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Shared {
@@ -46,6 +56,8 @@ impl Client {
             shared: Arc::new(shared),
             timeout: DEFAULT_TIMEOUT,
             retry_for: Some(Duration::ZERO),
+            authorization: None,
+            project: None,
         }
     }
 
@@ -78,6 +90,43 @@ impl Client {
         }
     }
 
+    /// The same client, which sends an API token with every request. On a socket, the caller then has only the token's
+    /// rights. `ApiToken::to_tls` in `godwit-peers` builds the configuration for [`Endpoint::tls`].
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
+        Self {
+            authorization: Some(Secret(format!("Bearer {}", token.trim()).into())),
+            ..self.clone()
+        }
+    }
+
+    /// The same client, whose requests are confined to a project. Names without a project are then in that one.
+    ///
+    /// Daemons that do not support projects ignore this; [`Client::who_am_i`] fails on those.
+    #[must_use]
+    pub fn with_project(&self, project: Option<&str>) -> Self {
+        Self {
+            project: project.map(Arc::from),
+            ..self.clone()
+        }
+    }
+
+    /// Adds the token and the project to a request. They are not part of a connection, because clones share those.
+    pub(crate) fn identify(&self, headers: &mut HeaderMap) -> Result<(), SendError> {
+        let value = |text: &str| {
+            HeaderValue::from_str(text).map_err(|error| SendError::Request(error.into()))
+        };
+        if let Some(Secret(text)) = &self.authorization {
+            let mut authorization = value(text)?;
+            authorization.set_sensitive(true);
+            headers.insert(AUTHORIZATION, authorization);
+        }
+        if let Some(project) = &self.project {
+            headers.insert(PROJECT, value(project)?);
+        }
+        Ok(())
+    }
+
     /// Whether the daemon runs on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
@@ -102,6 +151,12 @@ impl Client {
         let runtime = runtime
             .map_err(|error| Error::not_sent(CodedError::from_error(ErrorCode::Other, &error)))?;
         self.shared.runtime.get_or_init(|| runtime).block_on(future)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
     }
 }
 

@@ -24,6 +24,7 @@
 //! Every write has an idempotency key. If the connection breaks, the client resends the write for up to 10 s, and the
 //! cluster applies it only once. [`Error::outcome`] reports whether a failed request may have taken effect.
 
+mod access;
 mod backups;
 mod call;
 mod client;

@@ -8,13 +8,14 @@ use hyper::{Method, Request, Response};
 use crate::{Client, Error};
 
 impl Client {
-    /// Sends `request` as it is, without a timeout, and returns the response once its headers have arrived, whatever its
-    /// status. This is for proxies such as the dashboard's server, and for async code only.
+    /// Sends `request` with the client's token and project, without a timeout, and returns the response once its headers have
+    /// arrived, whatever its status. This is for proxies such as the dashboard's server, and for async code only.
     ///
     /// # Errors
     /// There is no response.
     pub async fn forward(&self, request: Request<Bytes>) -> Result<Response<Incoming>, Error> {
-        let (request, pool) = (request.map(Full::new), &self.shared.pool);
+        let (mut request, pool) = (request.map(Full::new), &self.shared.pool);
+        self.identify(request.headers_mut())?;
         // The node may close a pooled connection at any time, so only a request that can be resent uses one.
         let is_repeatable =
             request.method() == Method::GET || request.headers().contains_key(IDEMPOTENCY_KEY);

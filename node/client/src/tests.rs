@@ -10,7 +10,9 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::call::RETRY_INTERVAL;
-use crate::{Client, CodedError, Document, Endpoint, ErrorCode, Outcome, StopMode, parse};
+use crate::{
+    Channel, Client, CodedError, Document, Endpoint, ErrorCode, NewImage, Outcome, StopMode, parse,
+};
 
 /// Reads a request without a body, and returns its head.
 fn head(stream: &mut UnixStream) -> String {
@@ -60,6 +62,40 @@ fn names_and_query_values_are_escaped() {
         call.request().unwrap().uri(),
         "/v1/guests/..%2Fa%3Fb%3Dc%26d%23e%20%C3%A9/forecast?target=x%26y"
     );
+}
+
+#[tokio::test]
+async fn every_transport_sends_the_token_and_the_project() {
+    let (client, server, _dir) = serve(vec![failure(403, ErrorCode::Denied); 5]);
+    let client = client.with_token("t0ps3cret\n").with_project(Some("red"));
+    assert!(!format!("{client:?}").contains("t0ps3cret"));
+    assert!(client.show::<Guest>("red/web").await.is_err());
+    assert!(client.watch_usage().next_line().await.is_err());
+    assert!(client.connect("web", Channel::Serial).await.is_err());
+    let image = NewImage {
+        name: "base",
+        size_bytes: 0,
+        startup: None,
+        provisioning: &Default::default(),
+    };
+    let imported = client.import_image(image, std::io::empty(), |_| {}).await;
+    assert!(imported.is_err());
+    let request = hyper::Request::new(Vec::new().into());
+    assert_eq!(client.forward(request).await.unwrap().status(), 403);
+    let heads = server.join().unwrap();
+    assert!(
+        heads[0].starts_with("GET /v1/guests/red%2Fweb "),
+        "{heads:?}"
+    );
+    for head in heads {
+        assert!(
+            head.contains("authorization: Bearer t0ps3cret\r\n"),
+            "{head}"
+        );
+        assert!(head.contains("godwit-project: red\r\n"), "{head}");
+    }
+    let forged = client.with_project(Some("red\r\nx: y")).who_am_i().await;
+    assert_eq!(forged.unwrap_err().outcome(), Outcome::NotSent);
 }
 
 #[test]

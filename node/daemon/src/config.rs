@@ -257,6 +257,8 @@ impl DataDir {
             self.0.join(godwit_storage::Storage::CEPH_KEYS),
             self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
             self.change_records(),
+            // The next cluster of this directory must not read it.
+            self.audit_log(),
             self.identity(),
         ] {
             is_gone(fs::remove_dir_all(&dir)).map_err(|error| failed(&dir, &error))?;
@@ -287,6 +289,7 @@ impl DataDir {
             self.volumes(),
             self.jobs(),
             self.change_records(),
+            self.audit_log(),
             self.lockout(),
             self.previous_stores(),
             self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
@@ -375,6 +378,11 @@ impl DataDir {
     /// The records of what exited VM processes have written.
     pub(crate) fn change_records(&self) -> PathBuf {
         self.0.join("changed-blocks")
+    }
+
+    /// The directory of the audit log.
+    pub(crate) fn audit_log(&self) -> PathBuf {
+        self.0.join("audit-log")
     }
 
     /// The file that exists if a recovery has removed this node.
@@ -496,6 +504,7 @@ mod tests {
                 "replica/log",
                 "guests",
                 "config.json",
+                "audit-log/allowed-00000001.jsonl",
                 "disk-images/image",
                 "guest-volumes/disk",
             ] {

@@ -10,6 +10,7 @@
 //! Guests do not need the daemon: it can be stopped, killed and restarted while they run. The daemon writes
 //! identity, log and ledger to disk before it acts on them.
 
+mod audit;
 pub mod config;
 mod consensus;
 pub mod host;
@@ -37,6 +38,7 @@ use godwit_proto::peer::PeerRequest;
 use godwit_storage::Storage;
 use tokio::task::JoinSet;
 
+use self::audit::AuditLog;
 use self::config::{DataDir, NodeConfig};
 use self::consensus::broken_store;
 use self::consensus::raft_group;
@@ -140,6 +142,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let (address, listen) = (config.address(), config.clone());
     let is_witness = config.witness;
     let replica = replica(&config, data, &credentials, &peers).await?;
+    let audit = AuditLog::open(&data.audit_log(), &config.name)?;
     let node = Node::new(Opened {
         config,
         credentials: &credentials,
@@ -154,6 +157,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         replica: replica.clone(),
         nat_activation: nat_activation.clone(),
         restarter: restarter.clone(),
+        audit: audit.clone(),
     });
     if !is_witness && let Err(error) = processes::net::may_make_taps() {
         tracing::warn!(%error, "the daemon cannot create tap devices, so VMs with a NIC will not be placed on this node");
@@ -298,6 +302,8 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     peers.close().await;
     drop(node);
     replica.shutdown().await;
+    // Last, because the requests and sessions that were just ended add records.
+    audit.sync().await;
     match held {
         // A signal that has arrived meanwhile would be lost in the restart.
         Some(held) if tokio::time::timeout(Duration::ZERO, stop).await.is_err() => {

@@ -16,6 +16,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 use rustix::fs::statvfs;
 
+use crate::audit::AuditLog;
 use crate::host::clock::boot_time;
 use crate::rpc::vm_handlers::VmHandlers;
 use crate::storage::pools::Pools;
@@ -179,6 +180,7 @@ impl Collector for VmCollector {
 /// Collects facts about this host: its lease, its disks and its clock.
 pub(crate) struct HostCollector {
     pub(crate) agent: Arc<AgentLoop>,
+    pub(crate) audit: Arc<AuditLog>,
     pub(crate) data_dir: PathBuf,
     pub(crate) pools: Arc<Pools>,
     pub(crate) replica: Replica,
@@ -216,6 +218,12 @@ impl Collector for HostCollector {
         );
         let late = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         ConstCounter::new(renewals.late()).encode(late)?;
+        let (name, help) = (
+            "audit_lost_records",
+            "Audit records that this node could not write because its disk was full, failing or too slow",
+        );
+        let lost = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        ConstCounter::new(self.audit.lost()).encode(lost)?;
         self.encode_disks(&mut encoder)
     }
 }

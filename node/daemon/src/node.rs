@@ -8,6 +8,7 @@ use godwit_network::mesh::Mesh;
 use godwit_proto::id::NodeId;
 use godwit_storage::Storage;
 
+use crate::audit::AuditLog;
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;
 use crate::consensus::disk_leases::DiskLeases;
@@ -38,7 +39,7 @@ use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
 use crate::vms::history::LoadHistory;
 use crate::vms::processes::Guests;
-use godwit_peers::identity::{Authority, Credentials, IssuedTokens};
+use godwit_peers::identity::{Authority, Credentials, IssuedTokens, sha256};
 use godwit_peers::peers::Peers;
 
 /// What the daemon has opened at its start: files, sockets, guest processes.
@@ -59,12 +60,16 @@ pub(crate) struct Opened<'a> {
     /// Whether the NAT network is here.
     pub(crate) nat_activation: Arc<NatActivation>,
     pub(crate) restarter: Arc<Restarter>,
+    pub(crate) audit: Arc<AuditLog>,
 }
 
 /// The parts of this node that the daemon runs, or that the API uses.
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) name: String,
+    /// The SHA-256 of the cluster's CA certificate.
+    pub(crate) authority: [u8; 32],
+    pub(crate) audit: Arc<AuditLog>,
     pub(crate) replica: Replica,
     pub(crate) levels: Arc<LevelGate>,
     pub(crate) round_trips: Arc<RoundTrips>,
@@ -207,6 +212,7 @@ impl Node {
             dir: crate::config::DataDir::untouched(storage.data_dir()).jobs(),
             guests: opened.guests,
             vm_requests: vm_requests.clone(),
+            audit: opened.audit.clone(),
             active: Default::default(),
             requests: Arc::new(tokio::sync::Semaphore::new(Jobs::MAX_REQUESTS)),
         });
@@ -238,6 +244,8 @@ impl Node {
         Arc::new(Self {
             id,
             name,
+            authority: sha256(&credentials.authority),
+            audit: opened.audit,
             replica,
             levels,
             round_trips: Arc::default(),

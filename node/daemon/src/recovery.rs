@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE64;
 use godwit_control_plane::raft::recovery;
-use godwit_control_plane::state::State;
+use godwit_control_plane::state::{State, not_found};
 use godwit_peers::identity::Credentials;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::ClusterDump;
@@ -419,7 +419,13 @@ impl Recovery {
         };
         let lost: BTreeSet<NodeId> = lost
             .iter()
-            .map(|name| state.resolve::<Node>(name).map(|node| node.id))
+            .map(|name| {
+                // A name may look like an ID. The ID takes precedence, as in the API.
+                let by_id = name.parse().ok().and_then(|id| state.node(id));
+                let node = by_id.or_else(|| state.node_named(name));
+                node.map(|node| node.id)
+                    .ok_or_else(|| not_found::<Node>(name))
+            })
             .collect::<Result<_, _>>()?;
         let names = |ids: &mut dyn Iterator<Item = &NodeId>| {
             Vec::from_iter(ids.filter_map(|id| Some(&*state.node(*id)?.meta.name))).join(", ")

@@ -5,6 +5,7 @@ use axum::response::Response;
 use futures_util::StreamExt;
 use godwit_api::{ApiError, Connection};
 use godwit_client::{Channel, Stream};
+use godwit_proto::cluster::project_name;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
@@ -34,10 +35,11 @@ pub(crate) async fn attach(
     })
 }
 
-/// Checks that a name or ID from the page cannot change the path of the API request.
+/// Checks that a name (with or without a project) or an ID from the page cannot change the path of the API request.
 pub(crate) fn check_name(guest: &str) -> Result<(), ApiError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-    match guest.bytes().all(is_allowed) {
+    let (project, local) = project_name::split(guest);
+    match project.bytes().chain(local.bytes()).all(is_allowed) {
         true => Ok(()),
         false => Err(ApiError::invalid("invalid VM name")),
     }

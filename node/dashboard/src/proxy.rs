@@ -18,7 +18,8 @@ use crate::server::App;
 /// How long a read may take to start responding; longer than the node's own limit. A write may have to copy an image first,
 /// so it runs until the browser gives up.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// What the node needs to know about a request, besides its path and body.
+/// What the node needs to know about a request, besides its path and body. The credential and the project are those of the
+/// CLI, so the browser's `authorization` and `godwit-project` must never be listed.
 const REQUEST_HEADERS: [&str; 2] = ["content-type", IDEMPOTENCY_KEY];
 /// What the page may need to know about a response. Other headers concern the connection to the node.
 const RESPONSE_HEADERS: [&str; 5] = ["content-type", "date", "retry-after", REVISION, STALE];

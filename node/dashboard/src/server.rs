@@ -9,7 +9,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::middleware;
 use axum::routing::{any, get, post};
-use godwit_api::{Accept, Caller};
+use godwit_api::{Accept, Caller, Proof};
 use godwit_client::{Client, PATH_PREFIX};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::net::{TcpListener, TcpStream};
@@ -117,12 +117,14 @@ impl Accept for Loopback {
     type Handshake = Ready<io::Result<(TcpStream, Caller)>>;
 
     async fn accept(&mut self) -> io::Result<Self::Handshake> {
-        let (stream, _) = self.0.accept().await?;
+        let (stream, source) = self.0.accept().await?;
         // Keys that are typed into a console go out at once.
         let _ = stream.set_nodelay(true);
         let caller = Caller {
             name: "browser".into(),
-            certificate: None,
+            source: source.to_string(),
+            // Only the connection limit reads this. The routes check the browser's secret themselves.
+            proof: Proof::Trusted,
         };
         Ok(ready(Ok((stream, caller))))
     }

@@ -30,7 +30,7 @@ use crate::files::FILES;
 /// Longer than any step of these tests takes.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A node that has one guest, `web`, whose console repeats what it gets.
+/// A node that has the guests `web` and `red/web`, whose consoles repeat what they get.
 fn node() -> Router {
     let console = |mut request: Request| async move {
         let upgrade = hyper::upgrade::on(&mut request);
@@ -56,6 +56,7 @@ fn node() -> Router {
     let repeat = |headers: HeaderMap, body: String| async move {
         let key = headers["idempotency-key"].to_str().unwrap().to_owned();
         let has_secret = headers.contains_key("authorization");
+        assert!(!headers.contains_key(godwit_proto::api::PROJECT));
         json!({"key": key, "body": body, "has_secret": has_secret}).to_string()
     };
     let missing = || async {
@@ -70,6 +71,7 @@ fn node() -> Router {
         .route("/v1/guests", post(repeat))
         .route("/v1/events", get(events))
         .route("/v1/guests/web/console", get(console))
+        .route("/v1/guests/red%2Fweb/console", get(console))
         .fallback(missing)
 }
 
@@ -236,7 +238,7 @@ async fn a_change_reaches_the_node_as_it_is_and_without_the_secret() {
     let served = Served::start().await;
     let secret = served.exchange().await;
     let lines = format!(
-        "{}idempotency-key: k-1\r\ncontent-type: application/json\r\n",
+        "{}godwit-project: blue\r\nidempotency-key: k-1\r\ncontent-type: application/json\r\n",
         bearer(&secret)
     );
     // Twice: the second one takes the connection of the first.
@@ -295,6 +297,8 @@ async fn a_console_shows_what_the_guest_writes_and_passes_on_what_is_typed() {
         line(&mut socket).await["rows"],
         json!([[0, [["login: eve"]]]])
     );
+    let mut socket = served.websocket("/ui/console/red%2Fweb", &secret).await;
+    assert_eq!(line(&mut socket).await["type"], "screen");
     let mut socket = served.websocket("/ui/console/none", &secret).await;
     assert_eq!(line(&mut socket).await["type"], "failure");
 }
@@ -306,7 +310,7 @@ async fn a_screen_needs_the_secret_and_carries_bytes_unchanged() {
     let answer = served.ask("GET /ui/screen/web", "", "").await;
     assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
     let authorized = bearer(&secret);
-    let answer = served.ask("GET /ui/screen/a%2Fb", &authorized, "").await;
+    let answer = served.ask("GET /ui/screen/..%2Fb", &authorized, "").await;
     assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
 
     let mut socket = served.websocket("/ui/screen/web", &secret).await;

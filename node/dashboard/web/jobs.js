@@ -38,7 +38,7 @@ export const isActive = (job) => job.state === 'queued' || job.state === 'runnin
 const isCanceled = (job) => job.failure?.name === 'Cancelled';
 
 /** The name of the target, or of the VM; for a clone, template or restore, that of what it creates. @type {(job: Job) => string} */
-const subject = (job) => job.name.slice(job.kind.length + 1);
+const subject = (job) => job.name.replace(/^([^/]*\/)?(.*)$/, (_, project, local) => (project ?? '') + local.slice(job.kind.length + 1));
 
 /** @type {(job: Job) => string} */
 const title = (job) => `${NOUNS[job.kind] ?? job.kind} of ${['clone', 'template'].includes(job.kind) && job.guest?.name ? `${job.guest.name} as ` : ''}${subject(job)}`;

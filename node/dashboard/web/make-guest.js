@@ -3,6 +3,7 @@
 
 import { Failure, send } from './api.js';
 import { GIB } from './form.js';
+import { localName } from './format.js';
 
 /** The least size of a disk with a system, unless another one is asked for. */
 const SMALLEST = 10 * GIB;
@@ -17,7 +18,7 @@ export function requestFor({ name, vcpus, memory, labels, failover, network, nod
   const boot = !image ? {} : firmware ? { firmware } : { boot: { kernel: 'disk' } };
   return {
     name, vcpus, memory_bytes: memory, failover, ...boot,
-    labels: image ? { image: image.name, ...labels } : labels,
+    labels: image ? { image: localName(image.name), ...labels } : labels,
     networks: network ? [{ network }] : [],
     ...(node ? { node } : {}),
   };
@@ -31,7 +32,7 @@ async function nodeFor(request, pool) {
   // The scheduler does not know yet that the guest needs this pool.
   const found = told.chosen && has(told.chosen.id) ? told.chosen : told.nodes.find((one) => one.score && has(one.id));
   if (found) return found.id;
-  const causes = told.nodes.map((one) => `${one.name}: ${one.score ? `pool ${pool.name} is not available on this node` : one.reasons.join(', ')}`);
+  const causes = told.nodes.map((one) => `${one.name}: ${one.score ? `pool ${pool.name} is not available on this node` : one.reasons.join(', ') || 'not eligible'}`);
   throw new Failure({ message: `no node can run VM ${request.name}`, causes, fix: told.remedies.join('; or ') || null });
 }
 

@@ -219,6 +219,10 @@ impl Lab {
     #[must_use]
     pub fn operator_command(&self, index: usize) -> Command {
         let mut command = Command::new(&self.options.program);
+        // These would select the user's real cluster.
+        for name in ["API", "TOKEN", "TOKEN_FILE", "PROJECT"] {
+            command.env_remove(format!("GODWIT_{name}"));
+        }
         command
             .env("GODWIT_SOCKET", self.socket(index))
             .stdin(Stdio::null());

@@ -102,7 +102,7 @@ pub struct Publish {
 pub struct Lease {
     /// Its address, the same on every node.
     pub address: Ipv4Addr,
-    /// Its name.
+    /// Its stored name, such as `web` or `red/web`, from which its host name and domain are derived.
     pub hostname: String,
 }
 
@@ -110,6 +110,6 @@ pub struct Lease {
 pub trait Leases: Send + Sync + 'static {
     /// The lease of the guest whose card has this address; `None` if the network has no such guest.
     fn lease(&self, mac: [u8; 6]) -> Option<Lease>;
-    /// The addresses of the guest with this name, which is in lower case and has no domain; empty if there is none.
+    /// The addresses of the guest with this stored name, such as `web` or `red/web`; empty if there is none.
     fn resolve(&self, name: &str) -> Vec<IpAddr>;
 }

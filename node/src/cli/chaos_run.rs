@@ -175,6 +175,15 @@ impl Run {
             let error = CodedError::new(ErrorCode::Usage, "--cluster does not support GODWIT_API");
             return Err(error.with_fix("run it on a node, and unset GODWIT_API or use --socket"));
         }
+        if self.socket.is_none()
+            && std::env::var_os("GODWIT_SOCKET").is_none()
+            && super::context_file::ContextFile::load()?
+                .selected()
+                .is_some()
+        {
+            let error = CodedError::new(ErrorCode::Usage, "--cluster does not support contexts");
+            return Err(error.with_fix("run it on a node, and use --socket"));
+        }
         let planned = cluster::Planned::new(cluster::Options {
             socket: self.socket.clone().unwrap_or_else(default_socket),
             seed,

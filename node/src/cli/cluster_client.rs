@@ -1,6 +1,6 @@
 //! `godwit cluster client`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -8,14 +8,17 @@ use godwit_proto::codes::CodedError;
 
 use super::daemon::DATA_DIR;
 use godwit_daemon::config::DataDir;
-use godwit_peers::identity::{ClientIdentity, Credentials, IdentityError};
+use godwit_peers::identity::{Authority, ClientIdentity, Credentials, IdentityError};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Create a client identity for remote API access over TLS
+/// Create a client certificate with all rights, for remote API access over TLS
 ///
 /// Writes a file containing a certificate, its private key and the cluster's CA certificate. Anyone who has the file has
-/// full control of the cluster until the certificate expires. It cannot be revoked. Run this command on a voter.
+/// full control of the cluster until the certificate expires, or until `godwit identity revoke NAME --client-name`
+/// revokes all certificates with its name. Run this command on a voter.
+///
+/// Prefer `godwit identity create`, whose tokens and certificates have roles and can be revoked individually.
 #[derive(Args, Debug)]
 pub(super) struct Client {
     /// Client name, which also appears in events
@@ -38,9 +41,7 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn run(&self) -> Result<(), CodedError> {
-        let data = DataDir::existing(&self.data_dir)?;
-        let (_, authority) = Credentials::load(&data.identity()).map_err(|error| error.coded())?;
-        let authority = authority.ok_or_else(|| IdentityError::NoAuthority.coded())?;
+        let authority = load_authority(&self.data_dir)?;
         let lifetime = DAY * u32::try_from(self.valid).unwrap_or(u32::MAX);
         let issued = ClientIdentity::issue(&authority, &self.name, lifetime);
         let path = self.out.clone();
@@ -56,4 +57,11 @@ impl Client {
         );
         Ok(())
     }
+}
+
+/// The cluster's CA, whose key only voters have.
+pub(super) fn load_authority(data_dir: &Path) -> Result<Authority, CodedError> {
+    let data = DataDir::existing(data_dir)?;
+    let (_, authority) = Credentials::load(&data.identity()).map_err(|error| error.coded())?;
+    authority.ok_or_else(|| IdentityError::NoAuthority.coded())
 }

@@ -27,7 +27,7 @@ pub(super) struct Leave {
 
 impl Leave {
     pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| self.run(session))
+        self.reach.for_this_host().run(|session| self.run(session))
     }
 
     fn run(&self, session: &mut Session) -> Result<(), CodedError> {

@@ -159,7 +159,7 @@ fn block_on<T>(work: impl Future<Output = Result<T, CodedError>>) -> Result<T, C
 
 impl Backup {
     pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| {
+        self.reach.for_this_host().run(|session| {
             let (location, password) = (self.repository.location()?, self.repository.password()?);
             let dump = session
                 .client

@@ -197,7 +197,7 @@ fn restarts(settings: &Settings) -> Option<String> {
 
 impl SettingsArgs {
     pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| {
+        self.reach.without_project().run(|session| {
             let changes = self.changes(session)?;
             if changes != Configure::default() {
                 session.change(session.client.change_settings(&changes))?;

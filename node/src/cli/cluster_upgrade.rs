@@ -68,7 +68,7 @@ struct Upgraded {
 
 impl Upgrade {
     pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| {
+        self.reach.without_project().run(|session| {
             session.stale = false;
             let run = Run {
                 session,

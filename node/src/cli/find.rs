@@ -7,6 +7,7 @@
 use std::io::IsTerminal;
 
 use godwit_proto::api::{Guest, Named, Page, Resource};
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::session::Session;
@@ -50,7 +51,11 @@ impl Session {
             _ => return Ok(typed.into()),
         }
         let page: Page<Named> = self.fetch(self.client.list::<T>().parse_as())?;
-        choose::<T>(&page.items, typed, by_name)
+        let project = match by_name && page.items.iter().any(|item| item.name.contains('/')) {
+            true => self.current_project()?,
+            false => project_name::DEFAULT.into(),
+        };
+        choose::<T>(&page.items, typed, by_name.then_some(project.as_str()))
     }
 
     /// The same for an option that names an object, if it is given.
@@ -75,17 +80,25 @@ fn begins_id(typed: &str) -> bool {
     typed.len() >= LEAST_DIGITS && typed.chars().all(is_of_id)
 }
 
-/// The only object whose id begins with `typed`, or whose name does. Its name, unless another has the same.
-fn choose<T: Resource>(items: &[Named], typed: &str, by_name: bool) -> Result<String, CodedError> {
+/// The only object whose id begins with `typed`, or whose name does if `by_name` is the current project. Its name, unless
+/// another has the same.
+fn choose<T: Resource>(
+    items: &[Named],
+    typed: &str,
+    by_name: Option<&str>,
+) -> Result<String, CodedError> {
     let lower = typed.to_lowercase();
     let by_id = items
         .iter()
         .filter(|item| begins_id(typed) && item.id.starts_with(&lower));
     let mut found: Vec<_> = by_id.collect();
-    if found.is_empty() && by_name && !typed.is_empty() {
+    if let Some(current) = by_name.filter(|_| found.is_empty() && !typed.is_empty()) {
+        // A prefix never leads into another project.
+        let (project, prefix) = typed.split_once('/').unwrap_or((current, typed));
         found = items
             .iter()
-            .filter(|item| item.name.starts_with(typed))
+            .filter(|item| project_name::project(&item.name) == project)
+            .filter(|item| project_name::local(&item.name).starts_with(prefix))
             .collect();
     }
     match found[..] {
@@ -130,12 +143,13 @@ mod tests {
             item("abcdef01", "db"),
             item("abcdef99", "db"),
             item("77777777", "00112-box"),
+            item("88888888", "red/web-3"),
         ]
     }
 
     #[test]
     fn the_beginning_of_an_id_is_enough_if_it_is_the_only_one() {
-        let found = |typed| choose::<Guest>(&items(), typed, false);
+        let found = |typed| choose::<Guest>(&items(), typed, None);
         assert_eq!(
             found("001122333"),
             Ok("001122333".into()),
@@ -164,11 +178,27 @@ mod tests {
 
     #[test]
     fn the_beginning_of_a_name_counts_only_for_people() {
-        let found = |typed, by_name| choose::<Guest>(&items(), typed, by_name);
+        let found =
+            |typed, by_name: bool| choose::<Guest>(&items(), typed, by_name.then_some("default"));
         assert_eq!(found("web-", false), Ok("web-".into()));
         assert!(found("web-", true).is_err());
         assert_eq!(found("web-2", true), Ok("web-2".into()));
         assert_eq!(found("0", true), Ok("00112-box".into()));
         assert_eq!(found("", true), Ok(String::new()));
+    }
+
+    #[test]
+    fn the_beginning_of_a_name_stays_in_its_project() {
+        for (project, typed, found) in [
+            ("red", "we", "red/web-3"),
+            ("default", "red/we", "red/web-3"),
+            ("default", "re", "re"),
+            ("default", "web-3", "web-3"),
+        ] {
+            assert_eq!(
+                choose::<Guest>(&items(), typed, Some(project)),
+                Ok(found.into())
+            );
+        }
     }
 }

@@ -13,7 +13,7 @@ use godwit_image::{ImageInfo, Limits, Source, inspect, inspect_system, scratch_d
 use godwit_proto::api::{
     CreateTemplate, Guest, Image, Provisioner, Provisioning, Startup, Written,
 };
-use godwit_proto::cluster::FeatureLevel;
+use godwit_proto::cluster::{FeatureLevel, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::shell;
 use godwit_system::size::bytes;
@@ -224,9 +224,9 @@ pub(super) fn import(
 
 /// Called before an image is read, which can take long.
 fn check_new_name(session: &Session, name: &str) -> Result<(), CodedError> {
-    check_image_name(name)?;
+    check_image_name(&project_name::qualify(project_name::DEFAULT, name))?;
     match session.get::<Image>(name) {
-        Ok(taken) if taken.name == name => {
+        Ok(taken) if project_name::local(&taken.name) == project_name::local(name) => {
             let text = format!("the name {name:?} is already used by image {}", taken.id);
             let error = CodedError::new(ErrorCode::AlreadyExists, text);
             return Err(error.with_fix("choose another name with --name"));

@@ -1,6 +1,7 @@
 //! The command line. Results go to stdout, everything else to stderr. An error is one line with its
 //! cause and a fix.
 
+mod audit;
 mod backup;
 mod bench;
 mod browser;
@@ -18,7 +19,11 @@ mod cluster_status;
 mod cluster_upgrade;
 mod completions;
 mod confirm;
+mod connection;
 mod console;
+mod context;
+mod context_file;
+mod current_project;
 mod daemon;
 mod demo;
 mod doctor;
@@ -32,6 +37,7 @@ mod find;
 pub mod format;
 mod group;
 mod guest_args;
+mod identity;
 mod image;
 mod images;
 mod inspect;
@@ -51,6 +57,7 @@ mod pool_space;
 mod prepare_shutdown;
 mod private;
 mod processor;
+mod project;
 mod rbd;
 mod rebalance;
 mod receipt;
@@ -134,6 +141,11 @@ enum Command {
     Rule(ResourceArgs<api::Rule>),
     Backup(backup::BackupArgs),
     Job(job::JobArgs),
+    Project(project::ProjectArgs),
+    Identity(identity::IdentityArgs),
+    Whoami(identity::WhoAmI),
+    Context(context::ContextArgs),
+    Audit(audit::Audit),
     Top(top::Top),
     Doctor(doctor::Doctor),
     Ui(ui::Ui),
@@ -209,6 +221,11 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Backup(command) => command.execute(),
         Command::Job(command) => command.execute(),
         Command::JobWorker(_) => godwit_daemon::jobs::worker::main(),
+        Command::Project(command) => command.execute(),
+        Command::Identity(command) => command.execute(),
+        Command::Whoami(command) => command.execute(),
+        Command::Context(command) => command.execute(),
+        Command::Audit(command) => command.execute(),
         Command::Top(command) => command.execute(),
         Command::Doctor(command) => command.execute(),
         Command::Ui(command) => command.execute(),

@@ -105,7 +105,11 @@ impl NodeArgs {
         let Some(command) = &self.command else {
             return self.daemon.execute(&self.reach.path());
         };
-        self.reach.run(|session| match command {
+        let reach = match command {
+            Command::PrepareShutdown(_) => self.reach.for_this_host(),
+            _ => self.reach.without_project(),
+        };
+        reach.run(|session| match command {
             Command::List => list(session, session.client.list::<Node>()),
             Command::Show(node) => {
                 let node = node.find(session, Purpose::Use)?;

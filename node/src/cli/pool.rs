@@ -131,7 +131,8 @@ fn set(session: &mut Session, pool: &str, ceph: &CephArgs) -> Result<(), CodedEr
 
 /// The path of a pool for people, who may not know where a relative one begins.
 fn shown_path(pool: &Pool) -> String {
-    match pool.path.starts_with('/') || pool.kind == PoolKind::Rbd {
+    // Members of projects are not told the path.
+    match pool.path.is_empty() || pool.path.starts_with('/') || pool.kind == PoolKind::Rbd {
         true => pool.path.clone(),
         false => format!("DATA-DIR/{}", pool.path),
     }

@@ -63,7 +63,7 @@ enum StrategyArg {
 
 impl RebalanceArgs {
     pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| {
+        self.reach.without_project().run(|session| {
             let client = &session.client;
             if self.history {
                 return session.show(client.list::<Rebalance>(), |page| history(&page.items));

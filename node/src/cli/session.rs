@@ -2,23 +2,24 @@
 
 use std::ffi::OsString;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Once;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use godwit_client::{Address, Call, Client, Document, Endpoint, is_transient, parse};
+use clap::builder::NonEmptyStringValueParser;
+use godwit_client::{Call, Client, Document, Endpoint, is_transient, parse};
 use godwit_daemon::host::not_running;
-use godwit_peers::identity::{ClientIdentity, KnownNodes};
 use godwit_proto::api::{Resource, Written};
-use godwit_proto::cluster::FeatureLevel;
+use godwit_proto::cluster::{FeatureLevel, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::migrate::Transport;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::connection::{Connection, Settings};
 use super::format::Format;
 use super::output::Output;
 
@@ -44,15 +45,33 @@ pub(super) struct Reach {
         conflicts_with = "socket"
     )]
     api: Option<String>,
-    /// Client identity file from `godwit cluster client` [default: $GODWIT_IDENTITY]
+    /// Client certificate file from `godwit identity create --certificate` or `godwit cluster client`
+    /// [default: $GODWIT_IDENTITY]
     #[arg(long, value_name = "FILE", global = true)]
     identity: Option<PathBuf>,
+    /// File with an API token from `godwit identity create` [default: the token in $GODWIT_TOKEN, or $GODWIT_TOKEN_FILE]
+    #[arg(long, value_name = "FILE", global = true, conflicts_with = "identity")]
+    token_file: Option<PathBuf>,
+    /// Work only in this project; commands for nodes and the cluster ignore it [default: $GODWIT_PROJECT]
+    #[arg(long, value_name = "PROJECT", global = true, value_parser = NonEmptyStringValueParser::new())]
+    project: Option<String>,
+    /// Use the address, credential and project saved by `godwit context set` [default: $GODWIT_CONTEXT, or the current
+    /// context]
+    #[arg(long, value_name = "NAME", global = true)]
+    context: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, value_name = "FORMAT", default_value_t = Format::Table, global = true)]
     output: Format,
     /// Read this node's local state, which may be out of date; works without quorum
     #[arg(long, global = true)]
     stale: bool,
+    #[arg(skip)]
+    ignores_project: bool,
+    #[arg(skip)]
+    ignores_current_context: bool,
+    /// Chosen once, so that `godwit context use` does not redirect a command that is still running.
+    #[arg(skip)]
+    connection: Arc<OnceLock<Result<Connection, CodedError>>>,
 }
 
 /// The connection of a command to the daemon, and its output.
@@ -61,21 +80,33 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) output: Output,
     pub(super) stale: bool,
+    /// The project that an option, the environment or a context has chosen.
+    pub(super) project: Option<String>,
 }
 
 impl Reach {
     /// Runs `act`, and reports its error.
     pub(super) fn run(&self, act: impl FnOnce(&mut Session) -> Result<(), CodedError>) -> ExitCode {
-        let output = self.output();
-        let client = self.client();
-        let session = client.map(|client| Session {
-            client,
-            output,
-            stale: self.stale,
-        });
-        match session.and_then(|mut session| act(&mut session)) {
+        match self.session().and_then(|mut session| act(&mut session)) {
             Ok(()) => ExitCode::SUCCESS,
-            Err(error) => output.fail(&error),
+            Err(error) => self.output().fail(&error),
+        }
+    }
+
+    /// For a command about the whole cluster, which must see the VMs and volumes of all projects.
+    pub(super) fn without_project(&self) -> Self {
+        Self {
+            ignores_project: true,
+            connection: Arc::default(),
+            ..self.clone()
+        }
+    }
+
+    /// For a command about this host. The current context may be another node, or another cluster.
+    pub(super) fn for_this_host(&self) -> Self {
+        Self {
+            ignores_current_context: true,
+            ..self.without_project()
         }
     }
 
@@ -87,47 +118,60 @@ impl Reach {
 
     /// Another client of the same daemon, for a connection of its own.
     pub(super) fn client(&self) -> Result<Client, CodedError> {
-        self.endpoint().map(Client::new)
+        self.connection()?.client()
     }
 
-    /// The environment variables with which another `godwit` reaches the same daemon.
+    /// The environment variables with which another `godwit` reaches the same daemon, as the same caller and in the same
+    /// project. One of them may be a token.
     pub(super) fn variables(&self) -> Vec<(&'static str, OsString)> {
-        let mut variables = Vec::new();
-        if let Some(api) = &self.api {
-            variables.push(("GODWIT_API", api.into()));
-        } else if self.socket.is_some() {
-            variables.push(("GODWIT_API", OsString::new()));
-            variables.push(("GODWIT_SOCKET", self.path().into()));
-        }
-        if let Some(identity) = &self.identity {
-            variables.push(("GODWIT_IDENTITY", identity.into()));
-        }
-        variables
+        let variables = self.connection().map(Connection::variables);
+        variables.unwrap_or_default()
     }
 
-    /// The address of the daemon. Options come before environment variables, and those before the
-    /// default.
-    fn endpoint(&self) -> Result<Endpoint, CodedError> {
-        let api = self.api.clone();
-        let api = api.or_else(|| {
-            let named = std::env::var("GODWIT_API").ok();
-            named.filter(|named| self.socket.is_none() && !named.is_empty())
-        });
-        let Some(api) = api else {
-            return Ok(local_endpoint(self.path()));
+    fn session(&self) -> Result<Session, CodedError> {
+        let connection = self.connection()?;
+        let session = Session {
+            client: connection.client()?,
+            output: self.output(),
+            stale: self.stale,
+            project: connection.project.clone(),
         };
-        let identity = self.identity().ok_or_else(|| {
-            let text = format!("{api} requires a client certificate");
-            CodedError::new(ErrorCode::Usage, text)
-                .with_fix("use --identity with a file from `godwit cluster client` on a node")
-        })?;
-        remote_endpoint(api.parse()?, &identity)
+        // A released version would ignore the project and the token, and act on `default` with all rights.
+        let project = session.project.as_deref();
+        let is_limited = project.is_some_and(|project| project != project_name::DEFAULT)
+            || connection.has_local_token();
+        if is_limited && session.caller()?.is_none() {
+            return Err(without_access_control());
+        }
+        Ok(session)
+    }
+
+    fn connection(&self) -> Result<&Connection, CodedError> {
+        let choose = || -> Result<Connection, CodedError> {
+            let options = Settings {
+                api: self.api.clone(),
+                socket: self.socket.clone(),
+                identity: self.identity.clone(),
+                token_file: self.token_file.clone(),
+                token: None,
+                project: self.project.clone(),
+            };
+            let context = self.context.as_deref();
+            let mut chosen = Connection::choose(options, context, !self.ignores_current_context)?;
+            if self.ignores_project {
+                chosen.project = None;
+            }
+            Ok(chosen)
+        };
+        let chosen = self.connection.get_or_init(choose);
+        chosen.as_ref().map_err(CodedError::clone)
     }
 
     /// The file with the identity of this client, if one is named.
     pub(super) fn identity(&self) -> Option<PathBuf> {
         let identity = self.identity.clone();
-        identity.or_else(|| std::env::var_os("GODWIT_IDENTITY").map(PathBuf::from))
+        let named = std::env::var_os("GODWIT_IDENTITY").filter(|path| !path.is_empty());
+        identity.or(named.map(PathBuf::from))
     }
 
     /// Whether `--socket` is not given and the default socket does not exist.
@@ -157,23 +201,11 @@ pub(super) fn local_endpoint(socket: PathBuf) -> Endpoint {
     Endpoint::socket(socket).with_diagnosis(not_running::reason)
 }
 
-fn remote_endpoint(address: Address, identity: &Path) -> Result<Endpoint, CodedError> {
-    let invalid = |error: &dyn std::error::Error| {
-        CodedError::from_error(ErrorCode::CertificateInvalid, error).with_fix(
-            "check this machine's clock, or create a new identity with `godwit cluster client` \
-             on a node",
-        )
-    };
-    let known = KnownNodes::beside(identity, address.as_str(), |text| {
-        static WARNED: Once = Once::new();
-        WARNED.call_once(|| eprintln!("warning: {text}"));
-    });
-    let identity = ClientIdentity::load(identity).map_err(|error| error.coded())?;
-    identity.check().map_err(|error| invalid(&error))?;
-    let config = identity
-        .to_pinned_tls(known)
-        .map_err(|error| invalid(&error))?;
-    Ok(Endpoint::tls(address, config))
+/// The error for a daemon of a version without identities and projects.
+pub(super) fn without_access_control() -> CodedError {
+    let text = "the daemon does not support projects and identities";
+    CodedError::new(ErrorCode::FeatureLevel, text)
+        .with_fix("upgrade the node, or connect without a project and a token")
 }
 
 impl Session {

@@ -38,6 +38,15 @@ pub(super) fn seconds_since(time: Time) -> u64 {
     now.saturating_sub(time.0.as_millis() / 1000)
 }
 
+/// The seconds in a span such as `90s`, `15m`, `12h` or `30d`.
+pub(super) fn parse_span(text: &str) -> Option<u64> {
+    let units: [(char, u64); 4] = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
+    units.into_iter().find_map(|(unit, seconds)| {
+        let count: u64 = text.strip_suffix(unit)?.parse().ok()?;
+        count.checked_mul(seconds)
+    })
+}
+
 /// Seconds in the largest unit that leaves at least two of it, or in seconds.
 fn span(seconds: u64) -> String {
     match seconds {

@@ -22,7 +22,7 @@ mod selection;
 mod set;
 mod snapshot;
 mod ssh;
-mod ssh_user;
+pub(super) mod ssh_user;
 mod stop;
 mod tuning;
 mod wait;

@@ -11,6 +11,7 @@ use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{
     self, ClusterStatus, CreateVolume, Named, Node, Pool, PoolKind, Volume, Written,
 };
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use serde_json::Value;
 
@@ -240,6 +241,11 @@ fn import(
         )
         .with_fix("import the file with `godwit image import`, and use --image"));
     }
+    if pool.path.is_empty() {
+        let text = "--from writes into the pool's directory, which requires a role in the cluster";
+        return Err(CodedError::new(ErrorCode::Denied, text)
+            .with_fix("import the file with `godwit image import`, and use --image"));
+    }
     let status = status_here(session)?;
     let here = status.node;
     if pool.kind == PoolKind::Local {
@@ -260,7 +266,7 @@ fn import(
     }
     let (name, shows) = (request.name.clone(), session.output.shows_progress());
     // Checked before the copy, which can take long.
-    check_volume_name(&name)?;
+    check_volume_name(&project_name::qualify(project_name::DEFAULT, &name))?;
     // Replicas are added once the file is in place.
     let replicas = request.replicas.take();
     replicas.map_or(Ok(()), |wanted| check_count(session, pool, wanted))?;

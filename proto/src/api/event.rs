@@ -29,7 +29,8 @@ pub struct Event {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ObjectName {
     /// The object kind: `guest`, `node`, `migration`, `pool`, `volume`, `network`, `rule`, `operation`, `lease`,
-    /// `baseline`, `rebalance`, `job`, `snapshot`, `backup-target`, `backup-schedule` or `settings`.
+    /// `baseline`, `rebalance`, `job`, `snapshot`, `backup-target`, `backup-schedule`, `identity`,
+    /// `project` or `settings`.
     pub kind: String,
     /// The object ID. For a lease, this is the node ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]

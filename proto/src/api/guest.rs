@@ -16,7 +16,7 @@ use crate::migrate::Terms;
 #[serde(deny_unknown_fields)]
 pub struct CreateGuest {
     /// The name.
-    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
+    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewNameInProject"))]
     pub name: String,
     /// The labels.
     #[serde(default)]

@@ -123,7 +123,7 @@ pub struct RemoveDevice {
 #[serde(deny_unknown_fields)]
 pub struct RenameGuest {
     /// The new name.
-    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
+    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewNameInProject"))]
     pub name: String,
 }
 

@@ -187,7 +187,7 @@ pub struct Rollback {
 #[serde(deny_unknown_fields)]
 pub struct CloneGuest {
     /// The name of the new VM.
-    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
+    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewNameInProject"))]
     pub name: String,
     /// The snapshot to copy instead of the VM's current state, without the VM's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -17,12 +17,15 @@
 //! | `replication` | the replicas of local volumes |
 //! | `image` | disk images, and what cloud-init reads |
 //! | `job`, `backup` | jobs, snapshots and clones; backups, their targets and schedules |
+//! | `access`, `audit` | identities, projects and quotas; the audit log |
 //! | `event` | events, and the lines of a watch |
 //! | `page` | lists |
 //! | `usage` | what all nodes and guests use |
 //! | `time` | times |
 //! | `schema` | schemas of single values, with the feature `schema` |
 
+mod access;
+mod audit;
 mod backup;
 mod cluster;
 mod collection;
@@ -59,6 +62,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Labels;
 
+pub use access::*;
+pub use audit::*;
 pub use backup::*;
 pub use cluster::{
     Admitted, ClusterStatus, Configure, Counts, CpuBaseline, Lease, OFFERS, Overcommit, Settings,
@@ -105,6 +110,8 @@ pub use usage::{
 /// The header with an idempotency key, by which a request that is sent twice is carried out once: 1
 /// to 255 printable characters.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// The header that confines a request to one project, in which names without a project are then looked up.
+pub const PROJECT: &str = "godwit-project";
 /// The response header with the revision at which the data was read.
 pub const REVISION: &str = "godwit-revision";
 /// The header of a response whose data may be older than the request.

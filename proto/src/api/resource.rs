@@ -89,7 +89,7 @@ pub struct Pool {
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
     /// The name.
-    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewName"))]
+    #[cfg_attr(feature = "schema", schemars(with = "super::schema::NewNameInProject"))]
     pub name: String,
     /// The pool, by name or ID.
     pub pool: String,

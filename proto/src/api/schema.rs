@@ -53,6 +53,17 @@ inline! {
 }
 
 inline! {
+    /// The name of an object to create in a project.
+    NewNameInProject: json_schema!({
+        "type": "string",
+        "pattern": "^([a-z0-9]([a-z0-9-]*[a-z0-9])?/)?[a-z0-9]([a-z0-9-]*[a-z0-9])?$",
+        "minLength": 1,
+        "maxLength": 2 * MAX_NAME_BYTES + 1,
+        "examples": ["web"],
+    })
+}
+
+inline! {
     /// The MAC address of a network card.
     Mac: json_schema!({
         "type": "string",

@@ -88,6 +88,8 @@ families! {
     Rebalance(super::RebalanceCommand),
     /// Commands about snapshots, backups and their jobs.
     Backup(super::BackupCommand),
+    /// Commands about identities and projects.
+    Access(super::AccessCommand),
 }
 
 impl Command {

@@ -5,7 +5,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 use super::released::SideRecords;
 use super::{Command, FeatureLevel, ProposerLevel, limits};
-use crate::id::{RequestId, Timestamp};
+use crate::field::{self, Required};
+use crate::id::{IdentityId, RequestId, Timestamp};
 use crate::record;
 use crate::record::{Kind, RecordError, RecordReader, RecordWriter};
 
@@ -31,6 +32,10 @@ pub struct EntryHeader {
     /// The idempotency key: repetitions of a request carry the same one, and the command is applied
     /// once.
     pub request: Option<RequestId>,
+    /// The identity whose roles must allow the command when it is applied. `None` for the cluster itself, and for callers
+    /// that have all rights without an identity.
+    #[rkyv(with = Required<{ field::name("entry.identity") }, 3>)]
+    pub identity: Option<IdentityId>,
 }
 record!(EntryHeader, Kind::ClusterEntry, version = 1);
 
@@ -155,6 +160,7 @@ mod tests {
             now: Timestamp::from_millis(7),
             actor: "ann".into(),
             request: None,
+            identity: None,
         }
     }
 

@@ -80,3 +80,11 @@ pub const MAX_BACKUP_TARGETS: usize = 256;
 pub const MAX_JOBS: usize = 20_000;
 /// Finished jobs that are remembered.
 pub const MAX_FINISHED_JOBS: usize = 1_000;
+/// Projects of a cluster.
+pub const MAX_PROJECTS: usize = 1_000;
+/// Identities of a cluster, including expired and revoked ones.
+pub const MAX_IDENTITIES: usize = 100_000;
+/// Identities that belong to one project.
+pub const MAX_PROJECT_IDENTITIES: usize = 64;
+/// Roles of one identity.
+pub const MAX_GRANTS: usize = 64;

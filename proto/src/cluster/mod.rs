@@ -40,6 +40,7 @@
 //! # Versions
 //! An object, or a family of commands, is one record. [`crate::field`] describes how it gains a field.
 
+mod access;
 mod admission;
 mod agent;
 mod arch_capabilities;
@@ -66,6 +67,7 @@ mod node;
 mod object;
 mod operation;
 mod ownership;
+pub mod project_name;
 mod rbd;
 mod rebalance;
 mod released;
@@ -77,6 +79,9 @@ mod settings;
 mod snapshot;
 mod version_1;
 
+pub use access::{
+    AccessCommand, AccessRole, Credential, Grant, Identity, Project, Quota, Resources,
+};
 pub use admission::AdmittedMachine;
 pub use agent::{
     DesiredGuest, DesiredState, GuestMachine, Heartbeat, HeartbeatAnswer, LeaseAnswer, Ledger,

@@ -7,14 +7,14 @@ use std::str::FromStr;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::{
-    BackupSchedule, BackupTarget, FeatureLevel, Guest, Image, Job, Labels, Meta, Migration,
-    Network, Node, Operation, PlacementRule, Pool, Rebalance, Released, ResourceCommand,
-    VmSnapshot, Volume, limits,
+    BackupSchedule, BackupTarget, FeatureLevel, Guest, Identity, Image, Job, Labels, Meta,
+    Migration, Network, Node, Operation, PlacementRule, Pool, Project, Rebalance, Released,
+    ResourceCommand, Task, VmSnapshot, Volume, limits, project_name,
 };
 use crate::api::{self, Resource};
 use crate::id::{
-    BaselineId, GuestId, ImageId, JobId, MigrationId, NetworkId, NodeId, OperationId, PoolId,
-    RebalanceId, RuleId, ScheduleId, SnapshotId, TargetId, VolumeId,
+    BaselineId, GuestId, IdentityId, ImageId, JobId, MigrationId, NetworkId, NodeId, OperationId,
+    PoolId, ProjectId, RebalanceId, RuleId, ScheduleId, SnapshotId, TargetId, VolumeId,
 };
 use crate::record::Record;
 
@@ -37,12 +37,19 @@ pub trait Object: Record + Clone + Debug + Send + Sync + 'static {
     const REQUIRES: Option<(FeatureLevel, &str)>;
     /// Whether a name identifies one object. Otherwise it selects the latest object with that name.
     const UNIQUE_NAMES: bool = true;
+    /// Whether its name is a [name in a project](project_name).
+    const IN_PROJECT: bool = false;
 
     /// Its ID.
     fn id(&self) -> Self::Id;
 
     /// Its name, labels and age.
     fn meta(&self) -> &Meta;
+
+    /// The project whose members see it; `None` if it belongs to the cluster.
+    fn project(&self) -> Option<&str> {
+        Self::IN_PROJECT.then(|| project_name::project(&self.meta().name))
+    }
 
     /// The labels by which lists select it.
     fn labels(&self) -> Cow<'_, Labels> {
@@ -94,6 +101,10 @@ pub enum ObjectRef {
     Target(TargetId),
     /// A backup schedule.
     Schedule(ScheduleId),
+    /// An identity.
+    Identity(IdentityId),
+    /// A project.
+    Project(ProjectId),
 }
 
 impl ObjectRef {
@@ -139,6 +150,8 @@ impl ObjectRef {
             Self::Snapshot(id) => of::<VmSnapshot>(id),
             Self::Target(id) => of::<BackupTarget>(id),
             Self::Schedule(id) => of::<BackupSchedule>(id),
+            Self::Identity(id) => of::<Identity>(id),
+            Self::Project(id) => of::<Project>(id),
         }
     }
 }
@@ -193,6 +206,7 @@ impl Object for Guest {
     type Document = api::Guest;
     const REFERENCE: fn(GuestId) -> ObjectRef = ObjectRef::Guest;
     const PLURAL: &str = "VMs";
+    const IN_PROJECT: bool = true;
     const MAX: usize = limits::MAX_GUESTS;
     const REQUIRES: Option<(FeatureLevel, &str)> = None;
 
@@ -218,6 +232,7 @@ impl Object for Migration {
     type Document = api::Migration;
     const REFERENCE: fn(MigrationId) -> ObjectRef = ObjectRef::Migration;
     const PLURAL: &str = "migrations";
+    const IN_PROJECT: bool = true;
     const MAX: usize = limits::MAX_GUESTS + limits::MAX_FINISHED_MIGRATIONS;
     const REQUIRES: Option<(FeatureLevel, &str)> = None;
     const UNIQUE_NAMES: bool = false;
@@ -253,6 +268,7 @@ impl Object for Volume {
     type Document = api::Volume;
     const REFERENCE: fn(VolumeId) -> ObjectRef = ObjectRef::Volume;
     const PLURAL: &str = "volumes";
+    const IN_PROJECT: bool = true;
     const MAX: usize = limits::MAX_VOLUMES;
     const REQUIRES: Option<(FeatureLevel, &str)> = None;
 
@@ -343,10 +359,16 @@ impl Object for Job {
     type Document = api::Job;
     const REFERENCE: fn(JobId) -> ObjectRef = ObjectRef::Job;
     const PLURAL: &str = "jobs";
+    const IN_PROJECT: bool = true;
     const MAX: usize = limits::MAX_JOBS;
     const REQUIRES: Option<(FeatureLevel, &str)> =
         Some((FeatureLevel::COMMITTED, "taking snapshots and backups"));
     const UNIQUE_NAMES: bool = false;
+
+    fn project(&self) -> Option<&str> {
+        let is_of_target = matches!(self.task, Task::Verify { .. } | Task::Prune { .. });
+        (!is_of_target).then(|| project_name::project(&self.meta.name))
+    }
 
     fn id(&self) -> JobId {
         self.id
@@ -362,6 +384,7 @@ impl Object for VmSnapshot {
     type Document = api::Snapshot;
     const REFERENCE: fn(SnapshotId) -> ObjectRef = ObjectRef::Snapshot;
     const PLURAL: &str = "snapshots";
+    const IN_PROJECT: bool = true;
     const MAX: usize = limits::MAX_VOLUMES;
     const REQUIRES: Option<(FeatureLevel, &str)> =
         Some((FeatureLevel::COMMITTED, "taking snapshots and backups"));
@@ -416,6 +439,7 @@ impl Object for Image {
     type Document = api::Image;
     const REFERENCE: fn(ImageId) -> ObjectRef = ObjectRef::Image;
     const PLURAL: &str = "images";
+    const IN_PROJECT: bool = true;
     const MAX: usize = limits::MAX_IMAGES;
     const REQUIRES: Option<(FeatureLevel, &str)> =
         Some((FeatureLevel::IMAGES, "managing disk images"));

@@ -182,6 +182,8 @@ pub enum DataRequest {
     Revision,
     /// Check that the receiver's files of a volume can have this size, and extend the one that must grow before the commit.
     PrepareGrowth(VolumeId, u64),
+    /// Read the receiver's audit log. The argument is an [`AuditQuery`](crate::api::AuditQuery) in JSON.
+    Audit(String),
 }
 
 /// A request of a node that cannot reach the leader.

@@ -118,6 +118,7 @@ pub(super) fn encode(command: Command) -> Vec<u8> {
             now: Timestamp::from_millis(1_750_000_000_000),
             actor: "bench".into(),
             request: None,
+            identity: None,
         },
         command,
     };

@@ -209,6 +209,7 @@ impl Simulated {
                 now: Timestamp::from_millis(u64::try_from(now.as_millis()).unwrap_or(0)),
                 actor: "bench".into(),
                 request: None,
+                identity: None,
             },
             command: Command::Node(join),
         };

@@ -42,6 +42,7 @@ pub(super) fn entry(number: u64) -> Entry {
             now: Timestamp::from_millis(number),
             actor: "test".into(),
             request: Some(RequestId::from_bytes(id)),
+            identity: None,
         },
         command: Command::Resource(ResourceCommand::CreateNetwork {
             id: NetworkId::from_bytes(id),

@@ -10,7 +10,7 @@ use crate::state::{Context, Refusal, State, check};
 const MAX_TIMEOUT_SECONDS: u32 = 24 * 60 * 60;
 
 pub(super) fn check_parameters(test: &BootTest) -> Result<(), Refusal> {
-    check::name("VM name", &test.vm)?;
+    check::name_in_project("VM name", &test.vm)?;
     check::filled("expect", &test.expect)?;
     if !test.new.template.networks.is_empty() {
         return Err(Refusal::invalid("the temporary VM", "must have no NICs"));

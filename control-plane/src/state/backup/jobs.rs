@@ -3,7 +3,7 @@
 use godwit_proto::cluster::{
     BackupTarget, EventKind, ImageContent, Job, JobPhase, JobResult, ObjectRef, Owner,
     PlannedVolume, PoolKind, Replication, Restoration, Task, Tracking, VmSnapshot, Volume,
-    VolumeContent, limits,
+    VolumeContent, limits, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, JobId, NodeId, VolumeId};
@@ -157,9 +157,10 @@ impl State {
                 target.and_then(|target| Some(&self.object::<BackupTarget>(target)?.meta.name))
             }
         };
+        let (project, subject) = project_name::split(subject.map_or("", String::as_str));
         let meta = new_meta(
             context,
-            &format!("{}-{}", task.name(), subject.map_or("", String::as_str)),
+            &project_name::join(project, &format!("{}-{subject}", task.name())),
         );
         self.table::<Job>().check_new(id, &meta.name)?;
         let job = Job {
@@ -234,7 +235,13 @@ impl State {
             self.volumes.put(Volume {
                 id: volume,
                 // Users cannot take a name with a dot.
-                meta: new_meta(context, &format!("job.{volume}")),
+                meta: new_meta(
+                    context,
+                    &project_name::join(
+                        project_name::project(&job.meta.name),
+                        &format!("job.{volume}"),
+                    ),
+                ),
                 pool: planned.pool,
                 node: home,
                 size_bytes: planned.size_bytes,

@@ -2,7 +2,7 @@
 
 use godwit_proto::cluster::{
     CpuChoice, FailoverPolicy, GuestTemplate, ImageContent, Job, JobResult, NewGuest, ObjectRef,
-    RunIntent, Task, VmSnapshot, Volume, limits,
+    RunIntent, Task, VmSnapshot, Volume, limits, project_name,
 };
 use godwit_proto::id::{GuestId, SnapshotId, Timestamp, VolumeId};
 
@@ -131,7 +131,9 @@ impl State {
                     .cloned()
                 {
                     Some(old) => {
-                        self.rename_volume(context, old.clone(), format!("replaced.{}", old.id));
+                        let project = project_name::project(&old.meta.name);
+                        let name = project_name::join(project, &format!("replaced.{}", old.id));
+                        self.rename_volume(context, old.clone(), name);
                         self.discard_volume(context, old.id);
                         old.meta.name
                     }
@@ -283,15 +285,14 @@ impl State {
     }
 
     fn free_name(&self, name: String, id: VolumeId) -> String {
-        match self.volumes.by_name(&name).is_none()
-            && (name.len() <= limits::MAX_NAME_BYTES || name.contains('.'))
+        let (project, local) = project_name::split(&name);
+        if self.volumes.by_name(&name).is_none()
+            && (local.len() <= limits::MAX_NAME_BYTES || local.contains('.'))
         {
-            true => name,
-            false => format!(
-                "{}-{id}",
-                &name[..name.floor_char_boundary(limits::MAX_NAME_BYTES - 37)]
-            ),
+            return name;
         }
+        let start = &local[..local.floor_char_boundary(limits::MAX_NAME_BYTES - 37)];
+        project_name::join(project, &format!("{start}-{id}"))
     }
 
     fn rename_volume(&mut self, context: &Context<'_>, mut volume: Volume, name: String) {

@@ -37,6 +37,7 @@ fn apply(state: &mut State, now: u64, command: Command) -> Result<Applied, Refus
         now: Timestamp::from_millis(now),
         actor: "test".into(),
         request: None,
+        identity: None,
     };
     state.try_apply(&Entry { header, command })
 }

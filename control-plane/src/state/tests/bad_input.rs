@@ -32,7 +32,9 @@ fn refused(workload: &mut Workload, command: Command) -> Refusal {
 fn names_that_are_no_names_are_refused() {
     let mut workload = workload();
     let long = "x".repeat(64);
-    for name in ["", "-a", "a-", "A", "a b", "a/b", "ä", "a\n", long.as_str()] {
+    let with_slash = ["a/b/c", "/b", "a/", "A/b", "default/b"];
+    let plain = ["", "-a", "a-", "A", "a b", "ä", "a\n", long.as_str()];
+    for name in plain.into_iter().chain(with_slash) {
         let mut new = workload.guest();
         new.template.volumes.clear();
         new.name = name.into();

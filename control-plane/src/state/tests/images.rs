@@ -75,7 +75,7 @@ fn an_image_that_cannot_be_is_refused() {
     workload.apply(create(1, "debian-13", 5, home)).unwrap();
     let long = "x".repeat(64);
     for name in [
-        "", ".", "a..b", ".a", "a.", "a.-b", "A", "a_b", "a/b", &long,
+        "", ".", "a..b", ".a", "a.", "a.-b", "A", "a_b", "a/b/c", &long,
     ] {
         let refusal = workload.apply(create(2, name, 5, home)).unwrap_err();
         let text = refusal.to_string();

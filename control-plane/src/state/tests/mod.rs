@@ -1,5 +1,6 @@
 //! Tests of the whole state machine.
 
+mod access;
 mod admission;
 mod bad_input;
 mod baseline;
@@ -15,6 +16,7 @@ mod offline_migration;
 pub(crate) mod ownership;
 mod pending_change;
 mod ports;
+mod quotas;
 mod random;
 mod random_controls;
 mod random_replicas;
@@ -24,6 +26,7 @@ mod requests;
 mod resize;
 mod restore;
 mod slots;
+mod teams;
 mod witness;
 
 use super::{Restore, State};

@@ -99,6 +99,7 @@ impl Commands {
                 now: Timestamp::from_millis(self.random.below(1 << 40)),
                 actor: "test".into(),
                 request,
+                identity: None,
             },
             command,
         }

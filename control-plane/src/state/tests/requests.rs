@@ -15,6 +15,7 @@ fn create(number: u8, request: Option<u8>) -> Entry {
             now: Timestamp::from_millis(u64::from(number)),
             actor: "ann".into(),
             request: request.map(|number| RequestId::from_bytes([number; 16])),
+            identity: None,
         },
         command: Command::Resource(ResourceCommand::CreatePool {
             id: PoolId::from_bytes([number; 16]),

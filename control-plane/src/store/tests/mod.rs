@@ -66,6 +66,7 @@ fn command(term: u64, index: u64) -> Command {
             now: Timestamp::from_millis(term * 1_000_000 + index),
             actor: "x".repeat(usize::try_from(index % 300).unwrap()),
             request: None,
+            identity: None,
         },
         command: StateCommand::Cluster(ClusterCommand::RaiseBaseline),
     };

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use godwit_proto::api::Failure;
+use godwit_proto::codes::ErrorCode;
 use serde_json::{Map, Value, json};
 
 use super::request::Request;
@@ -10,7 +11,12 @@ use super::{Operation, about::Errors};
 
 /// What holds for all requests.
 const ABOUT: &str = "\
-Every node serves the whole API, on its Unix socket and over TLS to clients that have a certificate issued by the cluster.
+Every node serves the whole API, on its Unix socket and over TLS to clients that have an API token or a certificate \
+issued by the cluster.
+
+VMs, volumes, images and snapshots belong to projects. Their names have the form `PROJECT/NAME`, with `%2F` for the slash in \
+a path, or `NAME` in the project `default`. The header `Godwit-Project` confines a request to one project, in which names \
+without a project are then looked up.
 
 VMs are called `guest` in paths and schemas. Path parameters such as `{guest}` accept a name or an ID. Fields omitted \
 from a `PUT` or `PATCH` request are unchanged. A `revision` in a request is the object revision that the client last \
@@ -42,13 +48,14 @@ pub(super) fn of(operations: &[Operation]) -> Value {
             "license": {"name": "Apache-2.0 OR MIT", "identifier": "Apache-2.0 OR MIT"},
         },
         "servers": [{"url": "/", "description": "Any node."}],
-        "security": [{}, {"certificate": []}],
+        "security": [{}, {"certificate": []}, {"token": []}],
         "paths": paths,
         "components": {
             "securitySchemes": {
+                "token": {"type": "http", "scheme": "bearer", "description": "An API token from `godwit identity create`."},
                 "certificate": {
                     "type": "mutualTLS",
-                    "description": "A client certificate from `godwit cluster client`. Not required on the Unix socket.",
+                    "description": "A client certificate from `godwit identity create` or `godwit cluster client`. Not required on the Unix socket.",
                 },
             },
         },
@@ -74,6 +81,12 @@ impl Operation {
             responses.insert(answer.status.to_string(), answer.to_json(schemas));
         }
         request.errors.extend(&about.errors);
+        request.errors.add(401, ErrorCode::Unauthenticated);
+        request.errors.add(403, ErrorCode::Denied);
+        request.errors.add(429, ErrorCode::Busy);
+        if matches!(self.method, "post" | "put") {
+            request.errors.add(403, ErrorCode::QuotaExceeded);
+        }
         responses.extend(failures(&request.errors, failure));
         let mut operation = json!({
             "operationId": about.id,

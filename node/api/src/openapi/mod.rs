@@ -18,7 +18,6 @@ mod schemas;
 use std::sync::LazyLock;
 
 use axum::Router;
-use axum::extract::State as Of;
 use axum::handler::Handler;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -107,7 +106,7 @@ impl Routes {
 }
 
 /// `GET /v1/openapi.json`.
-pub(super) async fn show(_: Of<Api>) -> Response {
+pub(super) async fn show() -> Response {
     static TEXT: LazyLock<String> = LazyLock::new(|| document().to_string());
     raw_json(StatusCode::OK, TEXT.as_str())
 }

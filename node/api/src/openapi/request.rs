@@ -1,7 +1,6 @@
 //! What a request takes, from the arguments of its route's function.
 
 use axum::body::Body;
-use axum::extract::State as Of;
 use axum::http::HeaderMap;
 use godwit_proto::api::IDEMPOTENCY_KEY;
 use godwit_proto::codes::ErrorCode;
@@ -63,7 +62,6 @@ takes!(A B C D E G);
 takes!(A B C D E G H);
 
 impl Argument for Api {}
-impl Argument for Of<Api> {}
 impl Argument for Connection {}
 impl Argument for axum::extract::Request {}
 impl Argument for TimeLimit {}

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_backup::calendar::time_zone;
 use godwit_control_plane::feature_level::requirement;
-use godwit_control_plane::state::{State, check_volume_name};
+use godwit_control_plane::state::check_volume_name;
 use godwit_proto::api::{self, CreateBackupSchedule, CreateBackupTarget, Named, label_map, labels};
 use godwit_proto::cluster::{BackupCommand, BackupSchedule, BackupTarget, Command, SchedulePlan};
 use godwit_proto::codes::CodedError;
@@ -20,6 +20,7 @@ use super::super::openapi::{Routes, creates};
 use super::super::schedule::next_run;
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
+use crate::access::Scoped;
 
 const DAYS: [&str; 7] = [
     "monday",
@@ -33,14 +34,19 @@ const DAYS: [&str; 7] = [
 const EVERY_DAY: u8 = 0x7f;
 
 impl Collection for BackupTarget {
-    fn view(&self, _: &State) -> api::BackupTarget {
+    fn view(&self, state: &Scoped<'_>) -> api::BackupTarget {
+        let is_shown = !state.access.is_member();
         api::BackupTarget {
             id: self.id.to_string(),
             name: self.meta.name.clone(),
             revision: self.meta.revision.get(),
             created: self.meta.created.into(),
-            location: self.access.location.clone(),
-            endpoint: self.access.endpoint.clone(),
+            location: if is_shown {
+                self.access.location.clone()
+            } else {
+                String::new()
+            },
+            endpoint: self.access.endpoint.clone().filter(|_| is_shown),
             region: self.access.region.clone(),
             repository: self.access.repository.clone(),
         }
@@ -54,7 +60,7 @@ impl Deletable for BackupTarget {
 }
 
 impl Collection for BackupSchedule {
-    fn view(&self, state: &State) -> api::BackupSchedule {
+    fn view(&self, state: &Scoped<'_>) -> api::BackupSchedule {
         let plan = &self.plan;
         let days = (0..)
             .zip(DAYS)
@@ -137,7 +143,7 @@ async fn create_target(
     });
     let (id, name) = (TargetId::from_bytes(random::id()?), request.name.clone());
     // Before a repository is created for nothing.
-    check_volume_name(&name)
+    check_volume_name(&name.replace('/', " "))
         .map_err(|error| ApiError::invalid(error.message.replace("volume name", "target name")))?;
     api.refresh(false).await?;
     if let Some(needed) =
@@ -153,7 +159,7 @@ async fn create_target(
     }
     time.lift();
     let access = Box::new(api.cluster.register_target(request).await?);
-    let put = |_: &State| {
+    let put = |_: &Scoped<'_>| {
         Ok(Decision::again(Command::Backup(BackupCommand::PutTarget {
             id,
             name: name.clone(),
@@ -203,7 +209,7 @@ async fn create_schedule(
         ));
     }
     let id = ScheduleId::from_bytes(random::id()?);
-    let put = |state: &State| {
+    let put = |state: &Scoped<'_>| {
         let plan = SchedulePlan {
             target: state.resolve::<BackupTarget>(&request.target)?.id,
             guests: labels(&request.guests),
@@ -221,7 +227,7 @@ async fn create_schedule(
         )))
     };
     let applied = api.commit(&requester.request(&request), 0, put).await?;
-    let warn = |state: &State, schedule: &BackupSchedule| {
+    let warn = |state: &Scoped<'_>, schedule: &BackupSchedule| {
         Vec::from_iter(
             state
                 .scheduled_guests(&schedule.plan)

@@ -4,13 +4,14 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
-use godwit_control_plane::state::{NO_BACKUP_LABEL, State};
+use godwit_control_plane::state::NO_BACKUP_LABEL;
 use godwit_proto::api::{
     BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
     RestoreBackup, VerifyBackups, VmDefinition,
 };
 use godwit_proto::cluster::{
-    BackupTarget, BootTest, NewGuest, Node, PlannedVolume, Pool, PoolKind, Scheduling, Task,
+    AccessRole, BackupTarget, BootTest, NewGuest, Node, PlannedVolume, Pool, PoolKind, Project,
+    Scheduling, Task, project_name,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
@@ -20,7 +21,6 @@ use godwit_proto::codes::ErrorCode::{
 use godwit_proto::id::{GuestId, NodeId, TargetId};
 use godwit_system::random;
 
-use super::super::connection::Connection;
 use super::super::definition::{remove_identity, without_volumes};
 use super::super::error::ApiError;
 use super::super::extract::{Json, Name, NoBody, NoQuery};
@@ -31,6 +31,7 @@ use super::super::service::Api;
 use super::super::time_limit::TimeLimit;
 use super::super::{find, placing, view};
 use super::jobs::{queue, queues};
+use crate::access::Scoped;
 
 const TARGET_ERRORS: &[ErrorCode] = &[Disk, Busy, InUse, TimedOut, SnapshotInvalid];
 
@@ -97,12 +98,22 @@ async fn list(
     Name(name): Name,
     _: NoQuery,
 ) -> Result<Response, ApiError> {
-    Ok(json(
-        StatusCode::OK,
-        &api.cluster
-            .list_backups(open(&api, &time, &name).await?)
-            .await?,
-    ))
+    let mut list = api
+        .cluster
+        .list_backups(open(&api, &time, &name).await?)
+        .await?;
+    api.look(|state| {
+        list.items.retain(|backup| {
+            let project = project_name::project(&backup.vm);
+            // An older backup is of an earlier project with the same name.
+            let is_older = state
+                .object_named::<Project>(project)
+                .is_some_and(|found| backup.time.0 < found.meta.created);
+            api.access.sees_project(project) && !(is_older && api.access.is_member())
+        });
+    });
+    list.damaged.retain(|_| !api.access.is_member());
+    Ok(json(StatusCode::OK, &list))
 }
 
 async fn forget(
@@ -113,9 +124,13 @@ async fn forget(
     Json(request): Json<BackupId>,
 ) -> Result<Response, ApiError> {
     let backup = parse(&request.backup)?;
-    api.cluster
-        .delete_backup(open(&api, &time, &name).await?, backup)
-        .await?;
+    api.access.concerns(None, &request.backup);
+    let target = open(&api, &time, &name).await?;
+    // The administrator of the cluster can also delete a backup that cannot be read.
+    if api.access.project.is_some() || api.access.role_in(None) != Some(AccessRole::Admin) {
+        own_backup(&api, target, backup).await?;
+    }
+    api.cluster.delete_backup(target, backup).await?;
     Ok(json(StatusCode::OK, &request))
 }
 
@@ -152,6 +167,18 @@ async fn prune(
     .await
 }
 
+/// The VM in a backup, if the request may act in the project that the VM was in.
+async fn own_backup(api: &Api, target: TargetId, backup: Id) -> Result<VmDefinition, CodedError> {
+    let definition = api.cluster.describe_backup(target, backup).await?;
+    let project = project_name::project(&definition.guest.name);
+    if !api.access.sees_project(project) {
+        return Err(CodedError::new(NotFound, "backup not found"));
+    }
+    api.access.enter(project)?;
+    api.access.concerns(Some(project), &definition.guest.name);
+    Ok(definition)
+}
+
 /// The target with this name, and the VM in one of its backups.
 async fn describe(
     api: &Api,
@@ -159,9 +186,10 @@ async fn describe(
     name: &str,
     backup: &str,
 ) -> Result<(TargetId, VmDefinition), ApiError> {
+    api.access.concerns(None, backup);
     let backup = parse(backup)?;
     let target = open(api, time, name).await?;
-    let definition = api.cluster.describe_backup(target, backup).await?;
+    let definition = own_backup(api, target, backup).await?;
     // What a repository says is only a claim.
     placing::boot(api, &definition.guest).await?;
     Ok((target, definition))
@@ -229,13 +257,15 @@ async fn restore(
 }
 
 fn restored_guest(
-    state: &State,
+    state: &Scoped<'_>,
     mut guest: CreateGuest,
     request: &RestoreBackup,
     id: GuestId,
 ) -> Result<NewGuest, CodedError> {
     let original = guest.name.clone();
-    guest.name = request.name.clone().unwrap_or(guest.name);
+    guest.name = state
+        .access
+        .new_name_beside(&original, request.name.as_ref().unwrap_or(&original))?;
     if state.guest_named(&guest.name).is_some() {
         return Err(
             CodedError::new(AlreadyExists, format!("VM {} exists", guest.name)).with_fix(
@@ -287,7 +317,7 @@ fn restored_guest(
 }
 
 fn restored_disks(
-    state: &State,
+    state: &Scoped<'_>,
     definition: &VmDefinition,
     request: &RestoreBackup,
 ) -> Result<Vec<PlannedVolume>, CodedError> {
@@ -317,7 +347,7 @@ fn restored_disks(
 
 /// A node that has the pools, and preferably the one where the VM would start.
 fn restoring_node(
-    state: &State,
+    state: &Scoped<'_>,
     new: &NewGuest,
     disks: &[PlannedVolume],
     request: &RestoreBackup,
@@ -346,8 +376,8 @@ fn restoring_node(
     })
 }
 
-async fn dump(api: Api, connection: Connection, _: NoQuery) -> Result<Response, ApiError> {
-    if connection.caller.certificate.is_some() {
+async fn dump(api: Api, _: NoQuery) -> Result<Response, ApiError> {
+    if !api.access.is_local() {
         return Err(CodedError::new(
             ErrorCode::CertificateInvalid,
             "the cluster state is available only on a node's local socket",
@@ -355,7 +385,7 @@ async fn dump(api: Api, connection: Connection, _: NoQuery) -> Result<Response, 
         .into());
     }
     api.refresh(false).await?;
-    let frozen = api.look(State::freeze);
+    let frozen = api.look(|state| state.freeze());
     let chunks = tokio::task::spawn_blocking(move || frozen.snapshot()).await;
     let failed = |error: &dyn std::error::Error| CodedError::from_error(ErrorCode::Other, error);
     let chunks = chunks

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{
     ClusterStatus, Configure, Counts, GuestState, Named, NodeState, OFFERS, Processor, Replication,
     SlowLink, Voter,
 };
-use godwit_proto::cluster::{Applied, ClusterCommand, Command};
+use godwit_proto::cluster::{
+    Applied, ClusterCommand, Command, Guest, Migration, ObjectRef, Volume,
+};
 use godwit_proto::id::{NodeId, Revision};
 
 use super::super::error::ApiError;
@@ -20,23 +20,20 @@ use super::super::node_loss::KnownSurvival;
 use super::super::response::{as_of, json};
 use super::super::service::{Api, Decision, ReadQuery};
 use super::super::view::{self, named_node};
+use crate::access::Scoped;
 
 /// Begins to take this node out of the cluster, which continues by itself. Responds with the node's
 /// state.
-pub(in super::super) async fn leave(
-    Of(api): Of<Api>,
-    _: NoQuery,
-    _: NoBody,
-) -> Result<Response, ApiError> {
+pub(in super::super) async fn leave(api: Api, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
     api.cluster.leave().await?;
-    let mut response = status(Of(api)).await;
+    let mut response = status(api).await;
     *response.status_mut() = StatusCode::ACCEPTED;
     Ok(response)
 }
 
 /// Responds with what this node knows, without asking others, because it must work when they are
 /// gone.
-pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
+pub(in super::super) async fn status(api: Api) -> Response {
     let status = api.cluster.status();
     let document = api.look(|state| {
         let named = |ids: &[NodeId]| -> Vec<Named> {
@@ -55,10 +52,15 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
             round_trip_ms: round_trip.as_millis() as u64,
         });
         let volumes: Vec<_> = state
-            .volumes()
+            .visible::<Volume>()
             .filter_map(|volume| view::replication(state, volume))
             .collect();
-        let unprotected = api.survival.unprotected(state).into_iter();
+        let unprotected = api
+            .survival
+            .unprotected(state)
+            .into_iter()
+            .filter(|id| state.sees_reference(ObjectRef::Guest(*id)));
+        let sees_hosts = !state.access.is_member();
         ClusterStatus {
             name: state.settings().meta.name.clone(),
             node: Named {
@@ -69,7 +71,7 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
             feature_level: Some(state.feature_level().0),
             supported_feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
             offers: OFFERS.iter().map(|name| (*name).into()).collect(),
-            data_dir: Some(status.data_dir.clone()),
+            data_dir: sees_hosts.then(|| status.data_dir.clone()),
             leader: status.leader.map(|leader| named_node(state, leader)),
             term: status.term,
             voters: voters.collect(),
@@ -79,7 +81,11 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
             revision: status.revision.get(),
             quorum: status.quorum,
             nodes: count(state.nodes().map(|node| NodeState::from(node.state).name())),
-            admitted: state.admitted().map(view::admitted).collect(),
+            admitted: state
+                .admitted()
+                .filter(|_| sees_hosts)
+                .map(view::admitted)
+                .collect(),
             witnesses: state
                 .witnesses()
                 .map(|node| named_node(state, node.id))
@@ -91,21 +97,21 @@ pub(in super::super) async fn status(Of(api): Of<Api>) -> Response {
                 .collect(),
             guests: count(
                 state
-                    .guests()
+                    .visible::<Guest>()
                     .map(|guest| GuestState::from(&guest.observed.state).name()),
             ),
             volumes: count(volumes.iter().map(|found| found.state.name())),
             resync_percent: volumes.iter().filter_map(Replication::resync_percent).min(),
             unprotected: unprotected.map(|id| view::named_guest(state, id)).collect(),
             migrations: state
-                .migrations()
+                .visible::<Migration>()
                 .filter(|migration| !migration.phase.is_finished())
                 .count() as u64,
-            survival: Some(view::survival(state, &api.survival.of(state))),
+            survival: sees_hosts.then(|| view::survival(state, &api.survival.of(state))),
             keep_room_for_node_loss: state.keeps_room_for_node_loss(),
             standing: status.standing,
-            held_up: status.held_up.clone(),
-            fault: status.fault.clone(),
+            held_up: status.held_up.clone().filter(|_| sees_hosts),
+            fault: status.fault.clone().filter(|_| sees_hosts),
         }
     });
     as_of(json(StatusCode::OK, &document), status.revision, true)
@@ -121,14 +127,14 @@ fn count(names: impl Iterator<Item = &'static str>) -> Counts {
 }
 
 pub(in super::super) async fn settings(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ReadQuery>,
 ) -> Result<Response, ApiError> {
     api.show(query, |state| Ok(view::settings(state))).await
 }
 
 pub(in super::super) async fn configure(
-    Of(api): Of<Api>,
+    api: Api,
     requester: Requester,
     _: NoQuery,
     Json(request): Json<Configure>,
@@ -150,7 +156,7 @@ pub(in super::super) async fn configure(
     });
     let applied = applied.await?;
     let survival = api.survival.clone();
-    let view = |state: &State| {
+    let view = |state: &Scoped<'_>| {
         let warnings = match request.keep_room_for_node_loss {
             Some(kept) => warnings_about_room(state, &survival, kept),
             None => Vec::new(),
@@ -162,7 +168,7 @@ pub(in super::super) async fn configure(
         .await)
 }
 
-fn warnings_about_room(state: &State, survival: &KnownSurvival, kept: bool) -> Vec<String> {
+fn warnings_about_room(state: &Scoped<'_>, survival: &KnownSurvival, kept: bool) -> Vec<String> {
     if state.keeps_room_for_node_loss() != kept {
         let text = "the leader runs an older version that does not support reserving failover capacity; upgrade it and retry";
         return vec![text.into()];
@@ -184,12 +190,12 @@ fn warnings_about_room(state: &State, survival: &KnownSurvival, kept: bool) -> V
 
 /// Promises the features that all members have to guests that are started from now on.
 pub(in super::super) async fn raise_baseline(
-    Of(api): Of<Api>,
+    api: Api,
     requester: Requester,
     _: NoQuery,
     _: NoBody,
 ) -> Result<Response, ApiError> {
-    let raise = |_: &State| {
+    let raise = |_: &Scoped<'_>| {
         Ok(Decision::again(Command::Cluster(
             ClusterCommand::RaiseBaseline,
         )))
@@ -199,6 +205,6 @@ pub(in super::super) async fn raise_baseline(
 }
 
 async fn written(api: &Api, applied: Applied) -> Response {
-    let view = |state: &State| Some(view::settings(state));
+    let view = |state: &Scoped<'_>| Some(view::settings(state));
     api.written(StatusCode::OK, applied, view).await
 }

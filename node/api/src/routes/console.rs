@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use axum::extract::{Request, State as Of};
+use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use godwit_proto::api::CONSOLE_PROTOCOL;
@@ -43,7 +43,7 @@ enum Which {
 }
 
 pub(in super::super) async fn connect(
-    Of(api): Of<Api>,
+    api: Api,
     connection: Connection,
     Name(name): Name,
     Query(query): Query<ConsoleQuery>,
@@ -71,7 +71,7 @@ pub(in super::super) struct PortQuery {
 
 /// Connects to a TCP port of a guest.
 pub(in super::super) async fn forward(
-    Of(api): Of<Api>,
+    api: Api,
     connection: Connection,
     Name(name): Name,
     Query(query): Query<PortQuery>,

@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{self, RenameGuest, SerialLog, SetDeleteProtection};
 use godwit_proto::cluster::{
     self, Applied, Command, Guest, GuestCommand, GuestControl, ObjectRef, ObservedState, RunIntent,
@@ -22,6 +21,7 @@ use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::openapi::{Routes, answers, changes};
 use super::super::response::json;
 use super::super::service::{Api, Decision};
+use crate::access::Scoped;
 
 /// Query parameters for reading a serial log. Without them, the response has the end of the log.
 #[derive(Clone, Copy, Debug, Deserialize, JsonSchema)]
@@ -55,19 +55,22 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .fails(&[WrongState, Console, FeatureLevel, NodeNotReady, PeerProtocol])
 }
 
+fn control(guest: &Guest, control: GuestControl) -> Decision {
+    Decision::again(Command::Guest(GuestCommand::Control {
+        guest: guest.id,
+        control: Box::new(control),
+        expected: Some(guest.meta.revision),
+    }))
+}
+
 async fn commit(
     api: &Api,
     asked: &ChangeRequest,
     name: &str,
-    control: GuestControl,
+    wanted: GuestControl,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, |state| {
-        let guest = find::guest(state, name)?;
-        Ok(Decision::again(Command::Guest(GuestCommand::Control {
-            guest: guest.id,
-            control: Box::new(control.clone()),
-            expected: Some(guest.meta.revision),
-        })))
+        Ok(control(find::guest(state, name)?, wanted.clone()))
     });
     let applied = applied.await?;
     Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
@@ -111,7 +114,15 @@ async fn rename(
     Json(request): Json<RenameGuest>,
 ) -> Result<Response, ApiError> {
     let asked = requester.request(&request);
-    commit(&api, &asked, &name, GuestControl::Rename(request.name)).await
+    let decide = |state: &Scoped<'_>| {
+        let guest = find::guest(state, &name)?;
+        let renamed = state
+            .access
+            .new_name_beside(&guest.meta.name, &request.name)?;
+        Ok(control(guest, GuestControl::Rename(renamed)))
+    };
+    let applied = api.commit(&asked, 0, decide).await?;
+    Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
 async fn protect(
@@ -139,7 +150,7 @@ async fn reset(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Resp
     Ok(api.written_object::<Guest>(StatusCode::OK, applied).await)
 }
 
-fn check_resettable(state: &State, guest: &Guest) -> Result<(), CodedError> {
+fn check_resettable(state: &Scoped<'_>, guest: &Guest) -> Result<(), CodedError> {
     let mut jobs = state.unfinished_jobs();
     let (found, fix) = if state.migration_of(guest).is_some() || state.follows(guest.id).is_some() {
         ("is being migrated", "wait for the migration to finish")
@@ -179,7 +190,7 @@ async fn serial_log(
 }
 
 /// Checks that the VM has a node that knows the request. An older node would only close the connection.
-fn check_on_node(state: &State, guest: &Guest, action: &str) -> Result<(), CodedError> {
+fn check_on_node(state: &Scoped<'_>, guest: &Guest, action: &str) -> Result<(), CodedError> {
     let level = cluster::FeatureLevel::COMMITTED;
     if state.feature_level() < level {
         let text = format!("{action} requires feature level {level} on every node");

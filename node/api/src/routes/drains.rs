@@ -2,13 +2,11 @@
 
 use std::hash::Hasher;
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::controller::needs_space;
 use godwit_control_plane::plan::{Evacuation, call_home, evacuate_with};
 use godwit_control_plane::scheduler::Space;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{self, StartDrain, StartRestore};
 use godwit_proto::cluster::{
     ClusterCommand, Command, DrainPlan, DrainWay, NodeCommand, ObjectRef, Operation,
@@ -25,10 +23,11 @@ use super::super::idempotency::Requester;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, space, view};
 use super::migrations::{check_terms, supported_terms};
+use crate::access::Scoped;
 use godwit_system::random;
 
 impl Collection for Operation {
-    fn view(&self, state: &State) -> api::Operation {
+    fn view(&self, state: &Scoped<'_>) -> api::Operation {
         view::operation(state, self)
     }
 }
@@ -46,7 +45,7 @@ pub(in super::super) struct PlanQuery {
 }
 
 pub(in super::super) async fn plan(
-    Of(api): Of<Api>,
+    api: Api,
     Query(PlanQuery {
         stale,
         move_replicas,
@@ -54,7 +53,7 @@ pub(in super::super) async fn plan(
     Name(name): Name,
 ) -> Result<Response, ApiError> {
     let query = ReadQuery { stale };
-    let node = |state: &State| find::node(state, &name).map(|node| node.id);
+    let node = |state: &Scoped<'_>| find::node(state, &name).map(|node| node.id);
     let (_, node) = api.read(query, node).await?;
     // A read of old data must not wait for other nodes.
     let (usage, space) = match query.stale {
@@ -66,7 +65,7 @@ pub(in super::super) async fn plan(
     };
     let guests = usage.map(|usage| usage.guests).unwrap_or_default();
     let status = api.cluster.status();
-    let plan = |state: &State| {
+    let plan = |state: &Scoped<'_>| {
         let planned = evacuate_with(state, &space, node, true, move_replicas);
         Ok(view::drain_plan(
             state,
@@ -96,7 +95,7 @@ fn digest(planned: &Evacuation) -> String {
 }
 
 pub(in super::super) async fn begin(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     Query(query): Query<ForceQuery>,
@@ -108,7 +107,7 @@ pub(in super::super) async fn begin(
     }
     let operation = OperationId::from_bytes(random::id()?);
     let space = space::for_drain(&api, &name, false).await;
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let node = find::node(state, &name)?.id;
         let planned = evacuate_with(state, &space, node, false, false);
         if request
@@ -160,7 +159,7 @@ pub(in super::super) async fn begin(
 }
 
 pub(in super::super) async fn pause(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -171,7 +170,7 @@ pub(in super::super) async fn pause(
 }
 
 pub(in super::super) async fn resume(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -182,7 +181,7 @@ pub(in super::super) async fn resume(
 }
 
 pub(in super::super) async fn abort(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -202,7 +201,7 @@ async fn change_operation(
     verb: &str,
     change: impl Fn(OperationId) -> ClusterCommand,
 ) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let operation = state.resolve::<Operation>(name)?;
         if operation.state.is_finished() {
             let how = match operation.state {
@@ -221,14 +220,14 @@ async fn change_operation(
 }
 
 pub(in super::super) async fn restore(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
     Json(request): Json<StartRestore>,
 ) -> Result<Response, ApiError> {
     check_terms(&request.terms)?;
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let node = find::node(state, &name)?;
         let Some(plan) = call_home(state, node.id, supported_terms(state, &request.terms)) else {
             let text = format!("no drain is recorded for node {name}");
@@ -244,8 +243,8 @@ pub(in super::super) async fn restore(
         Ok(Decision::again(uncordon))
     };
     let applied = api.commit(&requester.request(&request), 0, decide).await?;
-    let space = space::measure(&api, needs_space).await;
-    let view = |state: &State| match applied.object {
+    let space = space::measure(&api, |state| needs_space(state)).await;
+    let view = |state: &Scoped<'_>| match applied.object {
         ObjectRef::Node(id) => returning(state, &space, id),
         _ => None,
     };
@@ -253,7 +252,7 @@ pub(in super::super) async fn restore(
 }
 
 pub(in super::super) async fn returns(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
@@ -268,7 +267,7 @@ pub(in super::super) async fn returns(
     .await
 }
 
-fn returning(state: &State, space: &Space, node: NodeId) -> Option<api::Restore> {
+fn returning(state: &Scoped<'_>, space: &Space, node: NodeId) -> Option<api::Restore> {
     let plan = state.drain_plan(node)?;
     (plan.way == DrainWay::Home).then(|| view::returns(state, space, plan))
 }

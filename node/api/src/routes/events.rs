@@ -1,6 +1,5 @@
 //! Events: the latest ones, or a watch.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{Event, Page};
@@ -16,7 +15,7 @@ use super::super::find;
 use super::super::lines::respond;
 use super::super::response::{as_of, json};
 use super::super::service::Api;
-use super::super::watch::Watch;
+use super::super::watch::{Watch, visible_objects};
 
 /// The most events in a response.
 const MAX_EVENTS: usize = 1000;
@@ -46,7 +45,7 @@ pub(in super::super) struct EventsQuery {
 }
 
 pub(in super::super) async fn list(
-    Of(api): Of<Api>,
+    api: Api,
     connection: Connection,
     Query(query): Query<EventsQuery>,
 ) -> Result<Response, ApiError> {
@@ -72,7 +71,9 @@ pub(in super::super) async fn list(
         let about = query.object.as_deref();
         let about = about.map(|name| find::events_about(state, name));
         let items = about.transpose().map(|about| {
-            let is_about = |event: &&cluster::Event| about.as_ref().is_none_or(|is| is(event));
+            let is_about = |event: &&cluster::Event| {
+                about.as_ref().is_none_or(|is| is(event)) && state.sees_event(event)
+            };
             match query.from {
                 Some(from) => after(state.events().filter(is_about), from, limit),
                 None => latest(state.events().filter(is_about), limit),
@@ -80,7 +81,10 @@ pub(in super::super) async fn list(
         });
         (state.revision(), items)
     });
-    let items = items?;
+    let items: Vec<_> = items?
+        .into_iter()
+        .map(|event| api.access.redacted(event))
+        .collect();
     let page = Page {
         revision: revision.get(),
         stale: query.stale,
@@ -118,7 +122,7 @@ fn after<'a>(
 }
 
 fn watch(api: &Api, connection: Connection, query: &EventsQuery) -> Response {
-    let now = api.look(godwit_control_plane::state::State::revision);
+    let (now, known) = api.look(|state| (state.revision(), visible_objects(state)));
     let watch = Watch {
         api: api.clone(),
         since: query.from.map_or(now, Revision::new),
@@ -126,6 +130,7 @@ fn watch(api: &Api, connection: Connection, query: &EventsQuery) -> Response {
         changes: api.cluster.changes(),
         connection,
         began: false,
+        known,
     };
     as_of(respond(watch), now, query.stale)
 }

@@ -1,11 +1,10 @@
 //! Guests: create, show, start, stop, delete, explain.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::plan::check_room_to_start;
 use godwit_control_plane::scheduler::{Purpose, Space, explain};
-use godwit_control_plane::state::{State, check_new_guest};
+use godwit_control_plane::state::check_new_guest;
 use godwit_control_plane::{advice, grace};
 use godwit_proto::api::{self, CreateGuest, LabelMap, SetPolicy, StartGuest, labels};
 use godwit_proto::cluster::{
@@ -24,6 +23,7 @@ use super::super::list::ListQuery;
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, placing, space, view};
 use super::replicas;
+use crate::access::Scoped;
 use godwit_system::random;
 
 /// The numbers of the commands of a request that creates a guest.
@@ -33,8 +33,8 @@ const START: u8 = 1;
 const SET_REPLICAS: u8 = 2;
 
 impl Collection for Guest {
-    fn view(&self, state: &State) -> api::Guest {
-        view::guest(state, self)
+    fn view(&self, state: &Scoped<'_>) -> api::Guest {
+        state.access.redacted(view::guest(state, self))
     }
 }
 
@@ -48,44 +48,50 @@ impl Deletable for Guest {
 }
 
 pub(in super::super) async fn list(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ListQuery>,
 ) -> Result<Response, ApiError> {
     api.list(&query, |state, part| {
         let node = query.node.as_deref();
         let node = node.map(|name| find::node(state, name)).transpose()?;
         let show = view::guests(state);
+        let show = |guest: &Guest| state.access.redacted(show(guest));
         Ok(match node {
-            None => part.take(state.guests(), show),
-            Some(node) => part.take(state.guests_on(node.id), show),
+            None => part.take(state.visible::<Guest>(), show),
+            Some(node) => part.take(
+                state.guests_on(node.id).filter(|guest| state.sees(*guest)),
+                show,
+            ),
         })
     })
     .await
 }
 
 pub(in super::super) async fn show(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
-    let find = |state: &State| {
+    let find = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
-        Ok((guest.id, view::guest(state, guest)))
+        Ok((guest.id, guest.view(state)))
     };
     let (revision, (id, mut guest)) = api.read(query, find).await?;
     // A read of old data must not wait for other nodes.
     if !query.stale {
-        guest.usage = api.cluster.guest_usage(id).await;
+        guest.usage = api.access.redacted(api.cluster.guest_usage(id).await);
     }
     Ok(shown(query, revision, guest))
 }
 
 pub(in super::super) async fn create(
-    Of(api): Of<Api>,
+    api: Api,
     requester: Requester,
     Query(query): Query<ForceQuery>,
-    Json(request): Json<CreateGuest>,
+    Json(mut request): Json<CreateGuest>,
 ) -> Result<Response, ApiError> {
+    request.name = api.access.new_name(&request.name)?;
+    query.check(&api)?;
     if request.node.is_some() && !request.start {
         return Err(ApiError::invalid(
             "node requires start=true: a stopped VM is not assigned to a node",
@@ -143,7 +149,7 @@ fn not_started(mut error: CodedError, name: &str) -> CodedError {
 }
 
 pub(in super::super) async fn start(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     Query(query): Query<ForceQuery>,
@@ -200,7 +206,7 @@ pub(in super::super) struct StopQuery {
 }
 
 pub(in super::super) async fn stop(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     Query(query): Query<StopQuery>,
@@ -213,7 +219,7 @@ pub(in super::super) async fn stop(
         }
         asked.actor = grace::note_requested(&asked.actor, grace::parse(&seconds.to_string())?);
     }
-    let stop = |state: &State| {
+    let stop = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         Ok(Decision::again(Command::Guest(GuestCommand::Stop {
             guest: guest.id,
@@ -232,10 +238,14 @@ pub(in super::super) async fn stop(
     })?;
     let applied = match (stopped, guest) {
         // The guest is being stopped already, and the user does not want to wait any longer.
-        (Err(_), Some((guest, revision))) => Applied {
-            revision,
-            object: ObjectRef::Guest(guest),
-        },
+        (Err(error), Some((guest, revision)))
+            if !matches!(error.code(), ErrorCode::Denied | ErrorCode::Unauthenticated) =>
+        {
+            Applied {
+                revision,
+                object: ObjectRef::Guest(guest),
+            }
+        }
         (stopped, _) => stopped?,
     };
     if let ObjectRef::Guest(guest) = applied.object {
@@ -253,7 +263,7 @@ pub(in super::super) async fn stop(
 }
 
 pub(in super::super) async fn set_policy(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -263,7 +273,7 @@ pub(in super::super) async fn set_policy(
     if let Some(failover) = request.failover {
         replicas::check_failover(&api, &name, failover).await?;
     }
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         let read = request.revision.map(Revision::new);
         let (labels, options) = match &request.labels {
@@ -289,8 +299,10 @@ pub(in super::super) async fn set_policy(
 
 /// Responds to a committed change, with warnings about the VM.
 async fn written_with_advice(api: &Api, status: StatusCode, applied: Applied) -> Response {
-    api.written_object_with(status, applied, advice::of_guest)
-        .await
+    api.written_object_with(status, applied, |state, guest: &Guest| {
+        advice::of_guest(state, guest)
+    })
+    .await
 }
 
 /// Query parameters for explaining the placement of a VM.
@@ -307,7 +319,7 @@ pub(in super::super) struct ExplainQuery {
 }
 
 pub(in super::super) async fn explain_guest(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ExplainQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
@@ -345,10 +357,11 @@ pub(in super::super) async fn explain_guest(
 
 /// Explains where a guest would be placed, without creating it.
 pub(in super::super) async fn explain_new(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ReadQuery>,
-    Json(request): Json<CreateGuest>,
+    Json(mut request): Json<CreateGuest>,
 ) -> Result<Response, ApiError> {
+    request.name = api.access.new_name(&request.name)?;
     check_grace(&request.labels)?;
     placing::boot(&api, &request).await?;
     replicas::check_new_guest(&api, &request, query.stale).await?;

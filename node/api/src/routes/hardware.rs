@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{
     self, Disk, Hardware, NewDisk, NewNetworkCard, RemoveDevice, SetGuestAgent, SetNic, SetSize,
 };
@@ -25,6 +24,7 @@ use super::super::openapi::{Routes, changes};
 use super::super::service::{Api, Decision, ForceQuery};
 use super::super::{new_hardware, nics, view};
 use super::replicas;
+use crate::access::Scoped;
 
 const PENDING: &str = "A running VM has the change once its `pending` is absent. While `pending.status` is `applying`, its node \
     is at work. Any other status says why the change is not in effect.";
@@ -122,7 +122,7 @@ async fn commit(
     api: &Api,
     asked: &ChangeRequest,
     force: ForceQuery,
-    decide: impl Fn(&State) -> Result<Decision, CodedError>,
+    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError>,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, |state| {
         let Decision { command, again } = decide(state)?;
@@ -206,6 +206,7 @@ async fn add_disk(
     Query(force): Query<ForceQuery>,
     Json(request): Json<NewDisk>,
 ) -> Result<Response, ApiError> {
+    force.check(&api)?;
     let asked = requester.request(&request);
     if api.look(|state| asked.done(0, state))?.is_none() {
         replicas::check_new_disk(&api, &name, &request.volume).await?;
@@ -244,6 +245,7 @@ async fn add_nic(
     Query(force): Query<ForceQuery>,
     Json(request): Json<NewNetworkCard>,
 ) -> Result<Response, ApiError> {
+    force.check(&api)?;
     commit(&api, &requester.request(&request), force, |state| {
         let mut edit = Edit::of(state, &name)?;
         let id = edit.new_id(request.id.as_deref(), ("net", 0))?;

@@ -1,6 +1,5 @@
 //! Whether this node is alive, and whether it can serve requests.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use schemars::JsonSchema;
@@ -34,7 +33,7 @@ pub(in super::super) async fn live() -> Response {
 
 /// The node is ready to read and write if it knows a leader, and a majority of the voters can be
 /// reached as far as it knows.
-pub(in super::super) async fn ready(Of(api): Of<Api>) -> Response {
+pub(in super::super) async fn ready(api: Api) -> Response {
     let status = api.cluster.status();
     let ready = status.leader.is_some() && status.quorum;
     let code = match ready {

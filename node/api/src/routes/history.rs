@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::History;
 use godwit_proto::cluster::MigrationPhase;
 use godwit_proto::id::{GuestId, NodeId};
@@ -14,6 +13,7 @@ use super::super::extract::{Name, Query};
 use super::super::find;
 use super::super::openapi::{Routes, shows};
 use super::super::service::{Api, ReadQuery, now, shown};
+use crate::access::Scoped;
 
 const HOUR_MS: u64 = 3_600_000;
 const OMITTED: &str = "The samples of a node that does not respond promptly are omitted.";
@@ -54,7 +54,7 @@ async fn of_guest(
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
-    let find = |state: &State| {
+    let find = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         let left = state.migrations().filter(|found| {
             found.guest == guest.id && matches!(found.phase, MigrationPhase::Completed { at } if at.as_millis() + HOUR_MS > now().as_millis())

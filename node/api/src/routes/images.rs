@@ -5,9 +5,9 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::Response;
-use godwit_control_plane::state::{State, check_image_name};
+use godwit_control_plane::state::check_image_name;
 use godwit_proto::api;
-use godwit_proto::cluster::{Applied, Command, Image, ImageCommand, ObjectRef};
+use godwit_proto::cluster::{Applied, Command, Image, ImageCommand, ObjectRef, Resources};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::ImageId;
 use http_body_util::BodyExt;
@@ -26,6 +26,7 @@ use super::super::openapi::{Routes, creates};
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
 use super::super::view;
+use crate::access::Scoped;
 use godwit_system::random;
 
 /// The type of the body of an import. Browsers let no web page send it without permission.
@@ -36,7 +37,7 @@ const QUEUED: usize = 16;
 const FAREWELL: Duration = Duration::from_secs(5);
 
 impl Collection for Image {
-    fn view(&self, state: &State) -> api::Image {
+    fn view(&self, state: &Scoped<'_>) -> api::Image {
         view::image(state, self)
     }
 }
@@ -62,7 +63,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
             "The body is a raw disk image of `size_bytes` bytes. The request does not time out as \
              long as the client keeps sending data.",
         )
-        .fails(&[ErrorCode::Busy, ErrorCode::Disk, ErrorCode::FeatureLevel])
+        .fails(&[
+            ErrorCode::NotFound,
+            ErrorCode::Busy,
+            ErrorCode::Disk,
+            ErrorCode::FeatureLevel,
+        ])
 }
 
 /// Query parameters for importing an image.
@@ -90,20 +96,24 @@ async fn import(
     connection: Connection,
     time: TimeLimit,
     requester: Requester,
-    Query(import): Query<Import>,
+    Query(mut import): Query<Import>,
     headers: HeaderMap,
     mut body: Body,
 ) -> Result<Response, ApiError> {
-    let imported = take(
-        &api,
-        &connection,
-        &time,
-        &requester,
-        &import,
-        &headers,
-        &mut body,
-    )
-    .await;
+    let imported = async {
+        import.name = api.access.new_name(&import.name)?;
+        take(
+            &api,
+            &connection,
+            &time,
+            &requester,
+            &import,
+            &headers,
+            &mut body,
+        )
+        .await
+    };
+    let imported = imported.await;
     if imported.is_err() {
         tokio::spawn(async move {
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };
@@ -136,8 +146,12 @@ async fn take(
         return Err(error.with_fix("choose another name").into());
     }
     let home = api.cluster.status().node;
-    api.look(|state| state.check_not_witness(home))
-        .map_err(|refusal| refusal.to_coded_error())?;
+    api.look(|state| {
+        state
+            .check_not_witness(home)
+            .and_then(|()| state.check_quota(&import.name, Resources::disk(size)))
+    })
+    .map_err(|refusal| refusal.to_coded_error())?;
     let _upload = api.uploads.begin(&connection.caller.name)?;
     let warning = api.cluster.image_room(size)?;
     // Whoever sends an image may take long, and each pause is limited.

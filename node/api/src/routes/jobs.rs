@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{self, JobState};
 use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase, Task};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -16,16 +15,17 @@ use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::openapi::{About, Routes, changes, commits, shows};
 use super::super::service::{Api, Decision, ReadQuery, shown};
 use super::super::view::{named_guest, named_node};
+use crate::access::Scoped;
 
 impl Collection for Job {
-    fn view(&self, state: &State) -> api::Job {
+    fn view(&self, state: &Scoped<'_>) -> api::Job {
         let (phase, result, failure) = match &self.phase {
             JobPhase::Queued => (JobState::Queued, None, None),
             JobPhase::Running => (JobState::Running, None, None),
             JobPhase::Succeeded(result) => (JobState::Succeeded, Some(result), None),
             JobPhase::Failed(error) => (JobState::Failed, None, Some((&**error).into())),
         };
-        api::Job {
+        state.access.redacted(api::Job {
             id: self.id.to_string(),
             name: self.meta.name.clone(),
             revision: self.meta.revision.get(),
@@ -46,7 +46,7 @@ impl Collection for Job {
                 notes: result.notes.clone(),
             }),
             failure,
-        }
+        })
     }
 }
 
@@ -87,10 +87,10 @@ pub(super) fn queues(id: &str, summary: &'static str) -> About {
 pub(super) async fn queue(
     api: &Api,
     asked: &ChangeRequest,
-    decide: impl Fn(&State) -> Result<Task, CodedError>,
+    decide: impl Fn(&Scoped<'_>) -> Result<Task, CodedError>,
 ) -> Result<Response, ApiError> {
     let id = JobId::from_bytes(random::id()?);
-    let create = |state: &State| {
+    let create = |state: &Scoped<'_>| {
         Ok(Decision::again(Command::Backup(BackupCommand::CreateJob(
             id,
             Box::new(decide(state)?),
@@ -107,7 +107,7 @@ async fn show(
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
-    let find = |state: &State| {
+    let find = |state: &Scoped<'_>| {
         state
             .resolve::<Job>(&name)
             .map(|job| (job.id, job.node, job.view(state)))
@@ -126,7 +126,7 @@ async fn cancel(
     _: NoQuery,
     _: NoBody,
 ) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         Ok(Decision::again(Command::Backup(BackupCommand::CancelJob(
             state.resolve::<Job>(&name)?.id,
         ))))

@@ -1,9 +1,7 @@
 //! Migrations: begin, show, watch, cancel, forecast.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_migration::options::Options;
 use godwit_proto::api::{self, MigrateGuest};
 use godwit_proto::cluster::{
@@ -27,14 +25,15 @@ use super::super::progress::{ProgressWatch, after_disks, disk_sample, elapsed_ms
 use super::super::response::{json, raw_json};
 use super::super::service::{Api, Decision, ReadQuery};
 use super::super::{find, openapi, placing, space, view};
+use crate::access::Scoped;
 use godwit_system::random;
 
 impl Collection for Migration {
-    fn view(&self, state: &State) -> api::Migration {
-        view::migration(state, self)
+    fn view(&self, state: &Scoped<'_>) -> api::Migration {
+        state.access.redacted(view::migration(state, self))
     }
 
-    fn find<'a>(state: &'a State, name: &str) -> Result<&'a Self, CodedError> {
+    fn find<'a>(state: &'a Scoped<'_>, name: &str) -> Result<&'a Self, CodedError> {
         find::migration(state, name)
     }
 }
@@ -47,7 +46,7 @@ pub(super) fn check_terms(terms: &Terms) -> Result<(), CodedError> {
 
 /// Drops urgency and transport while older nodes cannot store them. They are only preferences, and
 /// must not prevent a drain during an upgrade.
-pub(super) fn supported_terms(state: &State, terms: &Terms) -> Terms {
+pub(super) fn supported_terms(state: &Scoped<'_>, terms: &Terms) -> Terms {
     Terms {
         urgent: terms.urgent && state.feature_level() >= FeatureLevel::COMMITTED,
         transport: terms.transport.filter(|&transport| {
@@ -58,7 +57,7 @@ pub(super) fn supported_terms(state: &State, terms: &Terms) -> Terms {
 }
 
 pub(in super::super) async fn begin(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -114,7 +113,7 @@ fn movable(guest: &Guest) -> Result<(), CodedError> {
 }
 
 pub(in super::super) async fn cancel(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     _: NoQuery,
     _: NoBody,
@@ -158,7 +157,7 @@ pub(in super::super) struct ProgressQuery {
 }
 
 pub(in super::super) async fn progress(
-    Of(api): Of<Api>,
+    api: Api,
     connection: Connection,
     Query(query): Query<ProgressQuery>,
     Name(name): Name,
@@ -171,9 +170,8 @@ pub(in super::super) async fn progress(
         connection.stream()?;
         return Ok(respond(ProgressWatch::new(api, connection, id, created)));
     }
-    let (id, migration) = api.look(|state| {
-        find::migration(state, &name).map(|one| (one.id, view::migration(state, one)))
-    })?;
+    let (id, migration) =
+        api.look(|state| find::migration(state, &name).map(|one| (one.id, one.view(state))))?;
     let progress = match migration.disk_copy {
         Some(copy) => Some(disk_sample(copy, elapsed_ms(migration.created.0))),
         None if migration.phase.is_finished() || migration.offline => None,
@@ -193,7 +191,7 @@ pub(in super::super) async fn progress(
 }
 
 pub(in super::super) async fn receipt(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
@@ -224,7 +222,7 @@ pub(in super::super) struct ForecastQuery {
 }
 
 pub(in super::super) async fn forecast(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ForecastQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {

@@ -1,5 +1,6 @@
 //! The routes of the API, in one file for each kind of object.
 
+mod audit;
 mod backup_targets;
 mod backups;
 pub(super) mod cluster;
@@ -11,10 +12,12 @@ pub(super) mod guests;
 mod hardware;
 pub(super) mod health;
 mod history;
+mod identities;
 pub(super) mod images;
 mod jobs;
 pub(super) mod migrations;
 pub(super) mod nodes;
+mod projects;
 mod rbd;
 mod rebalances;
 mod replicas;
@@ -46,6 +49,9 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         snapshots::routes,
         backup_targets::routes,
         backups::routes,
+        identities::routes,
+        projects::routes,
+        audit::routes,
     ];
     kinds.into_iter().fold(routes, |routes, add| add(routes))
 }

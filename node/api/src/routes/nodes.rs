@@ -1,11 +1,9 @@
 //! Nodes: show, cordon, uncordon, label, remove.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{self, Cordon, ReplaceLabels, labels};
-use godwit_proto::cluster::{Command, Node, NodeCommand};
+use godwit_proto::cluster::{Command, Node, NodeCommand, ObjectRef};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::Revision;
 use schemars::JsonSchema;
@@ -17,32 +15,43 @@ use super::super::extract::{Json, Name, NoBody, NoQuery, Query};
 use super::super::idempotency::{ChangeRequest, Requester};
 use super::super::service::{Api, Decision, ForceQuery, ReadQuery, shown};
 use super::super::{find, view};
+use crate::access::Scoped;
 
 impl Collection for Node {
-    fn view(&self, state: &State) -> api::Node {
-        view::node(state, self)
+    fn view(&self, state: &Scoped<'_>) -> api::Node {
+        let mut node = view::node(state, self);
+        node.networks.retain(|network| {
+            network
+                .id
+                .parse()
+                .is_ok_and(|id| state.sees_reference(ObjectRef::Network(id)))
+        });
+        node
     }
 }
 
 pub(in super::super) async fn show(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<ReadQuery>,
     Name(name): Name,
 ) -> Result<Response, ApiError> {
-    let find = |state: &State| {
+    let find = |state: &Scoped<'_>| {
         let node = find::node(state, &name)?;
-        Ok((node.id, view::node(state, node)))
+        Ok((node.id, node.view(state)))
     };
     let (revision, (id, mut node)) = api.read(query, find).await?;
     // A read of old data must not wait for other nodes.
     if !query.stale {
         node.usage = api.cluster.node_usage(id).await;
+        if let Some(usage) = node.usage.as_mut().filter(|_| api.access.is_member()) {
+            (usage.unexplained_files, usage.jail_lacks) = (Vec::new(), None);
+        }
     }
     Ok(shown(query, revision, node))
 }
 
 pub(in super::super) async fn cordon(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     Query(query): Query<ForceQuery>,
@@ -60,7 +69,7 @@ pub(in super::super) async fn cordon(
 }
 
 pub(in super::super) async fn uncordon(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -86,7 +95,7 @@ pub(in super::super) struct RemoveQuery {
 }
 
 pub(in super::super) async fn remove(
-    Of(api): Of<Api>,
+    api: Api,
     Query(query): Query<RemoveQuery>,
     Name(name): Name,
     requester: Requester,
@@ -100,7 +109,7 @@ pub(in super::super) async fn remove(
 }
 
 pub(in super::super) async fn replace_labels(
-    Of(api): Of<Api>,
+    api: Api,
     Name(name): Name,
     requester: Requester,
     _: NoQuery,
@@ -120,7 +129,7 @@ pub(in super::super) async fn replace_labels(
 async fn change(
     api: &Api,
     asked: &ChangeRequest,
-    decide: impl Fn(&State) -> Result<Decision, CodedError>,
+    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError>,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, decide).await?;
     Ok(api.written_object::<Node>(StatusCode::OK, applied).await)

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::plan::rebalance::{Proposal, Request, make_room};
-use godwit_control_plane::state::State;
+use godwit_control_plane::state::not_found;
 use godwit_proto::api::{self, RebalancePlan, StartRebalance, Strategy};
 use godwit_proto::cluster::{
     Command, MoveOutcome, Owner, Rebalance, RebalanceCommand, RebalanceMove,
@@ -22,9 +22,10 @@ use super::super::openapi::{Routes, changes, creates, shows};
 use super::super::rebalancer::Figures;
 use super::super::service::{Api, Decision, ReadQuery, now, shown};
 use super::super::{find, view};
+use crate::access::Scoped;
 
 impl Collection for Rebalance {
-    fn view(&self, state: &State) -> api::Rebalance {
+    fn view(&self, state: &Scoped<'_>) -> api::Rebalance {
         view::rebalance(state, self)
     }
 }
@@ -95,11 +96,14 @@ struct PlanQuery {
     node: Option<String>,
 }
 
-async fn plan(api: Api, Query(query): Query<PlanQuery>) -> Result<Response, ApiError> {
+async fn plan(api: Api, Query(mut query): Query<PlanQuery>) -> Result<Response, ApiError> {
     if query.node.is_some() && query.make_room_for.is_none() {
         return Err(ApiError::invalid("node requires make_room_for"));
     }
     api.refresh(false).await?;
+    if let Some(name) = &mut query.make_room_for {
+        *name = api.look(|state| find::guest(state, name).map(|guest| guest.meta.name.clone()))?;
+    }
     let plan = move |figures: &Figures| {
         Ok::<_, CodedError>((
             figures.state.revision(),
@@ -123,7 +127,9 @@ fn propose(figures: &Figures, query: &PlanQuery) -> Result<Proposal, CodedError>
             ..usual
         }));
     };
-    let guest = find::guest(state, name)?;
+    let guest = state
+        .guest_named(name)
+        .ok_or_else(|| not_found::<godwit_proto::cluster::Guest>(name))?;
     if guest.ownership.owner != Owner::Nobody {
         return Err(CodedError::new(
             ErrorCode::WrongState,
@@ -155,7 +161,7 @@ async fn start(
 ) -> Result<Response, ApiError> {
     let id = RebalanceId::from_bytes(random::id()?);
     let loads = Figures::collect(&api.cluster).await.loads;
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let moves = request.moves.iter().map(|one| {
             let (source, target) = (
                 find::node(state, &one.source)?.id,
@@ -224,7 +230,7 @@ async fn change(
     requester: &Requester,
     command: fn(RebalanceId) -> RebalanceCommand,
 ) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         Ok(Decision::once(Command::Rebalance(command(
             state.resolve::<Rebalance>(name)?.id,
         ))))

@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{
     self, CreateGuest, DiscardReplica, Failover, MoveVolume, RecoverVolume, SetReplicas, Time,
 };
@@ -22,6 +21,7 @@ use super::super::openapi::{Routes, changes};
 use super::super::replica_space::{self, Need};
 use super::super::service::{Api, Decision, now};
 use super::super::{find, view};
+use crate::access::Scoped;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     let about =
@@ -65,7 +65,7 @@ async fn move_to_pool(
     _: NoQuery,
     Json(request): Json<MoveVolume>,
 ) -> Result<Response, ApiError> {
-    let pool = |state: &State| state.resolve::<Pool>(&request.pool).map(|pool| pool.id);
+    let pool = |state: &Scoped<'_>| state.resolve::<Pool>(&request.pool).map(|pool| pool.id);
     check_space(&api, false, |state| {
         Ok(Need::to_move(state.resolve(&name)?, pool(state)?))
     })
@@ -141,7 +141,7 @@ async fn recover(
 }
 
 /// What a recovery from `replica` would lose, or why it is not possible.
-fn recovery_preview(state: &State, volume: &Volume, replica: &VolumeReplica) -> CodedError {
+fn recovery_preview(state: &Scoped<'_>, volume: &Volume, replica: &VolumeReplica) -> CodedError {
     const FORCE: &str =
         "bring back a node with an in-sync replica, or use --force to accept the loss";
     let name = &volume.meta.name;
@@ -194,7 +194,7 @@ fn recovery_preview(state: &State, volume: &Volume, replica: &VolumeReplica) -> 
 
 /// The replica on a node. A node has two while the volume moves to another pool; the higher `rank` is chosen then.
 fn replica_on<'a, R: Ord>(
-    state: &State,
+    state: &Scoped<'_>,
     volume: &'a Volume,
     node: &str,
     rank: impl Fn(&VolumeReplica) -> R,
@@ -218,7 +218,7 @@ async fn change(
     api: &Api,
     asked: &ChangeRequest,
     name: &str,
-    decide: impl Fn(&State, &Volume) -> Result<ReplicaChange, CodedError>,
+    decide: impl Fn(&Scoped<'_>, &Volume) -> Result<ReplicaChange, CodedError>,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, |state| {
         let volume = state.resolve::<Volume>(name)?;
@@ -234,7 +234,10 @@ fn decision(volume: VolumeId, change: ReplicaChange) -> Decision {
 }
 
 /// The volumes of a new VM. Those that do not exist are reported when it is created.
-fn volumes_of<'a>(state: &'a State, request: &'a CreateGuest) -> impl Iterator<Item = &'a Volume> {
+fn volumes_of<'a>(
+    state: &'a Scoped<'_>,
+    request: &'a CreateGuest,
+) -> impl Iterator<Item = &'a Volume> {
     request
         .disks
         .iter()
@@ -267,7 +270,7 @@ pub(super) async fn check_new_guest(
 async fn check_space<N: IntoIterator<Item = Need>>(
     api: &Api,
     stale: bool,
-    needs: impl FnOnce(&State) -> Result<N, CodedError>,
+    needs: impl FnOnce(&Scoped<'_>) -> Result<N, CodedError>,
 ) -> Result<(), CodedError> {
     api.refresh(stale).await?;
     let needs: Vec<_> = api.look(needs)?.into_iter().collect();
@@ -279,7 +282,10 @@ async fn check_space<N: IntoIterator<Item = Need>>(
 }
 
 /// Rejects a number of replicas that would have no effect.
-pub(super) fn check_applicable(state: &State, request: &CreateGuest) -> Result<(), CodedError> {
+pub(super) fn check_applicable(
+    state: &Scoped<'_>,
+    request: &CreateGuest,
+) -> Result<(), CodedError> {
     if request.replicas.is_some() && volumes_of(state, request).all(|volume| volume.node.is_none())
     {
         let text = "replicas are only possible in a local pool, and the VM has no disk in one";
@@ -303,7 +309,7 @@ pub(super) async fn check_failover(
 
 /// Checks that a volume that is added to a VM can have the replicas that the VM's failover policy needs.
 pub(super) async fn check_new_disk(api: &Api, guest: &str, volume: &str) -> Result<(), CodedError> {
-    let policy = |state: &State| find::guest(state, guest).map(|guest| guest.failover.into());
+    let policy = |state: &Scoped<'_>| find::guest(state, guest).map(|guest| guest.failover.into());
     let Ok(failover @ Failover::Restart { .. }) = api.look(policy) else {
         return Ok(());
     };

@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_network::{BRIDGE, Range};
 use godwit_proto::api::{self, CreateNetwork, CreatePool, CreateVolume, PoolKind};
 use godwit_proto::cluster::{
@@ -26,14 +25,19 @@ use super::super::replica_space::{self, Need};
 use super::super::service::{Api, Decision};
 use super::super::time_limit::TimeLimit;
 use super::super::{find, placing, pool_space, view};
+use crate::access::Scoped;
 use godwit_system::random;
 
 /// The name of the pool and of the network that a new cluster has.
 const GIVEN: &str = "default";
 
 impl Collection for Pool {
-    fn view(&self, state: &State) -> api::Pool {
-        view::pool(state, self)
+    fn view(&self, state: &Scoped<'_>) -> api::Pool {
+        let mut pool = view::pool(state, self);
+        if state.access.is_member() {
+            pool.path.clear();
+        }
+        pool
     }
 }
 
@@ -44,13 +48,13 @@ impl Deletable for Pool {
 }
 
 impl Collection for Volume {
-    fn view(&self, state: &State) -> api::Volume {
-        view::volume(state, self)
+    fn view(&self, state: &Scoped<'_>) -> api::Volume {
+        state.access.redacted(view::volume(state, self))
     }
 }
 
 impl Collection for Network {
-    fn view(&self, state: &State) -> api::Network {
+    fn view(&self, state: &Scoped<'_>) -> api::Network {
         view::network(state, self)
     }
 }
@@ -191,7 +195,7 @@ async fn create_pool(
 async fn make_way(
     api: &Api,
     asked: &ChangeRequest,
-    unused: impl Fn(&State) -> Option<ResourceCommand>,
+    unused: impl Fn(&Scoped<'_>) -> Option<ResourceCommand>,
 ) -> Result<(), CodedError> {
     if api.look(|state| asked.done(0, state))?.is_some() {
         return Ok(());
@@ -204,7 +208,7 @@ async fn make_way(
 }
 
 /// Refuses a pool in the nodes' data directories that all nodes would have to share, and a second one there.
-fn check_own_pool(state: &State, kind: PoolKind) -> Result<(), CodedError> {
+fn check_own_pool(state: &Scoped<'_>, kind: PoolKind) -> Result<(), CodedError> {
     if kind == PoolKind::Shared {
         let text = "a pool in a node's data directory is local and cannot be shared";
         return Err(CodedError::new(ErrorCode::RequestInvalid, text)
@@ -231,6 +235,7 @@ async fn create_volume(
     _: NoQuery,
     Json(mut request): Json<CreateVolume>,
 ) -> Result<Response, ApiError> {
+    request.name = api.access.new_name(&request.name)?;
     let id = VolumeId::from_bytes(random::id()?);
     // Every replica keeps the request's digest, against which guesses of a password could be tested.
     let mut public = request.clone();
@@ -304,7 +309,7 @@ async fn create_volume(
 
 /// Checks the number of replicas of a new volume, and returns what the additional ones need.
 fn replicas_needed(
-    state: &State,
+    state: &Scoped<'_>,
     id: VolumeId,
     request: &CreateVolume,
     wanted: u8,

@@ -3,7 +3,6 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::advice;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{CreateRule, Rule, labels};
 use godwit_proto::cluster::{Command, PlacementRule, ResourceCommand};
 use godwit_proto::id::RuleId;
@@ -14,10 +13,11 @@ use super::super::extract::{Json, NoQuery};
 use super::super::idempotency::Requester;
 use super::super::openapi::{Routes, creates};
 use super::super::service::{Api, Decision};
+use crate::access::Scoped;
 use godwit_system::random;
 
 impl Collection for PlacementRule {
-    fn view(&self, _: &State) -> Rule {
+    fn view(&self, _: &Scoped<'_>) -> Rule {
         self.into()
     }
 }
@@ -60,6 +60,10 @@ async fn create(
         Ok(Decision::again(Command::Resource(create)))
     });
     let applied = applied.await?;
-    let response = api.written_object_with(StatusCode::CREATED, applied, advice::of_rule);
+    let response = api.written_object_with(
+        StatusCode::CREATED,
+        applied,
+        |state, rule: &PlacementRule| advice::of_rule(state, rule),
+    );
     Ok(response.await)
 }

@@ -3,7 +3,7 @@
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::{JobPlace, State};
+use godwit_control_plane::state::JobPlace;
 use godwit_proto::api::{
     self, CONSOLE_PROTOCOL, CloneGuest, Consistency, CreateSnapshot, CreateTemplate, GuestAgent,
     Rollback,
@@ -32,9 +32,10 @@ use super::super::time_limit::TimeLimit;
 use super::super::view::{named_guest, named_node, named_volume};
 use super::console;
 use super::jobs::{queue, queues};
+use crate::access::Scoped;
 
 impl Collection for VmSnapshot {
-    fn view(&self, state: &State) -> api::Snapshot {
+    fn view(&self, state: &Scoped<'_>) -> api::Snapshot {
         let volumes: Vec<&Volume> = self.volumes().filter_map(|id| state.volume(id)).collect();
         let is_degraded = |volume: &&Volume| {
             let found = volume.replication.as_deref();
@@ -105,7 +106,7 @@ async fn create(
     _: NoQuery,
     Json(request): Json<CreateSnapshot>,
 ) -> Result<Response, ApiError> {
-    let task = |state: &State| {
+    let task = |state: &Scoped<'_>| {
         Ok(Task::Snapshot {
             guest: find::guest(state, &name)?.id,
             name: request.name.clone(),
@@ -165,7 +166,9 @@ async fn clone(
             snapshot.map_or(&guest.template, |snapshot| &snapshot.template),
         )
         .guest;
-        copy.name.clone_from(&request.name);
+        copy.name = state
+            .access
+            .new_name_beside(&guest.meta.name, &request.name)?;
         remove_identity(&mut copy);
         Ok(Task::Clone {
             guest: guest.id,
@@ -207,7 +210,9 @@ async fn template(
         Ok(Task::Template {
             guest: guest.id,
             disk: disk.id.clone(),
-            image: request.name.clone(),
+            image: state
+                .access
+                .new_name_beside(&guest.meta.name, &request.name)?,
         })
     })
     .await

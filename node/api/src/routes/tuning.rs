@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{self, Tuning};
 use godwit_proto::cluster::{Command, Guest, GuestCommand};
 use godwit_proto::codes::ErrorCode;
@@ -13,6 +12,7 @@ use super::super::find;
 use super::super::idempotency::Requester;
 use super::super::openapi::{Routes, changes};
 use super::super::service::{Api, Decision};
+use crate::access::Scoped;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     let about = changes::<api::Guest>(
@@ -32,7 +32,7 @@ async fn set(
     _: NoQuery,
     Json(request): Json<Tuning>,
 ) -> Result<Response, ApiError> {
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?;
         Ok(Decision::again(Command::Guest(GuestCommand::Tune {
             guest: guest.id,

@@ -2,7 +2,6 @@
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use godwit_control_plane::state::State;
 use godwit_proto::api;
 use godwit_proto::cluster::{Command, Migration, MigrationCommand};
 use godwit_proto::codes::ErrorCode::{
@@ -18,6 +17,7 @@ use super::super::openapi::{Routes, answers, creates};
 use super::super::response::json;
 use super::super::service::{Api, Decision, ReadQuery};
 use super::super::{find, view};
+use crate::access::Scoped;
 
 pub(super) fn routes(routes: Routes) -> Routes {
     let restarts = answers::<api::Node>(
@@ -39,8 +39,9 @@ pub(super) fn routes(routes: Routes) -> Routes {
 }
 
 async fn restart(api: Api, Name(name): Name, _: NoQuery, _: NoBody) -> Result<Response, ApiError> {
-    let find =
-        |state: &State| find::node(state, &name).map(|node| (node.id, view::node(state, node)));
+    let find = |state: &Scoped<'_>| {
+        find::node(state, &name).map(|node| (node.id, view::node(state, node)))
+    };
     let (_, (id, node)) = api.read(ReadQuery::default(), find).await?;
     api.cluster.restart(id).await?;
     Ok(json(StatusCode::ACCEPTED, &node))
@@ -54,7 +55,7 @@ async fn upgrade(
     _: NoBody,
 ) -> Result<Response, ApiError> {
     let migration = MigrationId::from_bytes(random::id()?);
-    let decide = |state: &State| {
+    let decide = |state: &Scoped<'_>| {
         let guest = find::guest(state, &name)?.id;
         Ok(Decision::once(Command::Migration(
             MigrationCommand::PrepareInPlace { migration, guest },

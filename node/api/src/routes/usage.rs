@@ -1,6 +1,5 @@
 //! What all nodes and guests use: once, or again and again.
 
-use axum::extract::State as Of;
 use axum::http::StatusCode;
 use axum::response::Response;
 use schemars::JsonSchema;
@@ -23,7 +22,7 @@ pub(in super::super) struct UsageQuery {
 }
 
 pub(in super::super) async fn show(
-    Of(api): Of<Api>,
+    api: Api,
     connection: Connection,
     Query(query): Query<UsageQuery>,
 ) -> Result<Response, ApiError> {

@@ -3,13 +3,13 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_control_plane::feature_level::requirement;
-use godwit_control_plane::state::State;
 use godwit_proto::api::{self, CreateVolume, ResizeVolume};
 use godwit_proto::cluster::{Command, PoolKind, ResourceCommand, Volume};
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{Disk, FeatureLevel, NodeNotReady, WrongState};
 use godwit_proto::id::{NodeId, VolumeId};
 
+use crate::access::Scoped;
 use crate::error::ApiError;
 use crate::extract::{Json, Name, NoQuery};
 use crate::idempotency::Requester;
@@ -52,7 +52,7 @@ async fn resize_volume(
     Json(request): Json<ResizeVolume>,
 ) -> Result<Response, ApiError> {
     let (change, size_bytes) = (requester.request(&request), request.size_bytes);
-    api.cluster.linearize().await?;
+    api.refresh(false).await?;
     if let Some(applied) = api.look(|state| change.done(0, state))? {
         return Ok(api.written_object::<Volume>(StatusCode::OK, applied).await);
     }
@@ -81,7 +81,7 @@ const fn grow(id: VolumeId, size_bytes: u64) -> Command {
     Command::Resource(ResourceCommand::GrowVolume { id, size_bytes })
 }
 
-fn plan(state: &State, name: &str, size_bytes: u64, here: NodeId) -> Result<Plan, CodedError> {
+fn plan(state: &Scoped<'_>, name: &str, size_bytes: u64, here: NodeId) -> Result<Plan, CodedError> {
     let volume = state.resolve::<Volume>(name)?;
     // The leader checks this too, but only after the file has changed.
     if let Some(needed) = requirement(state, &grow(volume.id, size_bytes)) {
@@ -126,7 +126,11 @@ fn plan(state: &State, name: &str, size_bytes: u64, here: NodeId) -> Result<Plan
 }
 
 /// The node that prepares the volume's own file. An RBD volume has none.
-fn file_node(state: &State, volume: &Volume, here: NodeId) -> Result<Option<NodeId>, CodedError> {
+fn file_node(
+    state: &Scoped<'_>,
+    volume: &Volume,
+    here: NodeId,
+) -> Result<Option<NodeId>, CodedError> {
     let Some(pool) = state
         .pool(volume.pool)
         .filter(|pool| pool.kind != PoolKind::Rbd)

@@ -18,8 +18,8 @@ pub(in super::super) struct ConnectionLimit {
 #[derive(Debug, Default)]
 struct Taken {
     settled: HashSet<u64>,
-    /// The settled slots of streams.
-    streams: HashSet<u64>,
+    /// The settled slots of streams, each with its owner if that has only a share of them.
+    streams: HashMap<u64, Option<String>>,
     /// Slots that are not settled, the oldest first.
     unsettled: BTreeMap<u64, Unsettled>,
     next: u64,
@@ -112,13 +112,27 @@ impl Slot {
         taken.settled.contains(&self.number)
     }
 
-    /// Makes the slot that of a stream. An error if there are as many streams as can be; it has the number.
-    pub(in super::super) fn stream(&self) -> Result<(), usize> {
+    /// Makes the slot that of a stream. An `owner` gets an eighth of them. The error has the limit that is reached.
+    pub(in super::super) fn stream(&self, owner: Option<&str>) -> Result<(), usize> {
         let mut taken = lock(&self.taken);
-        if taken.streams.len() >= self.most_streams && !taken.streams.contains(&self.number) {
+        if taken.streams.contains_key(&self.number) {
+            return Ok(());
+        }
+        if taken.streams.len() >= self.most_streams {
             return Err(self.most_streams);
         }
-        taken.streams.insert(self.number);
+        let share = self.most_streams.div_ceil(8);
+        if owner.is_some()
+            && taken
+                .streams
+                .values()
+                .filter(|other| other.as_deref() == owner)
+                .count()
+                >= share
+        {
+            return Err(share);
+        }
+        taken.streams.insert(self.number, owner.map(Into::into));
         Ok(())
     }
 }

@@ -193,7 +193,7 @@ async fn a_body_that_does_not_come_ends_with_the_request() {
 }
 
 /// A body that never comes.
-struct Never;
+pub(super) struct Never;
 
 impl hyper::body::Body for Never {
     type Data = hyper::body::Bytes;
@@ -253,6 +253,29 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
             "POST",
             "/v1/guests/g/clone",
             json!({"name": "h", "snapshot": "s"}),
+        ),
+        (
+            "POST",
+            "/v1/projects",
+            json!({"name": "p", "quota": {"vms": 1, "disk_bytes": 512}}),
+        ),
+        (
+            "PUT",
+            "/v1/projects/p/quota",
+            json!({"vms": 1, "vcpus": 1, "memory_bytes": 1, "disk_bytes": 1}),
+        ),
+        (
+            "POST",
+            "/v1/identities",
+            json!({
+                "name": "i", "credential": "certificate", "certificate_sha256": "ab".repeat(32),
+                "roles": [{"role": "viewer", "project": "default"}], "valid_seconds": 60,
+            }),
+        ),
+        (
+            "PUT",
+            "/v1/identities/i/roles",
+            json!({"roles": [{"role": "admin"}]}),
         ),
         ("PUT", "/v1/guests/g/agent", json!({"enabled": true})),
         (

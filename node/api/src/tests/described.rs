@@ -25,7 +25,7 @@ pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(super::super::openap
 const SHORTENED: [&str; 3] = ["showProgress", "showReceipt", "forecastMigration"];
 
 /// What the document says of a request. A word in a path comes before a name in its place.
-fn operation(method: &str, path: &str) -> Option<&'static Value> {
+pub(super) fn operation(method: &str, path: &str) -> Option<&'static Value> {
     let path = path.split('?').next()?;
     let paths = DOCUMENT["paths"].as_object()?;
     let named = paths.iter().find(|(template, _)| {

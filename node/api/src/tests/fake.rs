@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use godwit_control_plane::plan::check_room;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
-    CephAccess, GuestUsage, History, HostSpace, HostUsage, NodeUsage, PoolRoom, SerialLog, Standing,
+    AuditPage, AuditQuery, AuditRecord, CephAccess, GuestUsage, History, HostSpace, HostUsage,
+    NodeUsage, PoolRoom, SerialLog, Standing,
 };
 use godwit_proto::cluster::{
     AbortCause, Applied, Command, Entry, EntryHeader, FeatureLevel, Guest, GuestCommand,
@@ -19,20 +20,21 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{
-    Epoch, GuestId, ImageId, MigrationId, NetworkId, NodeId, PoolId, RequestId, Revision,
-    Timestamp, VolumeId,
+    Epoch, GuestId, IdentityId, MigrationId, NetworkId, NodeId, PoolId, RequestId, Revision,
+    Timestamp,
 };
-use godwit_proto::peer::{NewVolume, VolumeSource};
 use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use self::node_report::report;
-use super::api::{BoxFuture, Bytes, Cluster, ClusterStatus, Images, Options, Stream};
+use super::api::{BoxFuture, Cluster, ClusterStatus, Options, Stream};
 
 #[path = "fake/backups.rs"]
 mod backups;
+#[path = "fake/images.rs"]
+mod images;
 #[path = "fake/node_report.rs"]
 mod node_report;
 
@@ -76,6 +78,12 @@ pub(super) struct Fake {
     pub(super) files: Mutex<BTreeMap<String, u64>>,
     /// The space that every node reports.
     pub(super) space: Mutex<Option<HostSpace>>,
+    /// The SHA-256 of the CA certificate, which new API tokens contain.
+    pub(super) authority: Mutex<[u8; 32]>,
+    /// The audit log.
+    pub(super) audited: Mutex<Vec<AuditRecord>>,
+    /// The backups in every target, by ID.
+    pub(super) backups: Mutex<BTreeMap<String, godwit_proto::api::VmDefinition>>,
 }
 
 /// Time limits that a test can wait for.
@@ -149,6 +157,9 @@ impl Fake {
             applies: AtomicBool::new(true),
             files: Mutex::default(),
             space: Mutex::default(),
+            authority: Mutex::default(),
+            audited: Mutex::default(),
+            backups: Mutex::default(),
         }
     }
 
@@ -220,7 +231,7 @@ impl Fake {
         name: &str,
         change: impl FnOnce(&Replication) -> ReplicaChange,
     ) {
-        let found = self.state().resolve::<Volume>(name).unwrap().clone();
+        let found = self.state().object_named::<Volume>(name).unwrap().clone();
         let (volume, change) = (found.id, change(&found.replication.unwrap()));
         self.apply(Command::Replica(ReplicaCommand { volume, change }))
             .unwrap();
@@ -299,90 +310,23 @@ impl Fake {
     }
 }
 
+/// `header` is that of a proposal; without one, the cluster itself is the author.
 fn apply(
     state: &mut State,
     command: Command,
-    request: Option<(String, Option<RequestId>)>,
+    header: Option<EntryHeader>,
 ) -> Result<Applied, CodedError> {
-    let (actor, request) = request.unwrap_or_else(|| ("test".into(), None));
-    let now = state.now().as_millis() + 1;
-    let entry = Entry {
-        header: EntryHeader {
-            now: Timestamp::from_millis(now),
-            actor,
-            request,
-        },
-        command,
-    };
+    let mut header = header.unwrap_or_else(|| EntryHeader {
+        now: Timestamp::from_millis(0),
+        actor: "test".into(),
+        request: None,
+        identity: None,
+    });
+    header.now = Timestamp::from_millis(header.now.as_millis().max(state.now().as_millis() + 1));
+    let entry = Entry { header, command };
     // Encoded and decoded as in a log.
     let entry = Entry::decode(&entry.encode(FeatureLevel::SUPPORTED).unwrap()).unwrap();
     state.apply(&entry).into_result()
-}
-
-/// Files that have a size and no content.
-impl Images for Fake {
-    fn image_room(&self, size_bytes: u64) -> Result<Option<String>, CodedError> {
-        Ok((size_bytes > 1 << 20).then(|| "the image may be too large".into()))
-    }
-
-    fn receive_image(
-        &self,
-        image: ImageId,
-        size_bytes: u64,
-        mut content: mpsc::Receiver<Bytes>,
-    ) -> BoxFuture<'_, Result<[u8; 32], CodedError>> {
-        Box::pin(async move {
-            let mut found = 0;
-            while let Some(part) = content.recv().await {
-                found += part.len() as u64;
-            }
-            if found != size_bytes {
-                let text = format!("{found} bytes in place of {size_bytes}");
-                return Err(CodedError::new(ErrorCode::RequestInvalid, text));
-            }
-            self.files.lock().unwrap().insert(image.to_string(), found);
-            Ok([7; 32])
-        })
-    }
-
-    fn settle_image(&self, image: ImageId, created: bool) -> BoxFuture<'_, ()> {
-        if !created {
-            self.files.lock().unwrap().remove(&image.to_string());
-        }
-        Box::pin(async {})
-    }
-
-    fn make_volume(&self, _: NodeId, volume: NewVolume) -> BoxFuture<'_, Result<u64, CodedError>> {
-        let size = match volume.source {
-            VolumeSource::Image(_) => volume.size_bytes,
-            VolumeSource::Seed(_) => 1 << 20,
-        };
-        self.files
-            .lock()
-            .unwrap()
-            .insert(volume.id.to_string(), size);
-        Box::pin(async move { Ok(size) })
-    }
-
-    fn prepare_growth(
-        &self,
-        _: NodeId,
-        volume: VolumeId,
-        size_bytes: u64,
-    ) -> BoxFuture<'_, Result<(), CodedError>> {
-        self.files
-            .lock()
-            .unwrap()
-            .insert(volume.to_string(), size_bytes);
-        Box::pin(async { Ok(()) })
-    }
-
-    fn settle_volume(&self, _: NodeId, volume: VolumeId, created: bool) -> BoxFuture<'_, ()> {
-        if !created {
-            self.files.lock().unwrap().remove(&volume.to_string());
-        }
-        Box::pin(async {})
-    }
 }
 
 impl Cluster for Fake {
@@ -390,6 +334,7 @@ impl Cluster for Fake {
         &self,
         command: Command,
         actor: String,
+        identity: Option<IdentityId>,
         request: Option<RequestId>,
     ) -> BoxFuture<'_, Result<Applied, CodedError>> {
         Box::pin(async move {
@@ -400,7 +345,18 @@ impl Cluster for Fake {
             self.overtake(&command);
             // As the leader does before an entry is in the log.
             check_room(&self.state(), &command)?;
-            let applied = apply(&mut self.state(), command, Some((actor, request)));
+            // The API compares the expiry of an identity with the real time. Other tests need a time that repeats.
+            let now = match command {
+                Command::Access(_) => SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64,
+                _ => 0,
+            };
+            let header = EntryHeader {
+                now: Timestamp::from_millis(now),
+                actor,
+                request,
+                identity,
+            };
+            let applied = apply(&mut self.state(), command, Some(header));
             if applied.is_err()
                 && let Some(command) = self.after_refusal.lock().unwrap().take()
             {
@@ -671,6 +627,24 @@ impl Cluster for Fake {
             });
             Ok(Box::new(here) as Box<dyn Stream>)
         })
+    }
+
+    fn authority(&self) -> [u8; 32] {
+        *self.authority.lock().unwrap()
+    }
+
+    fn audit(&self, record: AuditRecord) {
+        let node = "a".into();
+        let mut audited = self.audited.lock().unwrap();
+        audited.push(AuditRecord { node, ..record });
+    }
+
+    fn read_audit(&self, query: AuditQuery) -> BoxFuture<'_, AuditPage> {
+        let mut items = self.audited.lock().unwrap().clone();
+        items.retain(|record| query.matches(record));
+        query.trim(&mut items);
+        let unreachable = Vec::new();
+        Box::pin(async { AuditPage { items, unreachable } })
     }
 
     fn register_metrics(&self, registry: &mut Registry) {

@@ -425,8 +425,11 @@ async fn a_definition_keeps_the_options_and_an_older_one_has_none() {
     world.changed("POST start", json!({})).await;
     let state = world.fake.state();
     let guest = state.guest_named("web").unwrap();
+    let mut access = crate::access::Access::none(world.fake.clone());
+    access.grants = vec![godwit_proto::cluster::Grant::CLUSTER_ADMIN];
+    let scoped = crate::access::Scoped::new(&state, &access);
     let options = |request: &CreateGuest| {
-        let new = without_volumes(&state, request, GuestId::from_bytes([9; 16]));
+        let new = without_volumes(&scoped, request, GuestId::from_bytes([9; 16]));
         new.unwrap().template.hardware
     };
     let mut request = definition(&state, guest, &guest.template).guest;

@@ -1,7 +1,10 @@
 //! Tests of the router with a fake cluster.
 
+mod access;
+mod audit;
 mod bad_input;
 mod controls;
+mod credentials;
 mod described;
 mod drains;
 mod fake;
@@ -9,6 +12,7 @@ mod firmware;
 mod guests;
 mod hardware;
 mod images;
+mod isolation;
 mod members;
 mod metrics;
 mod node_loss;
@@ -21,6 +25,7 @@ mod schema;
 mod secured;
 mod served;
 mod slots;
+mod teams;
 mod under_way;
 mod usage;
 mod watching;
@@ -105,6 +110,14 @@ impl World {
 
     async fn send(&self, request: Request) -> Answer {
         let (method, uri) = (request.method().clone(), request.uri().clone());
+        let answer = self.send_unchecked(request).await;
+        let (status, headers) = (answer.status, &answer.headers);
+        described::check_answer(method.as_str(), uri.path(), status, headers, &answer.body);
+        answer
+    }
+
+    /// Does not compare the response with the OpenAPI document.
+    async fn send_unchecked(&self, request: Request) -> Answer {
         let service = TowerToHyperService::new(self.router.clone());
         let response = hyper::service::Service::call(&service, request)
             .await
@@ -112,14 +125,11 @@ impl World {
         let (parts, body) = response.into_parts();
         let bytes = body.collect().await.unwrap().to_bytes();
         let body = serde_json::from_slice(&bytes);
-        let answer = Answer {
+        Answer {
             status: parts.status,
             headers: parts.headers,
             body: body.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into()),
-        };
-        let (status, headers) = (answer.status, &answer.headers);
-        described::check_answer(method.as_str(), uri.path(), status, headers, &answer.body);
-        answer
+        }
     }
 
     async fn get(&self, path: &str) -> Answer {
@@ -134,6 +144,10 @@ impl World {
 
     async fn post(&self, path: &str, body: Value) -> Answer {
         self.post_with_key(path, body, None).await
+    }
+
+    async fn put(&self, path: &str, body: Value) -> Answer {
+        self.with_body("PUT", path, &body.to_string(), None).await
     }
 
     async fn post_with_key(&self, path: &str, body: Value, key: Option<&str>) -> Answer {

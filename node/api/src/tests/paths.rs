@@ -9,7 +9,8 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 21] = [
+const WITHOUT: [&str; 22] = [
+    "/identities/{}/revoke",
     "/jobs/{}/cancel",
     "/backup-targets/{}/prune",
     "/guests/{}/upgrade",

@@ -123,13 +123,16 @@ fn is_a(kind: &Value, value: &Value) -> bool {
     }
 }
 
-/// Whether a text has the form of one of the two patterns that there are.
+/// Whether a text has the form of one of the patterns that there are.
 fn is_like(pattern: &str, text: &str) -> bool {
     match pattern {
         "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$" => {
             let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
             text.chars().all(allowed) && !text.starts_with('-') && !text.ends_with('-')
         }
+        "^([a-z0-9]([a-z0-9-]*[a-z0-9])?/)?[a-z0-9]([a-z0-9-]*[a-z0-9])?$" => text
+            .splitn(2, '/')
+            .all(|part| !part.is_empty() && is_like("^[a-z0-9]([a-z0-9-]*[a-z0-9])?$", part)),
         "^[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}$" => {
             let mut bytes = text.split(':');
             let is_byte = |byte: &str| byte.len() == 2 && u8::from_str_radix(byte, 16).is_ok();

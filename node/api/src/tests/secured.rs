@@ -20,7 +20,7 @@ use super::super::TlsSocket;
 use super::super::serve::{serve, serve_within};
 use super::{World, few};
 use godwit_peers::identity::verify::{provider, roots};
-use godwit_peers::identity::{Authority, ClientIdentity, Credentials, name_of};
+use godwit_peers::identity::{ApiToken, Authority, ClientIdentity, Credentials, name_of, sha256};
 
 /// Longer than any step of these tests takes.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -42,6 +42,7 @@ impl Server {
         let socket = TlsSocket::bind(any, &credentials).await.unwrap();
         let address = socket.address().unwrap();
         let world = World::new();
+        *world.fake.authority.lock().unwrap() = sha256(authority.certificate());
         let (stop, stopped) = watch::channel(false);
         tokio::spawn(serve_within(few(), world.router.clone(), socket, stopped));
         Self {
@@ -80,21 +81,26 @@ impl Server {
         read.await.unwrap()?;
         Ok(String::from_utf8(answer).unwrap())
     }
+
+    /// The HTTP status of a `GET` with additional header lines.
+    async fn status(&self, config: &Arc<rustls::ClientConfig>, path: &str, headers: &str) -> u16 {
+        let text = format!("GET {path} HTTP/1.1\r\nHost: x\r\n{headers}Connection: close\r\n\r\n");
+        let answer = self.exchange(config.clone(), &text).await.unwrap();
+        answer.split(' ').nth(1).unwrap().parse().unwrap()
+    }
 }
 
 /// A client that trusts the authority and shows this certificate.
 fn showing(
     authority: &Authority,
-    shown: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
 ) -> Arc<rustls::ClientConfig> {
     let builder = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .unwrap()
         .with_root_certificates(roots(authority.certificate()).unwrap());
-    Arc::new(match shown {
-        Some((chain, key)) => builder.with_client_auth_cert(chain, key).unwrap(),
-        None => builder.with_no_client_auth(),
-    })
+    Arc::new(builder.with_client_auth_cert(chain, key).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +135,7 @@ async fn a_client_with_a_certificate_is_answered_and_told_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_shows_no_certificate_of_a_client_of_this_cluster_is_refused_with_the_reason() {
+async fn a_certificate_that_is_not_of_a_client_of_this_cluster_is_rejected_with_the_reason() {
     let server = Server::start().await;
     let as_node = Credentials::first(NODE, &server.authority).unwrap();
     let other = Authority::generate().unwrap();
@@ -138,21 +144,14 @@ async fn whoever_shows_no_certificate_of_a_client_of_this_cluster_is_refused_wit
     let expired = server.client(Duration::ZERO);
     tokio::time::sleep(Duration::from_secs(2)).await;
     let cases = [
-        ("CertificateRequired", showing(&server.authority, None)),
         (
             "AccessDenied",
-            showing(
-                &server.authority,
-                Some((as_node.chain(), as_node.private_key())),
-            ),
+            showing(&server.authority, as_node.chain(), as_node.private_key()),
         ),
         (
             // Both authorities have the same name, but different keys.
             "DecryptError",
-            showing(
-                &server.authority,
-                Some((stranger.chain(), stranger.private_key())),
-            ),
+            showing(&server.authority, stranger.chain(), stranger.private_key()),
         ),
         ("CertificateExpired", expired),
     ];
@@ -172,6 +171,71 @@ async fn whoever_shows_no_certificate_of_a_client_of_this_cluster_is_refused_wit
     }
     let answer = server.exchange(server.client(PATIENCE), GET).await;
     assert!(answer.unwrap().contains("200 OK"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_certificate_every_request_needs_a_token() {
+    let server = Server::start().await;
+    let text = server.world.token("ci", json!([{"role": "viewer"}])).await;
+    let config = Arc::new(text.parse::<ApiToken>().unwrap().to_tls(None).unwrap());
+    for path in ["/healthz", "/metrics", "/v1/guests", "/nowhere"] {
+        assert_eq!(server.status(&config, path, "").await, 401, "{path}");
+    }
+    let other = "Authorization: Bearer other\r\n";
+    assert_eq!(server.status(&config, "/v1/guests", other).await, 401);
+    let header = format!("Authorization: Bearer {text}\r\n");
+    assert_eq!(server.status(&config, "/v1/guests", &header).await, 200);
+    assert_eq!(server.status(&config, "/v1/audit", &header).await, 403);
+    let source = server
+        .world
+        .fake
+        .audited
+        .lock()
+        .unwrap()
+        .pop()
+        .unwrap()
+        .source;
+    assert!(source.starts_with("127.0.0.1:"), "{source}");
+    // The token of another cluster is never sent to this one.
+    let foreign = ApiToken::generate([1; 32]).unwrap().to_tls(None).unwrap();
+    assert!(server.connect(Arc::new(foreign)).await.is_err());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_certificate_of_an_identity_has_rights_only_while_it_is_registered() {
+    let server = Server::start().await;
+    let issue = || ClientIdentity::issue_for_identity(&server.authority, PATIENCE).unwrap();
+    let (own, other) = (issue(), issue());
+    let [config, other] = [&own, &other].map(|one| Arc::new(one.to_tls().unwrap()));
+    assert_eq!(server.status(&config, "/v1/guests", "").await, 401);
+    let identity = json!({
+        "name": "ann", "credential": "certificate", "roles": [{"role": "viewer"}],
+        "certificate_sha256": data_encoding::HEXLOWER.encode(&own.fingerprint()),
+    });
+    server.world.post("/v1/identities", identity).await.ok();
+    assert_eq!(server.status(&config, "/v1/guests", "").await, 200);
+    assert_eq!(server.status(&config, "/v1/audit", "").await, 403);
+    assert_eq!(server.status(&other, "/v1/guests", "").await, 401);
+    server.world.revoke("ann").await;
+    assert_eq!(server.status(&config, "/v1/guests", "").await, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_certificate_has_all_rights_until_an_identity_takes_over_its_name() {
+    let server = Server::start().await;
+    let config = server.client(PATIENCE);
+    assert_eq!(server.status(&config, "/v1/audit", "").await, 200);
+    let identity =
+        json!({"name": "eve", "credential": "client-name", "roles": [{"role": "viewer"}]});
+    server.world.post("/v1/identities", identity).await.ok();
+    assert_eq!(server.status(&config, "/v1/guests", "").await, 200);
+    assert_eq!(server.status(&config, "/v1/audit", "").await, 403);
+    server.world.revoke("eve").await;
+    let deleted = server.world.delete("/v1/identities/eve").await;
+    assert_eq!(deleted.status, 409, "{deleted:?}");
+    for config in [config, server.client(PATIENCE)] {
+        assert_eq!(server.status(&config, "/v1/guests", "").await, 401);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

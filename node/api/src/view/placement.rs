@@ -7,8 +7,14 @@ use godwit_proto::cluster::{Node, NodeProcessor, Strategy};
 use godwit_proto::id::NodeId;
 
 use super::named_node;
+use crate::access::Scoped;
 
-pub(in super::super) fn explanation(state: &State, explanation: &Explanation) -> api::Explanation {
+pub(in super::super) fn explanation(
+    state: &Scoped<'_>,
+    explanation: &Explanation,
+) -> api::Explanation {
+    // Reasons and remedies can name rules and the VMs of other projects.
+    let is_explained = !state.access.is_member();
     api::Explanation {
         guest: explanation.guest.clone(),
         strategy: explanation.strategy.into(),
@@ -24,10 +30,15 @@ pub(in super::super) fn explanation(state: &State, explanation: &Explanation) ->
                             .into(),
                     );
                 }
+                verdict.reasons.retain(|_| is_explained);
                 verdict
             })
             .collect(),
-        remedies: explanation.remedies.clone(),
+        remedies: if is_explained {
+            explanation.remedies.clone()
+        } else {
+            Vec::new()
+        },
     }
 }
 

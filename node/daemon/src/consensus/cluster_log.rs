@@ -11,7 +11,7 @@ use godwit_proto::cluster::{
     NodeCommand, Released, Response,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{NodeId, RequestId};
+use godwit_proto::id::{IdentityId, NodeId, RequestId};
 use godwit_proto::peer::{LeaderRequest, PeerResponse};
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
 use tokio::time::{Instant, timeout};
@@ -86,11 +86,12 @@ impl ClusterLog {
         *self.majority.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
     }
 
-    /// Commits `command` through the leader, on whichever node that is.
+    /// Commits `command` through the leader, on whichever node that is. The roles of `identity` must allow it.
     pub(crate) async fn propose(
         &self,
         command: Command,
         actor: String,
+        identity: Option<IdentityId>,
         request: Option<RequestId>,
     ) -> Result<Applied, CodedError> {
         // With an id, a request that is repeated because an answer was lost is applied only once.
@@ -103,6 +104,7 @@ impl ClusterLog {
                 now: now_millis(),
                 actor,
                 request: Some(request),
+                identity,
             },
             command,
         };
@@ -131,6 +133,7 @@ impl ClusterLog {
                 now: now_millis(),
                 actor,
                 request: None,
+                identity: None,
             },
             command,
         };

@@ -47,6 +47,7 @@ mod tests {
             now: Timestamp::from_millis(1),
             actor: "test".into(),
             request: None,
+            identity: None,
         };
         let applied = state.apply(&Entry { header, command }).into_result();
         applied.unwrap();

@@ -182,6 +182,7 @@ impl LevelGate {
                 now: now_millis(),
                 actor: "controller".into(),
                 request: None,
+                identity: None,
             },
             command: Command::RaiseLevel(raise),
         };

@@ -356,6 +356,7 @@ fn entry(command: Command) -> Entry {
             now: now_millis(),
             actor: ACTOR.into(),
             request: None,
+            identity: None,
         },
         command,
     }

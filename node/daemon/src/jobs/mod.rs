@@ -59,6 +59,8 @@ pub(crate) struct Jobs {
     pub(crate) storage: Arc<Storage>,
     pub(crate) guests: Arc<Guests>,
     pub(crate) vm_requests: Arc<VmRequests>,
+    /// For the queries of other nodes, which are data requests.
+    pub(crate) audit: Arc<crate::audit::AuditLog>,
     pub(crate) changes: ChangeRecords,
     /// Has a directory for each job that is running.
     pub(crate) dir: PathBuf,

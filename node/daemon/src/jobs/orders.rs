@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use godwit_proto::api::PoolRoom;
 use godwit_proto::cluster::{
-    BackupSchedule, Job, JobSource, PlannedVolume, PoolKind, Task, VmSnapshot, Volume,
+    BackupSchedule, Job, JobSource, PlannedVolume, PoolKind, Task, VmSnapshot, Volume, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, ImageId, PoolId, VolumeId};
@@ -68,7 +68,7 @@ impl Jobs {
             Task::Snapshot { .. } | Task::Rollback { .. } | Task::Clone { .. } => {
                 let identity = job.task.new_guest().map(|new| Identity {
                     instance_id: new.id.to_string(),
-                    hostname: new.name.clone(),
+                    hostname: project_name::local(&new.name).into(),
                 });
                 Order::Copy {
                     disks: self.disks_of(job, workspace).await?,

@@ -1,4 +1,4 @@
-//! Requests between nodes about jobs, backups and the content of VMs.
+//! Requests between nodes about jobs, backups, the content of VMs and the audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,10 @@ impl Jobs {
             DataRequest::PrepareGrowth(volume, size_bytes) => {
                 let prepared = prepare_growth(&self.log, &self.storage, volume, size_bytes).await;
                 prepared.map(|()| json!(null))
+            }
+            DataRequest::Audit(query) => {
+                let records = self.audit.answer(&query).await;
+                records.map(|records| json!(records))
             }
             DataRequest::Export(_)
                 if self

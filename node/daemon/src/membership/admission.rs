@@ -124,7 +124,7 @@ impl Admission {
             .with_fix("try to join again in a moment; the token is still valid")
         })?;
         let actor = format!("node {}", self.config.name);
-        let noted = self.log.propose(command, actor, None).await;
+        let noted = self.log.propose(command, actor, None, None).await;
         noted.map_err(unnoted)?;
         self.log.linearize().await.map_err(unnoted)?;
         self.log.with_state(|state| {
@@ -154,6 +154,7 @@ impl Admission {
                     now,
                     actor: ACTOR.into(),
                     request: None,
+                    identity: None,
                 },
                 command: self.log.with_state(|state| state.removal(node, false)),
             };

@@ -5,10 +5,14 @@ use std::time::Duration;
 
 use godwit_control_plane::raft::Role;
 use godwit_control_plane::state::State;
-use godwit_proto::api::{CephAccess, GuestUsage, History, HostUsage, SerialLog};
+use godwit_proto::api::{
+    AuditPage, AuditQuery, AuditRecord, CephAccess, GuestUsage, History, HostUsage, SerialLog,
+};
 use godwit_proto::cluster::{Applied, Command, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId, PoolId, RequestId, Revision};
+use godwit_proto::id::{
+    Epoch, GuestId, IdentityId, MigrationId, NodeId, PoolId, RequestId, Revision,
+};
 use godwit_proto::process::ConsoleKind;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
@@ -48,12 +52,13 @@ impl Cluster for ApiBackend {
         &self,
         command: Command,
         actor: String,
+        identity: Option<IdentityId>,
         request: Option<RequestId>,
     ) -> BoxFuture<'_, Result<Applied, CodedError>> {
         Box::pin(async move {
             // Without its store this node could not read the result of the command.
             self.0.log.sound()?;
-            self.0.log.propose(command, actor, request).await
+            self.0.log.propose(command, actor, identity, request).await
         })
     }
 
@@ -233,10 +238,27 @@ impl Cluster for ApiBackend {
         })
     }
 
+    fn authority(&self) -> [u8; 32] {
+        self.0.authority
+    }
+
+    fn audit(&self, record: AuditRecord) {
+        self.0.audit.append(record);
+    }
+
+    fn read_audit(&self, query: AuditQuery) -> BoxFuture<'_, AuditPage> {
+        let node = &self.0;
+        Box::pin(async move {
+            let peers = &node.peer_rpc.peers;
+            crate::audit::read_all(&node.audit, node.id, &node.replica, peers, &query).await
+        })
+    }
+
     fn register_metrics(&self, registry: &mut Registry) {
         registry.register_collector(Box::new(VmCollector(self.0.vm_handlers.clone())));
         registry.register_collector(Box::new(HostCollector {
             agent: self.0.peer_rpc.agent.clone(),
+            audit: self.0.audit.clone(),
             data_dir: self.0.storage.data_dir().into(),
             pools: self.0.pools.clone(),
             replica: self.0.replica.clone(),

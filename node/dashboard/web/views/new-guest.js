@@ -2,7 +2,7 @@
 
 import { send } from '../api.js';
 import { h } from '../dom.js';
-import { choice, entry, form, labels, lines, nameEntry, sizeOf, text } from '../form.js';
+import { choice, entry, form, labels, lines, projectNameEntry, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
 import { makeGuest, requestFor } from '../make-guest.js';
 import { changed, db, learn, need } from '../store.js';
@@ -65,7 +65,7 @@ export default function newGuest() {
     learn('guests', made.object);
     if (values.key) localStorage.setItem('ssh-key', values.key);
     say(made.warnings?.length ? made.warnings.join(' ') : `Created VM ${values.name}`);
-    location.hash = to.guest(values);
+    location.hash = to.guest(made.object ?? values);
   };
 
   function placement() {
@@ -94,7 +94,7 @@ export default function newGuest() {
           h('p', {}, 'To bring a VM from libvirt, Proxmox or VMware, run ', h('code', {}, 'godwit vm import'), ' on the machine that has its files.'))),
         h('div', { class: 'columns' },
           form(view, 'Create and start', make,
-            nameEntry(values),
+            projectNameEntry(values),
             entry('Image', choice(values, 'image', [...images, ['', 'Built-in test guest']]),
               images.length ? null : ['To add a distribution image, run ', h('code', {}, 'godwit image import FILE')]),
             image ? [

@@ -2,7 +2,7 @@
 
 import { send } from '../api.js';
 import { h } from '../dom.js';
-import { choice, entry, form, nameEntry, sizeOf, text } from '../form.js';
+import { choice, entry, form, projectNameEntry, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
 import { db, need } from '../store.js';
 import { say } from '../ui.js';
@@ -34,7 +34,7 @@ export default function newVolume() {
         h('header', { class: 'title' }, h('h1', { tabindex: -1 }, 'New volume')),
         !pool ? h('p', { class: 'empty' }, 'A volume needs a storage pool. Run ', h('code', {}, 'godwit pool create default'), ' to create one.')
           : form(view, 'Create volume', make,
-            nameEntry(values),
+            projectNameEntry(values),
             entry('Source', choice(values, 'image', [['', 'Empty'], ...[...db.images.values()].map((image) => [image.id, `Image ${image.name}, ${bytes(image.size_bytes)}`])])),
             entry('Size (GiB)', text(values, 'size', { type: 'number', min: values.image ? 0 : 0.001, step: 'any', required: !values.image }), values.image ? 'Defaults to the image size' : 'Thin-provisioned: only written data uses space'),
             pools.length > 1 ? entry('Pool', choice(values, 'pool', pools.map((one) => [one.id, `${one.name}, ${one.kind}`]))) : null,

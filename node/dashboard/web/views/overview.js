@@ -21,7 +21,8 @@ function verdict() {
   const [worst, ...others] = problems;
   if (!worst) {
     const worse = loss();
-    const text = !worse?.worst ? 'No nodes have joined yet.' : worse.waiting ? `If ${worse.worst.name} fails, ${count(worse.waiting, 'VM')} will be down until it returns.` : 'The cluster has enough failover capacity for one node failure.';
+    // Members of projects are not told the failover capacity.
+    const text = !worse ? 'No problems found.' : !worse.worst ? 'No nodes have joined yet.' : worse.waiting ? `If ${worse.worst.name} fails, ${count(worse.waiting, 'VM')} will be down until it returns.` : 'The cluster has enough failover capacity for one node failure.';
     return h('section', { class: 'verdict ok' }, icon('ok'), h('div', {}, h('h1', { tabindex: -1 }, 'The cluster is healthy'), h('p', {}, text)));
   }
   return h('section', { class: `verdict ${worst.tone}` }, icon(worst.tone), h('div', {},
@@ -40,7 +41,7 @@ function facts() {
     fact('Nodes', h('b', {}, `${cluster.nodes.ready ?? 0} ready`), h('small', { class: lost ? 'bad' : '' }, lost ? `${lost} lost` : 'none lost')),
     fact('VMs', h('b', {}, `${cluster.guests.running ?? 0} running`), h('small', {}, off.length ? off.join(', ') : 'none stopped or failed')),
     fact('Failover capacity', h('b', { class: worst && !worst.survives_loss ? 'warn' : '' }, !worst ? '–' : worst.survives_loss ? 'Sufficient' : `${bytes(worst.missing_bytes)} short`),
-      h('small', {}, worst?.worst ? `worst case: ${worst.worst.name}${worst.waiting ? `; ${count(worst.waiting, 'VM')} would not fail over` : ''}` : 'no nodes yet'),
+      h('small', {}, worst?.worst ? `worst case: ${worst.worst.name}${worst.waiting ? `; ${count(worst.waiting, 'VM')} would not fail over` : ''}` : worst ? 'no nodes yet' : 'not available'),
       cluster.keep_room_for_node_loss ? h('small', {}, 'N+1 enforced: changes that would use this capacity are rejected') : null));
 }
 

@@ -18,7 +18,7 @@ const MAX_NUMBERED = 32;
 /** The names that `godwit vm create` gives to volumes: `web-cdrom`, `web-cdrom-2` and so on. @type {(guest: Guest, purpose: string) => string[]} */
 const volumeNames = (guest, purpose) => Array.from({ length: MAX_NUMBERED }, (_, n) => {
   const suffix = `-${purpose}${n ? `-${n + 1}` : ''}`;
-  return guest.name.slice(0, MAX_NAME_LENGTH - suffix.length) + suffix;
+  return guest.name.slice(0, guest.name.indexOf('/') + 1 + MAX_NAME_LENGTH - suffix.length) + suffix;
 });
 
 /** @type {(guest: Guest) => Record<string, any>[]} */

@@ -23,7 +23,7 @@ async function resize(guest, size, tell) {
     const { vcpus, memory_bytes } = { ...(guest.pending ?? guest), ...size };
     const { chosen, nodes } = await get(`/v1/guests/${guest.id}/explain?vcpus=${vcpus}&memory_bytes=${memory_bytes}`);
     if (!chosen || chosen.id === guest.node.id) {
-      const others = nodes.filter((node) => node.id !== guest.node.id).map((node) => `${node.name}: ${node.reasons.join(', ')}`);
+      const others = nodes.filter((node) => node.id !== guest.node.id).map((node) => `${node.name}: ${node.reasons.join(', ') || 'not eligible'}`);
       throw new Failure({ message: failure.message, causes: [...failure.causes, ...others], fix: 'choose a smaller size, or free capacity on a node' });
     }
     const sure = await ask({

@@ -3,6 +3,8 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use godwit_proto::cluster::project_name;
+
 use super::message::{Answer, Request, kind, option};
 use crate::addresses::Range;
 use crate::dns::encoded_domain;
@@ -55,6 +57,8 @@ impl Network {
     }
 
     fn grant(self, kind: u8, lease: &Lease) -> Answer {
+        let (project, hostname) = project_name::split(&lease.hostname);
+        let (domain, search) = domains(project);
         let gateway = self.range.gateway().octets().to_vec();
         let seconds = LEASE_TIME.as_secs() as u32;
         let mut options = vec![
@@ -63,12 +67,12 @@ impl Network {
             (option::MASK, self.range.mask().octets().to_vec()),
             (option::ROUTER, gateway.clone()),
             (option::DNS, gateway),
-            (option::DOMAIN, DOMAIN.into()),
-            (option::DOMAIN_SEARCH, encoded_domain()),
+            (option::DOMAIN, domain.into()),
+            (option::DOMAIN_SEARCH, search),
             (option::MTU, self.mtu.to_be_bytes().to_vec()),
         ];
-        if !lease.hostname.is_empty() {
-            options.push((option::HOSTNAME, lease.hostname.clone().into()));
+        if !hostname.is_empty() {
+            options.push((option::HOSTNAME, hostname.into()));
         }
         Answer {
             kind,
@@ -84,6 +88,19 @@ impl Network {
             options: vec![(option::SERVER, self.range.gateway().octets().to_vec())],
         }
     }
+}
+
+/// The domain of the guests of `project`, and their search list (RFC 3397). The project's domain comes first, so that a
+/// short name means the guest in the same project.
+fn domains(project: &str) -> (String, Vec<u8>) {
+    if project == project_name::DEFAULT {
+        return (DOMAIN.into(), encoded_domain());
+    }
+    // The name of a project is a DNS label, so it has at most 63 bytes.
+    let mut search = vec![project.len() as u8];
+    search.extend(project.bytes());
+    search.extend(encoded_domain().repeat(2));
+    (format!("{project}.{DOMAIN}"), search)
 }
 
 #[cfg(test)]
@@ -197,6 +214,23 @@ mod tests {
             assert_eq!(Request::parse(&reply).unwrap().kind, answer.kind);
             true
         });
+    }
+
+    #[test]
+    fn a_guest_of_a_project_gets_its_short_name_and_the_domain_of_the_project() {
+        let network = Network {
+            range: Range::DEFAULT,
+            mtu: 1450,
+        };
+        let lease = Lease {
+            address: OWN,
+            hostname: "red/web".into(),
+        };
+        let options = network.grant(kind::ACK, &lease).options;
+        let search = b"\x03red\x06godwit\x08internal\x00\x06godwit\x08internal\x00";
+        assert!(options.contains(&(option::HOSTNAME, b"web".to_vec())));
+        assert!(options.contains(&(option::DOMAIN, b"red.godwit.internal".to_vec())));
+        assert!(options.contains(&(option::DOMAIN_SEARCH, search.to_vec())));
     }
 
     #[test]

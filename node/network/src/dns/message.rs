@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use godwit_proto::cluster::project_name;
+
 use crate::DOMAIN;
 
 const HEADER: usize = 12;
@@ -50,6 +52,16 @@ pub(super) struct Guest<'a> {
     pub(super) name: &'a str,
     /// Whether the name was asked for with the guests' domain.
     pub(super) is_in_domain: bool,
+}
+
+impl Guest<'_> {
+    /// The name by which the cluster knows the guest: `web.red` is `red/web`. `None` if no guest can have this name.
+    pub(super) fn stored_name(&self) -> Option<String> {
+        let split = self.name.split_once('.');
+        let (local, project) = split.unwrap_or((self.name, project_name::DEFAULT));
+        let is_valid = !local.is_empty() && !project.contains('.') && !self.name.contains('/');
+        is_valid.then(|| project_name::join(project, local))
+    }
 }
 
 impl<'a> Question<'a> {
@@ -190,6 +202,24 @@ mod tests {
             let query = query(name, TYPE_A);
             let question = Question::parse(&query).unwrap();
             assert_eq!(question.guest(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_project_is_a_subdomain() {
+        for (name, expected) in [
+            ("web", Some("web")),
+            ("web.default.godwit.internal", Some("web")),
+            ("Web.Red.godwit.internal", Some("red/web")),
+            ("web.red", None),
+            ("red/web.godwit.internal", None),
+            ("www.web.red.godwit.internal", None),
+            ("godwit.internal", None),
+        ] {
+            let query = query(name, TYPE_A);
+            let question = Question::parse(&query).unwrap();
+            let stored = question.guest().and_then(|guest| guest.stored_name());
+            assert_eq!(stored.as_deref(), expected, "{name}");
         }
     }
 

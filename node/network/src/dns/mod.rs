@@ -163,9 +163,9 @@ impl Resolver {
     async fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let question = Question::parse(query)?;
         if let Some(guest) = question.guest() {
-            let addresses = match guest.name {
-                "" => Vec::new(),
-                name => self.leases.resolve(name),
+            let addresses = match guest.stored_name() {
+                Some(name) => self.leases.resolve(&name),
+                None => Vec::new(),
             };
             if !addresses.is_empty() || guest.name.is_empty() {
                 return Some(question.answer(Code::Good, &addresses));

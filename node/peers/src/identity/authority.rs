@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 
 use super::verify::Clients;
-use super::{CLIENT_DOMAIN, IdentityError, KeyPair, credentials, name_of};
+use super::{IdentityError, KeyPair, credentials, name_of};
 
 /// The name of every authority. Clusters differ by the key, not by this name.
 const NAME: &str = "godwit cluster authority";
@@ -104,18 +104,18 @@ impl Authority {
         self.sign(params, &Point(public_key))
     }
 
-    /// Issues a certificate that lets the owner of `key` use the API as `client`, from an hour ago
+    /// Issues a certificate that lets the owner of `key` use the API under `name`, from an hour ago
     /// (clocks differ) until `lifetime` from now. Returns it in DER.
     ///
     /// # Errors
     /// The name is not valid.
     pub(super) fn vouch(
         &self,
-        client: &str,
+        name: String,
         key: &KeyPair,
         lifetime: Duration,
     ) -> Result<Vec<u8>, IdentityError> {
-        let mut params = CertificateParams::new([format!("{client}{CLIENT_DOMAIN}")])?;
+        let mut params = CertificateParams::new([name])?;
         // The certificate is not valid for servers, so that a client cannot pose as a node.
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let epoch = rcgen::date_time_ymd(1970, 1, 1);

@@ -15,7 +15,7 @@ use rustls::version::TLS13;
 
 use super::credentials::sha256;
 use super::verify::{AnyNode, Clients, VerifyError, provider};
-use super::{Authority, IdentityError, KeyPair, KnownNodes};
+use super::{Authority, CLIENT_DOMAIN, IDENTITY_NAME, IdentityError, KeyPair, KnownNodes};
 use godwit_system::encoding;
 
 /// The size limit of such a file, in bytes.
@@ -52,6 +52,31 @@ impl ClientIdentity {
         if !is_name(name) {
             return Err(IdentityError::ClientName(name.into()));
         }
+        Self::named(authority, format!("{name}{CLIENT_DOMAIN}"), lifetime)
+    }
+
+    /// Creates a certificate that has no rights until its [fingerprint](ClientIdentity::fingerprint) is registered.
+    ///
+    /// # Errors
+    /// The kernel provides no random bytes.
+    pub fn issue_for_identity(
+        authority: &Authority,
+        lifetime: Duration,
+    ) -> Result<Self, IdentityError> {
+        Self::named(authority, IDENTITY_NAME.into(), lifetime)
+    }
+
+    /// The SHA-256 of the certificate.
+    #[must_use]
+    pub fn fingerprint(&self) -> [u8; 32] {
+        sha256(&self.certificate)
+    }
+
+    fn named(
+        authority: &Authority,
+        name: String,
+        lifetime: Duration,
+    ) -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?;
         Ok(Self {
             certificate: authority.vouch(name, &key, lifetime)?,

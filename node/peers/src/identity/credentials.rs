@@ -218,7 +218,7 @@ impl Credentials {
 
 /// SHA-256 of `bytes`.
 #[must_use]
-pub(super) fn sha256(bytes: &[u8]) -> [u8; 32] {
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
     hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }

@@ -6,6 +6,7 @@
 //! node that can admit others also has the authority's key. All files are in a directory that only the
 //! daemon's user can read.
 
+mod api_token;
 mod authority;
 mod client;
 mod credentials;
@@ -13,9 +14,10 @@ mod join_token;
 mod known_nodes;
 pub mod verify;
 
+pub use api_token::ApiToken;
 pub use authority::Authority;
 pub use client::ClientIdentity;
-pub use credentials::{Credentials, KeyPair, forget_authority_key};
+pub use credentials::{Credentials, KeyPair, forget_authority_key, sha256};
 pub use join_token::{IssuedTokens, JoinToken};
 pub use known_nodes::KnownNodes;
 
@@ -42,6 +44,10 @@ pub fn node_of(name: &str) -> Option<NodeId> {
 
 /// The suffix of clients' names in certificates.
 const CLIENT_DOMAIN: &str = ".client.godwit";
+
+/// The name in every certificate that has only the rights of the identity with its SHA-256. Released versions, which give
+/// all rights to any client, reject it.
+const IDENTITY_NAME: &str = "identity.godwit";
 
 /// Returns the client whose certificate has this name.
 #[must_use]
@@ -87,6 +93,9 @@ pub enum IdentityError {
     /// The file of a client's identity is not valid.
     #[error("{0}")]
     Client(&'static str),
+    /// The text is not an API token.
+    #[error("invalid API token: it must start with \"godwit-token1_\" and have 100 characters")]
+    ApiToken,
     /// The join token is not valid.
     #[error("{0}")]
     Token(&'static str),
@@ -121,6 +130,10 @@ impl IdentityError {
             Self::Client(_) => (
                 ErrorCode::CertificateInvalid,
                 "create a new client identity with `godwit cluster client`",
+            ),
+            Self::ApiToken => (
+                ErrorCode::Unauthenticated,
+                "copy the whole token, or create a new one with `godwit identity create`",
             ),
             Self::Certificate(_) | Self::Random => (ErrorCode::Other, "try again"),
         };

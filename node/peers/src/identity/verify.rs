@@ -18,7 +18,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::{KnownNodes, client_of, name_of, node_of};
+use super::{IDENTITY_NAME, KnownNodes, client_of, name_of, node_of};
 
 /// The year 9999, after which no certificate expires (RFC 5280, section 4.1.2.5).
 const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_799);
@@ -66,6 +66,15 @@ pub fn client_in(certificate: &CertificateDer<'_>) -> Option<String> {
     names.find_map(client_of).map(str::to_owned)
 }
 
+fn is_of_identity(certificate: &CertificateDer<'_>) -> bool {
+    let certificate = webpki::EndEntityCert::try_from(certificate);
+    certificate.is_ok_and(|certificate| {
+        certificate
+            .valid_dns_names()
+            .any(|name| name == IDENTITY_NAME)
+    })
+}
+
 /// Verifies connecting peers: their certificate must be signed by the authority and have a name of
 /// the right kind.
 #[derive(Debug)]
@@ -87,15 +96,15 @@ impl Clients {
         })
     }
 
-    /// Accepts clients of the API.
+    /// Accepts clients of the API, and peers without a certificate, which may have a token.
     ///
     /// # Errors
     /// The authority's certificate cannot be used.
     pub fn of_the_api(authority: &[u8]) -> Result<Self, VerifyError> {
         let builder = WebPkiClientVerifier::builder_with_provider(roots(authority)?, provider());
         Ok(Self {
-            inner: builder.build()?,
-            is_right: |certificate| client_in(certificate).is_some(),
+            inner: builder.allow_unauthenticated().build()?,
+            is_right: |certificate| client_in(certificate).is_some() || is_of_identity(certificate),
         })
     }
 

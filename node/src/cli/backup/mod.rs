@@ -14,15 +14,16 @@ use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::json;
 
-use self::select::{Which, local_time, short};
+use self::select::{Which, short};
 use super::confirm::Confirm;
+use super::current_project::beside;
 use super::find::Purpose;
 use super::job::{self, quality};
 use super::session::{Reach, Session};
 use super::table::Table;
 use super::waiting::Wait;
 
-pub(super) use self::select::parse_time;
+pub(super) use self::select::{local_time, parse_time};
 pub(super) use self::target::RepositoryArgs;
 
 /// How long a node may take to read the list of backups, or the index of a large repository.
@@ -171,6 +172,10 @@ impl Command {
                 })
             }
             Self::List { vm, target } => {
+                let vm = vm
+                    .as_deref()
+                    .map(|vm| session.stored_name(vm))
+                    .transpose()?;
                 let mut list = backups(session, &target.find(session)?)?;
                 list.items
                     .retain(|backup| vm.as_ref().is_none_or(|vm| backup.vm == *vm));
@@ -215,7 +220,8 @@ impl Restore {
     fn run(&self, session: &Session) -> Result<(), CodedError> {
         let target = self.target.find(session)?;
         let list = backups(session, &target)?;
-        let backup = self.which.find(&list.items, Some(&self.vm))?;
+        let vm = session.stored_name(&self.vm)?;
+        let backup = self.which.find(&list.items, Some(&vm))?;
         let request = RestoreBackup {
             backup: backup.id.clone(),
             name: self.name.clone(),
@@ -225,7 +231,7 @@ impl Restore {
             replicas: self.replicas,
             isolated: self.isolated,
         };
-        let name = self.name.as_ref().unwrap_or(&self.vm);
+        let name = beside(&vm, self.name.as_ref().unwrap_or(&vm));
         job::run(
             session,
             session.client.restore_backup(&target, &request),
@@ -242,7 +248,12 @@ impl Restore {
 
 impl Verify {
     fn run(&self, session: &Session) -> Result<(), CodedError> {
-        let (target, vm) = (self.target.find(session)?, self.vm.as_deref());
+        let stored = self
+            .vm
+            .as_deref()
+            .map(|vm| session.stored_name(vm))
+            .transpose()?;
+        let (target, vm) = (self.target.find(session)?, stored.as_deref());
         let list = backups(session, &target)?;
         let only = self
             .which
@@ -252,7 +263,7 @@ impl Verify {
         let call = session.client.verify_backups(
             &target,
             &VerifyBackups {
-                vm: self.vm.clone(),
+                vm: stored.clone(),
                 backup: only.map(|backup| backup.id.clone()),
             },
         );

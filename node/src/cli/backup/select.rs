@@ -110,7 +110,7 @@ fn timestamp(time: Time) -> Timestamp {
 }
 
 /// In the form that `--at` accepts.
-pub(super) fn local_time(time: Time) -> String {
+pub(in super::super) fn local_time(time: Time) -> String {
     TimeZone::system()
         .to_datetime(timestamp(time))
         .strftime("%Y-%m-%d %H:%M:%S")

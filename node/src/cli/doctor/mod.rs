@@ -81,7 +81,7 @@ impl Doctor {
         }
         let mut findings = self.look();
         if self.self_test {
-            findings.extend(self_test::run(&self.reach, output));
+            findings.extend(self_test::run(&self.reach.for_this_host(), output));
         }
         let problems: Vec<_> = findings.iter().filter_map(Finding::code).collect();
         let printed = match output.is_for_people() {
@@ -116,10 +116,10 @@ impl Doctor {
 
     fn look(&self) -> Vec<Finding> {
         let host = Host::here();
-        let (data_dir, reach) = (self.data_dir.clone(), self.reach.clone());
+        let (data_dir, reach) = (self.data_dir.clone(), self.reach.for_this_host());
         let (for_memory, for_node) = (host.clone(), host.clone());
         let (disk, for_network) = (self.data_dir.clone(), self.data_dir.clone());
-        let to_daemon = self.reach.clone();
+        let to_daemon = reach.clone();
         let groups = [
             self.for_vms("processors", move |found| found.add(processor::look(&host))),
             self.for_vms("memory", move |found| found.add(memory::look(&for_memory))),

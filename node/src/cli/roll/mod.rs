@@ -90,7 +90,7 @@ enum Reboots {
 
 impl Roll {
     pub(super) fn execute(&self) -> ExitCode {
-        self.reach.run(|session| {
+        self.reach.without_project().run(|session| {
             // Old data could hide that a node has VMs.
             session.stale = false;
             let timeout = Duration::from_secs(self.timeout.into());

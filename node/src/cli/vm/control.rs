@@ -3,6 +3,7 @@
 use clap::Subcommand;
 use godwit_client::parse;
 use godwit_proto::api::{Guest, GuestState, Intent, Written};
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 use serde_json::Value;
 
@@ -78,7 +79,9 @@ impl ControlCommand {
                 let guest: Guest = session.get(&guest.find(session, Purpose::End)?)?;
                 let renamed = session.change(session.client.rename_guest(&guest.id, new_name))?;
                 let old = &guest.name;
-                if guest.backup.is_some() && old != new_name {
+                if guest.backup.is_some()
+                    && project_name::local(old) != project_name::local(new_name)
+                {
                     session.output.say(&format!("the VM's existing backups keep the name {old}; see `godwit backup list {old}`"));
                 }
                 session.done(&renamed, &format!("renamed VM {old} to {new_name}"))

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use clap::{ArgGroup, Args, Subcommand};
 use godwit_client::{Document, Outcome as Delivery};
 use godwit_proto::api::{Disk, Guest, Image, NewDisk, ResizeVolume, Volume, Written};
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::size::{Size, bytes};
 use serde_json::{Value, json};
@@ -162,8 +163,11 @@ pub(super) fn attach(
     let reported = added.map_err(CodedError::from).and_then(|added| {
         session.warn(&added.warnings);
         let outcome = Outcome::of(session, added.raw().clone(), wait)?;
-        let is_added =
-            |disk: &&Disk| disk.volume.id == request.volume || disk.volume.name == request.volume;
+        // All volumes of a VM are in its project.
+        let is_added = |disk: &&Disk| {
+            disk.volume.id == request.volume
+                || project_name::local(&disk.volume.name) == project_name::local(&request.volume)
+        };
         let id = outcome
             .guest
             .disks

@@ -7,6 +7,7 @@ use godwit_proto::api::{
     Boot, CreateGuest, CreateVolume, Disk, Failover, Image, MAX_BODY_BYTES, Network, NewDisk,
     NewNetworkCard, PoolKind, Seed, Startup, Volume,
 };
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::{DiskSpec, Kernel};
@@ -118,7 +119,8 @@ impl FromImage {
         } else if self.image.is_some() {
             guest.boot.kernel = Some(Kernel::FIRST_DISK.into());
         }
-        let seed = self.image.as_ref().map(|_| self.seed.read(&guest.name));
+        let hostname = project_name::local(&guest.name);
+        let seed = self.image.as_ref().map(|_| self.seed.read(hostname));
         let seed = seed.transpose()?;
         let find = |image: &String| {
             let image = session.find::<Image>(image, Purpose::Use)?;
@@ -216,7 +218,8 @@ impl FromImage {
                 .provisioner(seed.provisioner, guest.networks.len());
         }
         if let Some(image) = &images.system {
-            let label = image.name.clone();
+            // With its project, the name could be too long for a label.
+            let label = project_name::local(&image.name).to_owned();
             guest.labels.entry(IMAGE_LABEL.into()).or_insert(label);
         }
         let first = guest.disks.first().map(|disk| disk.volume.clone());

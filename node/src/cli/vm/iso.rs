@@ -7,6 +7,7 @@ use godwit_proto::api::{Disk, Guest, Image, NewDisk, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::random;
 
+use super::super::current_project::beside;
 use super::super::find::Purpose;
 use super::super::images;
 use super::super::session::Session;
@@ -52,6 +53,7 @@ impl Insert {
             None => {
                 // Only an image can be uploaded. A name derived from the file may be taken, or wanted later.
                 let name = format!("iso-insert-{:08x}", u32::from_le_bytes(random::bytes()?));
+                let name = beside(&guest.name, &name);
                 let (image, _) = images::import(session, &self.iso, Some(&name), false)?;
                 let copied = self.copy(session, &guest, image.id.clone());
                 if let Err(error) = session.client.delete::<Image>(&image.id).wait() {
@@ -77,7 +79,9 @@ impl Insert {
     /// The ID of the image that is meant, or `None` for a file.
     fn image(&self, session: &Session) -> Result<Option<String>, CodedError> {
         if self.iso.contains('/') {
-            return Ok(None);
+            // `PROJECT/NAME` looks like a path. A file takes precedence, and is what an error is about.
+            let image = (!Path::new(&self.iso).exists()).then(|| session.get::<Image>(&self.iso));
+            return Ok(image.and_then(Result::ok).map(|image| image.id));
         }
         let is_file = Path::new(&self.iso).is_file();
         let purpose = if is_file { Purpose::End } else { Purpose::Use };

@@ -5,8 +5,10 @@ use godwit_proto::api::{
     CreateGuest, CreateVolume, Guest, Pool, PoolKind, Verdict, Volume, Written,
 };
 use godwit_proto::cluster::limits::MAX_NAME_BYTES;
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::super::current_project::beside;
 use super::super::pool::pool_for;
 use super::super::session::Session;
 use super::super::volume::LONGEST_COPY;
@@ -96,6 +98,12 @@ fn node_for(session: &mut Session, guest: &CreateGuest, pool: &Pool) -> Result<S
             let text = format!("no node that can run the VM has pool {}", pool.name);
             Err(CodedError::new(ErrorCode::Unschedulable, text)
                 .with_fix("specify another pool with --pool, or create its directory on the nodes"))
+        }
+        // Members of projects get no reasons.
+        None if explained.nodes.iter().all(|node| node.reasons.is_empty()) => {
+            let text = format!("no node can run VM {}", guest.name);
+            Err(CodedError::new(ErrorCode::Unschedulable, text)
+                .with_fix("make the VM smaller, or ask an operator of the cluster"))
         }
         None => {
             let reasons = explained.nodes.iter().map(|node| {
@@ -192,8 +200,9 @@ fn name(guest: &str, purpose: &str, number: usize) -> String {
         1 => format!("-{purpose}"),
         _ => format!("-{purpose}-{number}"),
     };
-    let guest = guest.get(..MAX_NAME_BYTES - end.len()).unwrap_or(guest);
-    format!("{guest}{end}")
+    let local = project_name::local(guest);
+    let start = local.get(..MAX_NAME_BYTES - end.len()).unwrap_or(local);
+    beside(guest, &format!("{start}{end}"))
 }
 
 /// Whether a volume has a name that [`make_for`] gives.
@@ -220,6 +229,9 @@ mod tests {
         let long = name(&"a".repeat(MAX_NAME_BYTES), "uefi", 2);
         assert_eq!(long.len(), MAX_NAME_BYTES);
         assert!(long.ends_with("a-uefi-2"));
+        let in_project = format!("red/{}", "a".repeat(MAX_NAME_BYTES));
+        assert_eq!(name(&in_project, "uefi", 2), format!("red/{long}"));
+        assert!(!is_made_for("web-cdrom", "red/web", "cdrom"));
         assert!(is_made_for(&long, &"a".repeat(MAX_NAME_BYTES), "uefi"));
         for (volume, is_made) in [
             ("web-cdrom", true),

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use godwit_proto::api::Guest;
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::super::find::Purpose;
@@ -15,7 +16,7 @@ pub(super) struct Selection {
     /// VM names or IDs
     #[arg(value_name = "VM", required_unless_present = "selector")]
     names: Vec<String>,
-    /// Select the VMs with this label instead; repeatable, and all labels must match
+    /// Select the VMs with this label instead; repeatable, and all labels must match. Selects only in the current project
     #[arg(
         short = 'l',
         long,
@@ -129,6 +130,16 @@ impl Selection {
             let has = |label: &Assignment| guest.labels.get(&label.id) == Some(&label.value);
             if self.selector.iter().all(has) {
                 selected.push((guest.name, guest.id));
+            }
+        }
+        // Each team chooses its own labels, so an administrator's must not select the VMs of other projects.
+        if selected.iter().any(|(name, _)| name.contains('/')) {
+            let project = session.current_project()?;
+            selected.retain(|(name, _)| project_name::project(name) == project);
+            if selected.is_empty() {
+                let text = format!("no VM in project {project} has the labels {labels}");
+                return Err(CodedError::new(ErrorCode::NotFound, text)
+                    .with_fix("choose another project with --project"));
             }
         }
         if selected.is_empty() {

@@ -2,11 +2,13 @@
 
 use clap::Subcommand;
 use godwit_proto::api::{CloneGuest, CreateSnapshot, Guest, Page, Rollback, Snapshot};
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
 use godwit_system::size::bytes;
 use serde_json::Value;
 
 use super::super::confirm::{Confirm, MustConfirm};
+use super::super::current_project::beside;
 use super::super::find::Purpose;
 use super::super::job::{self, quality};
 use super::super::session::Session;
@@ -153,6 +155,7 @@ impl SnapshotCommand {
                         snapshot: snapshot.clone(),
                     },
                 );
+                let name = beside(&guest, name);
                 job::run(session, call, *wait, |_| {
                     format!(
                         "created VM {name} from VM {guest}; start it with `godwit vm start {name}`"
@@ -169,10 +172,10 @@ fn find(session: &Session, guest: &Name, name: &str) -> Result<Snapshot, CodedEr
         .get::<Guest>(&guest.find(session, Purpose::End)?)?
         .name
         + ".";
-    session.get(&format!(
-        "{prefix}{}",
-        name.strip_prefix(&prefix).unwrap_or(name)
-    ))
+    let short = name
+        .strip_prefix(&prefix)
+        .or_else(|| name.strip_prefix(project_name::local(&prefix)));
+    session.get(&format!("{prefix}{}", short.unwrap_or(name)))
 }
 
 fn list(session: &Session, vm: Option<&str>) -> Result<(), CodedError> {

@@ -16,7 +16,8 @@ use super::{Name, ssh_user};
 /// Log in to a VM over SSH
 ///
 /// The connection is tunneled through the cluster, so the VM does not need an address reachable from this machine. If the
-/// guest is still booting, the command waits for its SSH server.
+/// guest is still booting, the command waits for its SSH server. In ssh_config, the host is the VM's name, or NAME.PROJECT
+/// outside the project default.
 #[derive(Args, Debug)]
 pub(super) struct Ssh {
     #[command(flatten)]
@@ -60,7 +61,7 @@ impl Ssh {
             .args(["-o", &format!("HostKeyAlias=godwit-{id}")])
             .args(["-o", "StrictHostKeyChecking=accept-new"]);
         // ssh uses the first user that it is given, so the default must be left out for the caller's to apply.
-        if !ssh_user::is_chosen(host, &self.arguments)
+        if !ssh_user::is_chosen(&host, &self.arguments)
             && let Some(user) = ssh_user::default(session, &guest)
         {
             ssh.args(["-o", &format!("User={user}")]);
@@ -74,13 +75,17 @@ impl Ssh {
 }
 
 /// Validates the ID and name that the server sent. ssh passes the ID to a shell, and takes a name with a leading dash
-/// for an option.
-fn checked_names<'a>(id: &str, name: &'a str) -> Result<(GuestId, &'a str), CodedError> {
+/// for an option. Returns the host for ssh_config, which is `web.red` for the VM `red/web`.
+fn checked_names(id: &str, name: &str) -> Result<(GuestId, String), CodedError> {
+    let host = match name.split_once('/') {
+        Some((project, local)) => format!("{local}.{project}"),
+        None => name.to_owned(),
+    };
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let is_host =
-        name.starts_with(|c: char| c.is_ascii_alphanumeric()) && name.chars().all(is_plain);
+        host.starts_with(|c: char| c.is_ascii_alphanumeric()) && host.chars().all(is_plain);
     match id.parse() {
-        Ok(id) if is_host => Ok((id, name)),
+        Ok(id) if is_host => Ok((id, host)),
         _ => {
             let text = format!("the server sent an invalid VM ID {id:?} or name {name:?}");
             Err(CodedError::new(ErrorCode::Other, text)
@@ -97,11 +102,13 @@ mod tests {
     fn text_from_the_server_becomes_neither_a_command_nor_an_option() {
         let id = GuestId::from_bytes([7; 16]);
         let text = id.to_string();
-        assert_eq!(checked_names(&text, "web-1").unwrap(), (id, "web-1"));
+        assert_eq!(checked_names(&text, "web-1").unwrap(), (id, "web-1".into()));
+        assert_eq!(checked_names(&text, "red/web").unwrap().1, "web.red");
         for (id, name) in [
             ("x; touch file", "web"),
             (&*format!("{text} $(id)"), "web"),
             (&*text, "-oLocalCommand=id"),
+            (&*text, "red/-oLocalCommand"),
             (&*text, "web`id`"),
             (&*text, "root@web"),
             (&*text, ""),

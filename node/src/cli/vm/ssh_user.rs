@@ -5,24 +5,26 @@ use std::path::Path;
 use std::process::Command;
 
 use godwit_proto::api::{Guest, Image, Provisioning};
+use godwit_proto::cluster::project_name;
 
+use super::super::current_project::beside;
 use super::super::session::Session;
 
 /// The label of a VM that names the user to log in as.
-pub(super) const USER_LABEL: &str = "ssh-user";
+pub(in super::super) const USER_LABEL: &str = "ssh-user";
 /// The label of a guest that names its image.
-pub(super) const IMAGE_LABEL: &str = godwit_proto::cluster::GuestOptions::IMAGE_LABEL;
+pub(in super::super) const IMAGE_LABEL: &str = godwit_proto::cluster::GuestOptions::IMAGE_LABEL;
 
 /// The options of ssh(1) that take a value.
 const SSH_OPTIONS_WITH_VALUE: &str = "BDEFIJLOPQRSWbceilmopw";
 
 /// The user who has the VM's SSH keys.
-pub(super) fn default(session: &Session, guest: &Guest) -> Option<String> {
+pub(in super::super) fn default(session: &Session, guest: &Guest) -> Option<String> {
     let user = guest.labels.get(USER_LABEL).cloned().or_else(|| {
         let name = guest.labels.get(IMAGE_LABEL)?;
-        let image = session.get::<Image>(name).ok();
+        let image = session.get::<Image>(&beside(&guest.name, name)).ok();
         let recorded = image.and_then(|image| image.provisioning.default_user);
-        recorded.or_else(|| user_of(name).map(String::from))
+        recorded.or_else(|| user_of(project_name::local(name)).map(String::from))
     });
     user.filter(|name| Provisioning::is_user_name(name))
 }

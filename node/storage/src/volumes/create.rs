@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use godwit_control_plane::volumes::FileOp;
 use godwit_image::{clone_file, grow};
 use godwit_proto::api::Seed;
-use godwit_proto::cluster::Pool;
+use godwit_proto::cluster::{Pool, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, VolumeId};
 use tempfile::Builder;
@@ -102,7 +102,8 @@ impl Storage {
 pub(crate) fn cloud_init_seed(seed: Seed, volume: VolumeId) -> godwit_image::Seed {
     godwit_image::Seed {
         instance_id: volume.to_string(),
-        hostname: seed.hostname.unwrap_or_default(),
+        // Clients pass the VM's name, which may have a project.
+        hostname: project_name::local(&seed.hostname.unwrap_or_default()).into(),
         ssh_keys: seed.ssh_keys,
         password: seed.password,
         user_data: seed.user_data.map(String::into_bytes),

@@ -214,6 +214,7 @@ fn propose(command: Command) -> PeerRequest {
             now: Timestamp::from_millis(7_262_000_000_000),
             actor: "root".into(),
             request: None,
+            identity: None,
         },
         command,
     };

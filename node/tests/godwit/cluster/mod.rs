@@ -59,6 +59,7 @@ mod sparse_disks;
 mod stamps;
 mod streams;
 mod tcp_migration;
+mod teams;
 mod two_hosts;
 mod upgrade;
 mod volume_safety;

@@ -22,6 +22,7 @@ use godwit_proto::migrate::Terms;
 
 use super::{Sample, coded_error, record};
 
+mod access;
 mod added;
 mod backups;
 mod commands;
@@ -45,6 +46,7 @@ const NOW: Timestamp = Timestamp::from_millis(1_750_000_000_123);
 pub(super) fn records() -> Vec<Sample> {
     let mut samples = objects();
     samples.extend(commands::records());
+    samples.extend(access::records());
     samples.extend(added::records());
     samples.extend(backups::records());
     samples.extend(backups::template_and_boot_test_records());
@@ -62,6 +64,7 @@ pub(super) fn entries() -> Vec<Sample> {
         plan: None,
     });
     let mut samples = added::entries();
+    samples.push(access::entry());
     samples.push(entry_sample(
         "cluster-entry.v1".into(),
         uncordon,
@@ -72,7 +75,10 @@ pub(super) fn entries() -> Vec<Sample> {
 
 fn entry_sample(name: String, command: Command, level: FeatureLevel) -> Sample {
     let header = header();
-    let entry = Entry { header, command };
+    sample_of(name, Entry { header, command }, level)
+}
+
+fn sample_of(name: String, entry: Entry, level: FeatureLevel) -> Sample {
     Sample {
         name,
         bytes: entry.encode(level).unwrap(),
@@ -89,6 +95,7 @@ fn header() -> EntryHeader {
         now: NOW,
         actor: "ann".into(),
         request: Some(RequestId::from_bytes([0x91; 16])),
+        identity: None,
     }
 }
 

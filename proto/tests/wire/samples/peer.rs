@@ -4,7 +4,8 @@ use godwit_proto::api::Seed;
 use godwit_proto::frame;
 use godwit_proto::id::{Epoch, GuestId, ImageId, MigrationId, NodeId, PoolId, Revision, VolumeId};
 use godwit_proto::peer::{
-    JoinRequest, Joined, LIMITS, NewVolume, Peer, PeerRequest, PeerResponse, VolumeSource,
+    DataRequest, JoinRequest, Joined, LIMITS, NewVolume, Peer, PeerRequest, PeerResponse,
+    VolumeSource,
 };
 use godwit_proto::process::ConsoleKind;
 
@@ -91,9 +92,8 @@ fn requests() -> Vec<PeerRequest> {
             guest: Some(GuestId::from_bytes([1; 16])),
         },
         PeerRequest::Restart,
-        PeerRequest::Data(Box::new(godwit_proto::peer::DataRequest::Export(
-            VolumeId::from_bytes([7; 16]),
-        ))),
+        PeerRequest::Data(Box::new(DataRequest::Export(VolumeId::from_bytes([7; 16])))),
+        PeerRequest::Data(Box::new(DataRequest::Audit(r#"{"limit":1}"#.into()))),
         PeerRequest::WasRecovered,
         PeerRequest::ResetGuest {
             guest: GuestId::from_bytes([1; 16]),
@@ -168,6 +168,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::ReadDiskLease { .. } => "read-disk-lease",
         PeerRequest::History { .. } => "history",
         PeerRequest::Restart => "restart",
+        PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
         PeerRequest::Data(_) => "data",
         PeerRequest::WasRecovered => "was-recovered",
         PeerRequest::ResetGuest { .. } => "reset-guest",

@@ -170,6 +170,7 @@ impl Clients {
                 now: Timestamp::from_millis(1),
                 actor: "client".into(),
                 request: Some(RequestId::from_bytes(request)),
+                identity: None,
             },
             command,
         }

@@ -9,7 +9,11 @@ use godwit_proto::id::{GuestId, JobId, NodeId, TargetId, VolumeId};
 use super::super::api::{Backups, BoxFuture, Stream};
 use super::Fake;
 
-/// Every target is an empty repository, and no node responds.
+fn missing() -> CodedError {
+    CodedError::new(ErrorCode::NotFound, "no such backup")
+}
+
+/// Every target has the same backups, and no node responds.
 impl Backups for Fake {
     fn register_target(
         &self,
@@ -26,19 +30,34 @@ impl Backups for Fake {
     }
 
     fn list_backups(&self, _: TargetId) -> BoxFuture<'_, Result<api::BackupList, CodedError>> {
-        Box::pin(async { Ok(api::BackupList::default()) })
+        let now = self.state().now();
+        let mut list = api::BackupList::default();
+        for (id, definition) in self.backups.lock().unwrap().iter() {
+            list.items.push(api::Backup {
+                id: id.clone(),
+                vm: definition.guest.name.clone(),
+                time: now.into(),
+                consistency: None,
+                size_bytes: 0,
+                data_bytes: 0,
+                schedule: None,
+            });
+        }
+        Box::pin(async { Ok(list) })
     }
 
     fn describe_backup(
         &self,
         _: TargetId,
-        _: Id,
+        id: Id,
     ) -> BoxFuture<'_, Result<api::VmDefinition, CodedError>> {
-        Box::pin(async { Err(CodedError::new(ErrorCode::NotFound, "no such backup")) })
+        let found = self.backups.lock().unwrap().get(&id.to_string()).cloned();
+        Box::pin(async { found.ok_or_else(missing) })
     }
 
-    fn delete_backup(&self, _: TargetId, _: Id) -> BoxFuture<'_, Result<(), CodedError>> {
-        Box::pin(async { Err(CodedError::new(ErrorCode::NotFound, "no such backup")) })
+    fn delete_backup(&self, _: TargetId, id: Id) -> BoxFuture<'_, Result<(), CodedError>> {
+        let found = self.backups.lock().unwrap().remove(&id.to_string());
+        Box::pin(async { found.map(drop).ok_or_else(missing) })
     }
 
     fn job_progress(&self, _: NodeId, _: JobId) -> BoxFuture<'_, Option<api::JobProgress>> {

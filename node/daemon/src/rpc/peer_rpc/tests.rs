@@ -122,6 +122,7 @@ impl TestNode {
             peers: peers.clone(),
             replica,
             nat_activation: Arc::default(),
+            audit: crate::audit::AuditLog::open(&data.audit_log(), "node").unwrap(),
             // No such program exists, so every restart is refused.
             restarter: Arc::new(Restarter::new(dir.path().join("godwit"), &data)),
         });
@@ -167,6 +168,7 @@ fn entry(command: NodeCommand) -> Entry {
             now: now_millis(),
             actor: "test".into(),
             request: None,
+            identity: None,
         },
         command: Command::Node(command),
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 use godwit_control_plane::agent::Launch;
 use godwit_proto::cluster::{
     CpuChoice, GuestMachine, GuestTemplate, Labels, MachineCpu, MachineDisk, NetworkAttachment,
-    VolumeAttachment,
+    VolumeAttachment, project_name,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -37,7 +37,8 @@ pub(super) fn spec(
     let disks: Vec<DiskSpec> = disks.collect::<Result<_, CodedError>>()?;
     let boot = boot(machine, &disks, storage)?;
     let mut spec = GuestSpec {
-        name: launch.name.clone(),
+        // The process only displays the name, and accepts no slash in it.
+        name: project_name::local(&launch.name).into(),
         vcpus: machine.vcpus,
         memory: MemorySpec {
             size_bytes: hardware
@@ -282,6 +283,15 @@ mod tests {
             guest_agent: false,
             hardware: Default::default(),
         }
+    }
+
+    #[test]
+    fn the_process_of_a_vm_in_a_project_gets_the_name_within_the_project() {
+        let dir = tempfile::tempdir().unwrap();
+        mark(dir.path());
+        let mut launch = launch(dir.path());
+        launch.name = "red/web".into();
+        assert_eq!(spec(&launch, dir.path()).unwrap().name, "web");
     }
 
     #[test]

@@ -22,6 +22,7 @@ use super::super::new_volumes::make_for;
 use super::plan::Plan;
 use super::source::{coded, scratch_file, source, unwritable};
 use super::target::Target;
+use crate::cli::current_project::beside;
 use crate::cli::image::Image as PoolFile;
 use crate::cli::images::{LARGEST, Line, clear};
 use crate::cli::session::Session;
@@ -213,6 +214,7 @@ impl<'a> Copier<'a> {
         raw.rewind().map_err(unwritable)?;
         // Random, so that the cleanup can never delete another image.
         let name = format!("import-{:016x}", u64::from_le_bytes(random::bytes()?));
+        let name = beside(vm, &name);
         let provisioning = Provisioning::default();
         let image = NewImage {
             name: &name,

@@ -50,7 +50,9 @@ impl Target {
         let node = named_node
             .clone()
             .or_else(|| (is_pool_here && fits_here).then(|| here.id.clone()));
+        // Members of projects are not told the path, and upload their disks.
         let is_direct = is_pool_here
+            && !pool.path.is_empty()
             && match pool.kind {
                 PoolKind::Local => node.as_ref() == Some(&here.id),
                 PoolKind::Shared => true,

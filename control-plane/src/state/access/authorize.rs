@@ -1,0 +1,337 @@
+//! Which roles allow a command. What is not listed here needs the administrator of the cluster.
+
+use godwit_proto::cluster::AccessRole::{self, Admin, Operator};
+use godwit_proto::cluster::{
+    AccessCommand, BackupCommand, ClusterCommand, Command, Credential, Grant, Guest, GuestCommand,
+    GuestControl, GuestOptions, GuestTemplate, GuestTuning, Identity, ImageCommand, Labels,
+    MigrationCommand, Network, NewGuest, NicFilter, NodeCommand, ObjectRef, PublishedPort,
+    RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits, RuleKind, Task, project_name,
+};
+use godwit_proto::firmware::Firmware;
+use godwit_proto::guest::Kernel;
+use godwit_proto::id::GuestId;
+
+use crate::state::{Refusal, State};
+
+const THIS: &str = "this request";
+const RESERVE: &str = "using the capacity that is reserved for failover";
+
+/// The refusal of an `action` that needs `role` in `project`, or in the cluster.
+#[must_use]
+pub fn denied(action: &'static str, role: AccessRole, project: Option<&str>) -> Refusal {
+    let needed = match project {
+        Some(project) => format!(
+            "{} in project {}",
+            role.name(),
+            project.chars().take(80).collect::<String>()
+        ),
+        None => format!("{} in the cluster", role.name()),
+    };
+    Refusal::Denied { action, needed }
+}
+
+/// The roles of a command's author.
+struct Author<'a> {
+    state: &'a State,
+    grants: &'a [Grant],
+}
+
+impl State {
+    /// Checks that `grants` allow a command.
+    ///
+    /// # Errors
+    /// [`Refusal::Denied`].
+    pub fn authorize(&self, grants: &[Grant], command: &Command) -> Result<(), Refusal> {
+        let author = Author {
+            state: self,
+            grants,
+        };
+        match command {
+            Command::Guest(command) => author.guest(command),
+            Command::Backup(command) => author.backup(command),
+            Command::Access(command) => author.access(command),
+            Command::Resource(ResourceCommand::CreateVolume { name, .. })
+            | Command::Image(ImageCommand::Create { name, .. }) => author.creates(name),
+            Command::Resource(
+                ResourceCommand::EraseVolume { id } | ResourceCommand::GrowVolume { id, .. },
+            ) => author.operates(ObjectRef::Volume(*id)),
+            Command::Image(ImageCommand::Delete { id } | ImageCommand::SetStartup { id, .. }) => {
+                author.operates(ObjectRef::Image(*id))
+            }
+            Command::Replica(command) => match command.change {
+                ReplicaChange::SetWanted(_) => author.operates(ObjectRef::Volume(command.volume)),
+                ReplicaChange::MovePool(_)
+                | ReplicaChange::Scrub
+                | ReplicaChange::Add(_)
+                | ReplicaChange::Retire(_) => author.needs(THIS, Operator, None),
+                _ => author.needs(THIS, Admin, None),
+            },
+            // The file would stay in the pool, and no longer count against the quota.
+            Command::Resource(ResourceCommand::DeleteVolume { .. }) => {
+                author.needs("keeping the file of a deleted volume", Operator, None)
+            }
+            Command::Resource(
+                ResourceCommand::CreateRule { .. } | ResourceCommand::DeleteRule { .. },
+            )
+            | Command::Migration(
+                MigrationCommand::Prepare { .. }
+                | MigrationCommand::PrepareWithVolumes { .. }
+                | MigrationCommand::PrepareOffline { .. }
+                | MigrationCommand::PrepareInPlace { .. },
+            )
+            | Command::Node(
+                NodeCommand::Cordon { .. }
+                | NodeCommand::Uncordon { .. }
+                | NodeCommand::Drain { .. },
+            )
+            | Command::Cluster(
+                ClusterCommand::PauseOperation { .. }
+                | ClusterCommand::ResumeOperation { .. }
+                | ClusterCommand::AbortOperation { .. },
+            )
+            | Command::Rebalance(
+                RebalanceCommand::Start { .. }
+                | RebalanceCommand::Pause(_)
+                | RebalanceCommand::Resume(_)
+                | RebalanceCommand::Abort(_),
+            ) => author.needs(THIS, Operator, None),
+            _ => author.needs(THIS, Admin, None),
+        }
+    }
+}
+
+impl Author<'_> {
+    fn needs(
+        &self,
+        action: &'static str,
+        role: AccessRole,
+        project: Option<&str>,
+    ) -> Result<(), Refusal> {
+        match Grant::role_in(self.grants, project) >= Some(role) {
+            true => Ok(()),
+            false => Err(denied(action, role, project)),
+        }
+    }
+
+    /// What reaches beyond a project is for the operators of the cluster.
+    fn shared(&self, is_used: bool, action: &'static str) -> Result<(), Refusal> {
+        if is_used {
+            self.needs(action, Operator, None)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn operates(&self, object: ObjectRef) -> Result<(), Refusal> {
+        self.needs(THIS, Operator, self.state.project_of(object))
+    }
+
+    fn creates(&self, name: &str) -> Result<(), Refusal> {
+        self.needs(THIS, Operator, Some(project_name::project(name)))
+    }
+
+    fn guest(&self, command: &GuestCommand) -> Result<(), Refusal> {
+        let operates = |guest: &GuestId| self.operates(ObjectRef::Guest(*guest));
+        match command {
+            GuestCommand::Create(new) => self.new_guest(new),
+            GuestCommand::Update {
+                guest, template, ..
+            } => operates(guest).and_then(|()| self.edit(*guest, template)),
+            GuestCommand::SetPolicy {
+                guest,
+                labels,
+                options,
+                ..
+            } => {
+                operates(guest)?;
+                let known: Vec<_> = self
+                    .state
+                    .guest(*guest)
+                    .into_iter()
+                    .flat_map(Guest::published_ports)
+                    .collect();
+                self.ports(labels, options, &known)?;
+                self.rules(labels, options, self.state.guest(*guest))
+            }
+            GuestCommand::Start {
+                guest, use_reserve, ..
+            } => operates(guest).and_then(|()| self.shared(*use_reserve, RESERVE)),
+            GuestCommand::Stop { guest, .. } | GuestCommand::Delete { guest, .. } => {
+                operates(guest)
+            }
+            GuestCommand::Tune { .. } => self.needs(THIS, Operator, None),
+            GuestCommand::Control { guest, control, .. } => match &**control {
+                GuestControl::Pause
+                | GuestControl::Resume
+                | GuestControl::Reboot
+                | GuestControl::Rename(_)
+                | GuestControl::Protect(_) => operates(guest),
+                GuestControl::Change {
+                    wanted,
+                    use_reserve,
+                } => {
+                    operates(guest)?;
+                    let grows = self.templates(*guest).all(|now| wanted.vcpus > now.vcpus)
+                        || self
+                            .templates(*guest)
+                            .all(|now| wanted.memory_bytes > now.memory_bytes);
+                    self.shared(*use_reserve && grows, RESERVE)?;
+                    self.edit(*guest, wanted)
+                }
+                GuestControl::Report(_) | GuestControl::Progress(..) => {
+                    self.needs(THIS, Admin, None)
+                }
+            },
+            GuestCommand::Report(_) | GuestCommand::FailOver { .. } => {
+                self.needs(THIS, Admin, None)
+            }
+        }
+    }
+
+    /// A VM's configuration, and its pending one.
+    fn templates(&self, guest: GuestId) -> impl Iterator<Item = &GuestTemplate> {
+        self.state.guest(guest).into_iter().flat_map(|guest| {
+            let pending = guest
+                .controls
+                .change
+                .iter()
+                .map(|change| -> &GuestTemplate { &change.wanted });
+            std::iter::once(&guest.template).chain(pending)
+        })
+    }
+
+    fn edit(&self, guest: GuestId, wanted: &GuestTemplate) -> Result<(), Refusal> {
+        self.template(wanted, &self.templates(guest).collect::<Vec<_>>())
+    }
+
+    fn new_guest(&self, new: &NewGuest) -> Result<(), Refusal> {
+        self.creates(&new.name)?;
+        let GuestTuning {
+            pinned,
+            start_priority,
+            limits,
+        } = new.tuning;
+        self.shared(
+            pinned || start_priority.is_some(),
+            "pinning a VM or setting its start priority",
+        )?;
+        self.ports(&new.labels, &new.options, &[])?;
+        self.rules(&new.labels, &new.options, None)?;
+        self.shared(
+            limits.cpu_weight > ResourceLimits::DEFAULT_CPU_WEIGHT,
+            "raising a VM's CPU weight",
+        )?;
+        self.template(&new.template, &[])
+    }
+
+    fn ports(
+        &self,
+        labels: &Labels,
+        options: &GuestOptions,
+        known: &[PublishedPort],
+    ) -> Result<(), Refusal> {
+        let spelled = labels
+            .iter()
+            .filter_map(|(key, value)| PublishedPort::from_label(key, value));
+        let mut ports = options.ports.iter().copied().chain(spelled);
+        self.shared(
+            ports.any(|port| !known.contains(&port)),
+            "publishing a port of the host",
+        )
+    }
+
+    /// A rule selects VMs of all projects, so joining one can keep the VMs of others from starting.
+    fn rules(
+        &self,
+        labels: &Labels,
+        options: &GuestOptions,
+        before: Option<&Guest>,
+    ) -> Result<(), Refusal> {
+        let labels = options.with_labels(labels);
+        let mut joined = self.state.rules().filter(|rule| {
+            labels.matches(&rule.guests)
+                && !before.is_some_and(|guest| guest.labels().matches(&rule.guests))
+        });
+        self.shared(
+            joined.any(|rule| !matches!(rule.kind, RuleKind::NodeAffinity { .. })),
+            "using the labels of an affinity rule",
+        )
+    }
+
+    /// What an operator of the cluster has given to a VM, which is in `known`, may stay.
+    fn template(&self, wanted: &GuestTemplate, known: &[&GuestTemplate]) -> Result<(), Refusal> {
+        let boot = &wanted.boot;
+        let names_file = boot.initrd.is_some()
+            || matches!(wanted.firmware, Some(Firmware::File(_)))
+            || match &boot.kernel {
+                Kernel::BuiltIn => false,
+                Kernel::File(path) => path != Kernel::FIRST_DISK,
+                _ => true,
+            };
+        let is_known = known
+            .iter()
+            .any(|now| (&now.boot, &now.firmware) == (boot, &wanted.firmware));
+        self.shared(names_file && !is_known, "using a file of the host")?;
+        for nic in wanted
+            .networks
+            .iter()
+            .filter(|nic| !known.iter().any(|now| now.networks.contains(nic)))
+        {
+            let is_nat = self
+                .state
+                .network(nic.network)
+                .is_some_and(|network| network.bridge == Network::NAT_BRIDGE);
+            self.shared(!is_nat, "using a bridged network")?;
+            self.shared(
+                nic.filter
+                    != NicFilter {
+                        anti_spoofing: true,
+                        host_isolation: true,
+                    },
+                "turning off a NIC's filter",
+            )?;
+        }
+        Ok(())
+    }
+
+    fn backup(&self, command: &BackupCommand) -> Result<(), Refusal> {
+        match command {
+            BackupCommand::DeleteSnapshot(id) => self.operates(ObjectRef::Snapshot(*id)),
+            BackupCommand::CancelJob(id) => self.operates(ObjectRef::Job(*id)),
+            BackupCommand::CreateJob(_, task) => {
+                task.guest()
+                    .map_or(Ok(()), |guest| self.operates(ObjectRef::Guest(guest)))?;
+                task.new_guest().map_or(Ok(()), |new| self.new_guest(new))?;
+                match &**task {
+                    Task::Template { image, .. } => self.creates(image),
+                    Task::Verify { .. } | Task::Prune { .. } => self.needs(THIS, Operator, None),
+                    // The project of a backup is in its repository, so only the API can check it.
+                    Task::Restore { .. } | Task::BootTest(_) => Ok(()),
+                    Task::Snapshot { .. }
+                    | Task::Rollback { .. }
+                    | Task::Clone { .. }
+                    | Task::Backup { .. } => Ok(()),
+                }
+            }
+            _ => self.needs(THIS, Admin, None),
+        }
+    }
+
+    fn access(&self, command: &AccessCommand) -> Result<(), Refusal> {
+        let project = match command {
+            // An identity for a client's name would take that client's rights.
+            AccessCommand::CreateIdentity {
+                credential: Credential::ClientName(_),
+                ..
+            } => None,
+            AccessCommand::CreateIdentity { name, .. } => Identity::owner_of(name),
+            AccessCommand::SetGrants(id, _)
+            | AccessCommand::Revoke(id)
+            | AccessCommand::DeleteIdentity(id) => self.state.project_of(ObjectRef::Identity(*id)),
+            AccessCommand::CreateProject { .. }
+            | AccessCommand::SetQuota(..)
+            | AccessCommand::DeleteProject(_) => None,
+        };
+        self.needs(THIS, Admin, project)
+    }
+}

@@ -1,0 +1,216 @@
+//! Who calls, what it may do and see, and the record of that (`docs/spec/access.md`).
+//!
+//! ```text
+//! request -> login: an identity -> policy: the route's role -> the route, which sees a `Scoped` state -> audit record
+//! ```
+//!
+//! The state checks the roles again when it applies a command.
+
+mod gate;
+mod login;
+mod policy;
+pub(super) mod redact;
+mod scoped;
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use godwit_control_plane::state::{Refusal, denied};
+use godwit_proto::api::AuditRecord;
+use godwit_proto::cluster::{AccessRole, Credential, Grant, Identity};
+use godwit_proto::codes::CodedError;
+use godwit_proto::id::{IdentityId, Revision, Timestamp};
+use tokio::time::{Instant, sleep};
+
+pub(super) use self::gate::{Gate, admit};
+pub(super) use self::scoped::Scoped;
+use crate::cluster::Cluster;
+use crate::service::{look, now};
+
+/// How often a stream checks that its caller still has its rights.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the stream of an identity lasts without a quorum, which may have revoked it. An election takes less.
+const WITHOUT_QUORUM: Duration = Duration::from_secs(10);
+
+/// What a caller's rights rest on.
+#[derive(Clone, Debug)]
+enum Basis {
+    /// The socket that it has opened.
+    Socket,
+    /// A certificate with this name, for which no identity exists.
+    Client(String),
+    /// An identity, as it was at a revision.
+    Identity {
+        id: IdentityId,
+        revision: Revision,
+        expires: Timestamp,
+    },
+}
+
+/// The rights of one request.
+pub(super) struct Access {
+    cluster: Arc<dyn Cluster>,
+    basis: Basis,
+    pub(super) grants: Vec<Grant>,
+    /// The project to which the request is confined.
+    pub(super) project: Option<String>,
+    /// The role that the route needs in the project of each object that it names.
+    role: AccessRole,
+    saw_quorum: Mutex<Instant>,
+    /// What is written when this is dropped, so that a client cannot avoid the audit log by disconnecting.
+    record: Mutex<Option<AuditRecord>>,
+}
+
+impl Access {
+    /// No rights.
+    pub(super) fn none(cluster: Arc<dyn Cluster>) -> Self {
+        Self {
+            cluster,
+            basis: Basis::Socket,
+            grants: Vec::new(),
+            project: None,
+            role: AccessRole::Admin,
+            saw_quorum: Mutex::new(Instant::now()),
+            record: Mutex::default(),
+        }
+    }
+
+    pub(super) const fn identity(&self) -> Option<IdentityId> {
+        match self.basis {
+            Basis::Identity { id, .. } => Some(id),
+            Basis::Socket | Basis::Client(_) => None,
+        }
+    }
+
+    pub(super) const fn expires(&self) -> Option<Timestamp> {
+        match self.basis {
+            Basis::Identity { expires, .. } => Some(expires),
+            Basis::Socket | Basis::Client(_) => None,
+        }
+    }
+
+    /// Whether the caller has used a node's own socket, and no token.
+    pub(super) const fn is_local(&self) -> bool {
+        matches!(self.basis, Basis::Socket)
+    }
+
+    pub(super) fn role_in(&self, project: Option<&str>) -> Option<AccessRole> {
+        Grant::role_in(&self.grants, project)
+    }
+
+    /// Whether the caller has roles only in projects.
+    pub(super) fn is_member(&self) -> bool {
+        self.role_in(None).is_none()
+    }
+
+    /// Whether the request sees the objects of all projects.
+    pub(super) fn sees_all(&self) -> bool {
+        self.project.is_none() && !self.is_member()
+    }
+
+    /// Whether the request sees the objects of `project`.
+    pub(super) fn sees_project(&self, project: &str) -> bool {
+        self.role_in(Some(project)).is_some()
+            && self.project.as_deref().is_none_or(|own| own == project)
+    }
+
+    pub(super) fn require(
+        &self,
+        action: &'static str,
+        role: AccessRole,
+        project: Option<&str>,
+    ) -> Result<(), CodedError> {
+        match self.role_in(project) >= Some(role) {
+            true => Ok(()),
+            false => Err(denied(action, role, project).to_coded_error()),
+        }
+    }
+
+    /// Whether the caller still has the rights with which it was admitted.
+    pub(super) fn is_current(&self) -> bool {
+        match &self.basis {
+            Basis::Socket => true,
+            Basis::Client(name) => look(&self.cluster, |state| {
+                state
+                    .identity_with(&Credential::ClientName(name.clone()))
+                    .is_none()
+            }),
+            Basis::Identity {
+                id,
+                revision,
+                expires,
+            } => {
+                let mut saw_quorum = lock(&self.saw_quorum);
+                if self.cluster.status().quorum {
+                    *saw_quorum = Instant::now();
+                }
+                let current = look(&self.cluster, |state| {
+                    state
+                        .object::<Identity>(*id)
+                        .map(|found| found.meta.revision)
+                });
+                current == Some(*revision)
+                    && now() < *expires
+                    && saw_quorum.elapsed() < WITHOUT_QUORUM
+            }
+        }
+    }
+
+    pub(super) fn check_current(&self) -> Result<(), CodedError> {
+        match self.is_current() {
+            true => Ok(()),
+            false => Err(
+                Refusal::Unauthenticated("was changed or revoked during the request")
+                    .to_coded_error(),
+            ),
+        }
+    }
+
+    /// Waits until the caller has lost those rights.
+    pub(super) async fn lost(&self) {
+        if self.is_local() {
+            return std::future::pending().await;
+        }
+        while self.is_current() {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Notes for the audit log what the request is about, unless it has named something before.
+    pub(super) fn concerns(&self, project: Option<&str>, name: &str) {
+        let mut record = lock(&self.record);
+        if let Some(record) = record.as_mut() {
+            record.object.get_or_insert_with(|| gate::shorten(name));
+            record.project = record.project.take().or(project.map(gate::shorten));
+        }
+    }
+
+    /// Notes a change for the audit log.
+    pub(super) fn committed(&self, revision: Revision) {
+        if let Some(record) = lock(&self.record).as_mut() {
+            record.revision = Some(revision.get());
+        }
+    }
+}
+
+impl Drop for Access {
+    fn drop(&mut self) {
+        if let Some(record) = lock(&self.record).take() {
+            self.cluster.audit(AuditRecord {
+                at: now().into(),
+                ..record
+            });
+        }
+    }
+}
+
+impl fmt::Debug for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.basis.fmt(f)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,126 @@
+//! Projects and their quotas.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_proto::api::{self, CreateProject};
+use godwit_proto::cluster::{AccessCommand, Command, Project, Quota};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{FeatureLevel, InUse, WrongState};
+use godwit_proto::id::ProjectId;
+use godwit_system::random;
+
+use crate::access::Scoped;
+use crate::collection::{Collection, Deletable};
+use crate::error::ApiError;
+use crate::extract::{Json, Name, NoQuery};
+use crate::idempotency::Requester;
+use crate::openapi::{Routes, changes, creates};
+use crate::service::{Api, Decision};
+
+/// The project `default`, unless it is stored.
+fn implicit(state: &Scoped<'_>) -> Option<&'static Project> {
+    static DEFAULT: std::sync::LazyLock<Project> = std::sync::LazyLock::new(Project::implicit);
+    Some(&*DEFAULT)
+        .filter(|project| state.object::<Project>(project.id).is_none() && state.sees(*project))
+}
+
+impl Collection for Project {
+    fn view(&self, state: &Scoped<'_>) -> api::Project {
+        api::Project {
+            id: self.id.to_string(),
+            name: self.meta.name.clone(),
+            revision: self.meta.revision.get(),
+            created: self.meta.created.into(),
+            quota: self.quota,
+            used: state.used_by(&self.meta.name),
+        }
+    }
+
+    fn find<'a>(state: &'a Scoped<'_>, name: &str) -> Result<&'a Self, CodedError> {
+        let implicit = implicit(state)
+            .filter(|project| name == project.meta.name || name == project.id.to_string());
+        implicit.map_or_else(|| state.resolve(name), Ok)
+    }
+
+    fn all<'a>(state: &'a Scoped<'_>) -> impl Iterator<Item = &'a Self> {
+        let implicit: Option<&'a Self> = implicit(state);
+        implicit.into_iter().chain(
+            state
+                .visible::<Self>()
+                .map(|project| -> &'a Self { project }),
+        )
+    }
+}
+
+impl Deletable for Project {
+    fn delete_command(&self) -> Command {
+        Command::Access(AccessCommand::DeleteProject(self.id))
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .list_objects::<Project>("Lists projects.")
+        .show_object::<Project>("Shows a project, its quota and what it uses.")
+        .delete_object::<Project>("Deletes a project that has no VMs, volumes, images or members.")
+        .note("Its backups are kept.")
+        .fails(&[InUse, WrongState, FeatureLevel])
+        .post("/v1/projects", create, creates::<api::Project>("createProject", "Creates a project."))
+        .fails(&[FeatureLevel])
+        .put("/v1/projects/{project}/quota", set_quota, changes::<api::Project>("setQuota", "Replaces the quota of a project."))
+        .note("A limit that is omitted is removed. A limit below the current use stops nothing, but prevents growth.")
+        .fails(&[FeatureLevel])
+}
+
+async fn create(
+    api: Api,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<CreateProject>,
+) -> Result<Response, ApiError> {
+    let id = ProjectId::from_bytes(random::id()?);
+    api.access.concerns(Some(&request.name), &request.name);
+    let command = Command::Access(AccessCommand::CreateProject {
+        id,
+        name: request.name.clone(),
+        quota: request.quota,
+    });
+    let applied = api
+        .commit(&requester.request(&request), 0, |_| {
+            Ok(Decision::again(command.clone()))
+        })
+        .await?;
+    Ok(api
+        .written_object::<Project>(StatusCode::CREATED, applied)
+        .await)
+}
+
+async fn set_quota(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(quota): Json<Quota>,
+) -> Result<Response, ApiError> {
+    let decide = |state: &Scoped<'_>| {
+        Ok(Decision::again(Command::Access(AccessCommand::SetQuota(
+            Project::find(state, &name)?.id,
+            quota,
+        ))))
+    };
+    let applied = api.commit(&requester.request(&quota), 0, decide).await?;
+    let warn = |state: &Scoped<'_>, project: &Project| {
+        let used = state.used_by(&project.meta.name);
+        let limits = [
+            ("VMs", quota.vms, used.vms),
+            ("vCPUs", quota.vcpus, used.vcpus),
+            ("memory", quota.memory_bytes, used.memory_bytes),
+            ("disk space", quota.disk_bytes, used.disk_bytes),
+        ];
+        let exceeded = limits
+            .into_iter()
+            .filter(|(_, limit, used)| limit.is_some_and(|limit| *used > limit));
+        exceeded.map(|(what, ..)| format!("project {} is above its quota for {what}; nothing is stopped, but it cannot get more", project.meta.name)).collect()
+    };
+    Ok(api.written_object_with(StatusCode::OK, applied, warn).await)
+}

@@ -1,0 +1,257 @@
+//! What the members of one project learn about the others.
+
+use godwit_proto::api::PROJECT;
+use godwit_proto::cluster::{BackupCommand, Command};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde_json::{Value, json};
+
+use super::World;
+use super::teams::backup_id;
+use super::watching::Watching;
+
+const OF_PROJECTS: [&str; 7] = [
+    "guests",
+    "volumes",
+    "images",
+    "snapshots",
+    "jobs",
+    "migrations",
+    "identities",
+];
+
+/// A cluster in which the other projects also have a migration.
+async fn busy() -> World {
+    let world = World::with_teams().await;
+    for name in ["blue%2Fhidden-web", "hidden-web"] {
+        let path = format!("/v1/guests/{name}/migrate");
+        world.post(&path, json!({})).await.ok();
+    }
+    world
+}
+
+/// The collection and the ID of each object outside `red`.
+async fn foreign(world: &World) -> Vec<(&'static str, String)> {
+    let mut found = Vec::new();
+    for collection in OF_PROJECTS {
+        let page = world.get(&format!("/v1/{collection}")).await.ok();
+        let before = found.len();
+        for item in page["items"].as_array().unwrap() {
+            if item["name"].as_str().unwrap().contains("hidden") {
+                found.push((collection, item["id"].as_str().unwrap().to_owned()));
+            }
+        }
+        assert!(found.len() >= before + 2, "{page}");
+    }
+    found
+}
+
+#[track_caller]
+fn assert_reveals_nothing(response: &Value, foreign: &[(&str, String)]) {
+    let text = response.to_string();
+    let words = ["hidden", "blue", "/pools/", "/var/lib", "\"lan\""];
+    let ids = foreign.iter().map(|(_, id)| id.as_str());
+    for secret in ids.chain(words) {
+        assert!(!text.contains(secret), "{secret} is in {text}");
+    }
+}
+
+#[tokio::test]
+async fn a_member_reads_nothing_about_other_projects_or_the_files_of_hosts() {
+    let world = busy().await;
+    let (admin, foreign) = (world.member("admin").await, foreign(&world).await);
+    let others = [
+        "guests?node=a",
+        "guests?node=b",
+        "guests/web",
+        "guests/web/explain",
+        "projects",
+        "nodes",
+        "nodes/a",
+        "pools",
+        "networks",
+        "rules",
+        "operations",
+        "backup-targets",
+        "backup-targets/offsite/backups",
+        "events?limit=1000",
+        "events?from=0&limit=1000",
+        "usage",
+        "cluster",
+        "cluster/settings",
+        "audit",
+    ];
+    for path in OF_PROJECTS.into_iter().chain(others) {
+        let response = admin.get(&format!("/v1/{path}")).await.ok();
+        assert_reveals_nothing(&response, &foreign);
+    }
+    assert_eq!(admin.names("guests").await, ["red/db", "red/web"]);
+    assert_eq!(admin.names("identities").await, ["red/admin", "red/spare"]);
+    assert_eq!(admin.names("projects").await, ["red"]);
+    assert_eq!(admin.names("networks").await, ["nat"]);
+    let events = admin.get("/v1/events").await.ok().to_string();
+    assert!(events.contains("created VM red/web"), "{events}");
+    let usage = admin.get("/v1/usage").await.ok();
+    assert_eq!(usage["guests"].as_object().unwrap().len(), 1);
+    let status = admin.get("/v1/cluster").await.ok();
+    let counts = status["guests"].as_object().unwrap().values();
+    assert_eq!(counts.filter_map(Value::as_u64).sum::<u64>(), 2);
+    assert_eq!(status["migrations"], 0);
+    admin.get("/metrics").await.refused(403, 82);
+}
+
+#[tokio::test]
+async fn an_error_does_not_show_whether_an_object_of_another_project_exists() {
+    let world = busy().await;
+    let admin = world.member("admin").await;
+    let unused = "00000000-0000-4000-8000-000000000000";
+    for (collection, id) in foreign(&world).await {
+        let found = admin.get(&format!("/v1/{collection}/{id}")).await;
+        let absent = admin.get(&format!("/v1/{collection}/{unused}")).await;
+        let found = found.refused(404, 60).error();
+        assert_eq!(found.replace(&id, unused), absent.error());
+        let events = admin.get(&format!("/v1/events?object={id}")).await.ok();
+        assert_eq!(events["items"], json!([]));
+        if matches!(collection, "guests" | "volumes" | "images" | "snapshots") {
+            let deleted = admin.delete(&format!("/v1/{collection}/{id}")).await;
+            deleted.refused(404, 60);
+        }
+        if collection == "volumes" {
+            let disk = json!({"name": "new", "disks": [{"volume": id}]});
+            admin.post("/v1/guests", disk).await.refused(404, 60);
+        }
+        if collection == "images" {
+            let copy = json!({"name": "new", "pool": "shared", "size_bytes": 0, "image": id});
+            admin.post("/v1/volumes", copy).await.refused(404, 60);
+        }
+    }
+    let absent = admin.get("/v1/guests/green%2Fnothing").await.error();
+    for project in ["blue", "default"] {
+        let expected = absent.replace("green", project);
+        for path in [
+            format!("/v1/guests/{project}%2Fhidden-web"),
+            format!("/v1/guests/{project}%2Fnothing"),
+            format!("/v1/events?object=guest/{project}/hidden-web"),
+        ] {
+            assert_eq!(admin.get(&path).await.refused(403, 82).error(), expected);
+        }
+        let shown = admin.get(&format!("/v1/projects/{project}")).await;
+        shown.refused(404, 60);
+        let confined = admin.with_header(PROJECT, project);
+        confined.get("/v1/guests").await.refused(403, 82);
+    }
+    admin.get("/v1/guests/hidden-web").await.refused(404, 60);
+    let name = json!({"name": "hidden-web", "start": false});
+    admin.post("/v1/guests", name).await.ok();
+}
+
+#[tokio::test]
+async fn a_member_is_not_told_why_a_vm_does_not_fit() {
+    let world = World::with_teams().await;
+    let operator = world.member("operator").await;
+    let huge = json!({"name": "red/huge", "memory_bytes": 32_u64 << 30});
+    let full = world.post("/v1/guests", huge.clone()).await;
+    assert!(
+        full.refused(422, 63)
+            .error()
+            .contains("insufficient memory")
+    );
+    let short = operator.post("/v1/guests", huge.clone()).await;
+    let short = short.refused(422, 63).error();
+    assert!(short.contains("operators of the cluster") && !short.contains("insufficient"));
+    for (caller, is_explained) in [(&world, true), (&operator, false)] {
+        let found = caller.post("/v1/guests/explain", huge.clone()).await.ok();
+        let reasons = found["nodes"][0]["reasons"].as_array();
+        let has_reasons = reasons.is_some_and(|reasons| !reasons.is_empty());
+        assert_eq!(has_reasons, is_explained, "{found}");
+    }
+}
+
+#[tokio::test]
+async fn a_member_sees_only_the_code_of_a_failure_that_a_node_reports() {
+    let world = World::with_teams().await;
+    let viewer = world.member("viewer").await;
+    let path = "/v1/jobs/red%2Fsnapshot-db";
+    let job = world.get(path).await.ok();
+    let fail = BackupCommand::FailJob {
+        job: job["id"].as_str().unwrap().parse().unwrap(),
+        attempt: 0,
+        error: Box::new(CodedError::new(ErrorCode::Disk, "cannot open /pools/x")),
+        is_transient: false,
+    };
+    world.fake.apply(Command::Backup(fail)).unwrap();
+    for path in [path, "/v1/events"] {
+        let full = world.get(path).await.ok().to_string();
+        assert!(full.contains("/pools/x"), "{full}");
+        assert_reveals_nothing(&viewer.get(path).await.ok(), &[]);
+    }
+    assert_eq!(viewer.get(path).await.ok()["state"], "failed");
+}
+
+#[tokio::test]
+async fn a_member_uses_only_the_backups_of_its_project() {
+    let world = World::with_teams().await;
+    let admin = world.member("admin").await;
+    for action in ["restore", "boot-test", "forget"] {
+        let path = format!("/v1/backup-targets/offsite/{action}");
+        for other in [2, 3] {
+            let request = json!({"backup": backup_id(other)});
+            admin.post(&path, request).await.refused(404, 60);
+        }
+    }
+    let path = "/v1/backup-targets/offsite/forget";
+    admin.post(path, json!({"backup": backup_id(1)})).await.ok();
+    assert_eq!(world.fake.backups.lock().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn the_watch_of_a_member_has_only_its_project_including_deletions() {
+    let world = busy().await;
+    let (viewer, foreign) = (world.member("viewer").await, foreign(&world).await);
+    let mut usage = Watching::of(&viewer, "/v1/usage?watch=true").await;
+    assert_reveals_nothing(&usage.line().await, &foreign);
+    let path = "/v1/events?watch=true&changes=true&from=1";
+    let mut watch = Watching::of(&viewer, path).await;
+    let own = world.get("/v1/images/red%2Fbase").await.ok()["id"].clone();
+    for name in ["hidden-base", "blue%2Fhidden-base", "red%2Fbase"] {
+        world.delete(&format!("/v1/images/{name}")).await.ok();
+    }
+    let last = world.fake.state().revision().get();
+    loop {
+        let line = watch.line().await;
+        assert_reveals_nothing(&line, &foreign);
+        if line["type"] == "change" && line["deleted"] == true && line["object"]["id"] == own {
+            break;
+        }
+        let is_over = line["type"] == "heartbeat" && line["revision"] == last;
+        assert!(!is_over, "the deletion was not reported");
+    }
+}
+
+#[tokio::test]
+async fn a_name_is_in_the_project_of_the_request_unless_it_names_one() {
+    let world = World::with_teams().await;
+    let (member, blue) = (
+        world.member("operator").await,
+        world.with_header(PROJECT, "blue"),
+    );
+    for (caller, written, stored) in [
+        (&world, "one", "one"),
+        (&world, "default/two", "two"),
+        (&world, "red/two", "red/two"),
+        (&member, "one", "red/one"),
+        (&blue, "one", "blue/one"),
+    ] {
+        let request = json!({"name": written, "start": false});
+        let created = caller.post("/v1/guests", request).await.ok();
+        assert_eq!(created["object"]["name"], stored);
+        let path = format!("/v1/guests/{}", written.replace('/', "%2F"));
+        assert_eq!(caller.get(&path).await.ok()["id"], created["id"]);
+    }
+    let listed = blue.names("guests").await;
+    assert_eq!(listed, ["blue/hidden-db", "blue/hidden-web", "blue/one"]);
+    blue.get("/v1/guests/red%2Fweb").await.refused(400, 65);
+    let green = world.with_header(PROJECT, "green");
+    green.get("/v1/guests").await.refused(404, 60);
+    let request = json!({"name": "green/web", "start": false});
+    world.post("/v1/guests", request).await.refused(404, 60);
+}
