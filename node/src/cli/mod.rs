@@ -1,6 +1,7 @@
 //! The command line. Results go to stdout, everything else to stderr. An error is one line with its
 //! cause and a fix.
 
+mod apply;
 mod audit;
 mod backup;
 mod bench;
@@ -41,6 +42,7 @@ mod identity;
 mod image;
 mod images;
 mod inspect;
+mod inventory;
 mod job;
 mod keep_memory;
 mod lab_helpers;
@@ -141,6 +143,8 @@ enum Command {
     Rule(ResourceArgs<api::Rule>),
     Backup(backup::BackupArgs),
     Job(job::JobArgs),
+    Apply(apply::Apply),
+    Inventory(inventory::Inventory),
     Project(project::ProjectArgs),
     Identity(identity::IdentityArgs),
     Whoami(identity::WhoAmI),
@@ -221,6 +225,8 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Backup(command) => command.execute(),
         Command::Job(command) => command.execute(),
         Command::JobWorker(_) => godwit_daemon::jobs::worker::main(),
+        Command::Apply(command) => command.run(),
+        Command::Inventory(command) => command.run(),
         Command::Project(command) => command.execute(),
         Command::Identity(command) => command.execute(),
         Command::Whoami(command) => command.execute(),

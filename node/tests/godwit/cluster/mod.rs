@@ -1,6 +1,7 @@
 //! Clusters of real nodes, and what becomes of guests when nodes fail.
 
 mod admission;
+mod apply;
 mod backups;
 mod boot_source;
 mod cloud_image;

@@ -1,0 +1,140 @@
+//! What the cluster has, read with one list for each kind that the files need.
+
+use std::collections::HashMap;
+
+use godwit_proto::api::{
+    Guest, Image, Named, Network, Node, Pool, Project, Resource, Rule, Volume,
+};
+use godwit_proto::cluster::project_name;
+use godwit_proto::codes::CodedError;
+
+use super::super::session::Session;
+use super::manifest::{Kind, Object, Spec};
+
+/// The cluster's objects.
+#[derive(Default)]
+pub(super) struct Current {
+    pub(super) projects: Index<Project>,
+    pub(super) networks: Index<Network>,
+    pub(super) rules: Index<Rule>,
+    pub(super) volumes: Index<Volume>,
+    pub(super) vms: Index<Guest>,
+    pub(super) nodes: Index<Named>,
+    pub(super) pools: Index<Pool>,
+    pub(super) images: Index<Image>,
+}
+
+/// Objects by name and by ID.
+pub(super) struct Index<T> {
+    items: Vec<T>,
+    names: HashMap<String, usize>,
+    ids: HashMap<String, usize>,
+}
+
+/// The ID and the name of an object.
+type Keys<T> = fn(&T) -> [&String; 2];
+
+impl Current {
+    pub(super) fn read(session: &Session, objects: &[Object]) -> Result<Self, CodedError> {
+        let has = |kind: Kind| objects.iter().any(|object| object.kind == kind);
+        let (has_vms, has_volumes) = (has(Kind::Vm), has(Kind::Volume));
+        // Daemons from before projects cannot list them.
+        let has_projects =
+            has(Kind::Project) || objects.iter().any(|object| object.name.contains('/'));
+        let has_images = objects
+            .iter()
+            .any(|object| matches!(&object.spec, Spec::Volume(volume) if volume.image.is_some()));
+        let nodes = list::<Node>(session, has_vms || has_volumes)?.into_iter();
+        let nodes = nodes.map(|node| Named {
+            id: node.id,
+            name: node.name,
+        });
+        Ok(Self {
+            projects: Index::new(list::<Project>(session, has_projects)?, |one| {
+                [&one.id, &one.name]
+            }),
+            networks: Index::new(
+                list::<Network>(session, has_vms || has(Kind::Network))?,
+                |one| [&one.id, &one.name],
+            ),
+            rules: Index::new(list::<Rule>(session, has(Kind::Rule))?, |one| {
+                [&one.id, &one.name]
+            }),
+            volumes: Index::new(list::<Volume>(session, has_vms || has_volumes)?, |one| {
+                [&one.id, &one.name]
+            }),
+            vms: Index::new(list::<Guest>(session, has_vms)?, |one| [&one.id, &one.name]),
+            nodes: Index::new(nodes.collect::<Vec<Named>>(), |one| [&one.id, &one.name]),
+            pools: Index::new(list::<Pool>(session, has_volumes)?, |one| {
+                [&one.id, &one.name]
+            }),
+            images: Index::new(list::<Image>(session, has_images)?, |one| {
+                [&one.id, &one.name]
+            }),
+        })
+    }
+}
+
+fn list<T: Resource>(session: &Session, is_needed: bool) -> Result<Vec<T>, CodedError> {
+    if !is_needed {
+        return Ok(Vec::new());
+    }
+    let page = session.fetch(session.client.list::<T>());
+    let page = page.map_err(|error| error.causing(format!("cannot list {}s", T::NOUN)))?;
+    Ok(page.items)
+}
+
+impl<T> Index<T> {
+    pub(super) fn new(items: Vec<T>, keys: Keys<T>) -> Self {
+        let (mut ids, mut names) = (HashMap::new(), HashMap::new());
+        for (index, item) in items.iter().enumerate() {
+            let [id, name] = keys(item);
+            ids.insert(id.clone(), index);
+            names.insert(name.clone(), index);
+        }
+        Self { items, names, ids }
+    }
+
+    pub(super) fn items(&self) -> &[T] {
+        &self.items
+    }
+
+    pub(super) fn named(&self, name: &str) -> Option<&T> {
+        self.items.get(*self.names.get(name)?)
+    }
+
+    /// By ID or by name.
+    pub(super) fn find(&self, reference: &str) -> Option<&T> {
+        self.find_in(project_name::DEFAULT, reference)
+    }
+
+    /// By ID, or by a name that is in `project` unless it names another.
+    pub(super) fn find_in(&self, project: &str, reference: &str) -> Option<&T> {
+        match self.ids.get(reference) {
+            Some(index) => self.items.get(*index),
+            None => self.named(&project_name::qualify(project, reference)),
+        }
+    }
+
+    /// The object that a file describes, if it exists.
+    pub(super) fn existing(&self, object: &Object) -> Result<Option<&T>, CodedError> {
+        let found = self.named(&object.name);
+        // A new name in an exported file could mean either a rename or a copy.
+        let by_id = object.id.as_ref().and_then(|id| self.ids.get(id));
+        if by_id.is_some_and(|index| Some(index) != self.names.get(&object.name)) {
+            let fix = "use its current name, or remove `id` to create another one";
+            return Err(object.error("name", "its ID belongs to an object with another name", fix));
+        }
+        Ok(found)
+    }
+}
+
+impl<T> Default for Index<T> {
+    fn default() -> Self {
+        Self {
+            items: Vec::new(),
+            names: HashMap::new(),
+            ids: HashMap::new(),
+        }
+    }
+}

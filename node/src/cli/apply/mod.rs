@@ -1,0 +1,178 @@
+//! `godwit apply`: makes the cluster match the objects in YAML or JSON files.
+//!
+//! ```text
+//! yaml -> schema -> manifest \
+//!                             plan (pure) -> changes -> execute
+//!                    current /
+//! ```
+//!
+//! No state is kept between runs. Every plan starts from what the cluster has, so a second run finishes an interrupted one.
+
+mod change;
+mod current;
+mod execute;
+mod manifest;
+mod plan;
+mod plan_devices;
+mod plan_settings;
+mod plan_vm;
+mod plan_volume;
+mod schema;
+#[cfg(test)]
+mod tests;
+mod yaml;
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use clap::Args;
+use godwit_proto::cluster::project_name;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use serde_json::json;
+
+use self::change::Change;
+use self::current::Current;
+use self::execute::Executor;
+use self::manifest::Object;
+use super::session::{Reach, Session};
+
+/// Enough for an export of tens of thousands of VMs. A disk image that is named by mistake is not read to its end.
+const MAX_FILE_BYTES: u64 = 64 << 20;
+
+const EXAMPLES: &str = "\
+Examples:
+  godwit apply -f cluster.yaml --dry-run
+  godwit apply -f networks.yaml web.yaml
+  godwit vm show web -o yaml > web.yaml";
+
+/// Create and change VMs, volumes, networks, placement rules and projects from YAML or JSON files
+///
+/// Only differences are applied: a new size is a hot plug, and a new node is a migration. Omitted fields are left alone, and
+/// nothing is deleted or detached. If the command is interrupted, run it again.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct Apply {
+    /// Files to apply, or - for stdin
+    #[arg(short, long = "file", value_name = "FILE", required = true, num_args = 1..)]
+    files: Vec<PathBuf>,
+    /// Validate the files and show the differences, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    reach: Reach,
+}
+
+impl Apply {
+    pub(super) fn run(&self) -> ExitCode {
+        self.reach.run(|session| {
+            // Writes must not be planned from old data.
+            session.stale &= self.dry_run;
+            self.apply(session)
+        })
+    }
+
+    fn apply(&self, session: &Session) -> Result<(), CodedError> {
+        let confined = session.confined_to()?;
+        let objects = self.objects(confined.as_deref().unwrap_or(project_name::DEFAULT))?;
+        let current = Current::read(session, &objects)?;
+        let changes = plan::plan(&objects, &current, confined.as_deref())?;
+        changes
+            .iter()
+            .try_for_each(|change| self.validate(session, change))?;
+
+        let mut executor = Executor::new(session);
+        for (done, change) in changes.iter().enumerate() {
+            if !self.dry_run
+                && let Err(error) = executor.apply(change)
+            {
+                let total = changes.len();
+                session.output.say(&format!(
+                    "applied {done} of {total} changes; run the command again to continue"
+                ));
+                return Err(about(change.object, error));
+            }
+            if session.output.is_for_people() {
+                // A reader that has gone must not end the apply half way.
+                let _ = writeln!(io::stdout(), "{change}");
+            }
+        }
+        executor.finish()?;
+
+        let created = changes.iter().filter(|change| change.id.is_none()).count();
+        let (updated, unchanged) = (changes.len() - created, objects.len() - changes.len());
+        let summary = match self.dry_run {
+            true => format!("{created} to create, {updated} to update, {unchanged} unchanged"),
+            false => format!("{created} created, {updated} updated, {unchanged} unchanged"),
+        };
+        let changes: Vec<_> = changes.iter().map(Change::document).collect();
+        session.done(
+            &json!({"dry_run": self.dry_run, "changes": changes, "unchanged": unchanged}),
+            &summary,
+        )
+    }
+
+    fn objects(&self, project: &str) -> Result<Vec<Object>, CodedError> {
+        let mut objects = Vec::new();
+        for path in &self.files {
+            let (name, bytes) = match path == Path::new("-") {
+                true => ("stdin".into(), read(io::stdin())),
+                false => (path.display().to_string(), File::open(path).and_then(read)),
+            };
+            let bytes = bytes.map_err(|error| {
+                CodedError::new(ErrorCode::Usage, format!("cannot read {name}: {error}"))
+                    .with_fix("check the path and its permissions")
+            })?;
+            // Not an empty list: this is what a failed command before a pipe leaves.
+            if bytes.trim_ascii().is_empty() {
+                return Err(
+                    CodedError::new(ErrorCode::Usage, format!("{name} is empty"))
+                        .with_fix("describe an object in it, as `godwit vm show VM -o yaml` does"),
+                );
+            }
+            objects.extend(manifest::parse(&name, &bytes, project)?);
+        }
+        Ok(objects)
+    }
+
+    /// Has the daemon check a VM's settings by its own rules, before anything is written.
+    fn validate(&self, session: &Session, change: &Change<'_>) -> Result<(), CodedError> {
+        let Some(probe) = &change.probe else {
+            return Ok(());
+        };
+        match session.fetch(session.client.explain_new_guest(probe).raw()) {
+            // A viewer may see the differences, but may not ask about new VMs.
+            Err(error) if self.dry_run && error.code() == ErrorCode::Denied => {
+                session.warn(&[format!(
+                    "{} was not validated: {}",
+                    change.object.title(),
+                    error.message
+                )]);
+                Ok(())
+            }
+            result => result
+                .map(drop)
+                .map_err(|error| about(change.object, error)),
+        }
+    }
+}
+
+fn read(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    match source.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+        true => Err(io::Error::other(format!(
+            "it is larger than {} MiB",
+            MAX_FILE_BYTES >> 20
+        ))),
+        false => Ok(bytes),
+    }
+}
+
+fn about(object: &Object, error: CodedError) -> CodedError {
+    error.causing(format!(
+        "{}: cannot apply {}",
+        object.place("name"),
+        object.title()
+    ))
+}

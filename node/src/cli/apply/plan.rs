@@ -1,0 +1,218 @@
+//! Compares the files with the cluster, and orders the changes. Nothing here does I/O.
+
+use std::collections::{BTreeMap, HashMap};
+
+use godwit_network::{BRIDGE, Range};
+use godwit_proto::api::{CreateNetwork, CreateProject, CreateRule, Named};
+use godwit_proto::cluster::{Quota, project_name};
+use godwit_proto::codes::CodedError;
+
+use super::change::{Change, Step};
+use super::current::Current;
+use super::manifest::{Kind, NetworkSpec, Object, ProjectSpec, RuleSpec, Spec};
+use super::{plan_vm, plan_volume};
+
+/// What exists, and what the files describe.
+pub(super) struct Context<'a> {
+    pub(super) current: &'a Current,
+    declared: BTreeMap<(Kind, String), &'a Object>,
+}
+
+/// The changes, in the order in which to apply them. `confined` is the only project that the caller's requests can name.
+pub(super) fn plan<'a>(
+    objects: &'a [Object],
+    current: &Current,
+    confined: Option<&str>,
+) -> Result<Vec<Change<'a>>, CodedError> {
+    let context = Context::new(objects, current)?;
+    let mut changes = Vec::new();
+    let mut owners = HashMap::new();
+    for (position, object) in (1..).zip(objects) {
+        context.check_project(object, confined)?;
+        changes.push(match &object.spec {
+            Spec::Project(spec) => (0, project(current, object, spec)?),
+            Spec::Network(spec) => (0, network(current, object, spec)?),
+            Spec::Rule(spec) => (0, rule(current, object, spec)?),
+            Spec::Volume(_) => continue,
+            Spec::Vm(spec) => (
+                position,
+                plan_vm::plan(&context, object, spec, position, &mut owners)?,
+            ),
+        });
+    }
+    for object in objects {
+        if let Spec::Volume(spec) = &object.spec {
+            // Right before its VM, so that the scheduler has seen the earlier VMs when it places the volume.
+            let owner = owners.get(&object.name);
+            let position = owner.map_or(0, |owner| owner.position);
+            changes.push((position, plan_volume::plan(&context, object, spec, owner)?));
+        }
+    }
+    changes.retain(|(_, change)| !change.steps.is_empty());
+    changes.sort_by_key(|(position, change)| (*position, change.object.kind));
+    Ok(changes.into_iter().map(|(_, change)| change).collect())
+}
+
+impl<'a> Context<'a> {
+    fn new(objects: &'a [Object], current: &'a Current) -> Result<Self, CodedError> {
+        let mut declared = BTreeMap::new();
+        for object in objects {
+            if let Some(first) = declared.insert((object.kind, object.name.clone()), object) {
+                let text = format!("it is also described at {}", first.place("name"));
+                return Err(object.error("name", &text, "describe each object once"));
+            }
+        }
+        Ok(Self { current, declared })
+    }
+
+    pub(super) fn declared(&self, kind: Kind, name: &str) -> Option<&'a Object> {
+        self.declared.get(&(kind, name.to_owned())).copied()
+    }
+
+    /// The node in an object's `node`, if it has one.
+    pub(super) fn node(
+        &self,
+        object: &Object,
+        named: Option<&str>,
+    ) -> Result<Option<&'a Named>, CodedError> {
+        let find = |named: &str| {
+            let missing = || {
+                object.error(
+                    "node",
+                    &format!("there is no node {named:?}"),
+                    "see `godwit node list`",
+                )
+            };
+            self.current.nodes.find(named).ok_or_else(missing)
+        };
+        named.map(find).transpose()
+    }
+
+    fn check_project(&self, object: &Object, confined: Option<&str>) -> Result<(), CodedError> {
+        if !object.kind.is_in_project() {
+            return Ok(());
+        }
+        let project = project_name::project(&object.name);
+        // The daemon would take the stored name of an object of `default` for a name in the caller's project.
+        if let Some(own) = confined.filter(|own| *own != project) {
+            let text =
+                format!("it is in project {project}, but the command is confined to project {own}");
+            return Err(object.error("name", &text, "apply it separately, with --project"));
+        }
+        let exists = project == project_name::DEFAULT
+            || self.current.projects.named(project).is_some()
+            || self.declared(Kind::Project, project).is_some();
+        match exists {
+            true => Ok(()),
+            false => Err(object.error(
+                "name",
+                &format!("there is no project {project}"),
+                "add it to the file",
+            )),
+        }
+    }
+}
+
+fn project<'a>(
+    current: &Current,
+    object: &'a Object,
+    spec: &ProjectSpec,
+) -> Result<Change<'a>, CodedError> {
+    let existing = current.projects.existing(object)?;
+    let mut quota = existing.map_or_else(Quota::default, |project| project.quota);
+    let mut changed = Vec::new();
+    for (name, limit) in [
+        ("vms", &mut quota.vms),
+        ("vcpus", &mut quota.vcpus),
+        ("memory_bytes", &mut quota.memory_bytes),
+        ("disk_bytes", &mut quota.disk_bytes),
+    ] {
+        let now = *limit;
+        if let Some(wanted) = spec
+            .quota
+            .get(name)
+            .copied()
+            .filter(|wanted| *wanted != now)
+        {
+            changed.push((name, now, wanted));
+            *limit = wanted;
+        }
+    }
+    let Some(existing) = existing else {
+        let name = object.name.clone();
+        return Ok(Change::creation(
+            object,
+            Step::CreateProject(CreateProject { name, quota }),
+        ));
+    };
+    let mut change = Change::update(object, &existing.id);
+    for (name, now, wanted) in changed {
+        change.note(&format!("quota.{name}"), &now, &wanted);
+    }
+    if quota != existing.quota {
+        change.steps.push(Step::SetQuota(quota));
+    }
+    Ok(change)
+}
+
+fn network<'a>(
+    current: &Current,
+    object: &'a Object,
+    spec: &NetworkSpec,
+) -> Result<Change<'a>, CodedError> {
+    if let Some(existing) = current.networks.existing(object)? {
+        let change = Change::update(object, &existing.id);
+        change.keep("nat", &spec.nat, &(existing.bridge == BRIDGE))?;
+        change.keep("bridge", &spec.bridge, &existing.bridge)?;
+        change.keep("subnet", &spec.subnet, &existing.subnet)?;
+        return Ok(change);
+    }
+    let bridge = match (spec.bridge.as_deref(), spec.nat) {
+        (None, Some(true)) => BRIDGE,
+        (Some(bridge), nat) if nat.is_none_or(|nat| nat == (bridge == BRIDGE)) => bridge,
+        _ => {
+            let text = "a network is either a bridge or a NAT network";
+            return Err(object.error("nat", text, "write either `bridge: NAME` or `nat: true`"));
+        }
+    };
+    match spec.subnet.as_deref().map(str::parse::<Range>) {
+        Some(_) if bridge != BRIDGE => {
+            return Err(object.error("subnet", "only a NAT network has a subnet", "remove it"));
+        }
+        Some(Err(error)) => {
+            return Err(object.error("subnet", &error.to_string(), "use the form 10.86.0.0/16"));
+        }
+        _ => {}
+    }
+    let request = CreateNetwork {
+        name: object.name.clone(),
+        bridge: bridge.into(),
+        subnet: spec.subnet.clone(),
+    };
+    Ok(Change::creation(object, Step::CreateNetwork(request)))
+}
+
+fn rule<'a>(
+    current: &Current,
+    object: &'a Object,
+    spec: &RuleSpec,
+) -> Result<Change<'a>, CodedError> {
+    if let Some(existing) = current.rules.existing(object)? {
+        let change = Change::update(object, &existing.id);
+        change.keep("guests", &spec.guests, &existing.guests)?;
+        change.keep("rule", &spec.rule, &existing.rule)?;
+        change.keep("strength", &spec.strength, &existing.strength)?;
+        return Ok(change);
+    }
+    let (Some(guests), Some(rule)) = (spec.guests.clone(), spec.rule.clone()) else {
+        let fix = "add them, as in `guests: {app: db}` and `rule: {anti-affinity: {scope: node}}`";
+        return Err(object.error("name", "a new rule needs guests and rule", fix));
+    };
+    let request = CreateRule {
+        name: object.name.clone(),
+        guests,
+        rule,
+        strength: spec.strength.unwrap_or_default(),
+    };
+    Ok(Change::creation(object, Step::CreateRule(request)))
+}

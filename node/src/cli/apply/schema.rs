@@ -1,0 +1,435 @@
+//! The fields of each kind of object, and the conversion of YAML to the JSON that the API uses for them.
+
+use std::collections::BTreeMap;
+
+use godwit_proto::cluster::limits::{MAX_GUEST_VCPUS, MAX_LABEL_BYTES};
+use godwit_system::size::Size;
+use serde_json::{Map, Value};
+
+use self::Shape::{Flag, Labels, List, Nested, Number, OneOf, Reference, Removable, Text, Word};
+use super::yaml::{Content, Entry, Mistake, Node};
+
+/// The fields of an object, or of a part of it.
+pub(super) struct Record {
+    required: &'static [&'static str],
+    /// A name that ends in `_bytes` may be written without that.
+    fields: &'static [(&'static str, Shape)],
+    /// What the API reports, and a file cannot set.
+    ignored: &'static [&'static str],
+}
+
+#[derive(Clone, Copy)]
+enum Shape {
+    Text,
+    Flag,
+    /// From the first number to the second.
+    Number(u64, u64),
+    /// Bytes, or a number with a unit.
+    Size,
+    /// A name, an ID, or `{id, name}`.
+    Reference,
+    Word(&'static [&'static str]),
+    /// A map of labels with such values.
+    Labels(&'static Shape),
+    /// A value that `null` removes.
+    Removable(&'static Shape),
+    List(&'static Shape),
+    Nested(&'static Record),
+    /// One of the words, or a map with one of the fields.
+    OneOf(&'static [&'static str], &'static Record),
+}
+
+const fn record(
+    required: &'static [&'static str],
+    fields: &'static [(&'static str, Shape)],
+) -> Record {
+    Record {
+        required,
+        fields,
+        ignored: &[],
+    }
+}
+
+const BYTE: Shape = Number(0, 255);
+const COUNT: Shape = Number(0, u32::MAX as u64);
+const SLOT: Shape = Number(1, 31);
+
+/// Fields that every kind of object may have, which are not compared.
+const METADATA: [&str; 5] = ["kind", "id", "revision", "created", "stale"];
+
+pub(super) const PROJECT: Record = Record {
+    required: &["name"],
+    fields: &[("name", Text), ("quota", Nested(&QUOTA))],
+    ignored: &["used"],
+};
+
+const QUOTA: Record = record(
+    &[],
+    &[
+        ("vms", Removable(&Number(0, u64::MAX))),
+        ("vcpus", Removable(&Number(0, u64::MAX))),
+        ("memory_bytes", Removable(&Shape::Size)),
+        ("disk_bytes", Removable(&Shape::Size)),
+    ],
+);
+
+pub(super) const NETWORK: Record = Record {
+    required: &["name"],
+    fields: &[
+        ("name", Text),
+        ("bridge", Text),
+        ("nat", Flag),
+        ("subnet", Text),
+    ],
+    ignored: &["nodes"],
+};
+
+pub(super) const RULE: Record = record(
+    &["name"],
+    &[
+        ("name", Text),
+        ("guests", Labels(&Text)),
+        ("rule", OneOf(&[], &CONSTRAINT)),
+        ("strength", OneOf(&["required"], &PREFERRED)),
+    ],
+);
+
+const CONSTRAINT: Record = record(
+    &[],
+    &[
+        ("node-affinity", Nested(&NODES)),
+        ("affinity", Nested(&SCOPE)),
+        ("anti-affinity", Nested(&SCOPE)),
+    ],
+);
+const NODES: Record = record(&["nodes"], &[("nodes", Labels(&Text))]);
+const SCOPE: Record = record(&["scope"], &[("scope", Word(&["node", "failure-domain"]))]);
+const PREFERRED: Record = record(&[], &[("preferred", Nested(&WEIGHT))]);
+const WEIGHT: Record = record(&["weight"], &[("weight", Number(1, 100))]);
+
+pub(super) const VOLUME: Record = Record {
+    required: &["name"],
+    fields: &[
+        ("name", Text),
+        ("pool", Reference),
+        ("node", Reference),
+        ("size_bytes", Shape::Size),
+        ("image", Reference),
+        ("seed", Nested(&SEED)),
+        ("replicas", Number(1, 3)),
+    ],
+    ignored: &["attached", "deleting", "in_doubt", "replication", "holder"],
+};
+
+const SEED: Record = record(
+    &[],
+    &[
+        ("hostname", Text),
+        ("ssh_keys", List(&Text)),
+        ("user_data", Text),
+        ("password", Text),
+        ("network_config", Text),
+        ("provisioner", Text),
+    ],
+);
+
+pub(super) const VM: Record = Record {
+    required: &["name"],
+    fields: &[
+        ("name", Text),
+        ("labels", Labels(&Removable(&Text))),
+        ("intent", Word(&["running", "stopped"])),
+        ("node", Reference),
+        ("vcpus", Number(1, MAX_GUEST_VCPUS as u64)),
+        ("memory_bytes", Shape::Size),
+        ("disks", List(&Nested(&DISK))),
+        ("networks", List(&Nested(&NIC))),
+        ("failover", OneOf(&["never"], &RESTART)),
+        ("huge_pages", Word(&["none", "transparent", "2m"])),
+        (
+            "cpu",
+            Word(&["cluster", "host", "x86-64-v2", "x86-64-v3", "x86-64-v4"]),
+        ),
+        ("boot", Nested(&BOOT)),
+        ("firmware", Text),
+        ("queues", Number(0, 16)),
+        ("rng", Flag),
+        ("guest_agent", Flag),
+        ("hardware", Nested(&HARDWARE)),
+        ("delete_protection", Flag),
+        ("node_selector", Labels(&Text)),
+        ("tuning", Nested(&TUNING)),
+    ],
+    ignored: &[
+        "generation",
+        "state",
+        "failure",
+        "stall",
+        "failed_on",
+        "observed",
+        "epoch",
+        "placed",
+        "moving",
+        "memory_from",
+        "processor",
+        "usage",
+        "protection",
+        "pending",
+        "pause_requested",
+        "rebooting",
+        "backup",
+    ],
+};
+
+const RESTART: Record = record(&[], &[("restart", Nested(&PRIORITY))]);
+const PRIORITY: Record = record(&[], &[("priority", BYTE)]);
+const BOOT: Record = record(
+    &[],
+    &[("kernel", Text), ("initrd", Text), ("cmdline", Text)],
+);
+
+const DISK: Record = Record {
+    required: &["volume"],
+    fields: &[
+        ("volume", Reference),
+        ("id", Text),
+        ("read_only", Flag),
+        ("cdrom", Flag),
+        ("slot", SLOT),
+    ],
+    ignored: &["replication"],
+};
+
+const NIC: Record = record(
+    &["network"],
+    &[
+        ("network", Reference),
+        ("id", Text),
+        ("mac", Text),
+        ("address", Text),
+        ("anti_spoofing", Flag),
+        ("host_isolation", Flag),
+        ("slot", SLOT),
+    ],
+);
+
+const HARDWARE: Record = record(
+    &[],
+    &[
+        ("hot_plug", Flag),
+        ("max_vcpus", COUNT),
+        ("max_memory_bytes", Shape::Size),
+        ("balloon", Flag),
+        ("min_memory_bytes", Shape::Size),
+        ("watchdog", Flag),
+        ("uuid", Text),
+    ],
+);
+
+const TUNING: Record = record(
+    &[],
+    &[
+        ("pinned", Flag),
+        ("start_priority", BYTE),
+        ("cpu_weight", COUNT),
+        ("cpu_limit_permille", COUNT),
+        ("disk_bytes_per_second", Shape::Size),
+        ("disk_iops", COUNT),
+        ("network_bytes_per_second", Shape::Size),
+    ],
+);
+
+const NAMED: Record = record(&[], &[("id", Text), ("name", Text)]);
+
+/// The line of each field of an object, by its path, such as `disks[0].volume`.
+pub(super) type Lines = BTreeMap<String, usize>;
+
+impl Record {
+    /// Whether this is one of its fields.
+    pub(super) fn knows(&self, key: &str) -> bool {
+        self.field(key).is_some() || self.ignored.contains(&key)
+    }
+
+    /// The fields that an object sets.
+    pub(super) fn read(&self, object: &Node) -> Result<(Map<String, Value>, Lines), Mistake> {
+        let mut lines = Lines::new();
+        let fields = self.convert(object, "", object.line, &mut lines)?;
+        Ok((fields, lines))
+    }
+
+    fn field(&self, key: &str) -> Option<(&'static str, Shape)> {
+        let mut fields = self.fields.iter().copied();
+        fields.find(|(name, _)| *name == key || name.strip_suffix("_bytes") == Some(key))
+    }
+
+    fn names(&self) -> Vec<&'static str> {
+        self.fields.iter().map(|(name, _)| *name).collect()
+    }
+
+    fn convert(
+        &self,
+        node: &Node,
+        path: &str,
+        line: usize,
+        lines: &mut Lines,
+    ) -> Result<Map<String, Value>, Mistake> {
+        let choices = || format!("the fields are {}", self.names().join(", "));
+        let Content::Map(entries) = &node.content else {
+            return Err(Mistake::new(
+                line,
+                format!("{path} must be a map"),
+                choices(),
+            ));
+        };
+        let path_of = |key: &str| match path {
+            "" => key.to_owned(),
+            _ => format!("{path}.{key}"),
+        };
+        let mut fields = Map::new();
+        for Entry { key, line, value } in entries {
+            let key = key.as_str();
+            if self.ignored.contains(&key) || path.is_empty() && METADATA.contains(&key) {
+                continue;
+            }
+            let Some((name, shape)) = self.field(key) else {
+                let text = format!("unknown field {:?}", path_of(key));
+                return Err(Mistake::new(*line, text, choices()));
+            };
+            if lines.insert(path_of(name), *line).is_some() {
+                let text = format!("duplicate field {:?}", path_of(name));
+                return Err(Mistake::new(
+                    *line,
+                    text,
+                    "write it either with or without `_bytes`",
+                ));
+            }
+            if !value.is_null() || matches!(shape, Removable(_)) {
+                fields.insert(
+                    name.into(),
+                    shape.convert(value, &path_of(name), *line, lines)?,
+                );
+            }
+        }
+        match self
+            .required
+            .iter()
+            .find(|name| !fields.contains_key(**name))
+        {
+            Some(name) => Err(Mistake::new(
+                line,
+                format!("{} is missing", path_of(name)),
+                "add it",
+            )),
+            None => Ok(fields),
+        }
+    }
+}
+
+impl Shape {
+    /// No error repeats a text, because it may be a password.
+    fn convert(
+        self,
+        node: &Node,
+        path: &str,
+        line: usize,
+        lines: &mut Lines,
+    ) -> Result<Value, Mistake> {
+        let wrong = |expected: &str| {
+            Mistake::new(
+                line,
+                format!("invalid value for {path}"),
+                format!("use {expected}"),
+            )
+        };
+        match (self, &node.content) {
+            // A forgotten value must not lift a quota.
+            (Removable(_), _) if node.is_blank() => Err(wrong("a value, or null to remove it")),
+            (Removable(_), _) if node.is_null() => Ok(Value::Null),
+            (Removable(shape), _) => shape.convert(node, path, line, lines),
+            (Reference, Content::Map(_)) => {
+                let mut named = NAMED.convert(node, path, line, lines)?;
+                // The name, because that is what a person edits, and what another cluster has too.
+                let found = named.remove("name").or_else(|| named.remove("id"));
+                found.ok_or_else(|| wrong("a name or an ID"))
+            }
+            (Text | Reference, _) => node.text().map(Value::from).ok_or_else(|| wrong("text")),
+            (Flag, _) => match node.text().map(str::to_ascii_lowercase).as_deref() {
+                Some("true" | "yes" | "on") => Ok(Value::Bool(true)),
+                Some("false" | "no" | "off") => Ok(Value::Bool(false)),
+                _ => Err(wrong("true or false")),
+            },
+            (Number(least, most), _) => match node.text().map(str::parse::<u64>) {
+                Some(Ok(number)) if (least..=most).contains(&number) => Ok(number.into()),
+                _ => Err(wrong(&format!("a number from {least} to {most}"))),
+            },
+            (Self::Size, _) => match node.text().map(str::parse::<Size>) {
+                Some(Ok(size)) => Ok(size.0.into()),
+                _ => Err(wrong("bytes, or a size such as 512M, 2G or 2Gi")),
+            },
+            (Word(words), _) => {
+                let word = node.text().filter(|text| words.contains(text));
+                word.map(Value::from)
+                    .ok_or_else(|| wrong(&words.join(" or ")))
+            }
+            (Labels(shape), Content::Map(entries)) => {
+                let mut labels = Map::new();
+                for Entry { key, line, value } in entries {
+                    let path = format!("{path}.{key}");
+                    let value = shape.convert(value, &path, *line, lines)?;
+                    if key.is_empty() || !is_label(key) || !value.as_str().is_none_or(is_label) {
+                        let fix = format!(
+                            "use at most {MAX_LABEL_BYTES} of A-Z, a-z, 0-9 and -_./ for its key and its value"
+                        );
+                        return Err(Mistake::new(*line, format!("invalid label {path:?}"), fix));
+                    }
+                    lines.insert(path, *line);
+                    labels.insert(key.clone(), value);
+                }
+                Ok(Value::Object(labels))
+            }
+            (Labels(_), _) => Err(wrong("a map, such as {tier: web}")),
+            (List(shape), Content::List(items)) => items
+                .iter()
+                .enumerate()
+                .map(|(index, item)| {
+                    shape.convert(item, &format!("{path}[{index}]"), item.line, lines)
+                })
+                .collect(),
+            (List(_), _) => Err(wrong("a list")),
+            (Nested(record), _) => record.convert(node, path, line, lines).map(Value::Object),
+            (OneOf(words, record), _) => {
+                let choices = || wrong(&[words, record.names().as_slice()].concat().join(" or "));
+                let chosen = match node.text() {
+                    Some(word) if words.contains(&word) => return Ok(word.into()),
+                    Some(word) if record.knows(word) => {
+                        record.convert(&with_defaults(word, line), path, line, lines)?
+                    }
+                    Some(_) => return Err(choices()),
+                    None => record.convert(node, path, line, lines)?,
+                };
+                match chosen.len() {
+                    1 => Ok(Value::Object(chosen)),
+                    _ => Err(choices()),
+                }
+            }
+        }
+    }
+}
+
+/// `restart` is short for `{restart: {}}`.
+fn with_defaults(word: &str, line: usize) -> Node {
+    let map = |entries| Node {
+        line,
+        content: Content::Map(entries),
+    };
+    map(vec![Entry {
+        key: word.into(),
+        line,
+        value: map(Vec::new()),
+    }])
+}
+
+fn is_label(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+    text.len() <= MAX_LABEL_BYTES && text.chars().all(is_allowed)
+}

@@ -1,0 +1,302 @@
+//! Clusters that are described in files, and the Ansible inventory.
+
+use std::fs;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Output, Stdio};
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use super::Cluster;
+use crate::support::{GODWIT, say_skipped};
+
+const KINDS: [&str; 5] = ["project", "network", "rule", "volume", "vm"];
+
+const FIRST_HALF: &str = "
+kind: project
+name: red
+quota: {vms: 2, memory: 1Gi}
+---
+kind: volume
+name: root
+size: 2M
+";
+
+const SECOND_HALF: &str = "
+---
+- kind: vm
+  name: web
+  node: a
+  vcpus: 1
+  memory: 64Mi
+  boot: {cmdline: 'tick=10000 heartbeat=200 hot-plug=adopt:on'}
+  labels: {tier: web}
+  disks:
+    - volume: root
+- {kind: vm, name: cache, memory: 64M, intent: running}
+- {kind: vm, name: red/db, memory: 64M, intent: stopped, delete_protection: true, disks: [{volume: data}]}
+- {kind: volume, name: red/data, size: 1M}
+- {kind: network, name: lan, bridge: absent0}
+- {kind: rule, name: apart, guests: {tier: web}, rule: {anti-affinity: {scope: node}}}
+";
+
+fn cluster(nodes: usize) -> Cluster {
+    let cluster = Cluster::with_default_pool(nodes);
+    cluster.until("the cluster has projects and hot plug", |cluster| {
+        cluster.has_current_level(0).then_some(())
+    });
+    cluster
+}
+
+/// Runs a command with `input` on stdin.
+fn godwit(cluster: &Cluster, command: &str, input: &[u8]) -> Output {
+    let mut child = Command::new(GODWIT)
+        .args(command.split(' '))
+        .arg("--socket")
+        .arg(cluster.socket(0))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap()
+}
+
+/// The stdout of a command that succeeds.
+fn printed(cluster: &Cluster, command: &str, input: &str) -> String {
+    let output = godwit(cluster, command, input.as_bytes());
+    assert!(
+        output.status.success(),
+        "{command}: {}\n{input}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Applies a file, and returns its changes, as in `create web`.
+fn apply(cluster: &Cluster, text: &str) -> Vec<String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(file.path(), text).unwrap();
+    let applied = cluster.done(0, &["apply", "-f", file.path().to_str().unwrap()]);
+    let changes = applied["changes"].as_array().unwrap().iter();
+    let word = |value: &Value| value.as_str().unwrap().to_owned();
+    changes
+        .map(|change| format!("{} {}", word(&change["action"]), word(&change["name"])))
+        .collect()
+}
+
+/// The name and the version of every object. Nodes' reports raise the revisions of VMs and volumes.
+fn versions(cluster: &Cluster) -> Vec<Value> {
+    let mut versions = Vec::new();
+    for kind in KINDS {
+        for item in cluster.done(0, &[kind, "list"])["items"]
+            .as_array()
+            .unwrap()
+        {
+            versions.push(match kind {
+                "vm" => json!([item["id"], item["name"], item["generation"], item["labels"]]),
+                "volume" => json!([item["id"], item["name"], item["size_bytes"]]),
+                _ => json!([item["id"], item["name"], item["revision"]]),
+            });
+        }
+    }
+    versions
+}
+
+#[test]
+fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
+    let cluster = cluster(2);
+    let file = format!("{FIRST_HALF}{SECOND_HALF}");
+    let empty = versions(&cluster);
+    let diff = printed(&cluster, "apply --dry-run -f -", &file);
+    assert!(
+        diff.contains("+ VM web\n") && diff.ends_with("8 to create, 0 to update, 0 unchanged\n"),
+        "{diff}"
+    );
+    // Only the daemon knows what is wrong with the last object.
+    let invalid = godwit(
+        &cluster,
+        "apply -f -",
+        format!("{file}- {{name: tiny, memory: 64}}").as_bytes(),
+    );
+    let error = String::from_utf8_lossy(&invalid.stderr);
+    assert!(
+        !invalid.status.success() && error.contains("stdin:25: cannot apply VM tiny"),
+        "{error}"
+    );
+    assert_eq!(versions(&cluster), empty);
+
+    // What an interrupted apply leaves: some of the objects, and a VM that is created but not started.
+    assert_eq!(apply(&cluster, FIRST_HALF), ["create red", "create root"]);
+    cluster.run(0, "vm create cache --memory 64M --no-start");
+    assert_eq!(
+        apply(&cluster, &file),
+        [
+            "create lan",
+            "create apart",
+            "create web",
+            "update cache",
+            "create red/data",
+            "create red/db"
+        ]
+    );
+    let (web, db) = (
+        cluster.run(1, "vm show web"),
+        cluster.run(1, "vm show red/db"),
+    );
+    assert_eq!(
+        (
+            cluster.runs_on(0, "web"),
+            cluster.runs_on(0, "cache").is_some()
+        ),
+        (Some(0), true)
+    );
+    assert_eq!(
+        json!([
+            db["state"],
+            db["delete_protection"],
+            db["disks"][0]["volume"]["name"]
+        ]),
+        json!(["stopped", true, "red/data"])
+    );
+    let created = versions(&cluster);
+    assert!(apply(&cluster, &file).is_empty());
+    assert_eq!(versions(&cluster), created);
+
+    let file = file
+        .replace("node: a", "node: b")
+        .replace("vcpus: 1", "vcpus: 2")
+        .replace("size: 2M", "size: 4M")
+        .replace("vms: 2", "vms: 3")
+        .replace("- volume: root", "- volume: root\n    - volume: logs")
+        + "- {kind: volume, name: logs, size: 1M}";
+    let diff = printed(&cluster, "apply --dry-run -f -", &file);
+    assert!(
+        diff.contains("~ VM web\n    node: a -> b\n    vcpus: 1 -> 2\n"),
+        "{diff}"
+    );
+    assert_eq!(versions(&cluster), created);
+    assert_eq!(
+        apply(&cluster, &file),
+        ["update red", "update root", "create logs", "update web"]
+    );
+    let changed = cluster.run(0, "vm show web");
+    assert_eq!(
+        json!([
+            changed["id"],
+            changed["state"],
+            changed["node"]["name"],
+            changed["vcpus"],
+            changed["disks"][1]["volume"]["name"]
+        ]),
+        json!([web["id"], "running", "b", 2, "logs"])
+    );
+    assert_eq!(
+        cluster.run(0, "vm disk list web")["items"][0]["size_bytes"],
+        4 << 20
+    );
+
+    let updated = versions(&cluster);
+    assert!(apply(&cluster, &file).is_empty());
+    let lists = KINDS.map(|kind| format!("{kind} list -o yaml"));
+    for command in lists
+        .iter()
+        .map(String::as_str)
+        .chain(["vm show web -o yaml", "vm list -o json"])
+    {
+        let summary = printed(&cluster, "apply -f -", &printed(&cluster, command, ""));
+        assert!(
+            summary.starts_with("0 created, 0 updated") && !summary.contains(" 0 unchanged"),
+            "{command}: {summary}"
+        );
+    }
+    assert_eq!(versions(&cluster), updated);
+}
+
+#[test]
+fn ansible_reads_the_inventory_of_running_vms() {
+    let cluster = cluster(1);
+    let file = "
+- {kind: project, name: red}
+- &web {name: web, memory: 64M, boot: {cmdline: tick=10000}, labels: {app.tier: front-end, ssh-user: deploy}}
+- {<<: *web, name: red/web}
+- {<<: *web, name: idle, intent: stopped}
+";
+    apply(&cluster, file);
+    let host = cluster.run(0, "inventory --host web.red");
+    assert_eq!(host["godwit_id"], cluster.run(0, "vm show red/web")["id"]);
+    assert_eq!(cluster.run(0, "inventory --host idle"), json!({}));
+
+    let dir = tempfile::tempdir().unwrap();
+    let script = dir.path().join("godwit.sh");
+    fs::write(&script, "#!/bin/sh\nexec \"$BINARY\" inventory \"$@\"\n").unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let output = Command::new("ansible-inventory")
+        .args(["--list", "-i"])
+        .arg(&script)
+        .current_dir(dir.path())
+        .env("HOME", dir.path())
+        .env("LC_ALL", "C.UTF-8")
+        .env("BINARY", GODWIT)
+        .env("GODWIT_SOCKET", cluster.socket(0))
+        .output();
+    let output = match output {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return say_skipped("ansible-inventory is not installed");
+        }
+        output => output.unwrap(),
+    };
+    let warnings = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && !warnings.contains("group name"),
+        "{warnings}"
+    );
+    let listed: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for (group, hosts) in [
+        ("label_app_tier_front_end", json!(["web", "web.red"])),
+        ("node_a", json!(["web", "web.red"])),
+        ("project_default", json!(["web"])),
+        ("project_red", json!(["web.red"])),
+    ] {
+        assert_eq!(listed[group]["hosts"], hosts, "{listed}\n{warnings}");
+    }
+    // Some versions of Ansible wrap text in an object.
+    let user = &listed["_meta"]["hostvars"]["web"]["ansible_user"];
+    assert!(user.to_string().contains("\"deploy\""), "{listed}");
+}
+
+#[test]
+#[ignore = "creates 1,000 VMs"]
+fn long_form_an_apply_of_a_thousand_unchanged_vms_writes_nothing() {
+    let cluster = cluster(1);
+    let vms = (0..1000).map(|n| {
+        format!("- {{name: vm-{n}, memory: 64M, intent: stopped, labels: {{number: {n}}}}}")
+    });
+    let file = vms.collect::<Vec<_>>().join("\n");
+    assert_eq!(apply(&cluster, &file).len(), 1000);
+    let revisions = || {
+        let list = cluster.run(0, "vm list");
+        let items = list["items"].as_array().unwrap().iter();
+        Vec::from_iter(items.map(|vm| vm["revision"].as_u64().unwrap()))
+    };
+    for (what, text) in [
+        ("written by hand", file),
+        ("exported", printed(&cluster, "vm list -o yaml", "")),
+    ] {
+        let (before, start) = (revisions(), Instant::now());
+        let summary = printed(&cluster, "apply -f -", &text);
+        let elapsed = start.elapsed();
+        let writes = before
+            .iter()
+            .zip(&revisions())
+            .filter(|(old, new)| old != new)
+            .count();
+        println!("apply of 1,000 unchanged VMs, {what}: {elapsed:.2?}, {writes} writes");
+        assert_eq!(
+            (summary.as_str(), writes),
+            ("0 created, 0 updated, 1000 unchanged\n", 0)
+        );
+    }
+}
