@@ -119,7 +119,9 @@ pub(crate) async fn admit(
         Some(ErrorCode::Denied | ErrorCode::Unauthenticated) => AuditOutcome::Denied,
         Some(_) => AuditOutcome::Failed,
     };
-    let begun = lock(&access.record).take();
+    // A session that did not open has read nothing, and `vm ssh` tries several times a second while a VM boots.
+    let is_failed_session = outcome == AuditOutcome::Failed && method == Method::GET;
+    let begun = lock(&access.record).take().filter(|_| !is_failed_session);
     if let Some(begun) =
         begun.or_else(|| (outcome == AuditOutcome::Denied).then(|| record(outcome)))
     {

@@ -2,7 +2,7 @@
 //! the VMs of other projects, which members of a project must not learn.
 
 use godwit_proto::api::{
-    Event, EventName, Failure, Guest, GuestUsage, Job, Migration, Replication, Volume,
+    Event, EventName, Failover, Failure, Guest, GuestUsage, Job, Migration, Replication, Volume,
 };
 use godwit_proto::codes::CodedError;
 
@@ -56,9 +56,14 @@ impl Redact for Guest {
         self.disks
             .iter_mut()
             .for_each(|disk| disk.replication.redact());
-        self.protection
-            .iter_mut()
-            .for_each(|protection| hide(&mut protection.reason));
+        // Without failover, that is the reason.
+        if let Some(protection) = self
+            .protection
+            .as_mut()
+            .filter(|_| self.failover != Failover::Never)
+        {
+            hide(&mut protection.reason);
+        }
         self.backup
             .iter_mut()
             .for_each(|backup| hide(&mut backup.last_error));

@@ -24,6 +24,10 @@ async fn changes_and_denials_are_audited_and_allowed_reads_are_not() {
     let operator = world.member("operator").await;
     take(&world);
     operator.get("/v1/guests").await.ok();
+    operator
+        .get("/v1/guests/web/console")
+        .await
+        .refused(426, 65);
     let request = json!({"name": "new", "start": false});
     let created = operator.post("/v1/guests", request.clone()).await.ok();
     operator.post("/v1/guests", request).await.refused(409, 61);
