@@ -72,7 +72,7 @@ export const lastBackup = ({ backup }) => (backup?.last_success ? age(backup.las
 export const backupError = ({ backup }) =>
   (backup?.last_error ? h('p', { key: 'backup', class: 'note warn' }, icon('warn'), `The last backup failed: ${backup.last_error}`) : null);
 
-/** The channel is a device, so it can change only while the VM is stopped. @type {(guest: Guest) => Node} */
+/** The channel is a device, so on a running VM a change would only be pending. @type {(guest: Guest) => Node} */
 function agentSwitch(guest) {
   if (guest.node) return h('small', {}, 'can be changed while the VM is stopped');
   const enabled = !guest.guest_agent, verb = enabled ? 'Enable' : 'Disable';
