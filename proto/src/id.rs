@@ -181,6 +181,10 @@ uuid_id! {
     ProjectId
 }
 uuid_id! {
+    /// A security group.
+    SecurityGroupId
+}
+uuid_id! {
     /// An idempotency key: a request that is sent twice with the same key is carried out once.
     RequestId
 }

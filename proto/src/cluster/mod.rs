@@ -75,6 +75,7 @@ mod replication;
 mod resource;
 mod response;
 mod rule;
+mod security_group;
 mod settings;
 mod snapshot;
 mod version_1;
@@ -137,6 +138,7 @@ pub use replication::{
 pub use resource::*;
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
+pub use security_group::{InboundRule, SecurityGroup, Traffic, TrafficSource};
 pub use settings::{
     BootSettings, Desired, Overcommit, RebalanceMode, RebalanceSettings, ReplicationSettings,
     Settings, Strategy,

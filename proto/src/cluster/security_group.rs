@@ -1,0 +1,56 @@
+//! Security groups: which connections VMs accept (`docs/spec/firewall.md`).
+
+use std::net::IpAddr;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use super::{Labels, Meta};
+use crate::id::SecurityGroupId;
+
+/// Rules for the VMs of a project. A VM that any group selects accepts only what a rule of one of its groups allows.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct SecurityGroup {
+    /// Its ID.
+    pub id: SecurityGroupId,
+    /// Name and age. The name includes the project.
+    pub meta: Meta,
+    /// The labels that select VMs. Without any, the group applies to all VMs of its project.
+    pub guests: Labels,
+    /// What those VMs accept.
+    pub rules: Vec<InboundRule>,
+}
+
+/// Traffic that a VM accepts.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub struct InboundRule {
+    /// The protocol and the VM's ports.
+    pub traffic: Traffic,
+    /// Who may send it.
+    pub source: TrafficSource,
+}
+
+/// A protocol, with its first and last destination port.
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Traffic {
+    /// Every IP protocol.
+    Any,
+    /// ICMP and ICMPv6.
+    Icmp,
+    /// TCP.
+    Tcp(u16, u16),
+    /// UDP.
+    Udp(u16, u16),
+}
+
+/// The senders that a rule allows. No rule lets in a VM of another project.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum TrafficSource {
+    /// Everyone.
+    Any,
+    /// A block of addresses, with the length of its prefix.
+    Block(IpAddr, u8),
+    /// The VMs of the group's project that have these labels.
+    Guests(Labels),
+    /// The nodes' addresses on the NAT network, from which `godwit vm ssh` and `godwit vm forward` connect.
+    Nodes,
+}
