@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
     ClusterCommand, Command, FeatureLevel, GuestCommand, Identity, Image, Job, MigrationCommand,
-    Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
+    Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance, SecurityGroup,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -47,6 +47,7 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Resource(command) => command.requires().unwrap_or(NOTHING),
         Command::Replica(_) => (FeatureLevel::COMMITTED, "replicating a volume"),
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
+        Command::SecurityGroup(_) => SecurityGroup::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
         Command::Access(_) => Identity::REQUIRES.unwrap_or(NOTHING),
         Command::Guest(GuestCommand::Tune { .. }) => (

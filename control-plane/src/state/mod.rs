@@ -49,6 +49,7 @@ mod replica_queries;
 mod replication;
 mod resize;
 mod resource;
+mod security_group;
 mod snapshot;
 mod table;
 #[cfg(test)]

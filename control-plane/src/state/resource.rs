@@ -3,7 +3,7 @@
 use godwit_proto::cluster::{
     BackupSchedule, BackupTarget, EventKind, Identity, Job, Labels, Meta, Network, Node, ObjectRef,
     PlacementRule, Pool, PoolKind, Project, Rebalance, Replication, ResourceCommand, Resources,
-    RuleKind, Strength, VmSnapshot, Volume,
+    RuleKind, SecurityGroup, Strength, VmSnapshot, Volume,
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{GuestId, NetworkId, NodeId, PoolId, RuleId, VolumeId};
@@ -22,6 +22,7 @@ pub(super) fn other_tables() -> Vec<Box<dyn AnyTable>> {
         Box::new(Table::<Job>::new()),
         Box::new(Table::<Project>::new()),
         Box::new(Table::<Identity>::new()),
+        Box::new(Table::<SecurityGroup>::new()),
     ]
 }
 

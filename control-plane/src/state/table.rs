@@ -112,8 +112,8 @@ impl<T: Object> Table<T> {
         self.objects.values().map(|object| &**object)
     }
 
-    /// The objects of one project, in any order. It needs [`Object::UNIQUE_NAMES`].
-    pub(super) fn in_project<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a T> {
+    /// The objects of one project, by name. It needs [`Object::UNIQUE_NAMES`].
+    pub(super) fn in_project(&self, project: &str) -> impl Iterator<Item = &T> {
         // `0` follows `/`. The names in `default` have no common prefix.
         let names = match project {
             project_name::DEFAULT => self.names.range::<String, _>(..),

@@ -14,6 +14,7 @@
 //! | `node`, `cluster` | nodes, and the cluster as a whole |
 //! | `migration`, `operation`, `rebalance` | migrations, drains and rebalances |
 //! | `resource`, `rule` | pools, volumes, networks, placement rules |
+//! | `security_group` | the inbound traffic that VMs accept |
 //! | `replication` | the replicas of local volumes |
 //! | `image` | disk images, and what cloud-init reads |
 //! | `job`, `backup` | jobs, snapshots and clones; backups, their targets and schedules |
@@ -51,6 +52,7 @@ mod resource;
 mod rule;
 #[cfg(feature = "schema")]
 mod schema;
+mod security_group;
 mod stall;
 mod time;
 mod tuning;
@@ -100,6 +102,7 @@ pub use rebalance::{
 pub use replication::*;
 pub use resource::*;
 pub use rule::{CreateRule, Rule, RuleKind, Scope, Strength};
+pub use security_group::{CreateSecurityGroup, SecurityGroup, SetSecurityGroup};
 pub use stall::{Stall, StallReason};
 pub use time::Time;
 pub use tuning::Tuning;

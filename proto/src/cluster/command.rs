@@ -90,6 +90,8 @@ families! {
     Backup(super::BackupCommand),
     /// Commands about identities and projects.
     Access(super::AccessCommand),
+    /// Commands about security groups.
+    SecurityGroup(super::SecurityGroupCommand),
 }
 
 impl Command {

@@ -19,6 +19,10 @@ pub const MAX_POOLS: usize = 1_024;
 pub const MAX_NETWORKS: usize = 1_024;
 /// Placement rules of a cluster.
 pub const MAX_RULES: usize = 4_096;
+/// Security groups of one project.
+pub const MAX_PROJECT_SECURITY_GROUPS: usize = 100;
+/// Rules of one security group.
+pub const MAX_INBOUND_RULES: usize = 200;
 /// Distinct sets of CPU features that guests were promised.
 pub const MAX_BASELINES: usize = 64;
 /// Finished migrations that are remembered.

@@ -57,6 +57,7 @@ mod guest_note;
 mod guest_options;
 mod guest_tuning;
 mod image;
+mod inbound_rule;
 mod job;
 mod lease;
 pub mod limits;
@@ -117,6 +118,7 @@ pub use guest_note::GuestNote;
 pub use guest_options::{GuestOptions, Protocol, PublishedPort};
 pub use guest_tuning::{GuestTuning, ResourceLimits};
 pub use image::{Image, ImageCommand};
+pub use inbound_rule::InboundRuleError;
 pub use job::{
     BootTest, ImageContent, Job, JobPhase, JobResult, JobSource, PlannedVolume, Restoration, Task,
 };
@@ -138,7 +140,9 @@ pub use replication::{
 pub use resource::*;
 pub use response::{Applied, Response};
 pub use rule::{PlacementRule, RuleKind, Scope, Strength};
-pub use security_group::{InboundRule, SecurityGroup, Traffic, TrafficSource};
+pub use security_group::{
+    InboundRule, SecurityGroup, SecurityGroupCommand, Traffic, TrafficSource,
+};
 pub use settings::{
     BootSettings, Desired, Overcommit, RebalanceMode, RebalanceSettings, ReplicationSettings,
     Settings, Strategy,

@@ -9,12 +9,13 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{
     BackupSchedule, BackupTarget, FeatureLevel, Guest, Identity, Image, Job, Labels, Meta,
     Migration, Network, Node, Operation, PlacementRule, Pool, Project, Rebalance, Released,
-    ResourceCommand, Task, VmSnapshot, Volume, limits, project_name,
+    ResourceCommand, SecurityGroup, Task, VmSnapshot, Volume, limits, project_name,
 };
 use crate::api::{self, Resource};
 use crate::id::{
     BaselineId, GuestId, IdentityId, ImageId, JobId, MigrationId, NetworkId, NodeId, OperationId,
-    PoolId, ProjectId, RebalanceId, RuleId, ScheduleId, SnapshotId, TargetId, VolumeId,
+    PoolId, ProjectId, RebalanceId, RuleId, ScheduleId, SecurityGroupId, SnapshotId, TargetId,
+    VolumeId,
 };
 use crate::record::Record;
 
@@ -105,6 +106,8 @@ pub enum ObjectRef {
     Identity(IdentityId),
     /// A project.
     Project(ProjectId),
+    /// A security group.
+    SecurityGroup(SecurityGroupId),
 }
 
 impl ObjectRef {
@@ -152,6 +155,7 @@ impl ObjectRef {
             Self::Schedule(id) => of::<BackupSchedule>(id),
             Self::Identity(id) => of::<Identity>(id),
             Self::Project(id) => of::<Project>(id),
+            Self::SecurityGroup(id) => of::<SecurityGroup>(id),
         }
     }
 }

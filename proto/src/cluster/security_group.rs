@@ -4,8 +4,10 @@ use std::net::IpAddr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::{Labels, Meta};
-use crate::id::SecurityGroupId;
+use super::{FeatureLevel, Labels, Meta, Object, ObjectRef, limits};
+use crate::id::{Revision, SecurityGroupId};
+use crate::record::Kind;
+use crate::{api, record};
 
 /// Rules for the VMs of a project. A VM that any group selects accepts only what a rule of one of its groups allows.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
@@ -18,6 +20,26 @@ pub struct SecurityGroup {
     pub guests: Labels,
     /// What those VMs accept.
     pub rules: Vec<InboundRule>,
+}
+record!(SecurityGroup, Kind::SecurityGroup, version = 1);
+
+impl Object for SecurityGroup {
+    type Id = SecurityGroupId;
+    type Document = api::SecurityGroup;
+    const REFERENCE: fn(SecurityGroupId) -> ObjectRef = ObjectRef::SecurityGroup;
+    const PLURAL: &str = "security groups";
+    const IN_PROJECT: bool = true;
+    const MAX: usize = limits::MAX_PROJECTS * limits::MAX_PROJECT_SECURITY_GROUPS;
+    const REQUIRES: Option<(FeatureLevel, &str)> =
+        Some((FeatureLevel::COMMITTED, "managing security groups"));
+
+    fn id(&self) -> SecurityGroupId {
+        self.id
+    }
+
+    fn meta(&self) -> &Meta {
+        &self.meta
+    }
 }
 
 /// Traffic that a VM accepts.
@@ -54,3 +76,37 @@ pub enum TrafficSource {
     /// The nodes' addresses on the NAT network, from which `godwit vm ssh` and `godwit vm forward` connect.
     Nodes,
 }
+
+/// Commands about security groups. They require feature level 3.
+#[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
+pub enum SecurityGroupCommand {
+    /// Create a group.
+    Create {
+        /// Its ID.
+        id: SecurityGroupId,
+        /// Its name, which includes the project.
+        name: String,
+        /// The labels that select VMs.
+        guests: Labels,
+        /// What those VMs accept.
+        rules: Vec<InboundRule>,
+    },
+    /// Replace a group's selector, its rules, or both.
+    Update {
+        /// Its ID.
+        id: SecurityGroupId,
+        /// The new labels that select VMs.
+        guests: Option<Labels>,
+        /// The new rules.
+        rules: Option<Vec<InboundRule>>,
+        /// The revision that the author has read.
+        expected: Option<Revision>,
+    },
+    /// Delete a group.
+    Delete(SecurityGroupId),
+}
+record!(
+    SecurityGroupCommand,
+    Kind::SecurityGroupCommand,
+    version = 1
+);

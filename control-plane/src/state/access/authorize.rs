@@ -5,7 +5,8 @@ use godwit_proto::cluster::{
     AccessCommand, BackupCommand, ClusterCommand, Command, Credential, Grant, Guest, GuestCommand,
     GuestControl, GuestOptions, GuestTemplate, GuestTuning, Identity, ImageCommand, Labels,
     MigrationCommand, Network, NewGuest, NicFilter, NodeCommand, ObjectRef, PublishedPort,
-    RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits, RuleKind, Task, project_name,
+    RebalanceCommand, ReplicaChange, ResourceCommand, ResourceLimits, RuleKind,
+    SecurityGroupCommand, Task, project_name,
 };
 use godwit_proto::firmware::Firmware;
 use godwit_proto::guest::Kernel;
@@ -58,6 +59,12 @@ impl State {
             Command::Image(ImageCommand::Delete { id } | ImageCommand::SetStartup { id, .. }) => {
                 author.operates(ObjectRef::Image(*id))
             }
+            Command::SecurityGroup(SecurityGroupCommand::Create { name, .. }) => {
+                author.creates(name)
+            }
+            Command::SecurityGroup(
+                SecurityGroupCommand::Update { id, .. } | SecurityGroupCommand::Delete(id),
+            ) => author.operates(ObjectRef::SecurityGroup(*id)),
             Command::Replica(command) => match command.change {
                 ReplicaChange::SetWanted(_) => author.operates(ObjectRef::Volume(command.volume)),
                 ReplicaChange::MovePool(_)

@@ -3,7 +3,7 @@
 use godwit_proto::cluster::project_name::{self, DEFAULT};
 use godwit_proto::cluster::{
     BackupCommand, Command, EventKind, Guest, GuestCommand, GuestControl, GuestTemplate, Identity,
-    Image, ImageCommand, Object, ObjectRef, Project, Quota, Task, Volume,
+    Image, ImageCommand, Object, ObjectRef, Project, Quota, SecurityGroup, Task, Volume,
 };
 use godwit_proto::id::{GuestId, ProjectId};
 
@@ -11,7 +11,7 @@ use crate::state::resource::new_meta;
 use crate::state::{Context, Refusal, State, check};
 
 impl State {
-    pub(super) fn want_project(&self, name: &str) -> Result<(), Refusal> {
+    pub(in crate::state) fn want_project(&self, name: &str) -> Result<(), Refusal> {
         match name == DEFAULT || self.object_named::<Project>(name).is_some() {
             true => Ok(()),
             false => Err(Refusal::NoProject {
@@ -106,6 +106,7 @@ impl State {
             .first_in::<Guest>(name)
             .or_else(|| self.first_in::<Volume>(name))
             .or_else(|| self.first_in::<Image>(name))
+            .or_else(|| self.first_in::<SecurityGroup>(name))
             .or(job.map(|job| ObjectRef::Job(job.id)))
             .or_else(|| {
                 self.objects::<Identity>()

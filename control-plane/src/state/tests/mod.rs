@@ -25,6 +25,7 @@ pub(crate) mod replicated;
 mod requests;
 mod resize;
 mod restore;
+mod security_groups;
 mod slots;
 mod teams;
 mod witness;

@@ -29,6 +29,7 @@ mod commands;
 mod controls;
 mod rebalancing;
 mod replicas;
+mod security_groups;
 
 const NODE: NodeId = NodeId::from_bytes([0x11; 16]);
 const OTHER: NodeId = NodeId::from_bytes([0x12; 16]);
@@ -53,6 +54,7 @@ pub(super) fn records() -> Vec<Sample> {
     samples.extend(controls::records());
     samples.extend(rebalancing::records());
     samples.extend(replicas::records());
+    samples.extend(security_groups::records());
     samples.extend(ownerships().map(|(name, owner)| record(name, guest(owner))));
     samples
 }

@@ -1,0 +1,270 @@
+//! The valid rules of security groups, and their text in the API, in files and on the command line.
+//!
+//! ```text
+//! rule     traffic [ ",from=" source ]
+//! traffic  "any" | "icmp" | ( "tcp" | "udp" ) [ ":" PORT [ "-" PORT ] ]
+//! source   "any" | "nodes" | "vms" | ADDRESS [ "/" LENGTH ] | KEY "=" VALUE { "," KEY "=" VALUE }
+//! ```
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+use super::{InboundRule, Labels, Traffic, TrafficSource};
+
+const ALL_PORTS: (u16, u16) = (1, u16::MAX);
+const SOURCES: &str =
+    "use from= with an address, a block such as 10.0.0.0/8, labels such as role=web, vms or nodes";
+
+/// Why a rule is invalid. It does not repeat the rule's text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}; {fix}")]
+pub struct InboundRuleError {
+    /// What is wrong.
+    pub cause: &'static str,
+    /// What to write instead.
+    pub fix: String,
+}
+
+fn invalid(cause: &'static str, fix: impl Into<String>) -> InboundRuleError {
+    let fix = fix.into();
+    InboundRuleError { cause, fix }
+}
+
+impl InboundRule {
+    /// Checks the ports and the address block.
+    ///
+    /// # Errors
+    /// The rule could match nothing, or more than it seems to.
+    pub fn check(&self) -> Result<(), InboundRuleError> {
+        if let Traffic::Tcp(first, last) | Traffic::Udp(first, last) = self.traffic {
+            if first == 0 || last == 0 {
+                return Err(invalid_port());
+            }
+            if first > last {
+                let fix = format!("write {last}-{first}");
+                return Err(invalid("the first port is above the last", fix));
+            }
+        }
+        if let TrafficSource::Block(address, length) = self.source {
+            if length > bits(address) {
+                return Err(invalid_length(address));
+            }
+            let start = block_start(address, length);
+            if start != address {
+                let fix = format!("write {start}/{length} for the block, or {address} alone");
+                return Err(invalid("the address has bits beyond the prefix", fix));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl FromStr for InboundRule {
+    type Err = InboundRuleError;
+
+    fn from_str(text: &str) -> Result<Self, InboundRuleError> {
+        let mut parts = text.split(',').map(str::trim);
+        let traffic = parse_traffic(parts.next().unwrap_or_default())?;
+        let source = match parts.next().map(|part| part.strip_prefix("from=")) {
+            None => TrafficSource::Any,
+            Some(Some(first)) => parse_source(first, parts)?,
+            Some(None) => {
+                let fix = "write a separate rule for each port or range, and a source as in tcp:22,from=nodes";
+                return Err(invalid("only from= can follow the comma", fix));
+            }
+        };
+        let rule = Self { traffic, source };
+        rule.check().map(|()| rule)
+    }
+}
+
+impl fmt::Display for InboundRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (protocol, ports) = match self.traffic {
+            Traffic::Any => ("any", ALL_PORTS),
+            Traffic::Icmp => ("icmp", ALL_PORTS),
+            Traffic::Tcp(first, last) => ("tcp", (first, last)),
+            Traffic::Udp(first, last) => ("udp", (first, last)),
+        };
+        match ports {
+            ALL_PORTS => f.write_str(protocol)?,
+            (first, last) if first == last => write!(f, "{protocol}:{first}")?,
+            (first, last) => write!(f, "{protocol}:{first}-{last}")?,
+        }
+        match &self.source {
+            TrafficSource::Any => Ok(()),
+            TrafficSource::Nodes => f.write_str(",from=nodes"),
+            TrafficSource::Block(address, length) => write!(f, ",from={address}/{length}"),
+            TrafficSource::Guests(labels) if labels.is_empty() => f.write_str(",from=vms"),
+            TrafficSource::Guests(labels) => {
+                let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
+                write!(f, ",from={}", labels.collect::<Vec<_>>().join(","))
+            }
+        }
+    }
+}
+
+fn parse_traffic(text: &str) -> Result<Traffic, InboundRuleError> {
+    let text = text.to_ascii_lowercase();
+    let (protocol, ports) = match text.split_once(':') {
+        Some((protocol, ports)) => (protocol, Some(ports)),
+        None => (text.as_str(), None),
+    };
+    match (protocol, ports) {
+        ("any", None) => Ok(Traffic::Any),
+        ("icmp", None) => Ok(Traffic::Icmp),
+        ("any" | "icmp", Some(_)) => Err(invalid(
+            "only tcp and udp have ports",
+            "remove the port, or use tcp or udp",
+        )),
+        ("tcp", _) => parse_ports(ports).map(|(first, last)| Traffic::Tcp(first, last)),
+        ("udp", _) => parse_ports(ports).map(|(first, last)| Traffic::Udp(first, last)),
+        _ => Err(invalid(
+            "the rule does not start with a known protocol",
+            "start with tcp, udp, icmp or any, as in tcp:22 or udp:53,from=10.0.0.0/8",
+        )),
+    }
+}
+
+fn parse_ports(text: Option<&str>) -> Result<(u16, u16), InboundRuleError> {
+    let Some(text) = text else {
+        return Ok(ALL_PORTS);
+    };
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let port = |text: &str| text.trim().parse::<u16>().map_err(|_| invalid_port());
+    Ok((port(first)?, port(last)?))
+}
+
+/// `first` follows `from=`, and `rest` are the parts after further commas.
+fn parse_source<'a>(
+    first: &'a str,
+    mut rest: impl Iterator<Item = &'a str>,
+) -> Result<TrafficSource, InboundRuleError> {
+    let several = || {
+        let fix = "write a separate rule for each source";
+        invalid("the rule has more than one source", fix)
+    };
+    if first.contains('=') {
+        let mut labels = BTreeMap::new();
+        for part in std::iter::once(first).chain(rest) {
+            let (key, value) = part.split_once('=').ok_or_else(several)?;
+            // `role=web,role=db` is meant as "either", but labels must all match.
+            if key == "from" || labels.insert(key, value).is_some() {
+                return Err(several());
+            }
+        }
+        return Ok(TrafficSource::Guests(labels.into_iter().collect()));
+    }
+    if rest.next().is_some() {
+        return Err(several());
+    }
+    match first {
+        "any" => Ok(TrafficSource::Any),
+        "nodes" => Ok(TrafficSource::Nodes),
+        "vms" => Ok(TrafficSource::Guests(Labels::none())),
+        _ => parse_block(first),
+    }
+}
+
+fn parse_block(text: &str) -> Result<TrafficSource, InboundRuleError> {
+    let (address, length) = match text.split_once('/') {
+        Some((address, length)) => (address, Some(length)),
+        None => (text, None),
+    };
+    let address: IpAddr = address
+        .parse()
+        .map_err(|_| invalid("the source is invalid", SOURCES))?;
+    let length = length.map_or(Ok(bits(address)), str::parse::<u8>);
+    let length = length.map_err(|_| invalid_length(address))?;
+    Ok(TrafficSource::Block(address, length))
+}
+
+fn invalid_port() -> InboundRuleError {
+    let fix = "use a number from 1 to 65535, or a range such as 8000-8080";
+    invalid("the port is invalid", fix)
+}
+
+fn invalid_length(address: IpAddr) -> InboundRuleError {
+    let fix = format!("use a number from 0 to {} after the slash", bits(address));
+    invalid("the prefix length is invalid", fix)
+}
+
+const fn bits(address: IpAddr) -> u8 {
+    if address.is_ipv4() { 32 } else { 128 }
+}
+
+/// The address without the bits after the first `length`.
+fn block_start(address: IpAddr, length: u8) -> IpAddr {
+    match address {
+        IpAddr::V4(address) => {
+            let host = u32::MAX.checked_shr(length.into()).unwrap_or(0);
+            Ipv4Addr::from_bits(address.to_bits() & !host).into()
+        }
+        IpAddr::V6(address) => {
+            let host = u128::MAX.checked_shr(length.into()).unwrap_or(0);
+            Ipv6Addr::from_bits(address.to_bits() & !host).into()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rule_is_read_as_people_type_it_and_printed_in_one_form() {
+        for (typed, printed) in [
+            ("TCP:22", "tcp:22"),
+            ("tcp:22-22,from=any", "tcp:22"),
+            ("udp:1-65535", "udp"),
+            ("icmp, from=nodes", "icmp,from=nodes"),
+            ("any,from=vms", "any,from=vms"),
+            ("tcp:80-90,from=0.0.0.0/0", "tcp:80-90,from=0.0.0.0/0"),
+            ("tcp,from=192.0.2.7", "tcp,from=192.0.2.7/32"),
+            ("tcp:1,from=2001:DB8::/32", "tcp:1,from=2001:db8::/32"),
+            ("any,from=::1", "any,from=::1/128"),
+            ("any,from=role=web,a/b=", "any,from=a/b=,role=web"),
+        ] {
+            let rule: InboundRule = typed.parse().unwrap();
+            assert_eq!(rule.to_string(), printed);
+            assert_eq!(printed.parse(), Ok(rule));
+        }
+        let expected = InboundRule {
+            traffic: Traffic::Udp(8000, 8080),
+            source: TrafficSource::Block(Ipv4Addr::new(10, 0, 0, 0).into(), 8),
+        };
+        assert_eq!("udp:8000-8080,from=10.0.0.0/8".parse(), Ok(expected));
+    }
+
+    #[test]
+    fn an_invalid_rule_is_rejected_with_its_cause_and_a_fix() {
+        for (typed, expected) in [
+            ("", "start with tcp"),
+            ("22/tcp", "as in tcp:22"),
+            ("from=nodes", "start with tcp"),
+            ("icmp:8", "only tcp and udp"),
+            ("tcp:", "1 to 65535"),
+            ("tcp:0", "1 to 65535"),
+            ("tcp:65536", "1 to 65535"),
+            ("tcp:ssh", "1 to 65535"),
+            ("tcp:90-80", "write 80-90"),
+            ("tcp:80,443", "separate rule for each port"),
+            ("tcp:80,", "only from="),
+            ("any,from=", "source is invalid"),
+            ("any,from=web", "role=web"),
+            ("any,from=10.0.0.0/33", "0 to 32"),
+            ("any,from=::/x", "0 to 128"),
+            ("any,from=10.1.2.3/8", "10.0.0.0/8 for the block"),
+            ("any,from=2001:db8::1/64", "2001:db8::/64"),
+            ("any,from=nodes,vms", "more than one source"),
+            ("any,from=a=b,from=nodes", "more than one source"),
+            ("any,from=a=b,a=c", "more than one source"),
+            ("any,from=a=b,nodes", "more than one source"),
+        ] {
+            let error = typed.parse::<InboundRule>().unwrap_err().to_string();
+            assert!(error.contains(expected), "{typed}: {error}");
+        }
+    }
+}
