@@ -94,6 +94,7 @@ fn id_of(state: &Scoped<'_>, kind: &str, name: &str) -> Option<Result<String, Co
         of::<cluster::BackupSchedule>,
         of::<cluster::Identity>,
         of::<cluster::Project>,
+        of::<cluster::SecurityGroup>,
     ];
     kinds.into_iter().find_map(|find| find(state, kind, name))
 }

@@ -35,6 +35,7 @@ mod export;
 mod guest_changes;
 mod operations;
 mod proxy;
+mod security_groups;
 #[cfg(test)]
 mod tests;
 mod transport;

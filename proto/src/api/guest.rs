@@ -390,6 +390,9 @@ pub struct Guest {
     /// The backup status. Absent until the first backup has begun.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<super::BackupStatus>,
+    /// The names of the security groups that apply to the VM.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub security_groups: Vec<String>,
     /// Labels that a node must have to run the VM.
     pub node_selector: LabelMap,
     /// The limits, start priority and pinning that are set.

@@ -52,6 +52,8 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/images/{image}"
             | "/v1/snapshots"
             | "/v1/snapshots/{snapshot}"
+            | "/v1/security-groups"
+            | "/v1/security-groups/{security-group}"
             | "/v1/jobs"
             | "/v1/jobs/{job}"
             | "/v1/migrations"
@@ -108,6 +110,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/guests/explain"
             | "/v1/volumes"
             | "/v1/images"
+            | "/v1/security-groups"
             | "/v1/guests/{guest}/start"
             | "/v1/guests/{guest}/stop"
             | "/v1/guests/{guest}/reboot"
@@ -136,6 +139,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             | "/v1/guests/{guest}/nic"
             | "/v1/guests/{guest}/policy"
             | "/v1/guests/{guest}/size"
+            | "/v1/security-groups/{security-group}"
             | "/v1/volumes/{volume}/size"
             | "/v1/volumes/{volume}/replicas",
         ) => Project(Operator),
@@ -143,6 +147,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
             "DELETE",
             "/v1/guests/{guest}"
             | "/v1/guests/{guest}/pending"
+            | "/v1/security-groups/{security-group}"
             | "/v1/volumes/{volume}"
             | "/v1/images/{image}"
             | "/v1/snapshots/{snapshot}",

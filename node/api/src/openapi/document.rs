@@ -14,7 +14,7 @@ const ABOUT: &str = "\
 Every node serves the whole API, on its Unix socket and over TLS to clients that have an API token or a certificate \
 issued by the cluster.
 
-VMs, volumes, images and snapshots belong to projects. Their names have the form `PROJECT/NAME`, with `%2F` for the slash in \
+VMs, volumes, images, snapshots and security groups belong to projects. Their names have the form `PROJECT/NAME`, with `%2F` for the slash in \
 a path, or `NAME` in the project `default`. The header `Godwit-Project` confines a request to one project, in which names \
 without a project are then looked up.
 

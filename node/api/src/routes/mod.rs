@@ -23,6 +23,7 @@ mod rebalances;
 mod replicas;
 mod resources;
 mod rules;
+mod security_groups;
 mod snapshots;
 mod tuning;
 mod upgrade;
@@ -39,6 +40,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         volume_size::routes,
         replicas::routes,
         rules::routes,
+        security_groups::routes,
         rebalances::routes,
         tuning::routes,
         controls::routes,

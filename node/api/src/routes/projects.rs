@@ -62,7 +62,7 @@ pub(super) fn routes(routes: Routes) -> Routes {
     routes
         .list_objects::<Project>("Lists projects.")
         .show_object::<Project>("Shows a project, its quota and what it uses.")
-        .delete_object::<Project>("Deletes a project that has no VMs, volumes, images or members.")
+        .delete_object::<Project>("Deletes a project that has no VMs, volumes, images, security groups or members.")
         .note("Its backups are kept.")
         .fails(&[InUse, WrongState, FeatureLevel])
         .post("/v1/projects", create, creates::<api::Project>("createProject", "Creates a project."))

@@ -26,6 +26,7 @@ any     viewer   GET    /v1/guests
 any     viewer   GET    /v1/volumes
 any     viewer   GET    /v1/images
 any     viewer   GET    /v1/snapshots
+any     viewer   GET    /v1/security-groups
 any     viewer   GET    /v1/jobs
 any     viewer   GET    /v1/migrations
 any     viewer   GET    /v1/projects
@@ -50,6 +51,7 @@ red     viewer   GET    /v1/guests/red%2Fweb/explain
 red     viewer   GET    /v1/guests/red%2Fweb/history
 red     viewer   GET    /v1/volumes/red%2Fdata
 red     viewer   GET    /v1/images/red%2Fbase
+red     viewer   GET    /v1/security-groups/red%2Fssh
 red     viewer   GET    /v1/snapshots/red%2Fdb.s
 red     viewer   GET    /v1/jobs/red%2Fsnapshot-db
 red     viewer   GET    /v1/migrations/red%2Fweb
@@ -92,6 +94,9 @@ red     operator PUT    /v1/volumes/red%2Fdata/replicas {"replicas":1}
 red     operator DELETE /v1/volumes/red%2Fdata
 red     operator POST   /v1/images?name=red/new&size_bytes=1 x
 red     operator DELETE /v1/images/red%2Fbase
+red     operator POST   /v1/security-groups {"name":"red/new","rules":["icmp"]}
+red     operator PUT    /v1/security-groups/red%2Fssh {"rules":[]}
+red     operator DELETE /v1/security-groups/red%2Fssh
 red     operator POST   /v1/backup-targets/offsite/restore {"backup":"BACKUP","name":"new"}
 red     operator POST   /v1/backup-targets/offsite/boot-test {"backup":"BACKUP"}
 red     admin    POST   /v1/backup-targets/offsite/forget {"backup":"BACKUP"}

@@ -256,6 +256,16 @@ pub(super) fn requests() -> Vec<(&'static str, &'static str, Value)> {
         ),
         (
             "POST",
+            "/v1/security-groups",
+            json!({"name": "s", "guests": {"a": "b"}, "rules": ["tcp:22,from=10.0.0.0/8"]}),
+        ),
+        (
+            "PUT",
+            "/v1/security-groups/s",
+            json!({"guests": {"a": "b"}, "rules": ["icmp"], "revision": 1}),
+        ),
+        (
+            "POST",
             "/v1/projects",
             json!({"name": "p", "quota": {"vms": 1, "disk_bytes": 512}}),
         ),

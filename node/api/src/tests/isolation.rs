@@ -9,11 +9,12 @@ use super::World;
 use super::teams::backup_id;
 use super::watching::Watching;
 
-const OF_PROJECTS: [&str; 7] = [
+const OF_PROJECTS: [&str; 8] = [
     "guests",
     "volumes",
     "images",
     "snapshots",
+    "security-groups",
     "jobs",
     "migrations",
     "identities",
@@ -111,7 +112,10 @@ async fn an_error_does_not_show_whether_an_object_of_another_project_exists() {
         assert_eq!(found.replace(&id, unused), absent.error());
         let events = admin.get(&format!("/v1/events?object={id}")).await.ok();
         assert_eq!(events["items"], json!([]));
-        if matches!(collection, "guests" | "volumes" | "images" | "snapshots") {
+        if matches!(
+            collection,
+            "guests" | "volumes" | "images" | "snapshots" | "security-groups"
+        ) {
             let deleted = admin.delete(&format!("/v1/{collection}/{id}")).await;
             deleted.refused(404, 60);
         }

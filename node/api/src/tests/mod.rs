@@ -23,6 +23,7 @@ mod replicas;
 mod resources;
 mod schema;
 mod secured;
+mod security_groups;
 mod served;
 mod slots;
 mod teams;

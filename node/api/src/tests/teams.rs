@@ -49,7 +49,7 @@ impl World {
     }
 
     /// Creates the running VM `web`, the stopped VM `db` with a snapshot `s`, a queued job and a backup, the volumes `root`
-    /// and `data`, the image `base` and the identity `spare`.
+    /// and `data`, the image `base`, the security group `ssh` and the identity `spare`.
     async fn populate(&self, number: u8, prefix: &str) {
         let [web, db, root, data, base, spare] =
             ["web", "db", "root", "data", "base", "spare"].map(|name| format!("{prefix}{name}"));
@@ -74,6 +74,8 @@ impl World {
             provisioning: Default::default(),
         };
         self.fake.apply(Command::Image(image)).unwrap();
+        let group = json!({"name": format!("{prefix}ssh"), "rules": ["tcp:22,from=nodes"]});
+        self.post("/v1/security-groups", group).await.ok();
         let role = json!([{"role": "viewer", "project": project_name::project(&spare)}]);
         self.token(&spare, role).await;
         let state = self.fake.state();

@@ -125,6 +125,10 @@ fn view(
         firmware: template.firmware.as_ref().map(ToString::to_string),
         disks: disks.collect(),
         networks: networks.collect(),
+        security_groups: state
+            .security_groups_of(guest)
+            .map(|group| group.meta.name.clone())
+            .collect(),
         queues: Some(template.queue_count()).filter(|count| *count > 1),
         rng: template.rng,
         guest_agent: template.guest_agent,

@@ -1,0 +1,105 @@
+//! Security groups: create, list, show, change, delete.
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use godwit_proto::api::{self, CreateSecurityGroup, SetSecurityGroup, labels};
+use godwit_proto::cluster::{Command, InboundRule, SecurityGroup, SecurityGroupCommand};
+use godwit_proto::codes::CodedError;
+use godwit_proto::codes::ErrorCode::{Conflict, FeatureLevel, NotFound, RequestInvalid};
+use godwit_proto::id::{Revision, SecurityGroupId};
+use godwit_system::random;
+
+use crate::access::Scoped;
+use crate::collection::{Collection, Deletable};
+use crate::error::ApiError;
+use crate::extract::{Json, Name, NoQuery};
+use crate::idempotency::Requester;
+use crate::openapi::{Routes, changes, creates};
+use crate::service::{Api, Decision};
+
+impl Collection for SecurityGroup {
+    fn view(&self, _: &Scoped<'_>) -> api::SecurityGroup {
+        self.into()
+    }
+}
+
+impl Deletable for SecurityGroup {
+    fn delete_command(&self) -> Command {
+        Command::SecurityGroup(SecurityGroupCommand::Delete(self.id))
+    }
+}
+
+pub(super) fn routes(routes: Routes) -> Routes {
+    routes
+        .list_objects::<SecurityGroup>("Lists security groups.")
+        .show_object::<SecurityGroup>("Shows a security group.")
+        .delete_object::<SecurityGroup>("Deletes a security group.")
+        .note("A VM that is left without a group accepts all traffic from its project again.")
+        .fails(&[FeatureLevel])
+        .post(
+            "/v1/security-groups",
+            create,
+            creates::<api::SecurityGroup>("createSecurityGroup", "Creates a security group."),
+        )
+        .note("It also applies to VMs that are already running.")
+        .fails(&[NotFound, FeatureLevel])
+        .put(
+            "/v1/security-groups/{security-group}",
+            set,
+            changes::<api::SecurityGroup>(
+                "setSecurityGroup",
+                "Replaces the rules of a security group, or the labels that select its VMs.",
+            ),
+        )
+        .fails(&[Conflict, FeatureLevel])
+}
+
+async fn create(
+    api: Api,
+    requester: Requester,
+    _: NoQuery,
+    Json(mut request): Json<CreateSecurityGroup>,
+) -> Result<Response, ApiError> {
+    request.name = api.access.new_name(&request.name)?;
+    let command = Command::SecurityGroup(SecurityGroupCommand::Create {
+        id: SecurityGroupId::from_bytes(random::id()?),
+        name: request.name.clone(),
+        guests: labels(&request.guests),
+        rules: parse_rules(&request.rules)?,
+    });
+    let asked = requester.request(&request);
+    let applied = api.commit(&asked, 0, |_| Ok(Decision::again(command.clone())));
+    let response = api.written_object::<SecurityGroup>(StatusCode::CREATED, applied.await?);
+    Ok(response.await)
+}
+
+async fn set(
+    api: Api,
+    Name(name): Name,
+    requester: Requester,
+    _: NoQuery,
+    Json(request): Json<SetSecurityGroup>,
+) -> Result<Response, ApiError> {
+    let asked = requester.request(&request);
+    let applied = api.commit(&asked, 0, |state| {
+        let update = SecurityGroupCommand::Update {
+            id: state.resolve::<SecurityGroup>(&name)?.id,
+            guests: request.guests.as_ref().map(labels),
+            rules: request.rules.as_deref().map(parse_rules).transpose()?,
+            expected: request.revision.map(Revision::new),
+        };
+        Ok(Decision::once(Command::SecurityGroup(update)))
+    });
+    let response = api.written_object::<SecurityGroup>(StatusCode::OK, applied.await?);
+    Ok(response.await)
+}
+
+fn parse_rules(texts: &[String]) -> Result<Vec<InboundRule>, CodedError> {
+    let rules = texts.iter().enumerate().map(|(index, text)| {
+        text.parse::<InboundRule>().map_err(|error| {
+            let message = format!("rule {} is invalid: {}", index + 1, error.cause);
+            CodedError::new(RequestInvalid, message).with_fix(error.fix)
+        })
+    });
+    rules.collect()
+}
