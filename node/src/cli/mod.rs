@@ -75,6 +75,7 @@ mod run;
 mod run_firmware;
 mod run_image;
 mod run_uuid;
+mod security_group;
 mod seed_args;
 mod session;
 pub(crate) mod table;
@@ -140,6 +141,7 @@ enum Command {
     Volume(volume::VolumeArgs),
     Image(ResourceArgs<api::Image>),
     Network(ResourceArgs<api::Network>),
+    SecurityGroup(ResourceArgs<api::SecurityGroup>),
     Rule(ResourceArgs<api::Rule>),
     Backup(backup::BackupArgs),
     Job(job::JobArgs),
@@ -221,6 +223,7 @@ pub fn main_beside(beside: fn(&Arc<GuestSlot>)) -> ExitCode {
         Command::Volume(command) => command.execute(),
         Command::Image(command) => command.execute(),
         Command::Network(command) => command.execute(),
+        Command::SecurityGroup(command) => command.execute(),
         Command::Rule(command) => command.execute(),
         Command::Backup(command) => command.execute(),
         Command::Job(command) => command.execute(),

@@ -46,7 +46,7 @@ enum Command {
     List,
     /// Show a project
     Show(Name),
-    /// Delete a project that has no VMs, volumes, images or members; its backups are kept
+    /// Delete a project that has no VMs, volumes, images, security groups or members; its backups are kept
     #[command(visible_alias = "rm")]
     Delete {
         #[command(flatten)]

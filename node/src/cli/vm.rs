@@ -481,6 +481,7 @@ fn facts(guest: &Guest, agent: &str) -> String {
         )
         .add("backup", backup_status::describe(guest))
         .add("agent", agent)
+        .add("firewall", guest.security_groups.join(", "))
         .add("labels", labels(&guest.labels))
         .add("selector", labels(&guest.node_selector))
         .add("created", guest.created.to_string());

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use godwit_proto::api::{
-    CreateGuest, CreateNetwork, CreateProject, CreateRule, CreateVolume, Failover, Hardware, Named,
-    NewDisk, NewNetworkCard, SetNic, SetSize, Tuning,
+    CreateGuest, CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup, CreateVolume,
+    Failover, Hardware, Named, NewDisk, NewNetworkCard, SetNic, SetSecurityGroup, SetSize, Tuning,
 };
 use godwit_proto::cluster::Quota;
 use godwit_proto::codes::CodedError;
@@ -37,6 +37,8 @@ pub(super) enum Step {
     CreateProject(CreateProject),
     SetQuota(Quota),
     CreateNetwork(CreateNetwork),
+    CreateSecurityGroup(CreateSecurityGroup),
+    SetSecurityGroup(SetSecurityGroup),
     CreateRule(CreateRule),
     CreateVolume(Box<CreateVolume>, Placement),
     /// The new size, and the ID of the VM that has the volume.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use godwit_proto::api::{
-    Guest, Image, Named, Network, Node, Pool, Project, Resource, Rule, Volume,
+    Guest, Image, Named, Network, Node, Pool, Project, Resource, Rule, SecurityGroup, Volume,
 };
 use godwit_proto::cluster::project_name;
 use godwit_proto::codes::CodedError;
@@ -16,6 +16,7 @@ use super::manifest::{Kind, Object, Spec};
 pub(super) struct Current {
     pub(super) projects: Index<Project>,
     pub(super) networks: Index<Network>,
+    pub(super) security_groups: Index<SecurityGroup>,
     pub(super) rules: Index<Rule>,
     pub(super) volumes: Index<Volume>,
     pub(super) vms: Index<Guest>,
@@ -55,6 +56,10 @@ impl Current {
             }),
             networks: Index::new(
                 list::<Network>(session, has_vms || has(Kind::Network))?,
+                |one| [&one.id, &one.name],
+            ),
+            security_groups: Index::new(
+                list::<SecurityGroup>(session, has(Kind::SecurityGroup))?,
                 |one| [&one.id, &one.name],
             ),
             rules: Index::new(list::<Rule>(session, has(Kind::Rule))?, |one| {

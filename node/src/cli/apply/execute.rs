@@ -74,6 +74,10 @@ impl<'a> Executor<'a> {
                 await_nodes::<Network>(session, target, |network| network.nodes.len());
                 Ok(())
             }
+            Step::CreateSecurityGroup(request) => self.send(client.create(request)),
+            Step::SetSecurityGroup(request) => {
+                self.send(client.set_security_group(target, request))
+            }
             Step::CreateRule(request) => self.send(client.create(request)),
             Step::CreateVolume(request, placement) => self.create_volume(request, placement),
             Step::Grow(size, vm) => {

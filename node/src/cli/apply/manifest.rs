@@ -18,13 +18,14 @@ use super::schema::{self, Lines, Record};
 use super::yaml::{self, Content, Mistake, Node};
 
 pub(super) const NAME_RULE: &str = "use a-z, 0-9 and dashes, with no dash at either end";
-const KINDS: &str = "use `kind:` with project, network, rule, volume or vm";
+const KINDS: &str = "use `kind:` with project, network, security-group, rule, volume or vm";
 
 /// The kinds of objects, each after those that it can depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Project,
     Network,
+    SecurityGroup,
     Rule,
     Volume,
     Vm,
@@ -48,6 +49,7 @@ pub(super) struct Object {
 pub(super) enum Spec {
     Project(ProjectSpec),
     Network(NetworkSpec),
+    SecurityGroup(SecurityGroupSpec),
     Rule(RuleSpec),
     Volume(Box<VolumeSpec>),
     Vm(Box<VmSpec>),
@@ -65,6 +67,13 @@ pub(super) struct NetworkSpec {
     pub(super) bridge: Option<String>,
     pub(super) nat: Option<bool>,
     pub(super) subnet: Option<String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct SecurityGroupSpec {
+    pub(super) guests: Option<LabelMap>,
+    /// In the form that the API returns.
+    pub(super) rules: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -124,9 +133,10 @@ pub(super) struct DiskSpec {
 }
 
 impl Kind {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::Project,
         Self::Network,
+        Self::SecurityGroup,
         Self::Rule,
         Self::Volume,
         Self::Vm,
@@ -137,6 +147,7 @@ impl Kind {
         match self {
             Self::Project => "project",
             Self::Network => "network",
+            Self::SecurityGroup => "security-group",
             Self::Rule => "rule",
             Self::Volume => "volume",
             Self::Vm => "vm",
@@ -144,13 +155,14 @@ impl Kind {
     }
 
     pub(super) const fn is_in_project(self) -> bool {
-        matches!(self, Self::Volume | Self::Vm)
+        matches!(self, Self::SecurityGroup | Self::Volume | Self::Vm)
     }
 
     const fn record(self) -> Record {
         match self {
             Self::Project => schema::PROJECT,
             Self::Network => schema::NETWORK,
+            Self::SecurityGroup => schema::SECURITY_GROUP,
             Self::Rule => schema::RULE,
             Self::Volume => schema::VOLUME,
             Self::Vm => schema::VM,
@@ -165,9 +177,13 @@ impl Kind {
         };
         if let Some(named) = object.field("kind") {
             let name = named.text().unwrap_or_default().to_ascii_lowercase();
-            // The API's own word for a VM.
-            let is_named =
-                |kind: &Self| kind.name() == name || (*kind == Self::Vm && name == "guest");
+            let meant = match name.as_str() {
+                // The API's own word for a VM.
+                "guest" => "vm",
+                "securitygroup" => "security-group",
+                other => other,
+            };
+            let is_named = |kind: &Self| kind.name() == meant;
             let unknown =
                 || Mistake::new(named.line, format!("cannot apply the kind {name:?}"), KINDS);
             return Self::ALL.into_iter().find(is_named).ok_or_else(unknown);
@@ -195,6 +211,7 @@ impl Object {
     pub(super) fn title(&self) -> String {
         match self.kind {
             Kind::Vm => format!("VM {}", self.name),
+            Kind::SecurityGroup => format!("security group {}", self.name),
             kind => format!("{} {}", kind.name(), self.name),
         }
     }
@@ -301,6 +318,7 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
     let spec = match kind {
         Kind::Project => serde_json::from_value(json).map(Spec::Project),
         Kind::Network => serde_json::from_value(json).map(Spec::Network),
+        Kind::SecurityGroup => serde_json::from_value(json).map(Spec::SecurityGroup),
         Kind::Rule => serde_json::from_value(json).map(Spec::Rule),
         Kind::Volume => serde_json::from_value(json).map(Spec::Volume),
         Kind::Vm => serde_json::from_value(json).map(Spec::Vm),

@@ -47,10 +47,10 @@ Examples:
   godwit apply -f networks.yaml web.yaml
   godwit vm show web -o yaml > web.yaml";
 
-/// Create and change VMs, volumes, networks, placement rules and projects from YAML or JSON files
+/// Create and change VMs, volumes, networks, security groups, placement rules and projects from YAML or JSON files
 ///
 /// Only differences are applied: a new size is a hot plug, and a new node is a migration. Omitted fields are left alone, and
-/// nothing is deleted or detached. If the command is interrupted, run it again.
+/// no object is deleted or detached. If the command is interrupted, run it again.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Apply {

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, HashMap};
 
 use godwit_network::{BRIDGE, Range};
-use godwit_proto::api::{CreateNetwork, CreateProject, CreateRule, Named};
+use godwit_proto::api::{
+    CreateNetwork, CreateProject, CreateRule, CreateSecurityGroup, Named, SetSecurityGroup,
+};
 use godwit_proto::cluster::{Quota, project_name};
 use godwit_proto::codes::CodedError;
 
 use super::change::{Change, Step};
 use super::current::Current;
-use super::manifest::{Kind, NetworkSpec, Object, ProjectSpec, RuleSpec, Spec};
+use super::manifest::{Kind, NetworkSpec, Object, ProjectSpec, RuleSpec, SecurityGroupSpec, Spec};
 use super::{plan_vm, plan_volume};
 
 /// What exists, and what the files describe.
@@ -32,6 +34,7 @@ pub(super) fn plan<'a>(
         changes.push(match &object.spec {
             Spec::Project(spec) => (0, project(current, object, spec)?),
             Spec::Network(spec) => (0, network(current, object, spec)?),
+            Spec::SecurityGroup(spec) => (0, security_group(current, object, spec)?),
             Spec::Rule(spec) => (0, rule(current, object, spec)?),
             Spec::Volume(_) => continue,
             Spec::Vm(spec) => (
@@ -190,6 +193,36 @@ fn network<'a>(
         subnet: spec.subnet.clone(),
     };
     Ok(Change::creation(object, Step::CreateNetwork(request)))
+}
+
+/// The list of rules is replaced, because a file could otherwise never revoke one.
+fn security_group<'a>(
+    current: &Current,
+    object: &'a Object,
+    spec: &SecurityGroupSpec,
+) -> Result<Change<'a>, CodedError> {
+    // `null` empties a field.
+    let is_given = |field: &str| object.fields.contains_key(field);
+    let guests = is_given("guests").then(|| spec.guests.clone().unwrap_or_default());
+    let rules = is_given("rules").then(|| spec.rules.clone().unwrap_or_default());
+    let Some(existing) = current.security_groups.existing(object)? else {
+        let request = CreateSecurityGroup {
+            name: object.name.clone(),
+            guests: guests.unwrap_or_default(),
+            rules: rules.unwrap_or_default(),
+        };
+        return Ok(Change::creation(object, Step::CreateSecurityGroup(request)));
+    };
+    let mut change = Change::update(object, &existing.id);
+    let request = SetSecurityGroup {
+        guests: change.compare("guests", guests, &existing.guests),
+        rules: change.compare("rules", rules, &existing.rules),
+        revision: None,
+    };
+    if request != SetSecurityGroup::default() {
+        change.steps.push(Step::SetSecurityGroup(request));
+    }
+    Ok(change)
 }
 
 fn rule<'a>(

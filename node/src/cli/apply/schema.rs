@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use godwit_proto::cluster::limits::{MAX_GUEST_VCPUS, MAX_LABEL_BYTES};
+use godwit_proto::cluster::{InboundRule, TrafficSource};
 use godwit_system::size::Size;
 use serde_json::{Map, Value};
 
@@ -28,6 +29,8 @@ enum Shape {
     Size,
     /// A name, an ID, or `{id, name}`.
     Reference,
+    /// A rule of a security group.
+    Inbound,
     Word(&'static [&'static str]),
     /// A map of labels with such values.
     Labels(&'static Shape),
@@ -83,6 +86,16 @@ pub(super) const NETWORK: Record = Record {
     ],
     ignored: &["nodes"],
 };
+
+pub(super) const SECURITY_GROUP: Record = record(
+    &["name"],
+    &[
+        ("name", Text),
+        // Removable, so that a `rules:` whose last item was deleted does not silently keep that rule.
+        ("guests", Removable(&Labels(&Text))),
+        ("rules", Removable(&List(&Shape::Inbound))),
+    ],
+);
 
 pub(super) const RULE: Record = record(
     &["name"],
@@ -178,6 +191,7 @@ pub(super) const VM: Record = Record {
         "pause_requested",
         "rebooting",
         "backup",
+        "security_groups",
     ],
 };
 
@@ -366,6 +380,23 @@ impl Shape {
                 Some(Ok(size)) => Ok(size.0.into()),
                 _ => Err(wrong("bytes, or a size such as 512M, 2G or 2Gi")),
             },
+            (Self::Inbound, _) => {
+                let text = node
+                    .text()
+                    .ok_or_else(|| wrong("text, such as tcp:22,from=nodes"))?;
+                let rule = text.parse::<InboundRule>().map_err(|error| {
+                    let message = format!("invalid value for {path}: {}", error.cause);
+                    Mistake::new(line, message, error.fix)
+                })?;
+                if let TrafficSource::Guests(labels) = &rule.source
+                    && !labels
+                        .iter()
+                        .all(|(key, value)| !key.is_empty() && is_label(key) && is_label(value))
+                {
+                    return Err(wrong("labels of A-Z, a-z, 0-9 and -_./ after from="));
+                }
+                Ok(rule.to_string().into())
+            }
             (Word(words), _) => {
                 let word = node.text().filter(|text| words.contains(text));
                 word.map(Value::from)

@@ -2,7 +2,7 @@
 
 use godwit_proto::api::{
     CreateGuest, Failover, Guest, Hardware, Named, Network, NewDisk, NewNetworkCard, Pool, Project,
-    Rule, SetSize, Volume,
+    Rule, SecurityGroup, SetSecurityGroup, SetSize, Volume,
 };
 use godwit_proto::cluster::Quota;
 use serde::de::DeserializeOwned;
@@ -43,7 +43,7 @@ fn web() -> Guest {
         "failed_on": [], "observed": TIME, "node": named("a"), "epoch": 1, "failover": {"restart": {"priority": 3}},
         "vcpus": 2, "memory_bytes": 1 << 30, "huge_pages": "transparent", "cpu": "cluster", "boot": {"cmdline": "a=1 b"},
         "disks": [disk], "networks": [nic], "queues": 2, "rng": true, "hardware": hardware, "node_selector": {},
-        "tuning": {"cpu_weight": 50},
+        "tuning": {"cpu_weight": 50}, "security_groups": ["ssh"],
     });
     document("web", fields)
 }
@@ -79,9 +79,14 @@ fn cluster_with(vm: Guest) -> Current {
         json!({"kind": "local", "path": "", "nodes": [named("a"), named("b")]}),
     );
     let nodes: Vec<Named> = serde_json::from_value(json!([named("a"), named("b")])).unwrap();
+    let group: SecurityGroup = document(
+        "ssh",
+        json!({"guests": {}, "rules": ["tcp:22,from=nodes", "icmp"]}),
+    );
     Current {
         projects: Index::new(vec![project], |one| [&one.id, &one.name]),
         networks: Index::new(vec![network], |one| [&one.id, &one.name]),
+        security_groups: Index::new(vec![group], |one| [&one.id, &one.name]),
         rules: Index::new(vec![document::<Rule>("apart", rule)], |one| {
             [&one.id, &one.name]
         }),
@@ -142,6 +147,7 @@ fn exported_objects_and_lists_change_nothing() {
             json!(current.vms.items()),
             json!(current.volumes.items()),
             json!(current.networks.items()),
+            json!(current.security_groups.items()),
             json!(current.rules.items()),
             json!(current.projects.items()),
         ] {
@@ -484,6 +490,44 @@ fn names_are_in_the_callers_project_and_volumes_in_that_of_their_vm() {
     }
     let error = planned(&current, b"{name: default/db, vcpus: 1}", Some("red")).unwrap_err();
     assert!(error.contains("confined to project red"), "{error}");
+}
+
+#[test]
+fn the_rules_of_a_security_group_are_compared_by_meaning_and_replaced() {
+    let same = "kind: SecurityGroup\nname: ssh\nrules:\n- TCP:22, from=nodes\n- icmp,from=any";
+    assert!(steps(web(), same).is_empty());
+    let fewer = SetSecurityGroup {
+        rules: Some(vec!["icmp".into()]),
+        ..SetSecurityGroup::default()
+    };
+    assert_eq!(
+        steps(web(), "name: ssh\nrules: [icmp]"),
+        [Step::SetSecurityGroup(fewer)]
+    );
+    let none = steps(web(), "name: ssh\nrules: null");
+    assert_eq!(none, steps(web(), "name: ssh\nrules: []"));
+    assert_eq!(none.len(), 1);
+    assert_rejected(&[("name: ssh\nrules:\n", "2: invalid value for rules")]);
+    // A new VM must not start without its filter.
+    let both = steps(web(), "- {name: db, vcpus: 1}\n- {name: db, rules: []}");
+    assert!(matches!(
+        both[..],
+        [Step::CreateSecurityGroup(_), Step::CreateVm(_)]
+    ));
+    assert_rejected(&[
+        (
+            "name: a\nrules:\n- icmp\n- tcp:0",
+            "4: invalid value for rules[1]: the port",
+        ),
+        (
+            "name: a\nrules: [icmp,from=nodes]",
+            "2: invalid value for rules[1]",
+        ),
+        (
+            "name: a\nrules:\n- any,from=a=b c",
+            "3: invalid value for rules[0]",
+        ),
+    ]);
 }
 
 #[test]

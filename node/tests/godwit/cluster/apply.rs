@@ -106,6 +106,46 @@ fn versions(cluster: &Cluster) -> Vec<Value> {
 }
 
 #[test]
+fn a_security_group_is_managed_by_commands_and_by_its_export() {
+    let cluster = cluster(1);
+    let run = |command: &str| printed(&cluster, command, "");
+    let rules = || cluster.run(0, "security-group show red/web")["rules"].clone();
+    let vm = "{kind: vm, name: red/one, memory: 64M, intent: stopped, labels: {role: web}}";
+    apply(&cluster, &format!("- {{kind: project, name: red}}\n- {vm}"));
+    run(
+        "security-group create web --project red --guests role=web --allow tcp:22,from=nodes --allow icmp",
+    );
+    assert!(run("vm show red/one").contains("red/web"));
+    assert!(run("security-group list").contains("role=web"));
+    assert!(run("security-group show red/web").contains("tcp:22,from=nodes"));
+    let exported = run("security-group list -o yaml");
+    assert!(apply(&cluster, &exported).is_empty());
+
+    run("security-group set red/web --guests role=db --remove icmp --allow udp:53,from=10.0.0.0/8");
+    assert_eq!(
+        rules(),
+        json!(["tcp:22,from=nodes", "udp:53,from=10.0.0.0/8"])
+    );
+    assert!(!run("vm show red/one").contains("red/web"));
+    cluster.fails(
+        0,
+        "security-group set red/web --remove icmp",
+        "has no rule icmp",
+    );
+    cluster.fails(
+        0,
+        "security-group set red/web --allow tcp:90-80",
+        "write 80-90",
+    );
+    assert_eq!(apply(&cluster, &exported), ["update red/web"]);
+    assert_eq!(rules(), json!(["tcp:22,from=nodes", "icmp"]));
+
+    run("security-group delete red/web");
+    assert_eq!(apply(&cluster, &exported), ["create red/web"]);
+    assert!(run("vm show red/one").contains("red/web"));
+}
+
+#[test]
 fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
     let cluster = cluster(2);
     let file = format!("{FIRST_HALF}{SECOND_HALF}");
