@@ -176,7 +176,7 @@ pub struct Bench {
     pub only: String,
     /// The program under measurement; this one where there are no guests.
     pub godwit: PathBuf,
-    /// An earlier version's `godwit`, for the part `overhead` of `hot-plug`.
+    /// An earlier version's `godwit`, for the parts `overhead` of `hot-plug` and `authorization` of `control`.
     pub baseline: Option<PathBuf>,
     /// QEMU, if it can be had.
     pub peer: Option<Peer>,

@@ -10,7 +10,7 @@ usage: bench SUBJECT [--quick] [--json] [--only PART] [--baseline BINARY]
   --quick     run fewer repetitions; finishes in minutes
   --json      print the results as one JSON document
   --only      run only the parts whose name contains PART
-  --baseline  an earlier version's godwit, for the part `overhead` of `hot-plug`";
+  --baseline  an earlier version's godwit, for `overhead` of `hot-plug` and `authorization` of `control`";
 
 /// How it is used, with the subjects and their parts.
 fn usage() -> String {

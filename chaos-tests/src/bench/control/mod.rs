@@ -7,6 +7,8 @@
 //! all the time, and asked in turn.
 
 mod agents;
+mod apply;
+mod authorization;
 mod busy_disk;
 mod commits;
 mod daemon;
@@ -33,13 +35,15 @@ pub use voter::run as run_voter;
 type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
 
 /// The parts, by name.
-const PARTS: [Part; 10] = [
+const PARTS: [Part; 12] = [
     ("commits", commits::measure),
     ("takeover", takeover::measure),
     ("busy-disk", busy_disk::measure),
     ("placement", placement::decisions),
     ("state", placement::state),
     ("daemon", daemon::measure),
+    ("authorization", authorization::measure),
+    ("apply", apply::measure),
     ("wakeups", idle::measure),
     ("agents", agents::measure),
     ("failover", failover::measure),

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use godwit_client::{Client, Endpoint};
 use godwit_lab::{Lab, Options};
+use godwit_proto::cluster::FeatureLevel;
 use rustix::process::Pid;
 use serde_json::Value;
 
@@ -178,4 +179,12 @@ impl Nodes {
             thread::sleep(POLL);
         }
     }
+}
+
+/// Waits until a new cluster has the feature level of identities and hot plug.
+pub(super) fn until_current_level(lab: &Lab) -> Result<(), BenchError> {
+    Ok(lab.until("the feature level is raised", |lab| {
+        let level = lab.api(0).cluster_status().wait()?.feature_level;
+        Ok((level >= Some(FeatureLevel::COMMITTED.0)).then_some(()))
+    })?)
 }

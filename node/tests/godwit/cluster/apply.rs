@@ -4,7 +4,6 @@ use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output, Stdio};
-use std::time::Instant;
 
 use serde_json::{Value, json};
 
@@ -265,38 +264,4 @@ fn ansible_reads_the_inventory_of_running_vms() {
     // Some versions of Ansible wrap text in an object.
     let user = &listed["_meta"]["hostvars"]["web"]["ansible_user"];
     assert!(user.to_string().contains("\"deploy\""), "{listed}");
-}
-
-#[test]
-#[ignore = "creates 1,000 VMs"]
-fn long_form_an_apply_of_a_thousand_unchanged_vms_writes_nothing() {
-    let cluster = cluster(1);
-    let vms = (0..1000).map(|n| {
-        format!("- {{name: vm-{n}, memory: 64M, intent: stopped, labels: {{number: {n}}}}}")
-    });
-    let file = vms.collect::<Vec<_>>().join("\n");
-    assert_eq!(apply(&cluster, &file).len(), 1000);
-    let revisions = || {
-        let list = cluster.run(0, "vm list");
-        let items = list["items"].as_array().unwrap().iter();
-        Vec::from_iter(items.map(|vm| vm["revision"].as_u64().unwrap()))
-    };
-    for (what, text) in [
-        ("written by hand", file),
-        ("exported", printed(&cluster, "vm list -o yaml", "")),
-    ] {
-        let (before, start) = (revisions(), Instant::now());
-        let summary = printed(&cluster, "apply -f -", &text);
-        let elapsed = start.elapsed();
-        let writes = before
-            .iter()
-            .zip(&revisions())
-            .filter(|(old, new)| old != new)
-            .count();
-        println!("apply of 1,000 unchanged VMs, {what}: {elapsed:.2?}, {writes} writes");
-        assert_eq!(
-            (summary.as_str(), writes),
-            ("0 created, 0 updated, 1000 unchanged\n", 0)
-        );
-    }
 }
