@@ -56,6 +56,11 @@ pub trait Cluster: Images + super::Backups {
     /// The state of this node in its cluster. Does not wait.
     fn status(&self) -> ClusterStatus;
 
+    /// [`ClusterStatus::quorum`] alone, which every request of an identity needs.
+    fn has_quorum(&self) -> bool {
+        self.status().quorum
+    }
+
     /// Begins to take this node out of the cluster, and returns when that has begun.
     fn leave(&self) -> BoxFuture<'_, Result<(), CodedError>>;
 

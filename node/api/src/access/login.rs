@@ -116,9 +116,7 @@ pub(super) async fn log_in(
     };
     let must_refresh = match find() {
         // A node that is cut off may have missed a revocation.
-        Ok(login) if matches!(login.basis, Basis::Identity { .. }) && !cluster.status().quorum => {
-            true
-        }
+        Ok(login) if matches!(login.basis, Basis::Identity { .. }) && !cluster.has_quorum() => true,
         Ok(login) => return Ok(login),
         Err(_) if !failures.count(&caller.name) => {
             let error =

@@ -142,7 +142,7 @@ impl Access {
                 expires,
             } => {
                 let mut saw_quorum = lock(&self.saw_quorum);
-                if self.cluster.status().quorum {
+                if self.cluster.has_quorum() {
                     *saw_quorum = Instant::now();
                 }
                 let current = look(&self.cluster, |state| {

@@ -92,7 +92,9 @@ impl AuditLog {
         ];
         let optional = record.project.iter_mut().chain(&mut record.object);
         for text in texts.into_iter().chain(optional) {
-            *text = text.replace(char::is_control, "\u{fffd}");
+            if text.contains(char::is_control) {
+                *text = text.replace(char::is_control, "\u{fffd}");
+            }
             text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
         }
         self.queue.push(record);

@@ -18,6 +18,8 @@ use super::{Series, TIMEOUT};
 const MAX_QUEUED: usize = 4096;
 /// How long a written record may wait to be synced.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
+/// How long the thread lets records gather after it has written some. Requests meanwhile need not wake it.
+const GATHER_TIME: Duration = Duration::from_millis(10);
 /// The least time between two warnings.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -110,13 +112,20 @@ fn run(messages: &Receiver<Message>, mut appenders: [Appender; 2], counters: &Co
         }
     };
     let mut sync_at: Option<Instant> = None;
+    let mut has_written = false;
     loop {
         if sync_at.take_if(|at| *at <= Instant::now()).is_some() {
             sync(&mut appenders);
         }
-        let message = match sync_at {
-            Some(at) => messages.recv_timeout(at.saturating_duration_since(Instant::now())),
-            None => messages.recv().map_err(RecvTimeoutError::from),
+        let message = match (messages.try_recv(), sync_at) {
+            (Ok(message), _) => Ok(message),
+            _ if has_written => {
+                has_written = false;
+                thread::sleep(GATHER_TIME);
+                continue;
+            }
+            (_, Some(at)) => messages.recv_timeout(at.saturating_duration_since(Instant::now())),
+            (_, None) => messages.recv().map_err(RecvTimeoutError::from),
         };
         match message {
             Ok(Message::Record(record)) => {
@@ -125,6 +134,7 @@ fn run(messages: &Receiver<Message>, mut appenders: [Appender; 2], counters: &Co
                     counters.fail(1, &error);
                 }
                 counters.queued[series].fetch_sub(1, Ordering::Relaxed);
+                has_written = true;
                 sync_at = sync_at.or_else(|| Some(Instant::now() + SYNC_DELAY));
             }
             Ok(Message::Flush(done)) => {

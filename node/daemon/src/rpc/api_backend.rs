@@ -98,6 +98,11 @@ impl Cluster for ApiBackend {
         }
     }
 
+    fn has_quorum(&self) -> bool {
+        let has_leader = self.0.replica.role().borrow().leader.is_some();
+        has_leader && self.0.log.sees_majority()
+    }
+
     fn leave(&self) -> BoxFuture<'_, Result<(), CodedError>> {
         Box::pin(self.0.leaving.leave())
     }
