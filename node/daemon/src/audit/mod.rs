@@ -31,18 +31,24 @@ const MAX_QUERIES: usize = 2;
 /// The longest text in a record. Even if JSON doubles all seven, the line fits [`segments::MAX_LINE_BYTES`].
 const MAX_TEXT_BYTES: usize = 512;
 
-/// Records that share their files and their part of the queue. Anyone who reaches the API can cause denied requests, so
-/// those must not displace the others.
+/// Records that share their files and their part of the queue. Denied and failed requests cost their sender nothing, so they
+/// must not displace changes.
 #[derive(Clone, Copy, Debug)]
 enum Series {
     Allowed,
     Denied,
+    Failed,
 }
 
 impl Series {
+    const COUNT: usize = 3;
+
     fn of(record: &AuditRecord) -> Self {
         match record.outcome {
+            // A request of several steps can fail after a change.
+            _ if record.revision.is_some() => Self::Allowed,
             AuditOutcome::Denied => Self::Denied,
+            AuditOutcome::Failed => Self::Failed,
             _ => Self::Allowed,
         }
     }
@@ -52,7 +58,7 @@ impl Series {
 pub(crate) struct AuditLog {
     node: String,
     /// By [`Series`].
-    files: [Segments; 2],
+    files: [Segments; Series::COUNT],
     queue: Queue,
     queries: Arc<Semaphore>,
 }
@@ -70,6 +76,7 @@ impl AuditLog {
         let files = [
             Segments::new(dir, "allowed", size_bytes, 16),
             Segments::new(dir, "denied", size_bytes, 2),
+            Segments::new(dir, "failed", size_bytes, 4),
         ];
         let queue = Queue::start(files.clone()).map_err(|error| failed("start", &error))?;
         Ok(Arc::new(Self {

@@ -68,11 +68,26 @@ async fn old_audit_files_are_deleted_and_denied_requests_evict_no_changes() {
 }
 
 #[tokio::test]
+async fn failed_requests_evict_no_changes_unless_they_have_made_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = AuditLog::with_segment_size(dir.path(), "a", 1).unwrap();
+    log.append(record(1, Succeeded));
+    log.append(AuditRecord {
+        revision: Some(7),
+        ..record(2, Failed)
+    });
+    for millis in 3..=20 {
+        log.append(record(millis, Failed));
+    }
+    assert_eq!(times(&log, "{}").await, [1, 2, 17, 18, 19, 20]);
+}
+
+#[tokio::test]
 async fn the_audit_log_continues_after_a_restart_with_a_torn_line() {
     let dir = tempfile::tempdir().unwrap();
     let log = AuditLog::open(dir.path(), "a").unwrap();
     log.append(record(1, Succeeded));
-    log.append(record(2, Failed));
+    log.append(record(2, Succeeded));
     log.sync().await;
     let path = dir.path().join("allowed-00000001.jsonl");
     let whole = fs::read(&path).unwrap();

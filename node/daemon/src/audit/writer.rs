@@ -39,7 +39,7 @@ enum Message {
 
 impl Queue {
     /// `files` are by [`Series`].
-    pub(super) fn start(files: [Segments; 2]) -> io::Result<Self> {
+    pub(super) fn start(files: [Segments; Series::COUNT]) -> io::Result<Self> {
         let (messages, received) = mpsc::channel();
         let counters = Arc::new(Counters::default());
         let shared = counters.clone();
@@ -85,7 +85,7 @@ impl Queue {
 #[derive(Default)]
 struct Counters {
     /// By [`Series`].
-    queued: [AtomicUsize; 2],
+    queued: [AtomicUsize; Series::COUNT],
     lost: AtomicU64,
     warned: Mutex<Option<Instant>>,
 }
@@ -103,8 +103,12 @@ impl Counters {
     }
 }
 
-fn run(messages: &Receiver<Message>, mut appenders: [Appender; 2], counters: &Counters) {
-    let sync = |appenders: &mut [Appender; 2]| {
+fn run(
+    messages: &Receiver<Message>,
+    mut appenders: [Appender; Series::COUNT],
+    counters: &Counters,
+) {
+    let sync = |appenders: &mut [Appender; Series::COUNT]| {
         for appender in appenders {
             if let Err(error) = appender.sync() {
                 counters.fail(0, &error);
