@@ -180,6 +180,7 @@ async fn confine(access: &mut Access, named: Option<String>) -> Result<(), Coded
 
 fn check(access: &Access, need: Need) -> Result<(), CodedError> {
     match need {
+        Need::Login => Ok(()),
         Need::Cluster(role) => access.require("this request", role, None),
         Need::Project(role)
             if access.project.is_none() && access.grants.iter().any(|grant| grant.role >= role) =>

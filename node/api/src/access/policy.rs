@@ -4,7 +4,7 @@ use axum::http::Method;
 use godwit_proto::cluster::AccessRole::{self, Admin, Operator, Viewer};
 use godwit_proto::codes::ErrorCode;
 
-use self::Need::{Cluster, Project};
+use self::Need::{Cluster, Login, Project};
 
 /// A role, and where it is needed.
 #[derive(Clone, Copy, Debug)]
@@ -12,12 +12,16 @@ pub(super) enum Need {
     /// In the project of each object that the request names.
     Project(AccessRole),
     Cluster(AccessRole),
+    /// No role, only a valid credential.
+    Login,
 }
 
 impl Need {
     pub(super) const fn role(self) -> AccessRole {
         match self {
             Project(role) | Cluster(role) => role,
+            // Such a route names no object.
+            Login => Admin,
         }
     }
 }
@@ -34,12 +38,12 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
         method.as_str()
     };
     match (method, route) {
+        ("GET", "/v1/whoami") => Login,
         (
             "GET",
             "/healthz"
             | "/readyz"
             | "/v1/openapi.json"
-            | "/v1/whoami"
             | "/v1/cluster"
             | "/v1/cluster/settings"
             | "/v1/events"

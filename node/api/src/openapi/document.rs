@@ -84,10 +84,22 @@ impl Operation {
         request.errors.add(401, ErrorCode::Unauthenticated);
         request.errors.add(403, ErrorCode::Denied);
         request.errors.add(429, ErrorCode::Busy);
+        // Any request can name a project that does not exist, or have an identity that cannot be checked without a quorum.
+        request.errors.add(404, ErrorCode::NotFound);
+        request.errors.add(503, ErrorCode::NoQuorum);
         if matches!(self.method, "post" | "put") {
             request.errors.add(403, ErrorCode::QuotaExceeded);
         }
-        responses.extend(failures(&request.errors, failure));
+        for (status, answer) in failures(&request.errors, failure) {
+            match responses.get_mut(&status) {
+                // The route has a document of its own for this status.
+                Some(own) => {
+                    let schema = &mut own["content"]["application/json"]["schema"];
+                    *schema = json!({"anyOf": [schema.clone(), failure]});
+                }
+                None => drop(responses.insert(status, answer)),
+            }
+        }
         let mut operation = json!({
             "operationId": about.id,
             "tags": [tag(&self.path)],

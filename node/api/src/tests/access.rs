@@ -17,7 +17,7 @@ const OPERATIONS: &str = r#"
 any     viewer   GET    /healthz
 any     viewer   GET    /readyz
 any     viewer   GET    /v1/openapi.json
-any     viewer   GET    /v1/whoami
+nowhere viewer   GET    /v1/whoami
 any     viewer   GET    /v1/cluster
 any     viewer   GET    /v1/cluster/settings
 any     viewer   GET    /v1/events
@@ -197,10 +197,11 @@ impl Row {
     }
 
     fn allows(&self, roles: Roles) -> bool {
-        roles.iter().any(|(role, project)| {
-            *role >= self.role
-                && project.is_none_or(|project| self.scope == "any" || self.scope == project)
-        })
+        self.scope == "nowhere"
+            || roles.iter().any(|(role, project)| {
+                *role >= self.role
+                    && project.is_none_or(|project| self.scope == "any" || self.scope == project)
+            })
     }
 
     fn request(&self, token: &str) -> Request {

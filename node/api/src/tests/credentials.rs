@@ -105,7 +105,9 @@ async fn a_node_without_a_quorum_accepts_no_identity() {
     let world = World::new();
     let admin = world.with_token(&world.token("ci", json!([{"role": "admin"}])).await);
     world.fake.quorum.store(false, Ordering::SeqCst);
-    admin.get("/v1/guests?stale=true").await.refused(503, 71);
+    for path in ["/v1/guests?stale=true", "/v1/whoami", "/readyz"] {
+        admin.get(path).await.refused(503, 71);
+    }
     world.get("/v1/guests?stale=true").await.ok();
 }
 

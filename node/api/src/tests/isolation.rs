@@ -252,6 +252,7 @@ async fn a_name_is_in_the_project_of_the_request_unless_it_names_one() {
     blue.get("/v1/guests/red%2Fweb").await.refused(400, 65);
     let green = world.with_header(PROJECT, "green");
     green.get("/v1/guests").await.refused(404, 60);
+    green.get("/healthz").await.refused(404, 60);
     let request = json!({"name": "green/web", "start": false});
     world.post("/v1/guests", request).await.refused(404, 60);
 }

@@ -31,6 +31,9 @@ impl Roles {
 
 /// Roles for people. One for the cluster says so, because it is the most powerful.
 pub(super) fn describe(grants: &[Grant]) -> String {
+    if grants.is_empty() {
+        return "none".into();
+    }
     let texts = grants.iter().map(|grant| match &grant.project {
         Some(project) => format!("{}:{project}", grant.role.name()),
         None => format!("{} (cluster)", grant.role.name()),
