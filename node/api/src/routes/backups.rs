@@ -6,7 +6,7 @@ use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
 use godwit_control_plane::state::NO_BACKUP_LABEL;
 use godwit_proto::api::{
-    BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
+    Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
     RestoreBackup, VerifyBackups, VmDefinition,
 };
 use godwit_proto::cluster::{
@@ -102,18 +102,18 @@ async fn list(
         .cluster
         .list_backups(open(&api, &time, &name).await?)
         .await?;
-    api.look(|state| {
-        list.items.retain(|backup| {
-            let project = project_name::project(&backup.vm);
-            // An older backup is of an earlier project with the same name.
-            let is_older = state
-                .object_named::<Project>(project)
-                .is_some_and(|found| backup.time.0 < found.meta.created);
-            api.access.sees_project(project) && !(is_older && api.access.is_member())
-        });
-    });
+    api.look(|state| list.items.retain(|backup| is_visible(state, backup)));
     list.damaged.retain(|_| !api.access.is_member());
     Ok(json(StatusCode::OK, &list))
+}
+
+fn is_visible(state: &Scoped<'_>, backup: &Backup) -> bool {
+    let project = project_name::project(&backup.vm);
+    // An older backup is of an earlier project with the same name.
+    let is_older = state
+        .object_named::<Project>(project)
+        .is_some_and(|found| backup.time.0 < found.meta.created);
+    state.access.sees_project(project) && !(is_older && state.access.is_member())
 }
 
 async fn forget(
@@ -142,10 +142,13 @@ async fn verify(
     Json(request): Json<VerifyBackups>,
 ) -> Result<Response, ApiError> {
     request.backup.as_deref().map(parse).transpose()?;
+    // The VM need not exist any more.
+    let vm = request.vm.as_deref().map(|vm| api.access.new_name(vm));
+    let vm = vm.transpose()?;
     queue(&api, &requester.request(&request), |state| {
         Ok(Task::Verify {
             target: state.resolve::<BackupTarget>(&name)?.id,
-            vm: request.vm.clone(),
+            vm: vm.clone(),
             backup: request.backup.clone(),
         })
     })
@@ -171,7 +174,14 @@ async fn prune(
 async fn own_backup(api: &Api, target: TargetId, backup: Id) -> Result<VmDefinition, CodedError> {
     let definition = api.cluster.describe_backup(target, backup).await?;
     let project = project_name::project(&definition.guest.name);
-    if !api.access.sees_project(project) {
+    let mut is_seen = api.access.sees_project(project);
+    if is_seen && api.access.is_member() {
+        // Only the list has the time of a backup.
+        let (list, id) = (api.cluster.list_backups(target).await?, backup.to_string());
+        let listed = list.items.iter().find(|listed| listed.id == id);
+        is_seen = listed.is_some_and(|listed| api.look(|state| is_visible(state, listed)));
+    }
+    if !is_seen {
         return Err(CodedError::new(NotFound, "backup not found"));
     }
     api.access.enter(project)?;

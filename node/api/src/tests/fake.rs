@@ -82,8 +82,8 @@ pub(super) struct Fake {
     pub(super) authority: Mutex<[u8; 32]>,
     /// The audit log.
     pub(super) audited: Mutex<Vec<AuditRecord>>,
-    /// The backups in every target, by ID.
-    pub(super) backups: Mutex<BTreeMap<String, godwit_proto::api::VmDefinition>>,
+    /// The backups in every target with their times, by ID.
+    pub(super) backups: Mutex<BTreeMap<String, (Timestamp, godwit_proto::api::VmDefinition)>>,
 }
 
 /// Time limits that a test can wait for.

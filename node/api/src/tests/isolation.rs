@@ -1,8 +1,9 @@
 //! What the members of one project learn about the others.
 
 use godwit_proto::api::PROJECT;
-use godwit_proto::cluster::{BackupCommand, Command};
+use godwit_proto::cluster::{BackupCommand, Command, Job, Task};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::Timestamp;
 use serde_json::{Value, json};
 
 use super::World;
@@ -201,6 +202,42 @@ async fn a_member_uses_only_the_backups_of_its_project() {
     let path = "/v1/backup-targets/offsite/forget";
     admin.post(path, json!({"backup": backup_id(1)})).await.ok();
     assert_eq!(world.fake.backups.lock().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn a_member_cannot_use_a_backup_that_is_older_than_its_project() {
+    let world = World::with_teams().await;
+    let admin = world.member("admin").await;
+    for (time, _) in world.fake.backups.lock().unwrap().values_mut() {
+        *time = Timestamp::from_millis(0);
+    }
+    let request = json!({"backup": backup_id(1)});
+    let path = |action: &str| format!("/v1/backup-targets/offsite/{action}");
+    assert_eq!(admin.get(&path("backups")).await.ok()["items"], json!([]));
+    for action in ["restore", "boot-test", "forget"] {
+        let response = admin.post(&path(action), request.clone()).await;
+        response.refused(404, 60);
+    }
+    let confined = world.with_header(PROJECT, "red");
+    confined.post(&path("forget"), request).await.ok();
+}
+
+#[tokio::test]
+async fn a_verification_names_its_vm_in_the_project_of_the_request() {
+    let world = World::with_teams().await;
+    let red = world.with_header(PROJECT, "red");
+    let path = "/v1/backup-targets/offsite/verify";
+    for (caller, written, stored) in [(&red, "db", "red/db"), (&world, "default/db", "db")] {
+        let queued = caller.post(path, json!({"vm": written})).await.ok();
+        let id = queued["id"].as_str().unwrap().parse().unwrap();
+        let task = world.fake.state().object::<Job>(id).unwrap().task.clone();
+        let Task::Verify { vm, .. } = task else {
+            panic!("{task:?}")
+        };
+        assert_eq!(vm.as_deref(), Some(stored));
+    }
+    let other = red.post(path, json!({"vm": "blue/db"})).await;
+    other.refused(400, 65);
 }
 
 #[tokio::test]

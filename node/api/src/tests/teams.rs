@@ -80,7 +80,7 @@ impl World {
         let guest = state.guest_named(&db).unwrap();
         let definition = crate::definition(&state, guest, &guest.template);
         let mut backups = self.fake.backups.lock().unwrap();
-        backups.insert(backup_id(number), definition);
+        backups.insert(backup_id(number), (state.now(), definition));
     }
 
     /// Completes a job that copies one volume, as a node would.

@@ -263,7 +263,7 @@ impl Verify {
         let call = session.client.verify_backups(
             &target,
             &VerifyBackups {
-                vm: stored.clone(),
+                vm: self.vm.clone(),
                 backup: only.map(|backup| backup.id.clone()),
             },
         );

@@ -30,13 +30,12 @@ impl Backups for Fake {
     }
 
     fn list_backups(&self, _: TargetId) -> BoxFuture<'_, Result<api::BackupList, CodedError>> {
-        let now = self.state().now();
         let mut list = api::BackupList::default();
-        for (id, definition) in self.backups.lock().unwrap().iter() {
+        for (id, (time, definition)) in self.backups.lock().unwrap().iter() {
             list.items.push(api::Backup {
                 id: id.clone(),
                 vm: definition.guest.name.clone(),
-                time: now.into(),
+                time: (*time).into(),
                 consistency: None,
                 size_bytes: 0,
                 data_bytes: 0,
@@ -52,7 +51,7 @@ impl Backups for Fake {
         id: Id,
     ) -> BoxFuture<'_, Result<api::VmDefinition, CodedError>> {
         let found = self.backups.lock().unwrap().get(&id.to_string()).cloned();
-        Box::pin(async { found.ok_or_else(missing) })
+        Box::pin(async { Ok(found.ok_or_else(missing)?.1) })
     }
 
     fn delete_backup(&self, _: TargetId, id: Id) -> BoxFuture<'_, Result<(), CodedError>> {
