@@ -138,11 +138,13 @@ pub(crate) async fn admit(
             ..begun
         });
     }
-    let hidden = |error: &&CodedError| access.is_member() && !policy::may_explain(error.code());
-    if let Some(error) = response.extensions().get::<CodedError>().filter(hidden) {
-        tracing::info!(actor = login.name, %error, "a request of a project member failed");
-        response =
-            ApiError::with_status(response.status(), redact::error(error.clone())).into_response();
+    let error = response.extensions().get::<CodedError>();
+    if let Some(error) = error.filter(|_| access.is_member()) {
+        let shown = redact::error(error.clone());
+        if shown != *error {
+            tracing::info!(actor = login.name, %error, "a request of a project member failed");
+            response = ApiError::with_status(response.status(), shown).into_response();
+        }
     }
     response
 }

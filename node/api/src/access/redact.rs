@@ -2,7 +2,8 @@
 //! the VMs of other projects, which members of a project must not learn.
 
 use godwit_proto::api::{
-    Event, EventName, Failover, Failure, Guest, GuestUsage, Job, Migration, Replication, Volume,
+    Event, EventName, Failover, Failure, Guest, GuestUsage, Job, Migration, PendingChange,
+    PendingStatus, Replication, Volume,
 };
 use godwit_proto::codes::CodedError;
 
@@ -25,9 +26,15 @@ impl Access {
     }
 }
 
-/// The error by its code alone, unless it is [safe](policy::may_explain).
-pub(super) fn error(error: CodedError) -> CodedError {
+/// The error by its code alone, unless it is [safe](policy::may_explain). Nodes use those codes too, and may add a path.
+pub(super) fn error(mut error: CodedError) -> CodedError {
     if policy::may_explain(error.code()) {
+        hide_paths(&mut error.message);
+        error
+            .causes
+            .iter_mut()
+            .chain(&mut error.fix)
+            .for_each(hide_paths);
         return error;
     }
     let (first, rest) = error.code().meaning().split_at(1);
@@ -36,6 +43,30 @@ pub(super) fn error(error: CodedError) -> CodedError {
 
 fn hide(text: &mut Option<String>) {
     *text = text.as_ref().map(|_| HIDDEN.into());
+}
+
+/// Replaces the absolute paths in a text, except those of the API. A path ends at its closing quote, or else with its word.
+fn hide_paths(text: &mut String) {
+    let (mut shown, mut rest) = (String::new(), text.as_str());
+    while let Some(start) = rest.find('/') {
+        let (before, path) = rest.split_at(start);
+        shown += before;
+        let length = match shown.chars().next_back() {
+            _ if path.starts_with("/v1/") => None,
+            Some(quote @ ('"' | '\'' | '`')) => Some(path.find(quote).unwrap_or(path.len())),
+            None | Some(' ' | '\n' | '(' | '[' | '=') => {
+                let word = path.split(char::is_whitespace).next().unwrap_or(path);
+                Some(word.trim_end_matches([':', ',', ';', '.', ')', ']']).len())
+            }
+            // As in `red/web`.
+            Some(_) => None,
+        };
+        let length = length.filter(|length| *length > 1);
+        shown += if length.is_some() { "(path)" } else { "/" };
+        rest = &path[length.unwrap_or(1)..];
+    }
+    shown += rest;
+    *text = shown;
 }
 
 impl<T: Redact> Redact for Option<T> {
@@ -50,9 +81,19 @@ impl Redact for Failure {
     }
 }
 
+impl Redact for PendingChange {
+    fn redact(&mut self) {
+        match self.status {
+            PendingStatus::Failed => self.reason = HIDDEN.into(),
+            _ => hide_paths(&mut self.reason),
+        }
+    }
+}
+
 impl Redact for Guest {
     fn redact(&mut self) {
         self.failure.redact();
+        self.pending.redact();
         self.disks
             .iter_mut()
             .for_each(|disk| disk.replication.redact());
@@ -120,4 +161,28 @@ impl Redact for Event {
 
 fn cut_cause(text: &mut String) {
     text.truncate(text.find(": ").unwrap_or(text.len()));
+    hide_paths(text);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_hidden_and_names_in_projects_are_not() {
+        let kept = "red/web exceeds 5 MB/s, 1 / 2; see https://example.com/a and GET /v1/jobs";
+        for (text, expected) in [
+            ("/pools/é is full", "(path) is full"),
+            (
+                "cannot open /a/b: gone (/c), file=/d.",
+                "cannot open (path): gone ((path)), file=(path).",
+            ),
+            ("lock \"/my pool/x\" or '/y", "lock \"(path)\" or '(path)"),
+            (kept, kept),
+        ] {
+            let mut text = text.to_owned();
+            hide_paths(&mut text);
+            assert_eq!(text, expected);
+        }
+    }
 }

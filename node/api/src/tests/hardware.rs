@@ -265,6 +265,22 @@ async fn a_running_vm_has_a_new_device_at_once_and_an_old_one_until_its_node_rep
 }
 
 #[tokio::test]
+async fn a_member_is_not_told_why_a_node_could_not_change_a_vm() {
+    let world = World::with_web(true).await;
+    let roles = json!([{"role": "viewer", "project": "default"}]);
+    let member = world.with_token(&world.token("member", roles).await);
+    world
+        .changed("POST remove-device", json!({"id": "net0"}))
+        .await;
+    let failed = ChangeStatus::Failed("cannot close /dev/net/tun".into());
+    let full = world.applied(Some(failed)).await;
+    assert!(full["pending"].to_string().contains("/dev/net"), "{full}");
+    let shown = member.get("/v1/guests/web").await.ok();
+    assert_eq!(shown["pending"]["status"], "failed");
+    assert!(!shown.to_string().contains("cannot close"), "{shown}");
+}
+
+#[tokio::test]
 async fn changes_that_need_a_restart_add_up_and_can_be_canceled() {
     let world = World::with_web(true).await;
     world

@@ -169,23 +169,29 @@ async fn a_member_is_not_told_why_a_vm_does_not_fit() {
 
 #[tokio::test]
 async fn a_member_sees_only_the_code_of_a_failure_that_a_node_reports() {
-    let world = World::with_teams().await;
-    let viewer = world.member("viewer").await;
-    let path = "/v1/jobs/red%2Fsnapshot-db";
-    let job = world.get(path).await.ok();
-    let fail = BackupCommand::FailJob {
-        job: job["id"].as_str().unwrap().parse().unwrap(),
-        attempt: 0,
-        error: Box::new(CodedError::new(ErrorCode::Disk, "cannot open /pools/x")),
-        is_transient: false,
-    };
-    world.fake.apply(Command::Backup(fail)).unwrap();
-    for path in [path, "/v1/events"] {
-        let full = world.get(path).await.ok().to_string();
-        assert!(full.contains("/pools/x"), "{full}");
-        assert_reveals_nothing(&viewer.get(path).await.ok(), &[]);
+    // The second code is one whose text members get, without paths.
+    for (code, has_text) in [(ErrorCode::Disk, false), (ErrorCode::InUse, true)] {
+        let world = World::with_teams().await;
+        let viewer = world.member("viewer").await;
+        let path = "/v1/jobs/red%2Fsnapshot-db";
+        let job = world.get(path).await.ok();
+        let error = CodedError::new(code, "cannot open /pools/x").with_fix("check /pools/y");
+        let fail = BackupCommand::FailJob {
+            job: job["id"].as_str().unwrap().parse().unwrap(),
+            attempt: 0,
+            error: Box::new(error),
+            is_transient: false,
+        };
+        world.fake.apply(Command::Backup(fail)).unwrap();
+        for path in [path, "/v1/events"] {
+            let full = world.get(path).await.ok().to_string();
+            assert!(full.contains("/pools/x"), "{full}");
+            assert_reveals_nothing(&viewer.get(path).await.ok(), &[]);
+        }
+        let shown = viewer.get(path).await.ok();
+        assert_eq!(shown["state"], "failed");
+        assert_eq!(shown.to_string().contains("cannot open"), has_text);
     }
-    assert_eq!(viewer.get(path).await.ok()["state"], "failed");
 }
 
 #[tokio::test]
