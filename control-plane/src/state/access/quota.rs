@@ -1,10 +1,11 @@
 //! What projects use, and whether a command fits their quotas.
 //!
-//! A pending change and an unfinished job count from the moment they are accepted, so neither can fail later for a quota.
+//! A pending change and an unfinished job count from the moment they are accepted. What a job copies can grow while it waits, so
+//! it is checked again before it takes any space.
 
 use godwit_proto::cluster::{
-    BackupCommand, Command, Guest, GuestCommand, GuestControl, GuestTemplate, ImageCommand, Object,
-    ObjectRef, Project, Quota, Resources, Task, project_name,
+    BackupCommand, Command, Guest, GuestCommand, GuestControl, GuestTemplate, ImageCommand, Job,
+    Object, ObjectRef, Project, Quota, Resources, Task, project_name,
 };
 use godwit_proto::id::GuestId;
 
@@ -46,6 +47,27 @@ impl State {
     /// # Errors
     /// The project does not exist, or would exceed its quota.
     pub fn check_quota(&self, name: &str, more: Resources) -> Result<(), Refusal> {
+        self.check_quota_without(name, more, 0)
+    }
+
+    /// Checks that a job which copies a VM as it is now can begin. Other jobs keep the size with which they were accepted.
+    pub(in crate::state) fn check_quota_of_job(&self, job: &Job) -> Result<(), Refusal> {
+        let copies_vm = job.task.guest().is_some() && job.task.snapshot().is_none();
+        match self.reserved_by(&job.task).disk_bytes {
+            bytes if bytes > 0 && copies_vm => {
+                self.check_quota_without(&job.meta.name, Resources::disk(bytes), bytes)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// `reserved_bytes` of the project's disk space are part of `more` already.
+    fn check_quota_without(
+        &self,
+        name: &str,
+        more: Resources,
+        reserved_bytes: u64,
+    ) -> Result<(), Refusal> {
         let project = project_name::project(name);
         self.want_project(project)?;
         let quota = self
@@ -69,7 +91,7 @@ impl State {
                 "MiB of disk space",
                 MIB,
                 quota.disk_bytes,
-                used.disk_bytes,
+                used.disk_bytes.saturating_sub(reserved_bytes),
                 more.disk_bytes,
             ),
         ] {

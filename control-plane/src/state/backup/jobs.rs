@@ -190,6 +190,10 @@ impl State {
                 reason: "it is not this node's turn".into(),
             });
         }
+        // A refusal would leave it in the queue forever.
+        if let Err(refusal) = self.check_quota_of_job(&job) {
+            return Ok(self.fail_job(context, job, refusal.to_coded_error(), false));
+        }
         let planned = self.planned_volumes(&job.task);
         if self.volumes.len() + planned.len() > limits::MAX_VOLUMES {
             return Err(Refusal::Limit {

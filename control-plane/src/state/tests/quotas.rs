@@ -1,12 +1,12 @@
 //! What counts against a quota, and that no command exceeds one.
 
 use godwit_proto::cluster::{
-    BackupCommand, Command, Guest, Image, ImageCommand, Object, ObservedState, Quota,
-    ResourceCommand, Task, project_name,
+    AccessRole, BackupCommand, Command, Guest, Image, ImageCommand, Job, JobPhase, Object,
+    ObservedState, Quota, ResourceCommand, Task, project_name,
 };
 use godwit_proto::codes::ErrorCode;
 
-use super::teams::{GIB, Outcome, Teams};
+use super::teams::{GIB, Outcome, Teams, grant};
 use crate::state::Refusal;
 use crate::workload::Random;
 
@@ -123,6 +123,74 @@ fn a_disk_that_a_queued_job_would_copy_must_fit_the_quota_twice() {
     disk.id = "disk1".into();
     let attached = teams.edit("red/web", |vm| vm.volumes.push(disk));
     exceeds(attached, "4096 of 4096 MiB of disk space");
+}
+
+#[test]
+fn a_job_that_has_outgrown_the_quota_fails_before_it_takes_space() {
+    let mut teams = with_vm(quota(1, 1, 9, 4));
+    teams.start("red/web").unwrap();
+    let snapshot = Task::Snapshot {
+        guest: teams.vm("red/web"),
+        name: "s".into(),
+        memory: true,
+    };
+    let job = teams.queue(snapshot).unwrap();
+    teams.observe("red/web", ObservedState::Stopped).unwrap();
+    teams
+        .edit("red/web", |vm| vm.memory_bytes = 4 * GIB)
+        .unwrap();
+    teams.begin(job).unwrap();
+    let phase = &teams.state().object::<Job>(job).unwrap().phase;
+    let JobPhase::Failed(error) = phase else {
+        panic!("{phase:?}")
+    };
+    assert_eq!(error.code(), ErrorCode::QuotaExceeded);
+    assert!(error.message.contains("1024 of 4096 MiB"), "{error}");
+    assert_eq!(teams.state().used_by("red").disk_bytes, GIB);
+}
+
+#[test]
+fn members_cannot_fill_the_tables_of_images_and_jobs() {
+    let mut teams = with_vm(Quota::default());
+    teams.create_volume("blue/root", GIB).unwrap();
+    teams.create_vm("blue/web", Some("blue/root")).unwrap();
+    let grants = ["red", "blue"].map(|project| grant(AccessRole::Operator, project));
+    teams.author = Some(teams.identity("member", &grants).unwrap());
+    let is_limited = |refusal: Refusal, what: &str| {
+        refusal.code() == ErrorCode::LimitReached && refusal.to_string().contains(what)
+    };
+
+    for number in 0..256 {
+        teams.create_image(&format!("red/i{number}"), GIB).unwrap();
+    }
+    let template = Task::Template {
+        guest: teams.vm("red/web"),
+        disk: "disk0".into(),
+        image: "red/more".into(),
+    };
+    for result in [
+        teams.create_image("red/more", GIB),
+        teams.queue(template).map(drop),
+    ] {
+        assert!(is_limited(result.unwrap_err(), "images in this project"));
+    }
+    teams.create_image("blue/more", GIB).unwrap();
+
+    let copy = |teams: &mut Teams, project: &str, number: u32| {
+        let task = teams.clone_task(&format!("{project}/web"), &format!("{project}/c{number}"));
+        teams.queue(task)
+    };
+    let jobs = Vec::from_iter((0..256).map(|number| copy(&mut teams, "red", number).unwrap()));
+    let refusal = copy(&mut teams, "red", 256).unwrap_err();
+    assert!(is_limited(refusal, "unfinished jobs in this project"));
+    copy(&mut teams, "blue", 256).unwrap();
+    teams.backup(BackupCommand::CancelJob(jobs[0])).unwrap();
+    copy(&mut teams, "red", 256).unwrap();
+
+    // The cluster's operators have no share.
+    teams.author = None;
+    teams.create_image("red/more", GIB).unwrap();
+    copy(&mut teams, "red", 257).unwrap();
 }
 
 #[test]

@@ -163,6 +163,20 @@ mod tests {
         timeout(Duration::ZERO, slot.lost()).await.is_ok()
     }
 
+    #[test]
+    fn a_project_gets_an_eighth_of_the_streams() {
+        let slots = ConnectionLimit::new(32).with_streams(16);
+        let open = |owner: Option<&str>| {
+            let slot = slots.take("client".into()).unwrap();
+            slot.stream(owner).map(|()| slot)
+        };
+        let (first, _second) = (open(Some("red")).unwrap(), open(Some("red")).unwrap());
+        assert_eq!(open(Some("red")).unwrap_err(), 2);
+        let _others = [Some("blue"), None, None, None].map(|owner| open(owner).unwrap());
+        drop(first);
+        open(Some("red")).unwrap();
+    }
+
     #[tokio::test]
     async fn the_oldest_of_who_holds_most_gives_way_and_what_is_settled_stays() {
         let slots = ConnectionLimit::new(4);
