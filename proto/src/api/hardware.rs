@@ -91,6 +91,30 @@ pub struct PendingChange {
     pub memory_bytes: u64,
     /// The IDs of the disks and NICs that will be removed.
     pub remove: Vec<String>,
+    /// The number of queues afterwards, if that setting changes; 0 means one per vCPU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queues: Option<u16>,
+    /// Whether the VM has a channel for the guest agent afterwards, if that changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guest_agent: Option<bool>,
+    /// The options that change, as in the request that sets them.
+    #[serde(default, skip_serializing_if = "Hardware::is_empty")]
+    pub hardware: Hardware,
+    /// The NICs whose filters change.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<PendingNic>,
+}
+
+/// The filters of a NIC after a pending change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct PendingNic {
+    /// The ID of the NIC.
+    pub id: String,
+    /// Whether anti-spoofing is on.
+    pub anti_spoofing: bool,
+    /// Whether host isolation is on.
+    pub host_isolation: bool,
 }
 
 /// Why a change of a VM's hardware is not in effect.

@@ -317,6 +317,11 @@ async fn changes_that_need_a_restart_add_up_and_can_be_canceled() {
         "turn off anti-spoofing of net0",
     ];
     assert_eq!(pending["changes"], json!(changes));
+    assert_eq!(pending["hardware"], json!({"watchdog": false}));
+    assert_eq!(pending["guest_agent"], true);
+    assert_eq!(pending["networks"][0]["id"], "net0");
+    assert_eq!(pending["networks"][0]["anti_spoofing"], false);
+    assert!(pending.get("queues").is_none());
     let vm = world.changed("DELETE pending", Value::Null).await;
     assert!(vm.get("pending").is_none());
 

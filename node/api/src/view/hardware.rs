@@ -1,6 +1,6 @@
 //! A VM's optional hardware, and its pending change.
 
-use godwit_proto::api::{Hardware, PendingChange, PendingStatus};
+use godwit_proto::api::{Hardware, PendingChange, PendingNic, PendingStatus};
 use godwit_proto::cluster::{ChangeStatus, Guest, GuestTemplate};
 use godwit_proto::device::Queues;
 use godwit_system::size::bytes;
@@ -40,7 +40,43 @@ pub(super) fn pending(guest: &Guest) -> Option<PendingChange> {
         vcpus: wanted.vcpus,
         memory_bytes: wanted.memory_bytes,
         remove: removed.iter().map(|(_, id)| (*id).to_owned()).collect(),
+        queues: changed(now.queues, wanted.queues).map(|queues| match queues {
+            Queues::PerVcpu => 0,
+            queues => queues.count(wanted.vcpus),
+        }),
+        guest_agent: changed(now.guest_agent, wanted.guest_agent),
+        hardware: changed_options(guest, wanted),
+        networks: changed_nics(now, wanted),
     })
+}
+
+fn changed<T: Copy + PartialEq>(now: T, wanted: T) -> Option<T> {
+    (now != wanted).then_some(wanted)
+}
+
+fn changed_options(guest: &Guest, wanted: &GuestTemplate) -> Hardware {
+    let (now, wanted) = (guest.template.hardware, wanted.hardware);
+    Hardware {
+        hot_plug: changed(now.hot_plug, wanted.hot_plug),
+        max_vcpus: changed(now.max_vcpus, wanted.max_vcpus),
+        max_memory_bytes: changed(now.max_memory_bytes, wanted.max_memory_bytes),
+        balloon: changed(now.balloon, wanted.balloon),
+        min_memory_bytes: changed(now.min_memory_bytes, wanted.min_memory_bytes),
+        watchdog: changed(now.watchdog, wanted.watchdog),
+        uuid: changed(now.uuid, wanted.uuid).map(|uuid| uuid.unwrap_or(guest.id).to_string()),
+    }
+}
+
+fn changed_nics(now: &GuestTemplate, wanted: &GuestTemplate) -> Vec<PendingNic> {
+    let nics = wanted.networks.iter().filter_map(|new| {
+        let old = now.networks.iter().find(|old| old.id == new.id)?;
+        changed(old.filter, new.filter).map(|filter| PendingNic {
+            id: new.id.clone(),
+            anti_spoofing: filter.anti_spoofing,
+            host_isolation: filter.host_isolation,
+        })
+    });
+    nics.collect()
 }
 
 fn restart_reason(now: &GuestTemplate, wanted: &GuestTemplate) -> String {

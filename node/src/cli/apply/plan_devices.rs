@@ -160,24 +160,17 @@ impl Devices {
                 &now.address,
             )?;
             change.keep(&field("slot"), &nic.slot, &now.slot)?;
-            let mut filter = |name: &str, subject: &str, wanted: Option<bool>, is_on: bool| {
-                let pending = settings.pending(&format!("{subject} of {}", now.id));
+            let mut filter = |name: &str, wanted: Option<bool>, is_on: bool| {
+                let pending = settings.pending(|pending| {
+                    let nic = pending.networks.iter().find(|nic| nic.id == now.id)?;
+                    json!(nic).get(name).cloned()
+                });
                 settings.compare(change, &field(name), wanted, &json!(is_on), pending)
             };
             let request = SetNic {
                 id: now.id.clone(),
-                anti_spoofing: filter(
-                    "anti_spoofing",
-                    "anti-spoofing",
-                    nic.anti_spoofing,
-                    now.anti_spoofing,
-                ),
-                host_isolation: filter(
-                    "host_isolation",
-                    "host isolation",
-                    nic.host_isolation,
-                    now.host_isolation,
-                ),
+                anti_spoofing: filter("anti_spoofing", nic.anti_spoofing, now.anti_spoofing),
+                host_isolation: filter("host_isolation", nic.host_isolation, now.host_isolation),
                 revision: None,
             };
             if request.anti_spoofing.is_some() || request.host_isolation.is_some() {

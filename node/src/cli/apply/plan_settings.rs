@@ -1,9 +1,8 @@
 //! Plans a VM's size, hardware options and limits. A change that is pending already counts as applied.
 
-use godwit_proto::api::{Guest, Hardware, PendingStatus, SetSize, Tuning};
+use godwit_proto::api::{Guest, Hardware, PendingChange, PendingStatus, SetSize, Tuning};
 use godwit_proto::device::Queues;
 use godwit_proto::hardware::MEMORY_SECTION_BYTES;
-use godwit_system::size::Size;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -32,7 +31,10 @@ impl Settings<'_> {
             [size, options]
         };
         change.steps.extend(steps.into_iter().flatten());
-        let (now, pending) = (json!(self.vm.guest_agent), self.pending("the guest agent"));
+        let (now, pending) = (
+            json!(self.vm.guest_agent),
+            self.pending(|pending| pending.guest_agent),
+        );
         let agent = self.compare(change, "guest_agent", self.spec.guest_agent, &now, pending);
         change.steps.extend(agent.map(Step::SetAgent));
     }
@@ -104,26 +106,12 @@ impl Settings<'_> {
         Some(wanted)
     }
 
-    /// The pending value of a setting. Except for the size, the API has these only as phrases (`view/hardware.rs`). A
-    /// phrase that is not recognized costs one redundant request.
-    pub(super) fn pending(self, subject: &str) -> Option<Value> {
-        let changes = &self.vm.pending.as_ref()?.changes;
-        changes.iter().find_map(|phrase| {
-            if let Some((switch, name)) = phrase
-                .strip_prefix("turn ")
-                .and_then(|rest| rest.split_once(' '))
-            {
-                return (name == subject).then_some(Value::Bool(switch == "on"));
-            }
-            let values = phrase.strip_prefix(&format!("change {subject} from "))?;
-            Some(match values.rsplit_once(" to ")?.1 {
-                "auto" | "the default" | "none" => json!(0),
-                text => match text.trim_end_matches(" bytes").parse::<Size>() {
-                    Ok(size) => json!(size.0),
-                    Err(_) => json!(text),
-                },
-            })
-        })
+    /// The pending value of a setting.
+    pub(super) fn pending<T: Serialize>(
+        self,
+        setting: impl FnOnce(&PendingChange) -> Option<T>,
+    ) -> Option<Value> {
+        setting(self.vm.pending.as_ref()?).map(|value| json!(value))
     }
 
     fn size(self, change: &mut Change<'_>, is_live: bool) -> SetSize {
@@ -157,7 +145,7 @@ impl Settings<'_> {
             "queues",
             wanted,
             &json!(now),
-            self.pending("queues"),
+            self.pending(|pending| pending.queues),
         );
         if size.vcpus.is_some() && !is_live {
             size.queues = spec.queues;
@@ -184,50 +172,30 @@ impl Settings<'_> {
         let uuid = wanted.uuid.as_deref().map(str::to_ascii_lowercase);
         let uuid_now = now.uuid.as_ref().unwrap_or(&vm.id);
         Hardware {
-            hot_plug: self.option(
-                change,
-                ("hot_plug", "hot plug"),
-                wanted.hot_plug,
-                now.hot_plug,
-            ),
-            max_vcpus: self.option(
-                change,
-                ("max_vcpus", "the maximum vCPUs"),
-                max_vcpus,
-                now.max_vcpus,
-            ),
+            hot_plug: self.option(change, "hot_plug", wanted.hot_plug, now.hot_plug),
+            max_vcpus: self.option(change, "max_vcpus", max_vcpus, now.max_vcpus),
             max_memory_bytes: self.option(
                 change,
-                ("max_memory_bytes", "the maximum memory"),
+                "max_memory_bytes",
                 max_memory_bytes,
                 now.max_memory_bytes,
             ),
-            balloon: self.option(
-                change,
-                ("balloon", "the balloon"),
-                wanted.balloon,
-                now.balloon,
-            ),
+            balloon: self.option(change, "balloon", wanted.balloon, now.balloon),
             min_memory_bytes: self.option(
                 change,
-                ("min_memory_bytes", "the minimum memory"),
+                "min_memory_bytes",
                 wanted.min_memory_bytes,
                 now.min_memory_bytes,
             ),
-            watchdog: self.option(
-                change,
-                ("watchdog", "the watchdog"),
-                wanted.watchdog,
-                now.watchdog,
-            ),
-            uuid: self.option(change, ("uuid", "the UUID"), uuid, Some(uuid_now.clone())),
+            watchdog: self.option(change, "watchdog", wanted.watchdog, now.watchdog),
+            uuid: self.option(change, "uuid", uuid, Some(uuid_now.clone())),
         }
     }
 
     fn option<T: Serialize + Default>(
         self,
         change: &mut Change<'_>,
-        (name, subject): (&str, &str),
+        name: &str,
         wanted: Option<T>,
         now: Option<T>,
     ) -> Option<T> {
@@ -237,7 +205,7 @@ impl Settings<'_> {
             &format!("hardware.{name}"),
             wanted,
             &json!(now),
-            self.pending(subject),
+            self.pending(|pending| json!(pending.hardware).get(name).cloned()),
         )
     }
 }

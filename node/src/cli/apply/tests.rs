@@ -52,7 +52,8 @@ fn web() -> Guest {
 fn web_with_pending_change() -> Guest {
     let pending = json!({
         "status": "needs-restart", "reason": "it needs a restart", "vcpus": 16, "memory_bytes": 1 << 30, "remove": [],
-        "changes": ["change vCPUs from 2 to 16", "change the maximum memory from the default to 8 GiB", "turn off the watchdog"],
+        "changes": [], "queues": 4, "guest_agent": true, "hardware": {"max_memory_bytes": 8_u64 << 30, "watchdog": false},
+        "networks": [{"id": "net0", "anti_spoofing": false, "host_isolation": true}],
     });
     Guest {
         pending: serde_json::from_value(pending).unwrap(),
@@ -409,6 +410,10 @@ fn what_cannot_be_applied_is_rejected_by_the_plan() {
 fn a_pending_change_counts_as_applied_until_the_file_takes_it_back() {
     let text = "name: web\nvcpus: 16\nhardware: {watchdog: off, max_memory: 8G}";
     assert!(steps(web_with_pending_change(), text).is_empty());
+    let text =
+        "name: web\nqueues: 4\nguest_agent: true\nnetworks: [{network: nat, anti_spoofing: false}]";
+    assert!(steps(web_with_pending_change(), text).is_empty());
+    assert_eq!(steps(web(), text).len(), 3);
     let watchdog = Hardware {
         watchdog: Some(true),
         ..Hardware::default()
