@@ -285,7 +285,10 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
     let line = lines.get("name").copied().unwrap_or(node.line);
     let written = fields.remove("name").unwrap_or_default();
     let written = written.as_str().unwrap_or_default();
+    let id = node.field("id").and_then(Node::text).map(String::from);
     let name = match kind.is_in_project() {
+        // An export has stored names. In another project, the same name is an unrelated object.
+        true if id.is_some() => project_name::qualify(project_name::DEFAULT, written),
         true => project_name::qualify(project, written),
         false => written.to_owned(),
     };
@@ -313,7 +316,7 @@ fn object(file: &str, kind: Kind, node: &Node, project: &str) -> Result<Object, 
     Ok(Object {
         kind,
         name,
-        id: node.field("id").and_then(Node::text).map(String::from),
+        id,
         spec,
         fields,
         file: file.into(),

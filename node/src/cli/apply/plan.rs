@@ -97,7 +97,13 @@ impl<'a> Context<'a> {
         if let Some(own) = confined.filter(|own| *own != project) {
             let text =
                 format!("it is in project {project}, but the command is confined to project {own}");
-            return Err(object.error("name", &text, "apply it separately, with --project"));
+            let fix = match object.id {
+                Some(_) if project == project_name::DEFAULT => {
+                    "apply it with --project default, or remove `id` to use it in the current project"
+                }
+                _ => "apply it separately, with --project",
+            };
+            return Err(object.error("name", &text, fix));
         }
         let exists = project == project_name::DEFAULT
             || self.current.projects.named(project).is_some()

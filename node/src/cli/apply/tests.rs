@@ -441,6 +441,24 @@ fn the_export_of_a_renamed_vm_does_not_change_the_vm_that_has_its_name_now() {
 }
 
 #[test]
+fn an_export_from_default_does_not_change_the_same_name_in_another_project() {
+    let current = cluster_with(Guest {
+        id: "id-red".into(),
+        name: "red/web".into(),
+        ..web()
+    });
+    let plan = |text: &str| planned(&current, text.as_bytes(), Some("red"));
+    let error = plan("{id: id-web, name: web, vcpus: 1}").unwrap_err();
+    assert!(error.contains("it is in project default"), "{error}");
+    for text in [
+        "{name: web, vcpus: 1}",
+        "{id: id-red, name: red/web, vcpus: 1}",
+    ] {
+        assert_eq!(plan(text).unwrap().0, [resize(Some(1), None)]);
+    }
+}
+
+#[test]
 fn a_stopped_vm_is_started_only_on_request() {
     let stopped = |generation| Guest {
         intent: godwit_proto::api::Intent::Stopped,
