@@ -92,8 +92,16 @@ impl World {
                 self.after(delay, Event::Fault(Fault::User));
             }
             Fault::Control if !self.healing => {
-                let command = self.control_wish();
-                self.user(command);
+                if self.setup.has_project() && self.random.one_in(4) {
+                    // Each of them may fit the quota alone.
+                    for _ in 0..2 {
+                        let command = self.member_wish();
+                        self.user(command);
+                    }
+                } else {
+                    let command = self.control_wish();
+                    self.user(command);
+                }
                 let delay = self.between(50, 1_200);
                 self.after(delay, Event::Fault(Fault::Control));
             }
@@ -312,7 +320,7 @@ impl World {
         }
     }
 
-    fn id(&mut self) -> [u8; 16] {
+    pub(super) fn id(&mut self) -> [u8; 16] {
         let mut bytes = [0xdd; 16];
         bytes[..8].copy_from_slice(&self.random.number().to_le_bytes());
         bytes

@@ -45,7 +45,7 @@ impl World {
         let mut guests = Vec::from_iter(self.truth.guests());
         // Only the VMs with a shared disk can get more of them.
         if self.random.one_in(2) {
-            guests.retain(|guest| guest.meta.name == "g2" || guest.meta.name == "g5");
+            guests.retain(|guest| ["g2", "g5", "red/g5"].contains(&guest.meta.name.as_str()));
         }
         let guest: &Guest = self.random.one_of(&guests);
         let control = match self.random.below(20) {

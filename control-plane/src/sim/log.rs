@@ -204,7 +204,7 @@ impl World {
             now,
             actor,
             request,
-            identity: None,
+            identity: request.and_then(|_| self.author_of(&command)),
         };
         let open = Open {
             entry: self.through_codec(host, &Entry { header, command }),
@@ -340,6 +340,9 @@ impl World {
     fn apply_truth(&mut self, entry: &Entry) {
         let before = self.truth.clone();
         let response = self.truth.apply(entry);
+        if entry.header.identity.is_some() {
+            self.count_member(&entry.command, &response);
+        }
         let Response::Applied(_) = response else {
             self.note(|| format!("refused: {:?} {response:?}", entry.command));
             return;
@@ -359,6 +362,7 @@ impl World {
         }
         self.check_entry(&entry.command);
         self.check_hardware();
+        self.check_project();
         self.count_control(&entry.command);
     }
 

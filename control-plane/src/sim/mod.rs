@@ -14,6 +14,7 @@
 //! | `offline` | migrations of stopped VMs |
 //! | `jobs` | snapshots, rollbacks and backups |
 //! | `hot_plug`, `hardware` | pauses, reboots and hardware changes: the daemon's side, and that of the process and its guest |
+//! | `projects` | a project with a quota, and the requests of its member |
 //! | `faults` | faults, and the requests of users in the meantime |
 //! | `upgrade` | a rolling upgrade, and the feature level |
 //! | `checks` | the properties that must hold, one file each |
@@ -40,6 +41,7 @@ mod log;
 mod offline;
 mod pool;
 mod process;
+mod projects;
 mod tests;
 mod upgrade;
 mod volumes;

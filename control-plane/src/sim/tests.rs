@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy, FeatureLevel,
-    GuestCommand, Labels, NodeCommand, Owner, PoolKind, RaiseLevel, RbdPool, ResourceCommand,
-    TargetAccess, VolumeContent,
+    AccessCommand, BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy,
+    FeatureLevel, GuestCommand, Labels, NodeCommand, Owner, PoolKind, Quota, RaiseLevel, RbdPool,
+    ResourceCommand, TargetAccess, VolumeContent,
 };
 use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
 
 use super::host::{Disk, Host};
 use super::volumes::POOL;
 use super::world::{Event, Failure, World};
-use super::{Broken, LEASE, Setup};
+use super::{Broken, LEASE, Setup, projects};
 use crate::scheduler::{Demand, Purpose, Scheduler};
 use crate::workload::{Random, Size, Workload};
 
@@ -94,6 +94,9 @@ impl World {
         if !setup.upgrades() {
             workload.apply(Command::RaiseLevel(raise)).unwrap();
         }
+        if setup.has_project() {
+            projects::create(&mut workload);
+        }
         if setup.has_jobs {
             let access = Box::new(TargetAccess {
                 location: "/backups".into(),
@@ -113,7 +116,7 @@ impl World {
         for number in 0..setup.nodes as u8 + 3 {
             let mut new = workload.guest();
             new.id = GuestId::from_bytes([0xa0 + number; 16]);
-            new.name = format!("g{number}");
+            new.name = setup.name("g", number);
             new.labels = Labels::none();
             if number % 3 == 1 {
                 new.template.volumes.clear();
@@ -166,13 +169,16 @@ impl World {
             let create = ResourceCommand::CreateVolume {
                 replicas: 0,
                 id: VolumeId::from_bytes([number; 16]),
-                name: format!("spare-{number}"),
+                name: setup.name("spare-", number),
                 pool: PoolId::from_bytes([number % 2; 16]),
                 node: None,
                 size_bytes: 1 << 30,
                 content: None,
             };
             workload.apply(Command::Resource(create)).unwrap();
+        }
+        if setup.has_project() {
+            projects::limit(&mut workload);
         }
         let drift = i64::from(setup.drift_ppm());
         let hosts = ids.into_iter().map(|id| Host {
@@ -292,6 +298,10 @@ fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards()
             "handovers with a pending removal",
             "pauses",
             "reboots",
+            "requests above the quota",
+            "requests for another project's volume",
+            "VMs that a member has created",
+            "VMs that a member has changed",
         ] {
             let times = seen.get(what).copied().unwrap_or(0);
             assert!(times >= 5, "{what}: {times} times");
@@ -405,6 +415,29 @@ fn each_rule_of_hardware_changes_that_is_broken_on_purpose_is_found() {
             "{broken:?}: {what}"
         );
     }
+}
+
+#[test]
+fn a_project_above_its_quota_is_found() {
+    let mut world = World::new(Setup::of_seed(12));
+    world.check_project();
+    assert_eq!(world.wrong, None);
+    let size = Size {
+        nodes: 0,
+        guests: 0,
+        services: 0,
+    };
+    let mut workload = Workload::new(size, 1);
+    workload.state = world.truth;
+    let quota = Quota {
+        vcpus: Some(1),
+        ..Quota::default()
+    };
+    let lower = AccessCommand::SetQuota(projects::PROJECT_ID, quota);
+    workload.apply(Command::Access(lower)).unwrap();
+    world.truth = workload.state;
+    world.check_project();
+    assert!(world.wrong.unwrap().ends_with("of 1 vCPUs"));
 }
 
 #[test]

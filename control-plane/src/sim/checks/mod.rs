@@ -10,6 +10,7 @@ mod not_taken_while_it_runs;
 mod one_moment;
 mod one_runner;
 mod pages_kept;
+mod within_project;
 mod within_template;
 
 use std::collections::BTreeMap;
