@@ -12,6 +12,7 @@ use godwit_proto::api::{
     CreateTemplate, CreateVolume, Guest, Image, Intent, Job, JobState, RestoreBackup, Rollback,
     Snapshot, Volume, Written,
 };
+use godwit_proto::cluster::project_name;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::canary::QUEUE_DEPTH;
@@ -129,7 +130,9 @@ impl Workload {
                 )
             }
             CopyKind::Template => {
-                let image = format!("t{}.{name}", self.copies.requests);
+                let (project, local) = project_name::split(name);
+                let image =
+                    project_name::join(project, &format!("t{}.{local}", self.copies.requests));
                 self.copies
                     .templates
                     .insert(image.clone(), (name.into(), canary_blocks(&vm)));
@@ -242,7 +245,10 @@ impl Workload {
                 Err(Failure::Step(format!("job {} has not finished", job.name)))
             })?;
             let vms = target.api().list::<Guest>().wait()?.items;
-            if let Some(vm) = vms.iter().find(|vm| vm.name.starts_with("verify-")) {
+            if let Some(vm) = vms
+                .iter()
+                .find(|vm| project_name::local(&vm.name).starts_with("verify-"))
+            {
                 return Err(Failure::Step(format!(
                     "a boot test has left VM {}",
                     vm.name
@@ -372,7 +378,8 @@ impl Workload {
                 .iter()
                 .filter(|backup| !self.copies.backups.contains(&backup.id)),
         ) {
-            let name = format!("restored-{}", &backup.id[..8]);
+            let project = project_name::project(&backup.vm);
+            let name = project_name::join(project, &format!("restored-{}", &backup.id[..8]));
             if api.show::<Guest>(&name).wait().is_err() {
                 let request = RestoreBackup {
                     backup: backup.id.clone(),

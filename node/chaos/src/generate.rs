@@ -10,7 +10,9 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
+/// The version before projects. Its seeds still produce their original steps.
+const WITHOUT_PROJECTS: u32 = 7;
 /// The version before hot plug. Its seeds still produce their original steps.
 const WITHOUT_HOT_PLUG: u32 = 6;
 /// The version before templates and boot tests. Its seeds still produce their original steps.
@@ -54,6 +56,13 @@ impl Seed {
     pub(crate) const fn has_hot_plug(self) -> bool {
         self.version > WITHOUT_HOT_PLUG
     }
+
+    /// The name of a canary. Every other one is in a project.
+    fn vm_name(self, index: usize) -> String {
+        let is_in_project = self.version > WITHOUT_PROJECTS && index.is_multiple_of(2);
+        let project = if is_in_project { "red/" } else { "" };
+        format!("{project}vm{}", index + 1)
+    }
 }
 
 impl fmt::Display for Seed {
@@ -82,6 +91,7 @@ impl FromStr for Seed {
 
 /// An endless scenario for a throwaway cluster: rounds of operations and faults, with a check after each.
 pub(crate) struct Generator {
+    seed: Seed,
     random: Random,
     /// Chooses `transport` and `urgent`. It is separate, so that these options do not change the other choices.
     transfers: Option<Random>,
@@ -121,13 +131,14 @@ impl Generator {
         ];
         let create = |index: usize| {
             format!(
-                "create vm{} disk={}{}",
-                index + 1,
+                "create {} disk={}{}",
+                seed.vm_name(index),
                 disks[index % 3],
                 rates[index % 3]
             )
         };
         Self {
+            seed,
             random: Random::new(seed.number),
             transfers: seed.varies_transfer().then(|| Random::new(!seed.number)),
             copies: (seed.version > WITHOUT_COPIES).then(|| Random::new(seed.number ^ 0x00c0_b1e5)),
@@ -170,7 +181,7 @@ impl Generator {
         } else {
             2
         }];
-        (index, format!("vm{}", index + 1), self.random.one_of(modes))
+        (index, self.seed.vm_name(index), self.random.one_of(modes))
     }
 
     /// Some operations on the healthy cluster, and then faults, mostly during a migration.
@@ -570,6 +581,19 @@ mod tests {
             assert!(!step.text.contains(" hot"), "{step}");
             assert!(newer.any(|other| other == step), "{step}");
         }
+    }
+
+    #[test]
+    fn version_8_only_moves_canaries_of_version_7_into_a_project() {
+        let text = |seed: &str| {
+            let faults = FaultKind::NAMES.map(|(_, kind)| kind).into();
+            let steps = Generator::new(seed.parse().unwrap(), 3, 3, faults);
+            let steps = steps.take(1000).collect();
+            Scenario { nodes: 3, steps }.to_string()
+        };
+        let newer = text("7@8");
+        assert!(newer.contains("migrate red/vm1") && newer.contains("migrate vm2"));
+        assert_eq!(newer.replace("red/", ""), text("7@7"));
     }
 
     #[test]

@@ -23,6 +23,7 @@ pub mod observer;
 mod orphans;
 mod preflight;
 mod probe;
+mod project;
 mod replica_files;
 mod replicas;
 pub mod report;

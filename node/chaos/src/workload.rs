@@ -20,7 +20,7 @@ use crate::copies::Copies;
 use crate::hot_plug::{self, Spare};
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{echo, host, maintenance, replicas};
+use crate::{echo, host, maintenance, project, replicas};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
@@ -435,6 +435,7 @@ impl Workload {
                     .and_then(|_| self.start(target, vm));
             }
         }
+        project::create_for(&target.api(), vm)?;
         let mut guest = CreateGuest {
             labels: [(CANARY_LABEL.into(), "0".into())].into(),
             memory_bytes: CANARY_MEMORY_BYTES,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use godwit_lab::links::Link;
 use godwit_proto::api::ReplicationState;
-use godwit_proto::cluster::Replication;
+use godwit_proto::cluster::{Replication, project_name};
 use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
 
@@ -305,21 +305,29 @@ impl Known<'_> {
             ("hybrid", Mode::Hybrid),
         ];
         Ok(match args.verb {
-            "create" => Operation::Create {
-                vm: new_name(args.subject("a name")?)?,
-                disk: match args.option("disk", |name| choice("disk", name, &disks))? {
-                    Some(DiskKind::Replicated(default)) => {
-                        let count = args.option("replicas", |text| self.replicas(text, 2))?;
-                        DiskKind::Replicated(count.unwrap_or(default))
-                    }
-                    disk => disk.unwrap_or(DiskKind::Local),
-                },
-                dirty_rate: args
-                    .option("dirty-rate", size)?
-                    .unwrap_or(DEFAULT_DIRTY_RATE),
-                has_hot_plug: args.flag("hot-plug")?,
-                node: args.option("node", |name| self.node(name))?,
-            },
+            "create" => {
+                let vm = new_name(args.subject("a name")?)?;
+                let has_hot_plug = args.flag("hot-plug")?;
+                // The name of a plugged volume is also the disk's ID, which cannot have a project.
+                if has_hot_plug && vm.contains('/') {
+                    return Err("a VM with hot-plug=yes cannot be in a project".into());
+                }
+                Operation::Create {
+                    vm,
+                    disk: match args.option("disk", |name| choice("disk", name, &disks))? {
+                        Some(DiskKind::Replicated(default)) => {
+                            let count = args.option("replicas", |text| self.replicas(text, 2))?;
+                            DiskKind::Replicated(count.unwrap_or(default))
+                        }
+                        disk => disk.unwrap_or(DiskKind::Local),
+                    },
+                    dirty_rate: args
+                        .option("dirty-rate", size)?
+                        .unwrap_or(DEFAULT_DIRTY_RATE),
+                    has_hot_plug,
+                    node: args.option("node", |name| self.node(name))?,
+                }
+            }
             "start" => Operation::Start(self.vm(args.subject("a VM")?)?),
             "stop" => Operation::Stop(self.vm(args.subject("a VM")?)?),
             "delete" => Operation::Delete(self.vm(args.subject("a VM")?)?),
@@ -476,14 +484,21 @@ fn size(text: &str) -> Result<u64, String> {
 
 fn new_name(name: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    let is_valid = name.chars().all(allowed)
-        && name.starts_with(|c: char| c.is_ascii_lowercase())
-        && !name.ends_with('-')
+    let is_part = |part: &str| {
+        part.chars().all(allowed)
+            && part.starts_with(|c: char| c.is_ascii_lowercase())
+            && !part.ends_with('-')
+    };
+    let (project, local) = project_name::split(name);
+    // The checks compare it with the names in responses, which omit `default`.
+    let is_valid = is_part(project)
+        && is_part(local)
+        && project_name::join(project, local) == name
         && name.len() <= MAX_NAME_BYTES;
     is_valid.then(|| name.into()).ok_or_else(|| {
         format!(
             "invalid name {name:?}; start with a letter and use only a-z, 0-9 and dashes, \
-             up to {MAX_NAME_BYTES} characters"
+             up to {MAX_NAME_BYTES} characters, as NAME or as PROJECT/NAME outside default"
         )
     })
 }
@@ -524,7 +539,12 @@ mod tests {
             ("drain a urgent=1", "use one of yes, no"),
             ("wait -1s", "invalid duration"),
             ("wait 1e30h", "invalid duration"),
-            ("create a/b", "invalid name"),
+            ("create a/b/c", "invalid name"),
+            ("create default/a", "invalid name"),
+            (
+                "create red/a hot-plug=yes",
+                "a VM with hot-plug=yes cannot be in a project",
+            ),
             ("version 2", "version 1"),
             ("nodes 5", "must precede the steps"),
             ("create db disk=replicated replicas=4", "use 2 to 3"),
