@@ -113,7 +113,8 @@ fn follow(session: &Session, id: &str, wait: Option<Wait>) -> Result<Document<Jo
         session.output,
         format!("`godwit job wait {id}` follows it, and `godwit job cancel {id}` cancels it"),
     );
-    let show = session.client.show::<Job>(id).document();
+    // A verification or a prune is a job of `default`, whatever the current project.
+    let show = session.client.with_project(None).show::<Job>(id).document();
     let show_line = |text: &str| {
         if session.output.shows_progress() {
             let _ = write!(std::io::stderr(), "\r\x1b[K{text}");
