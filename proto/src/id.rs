@@ -189,6 +189,26 @@ uuid_id! {
     RequestId
 }
 
+impl NodeId {
+    /// How the ID of a worker ends. A random ID ends so once in 2^48 times.
+    const WORKER_SUFFIX: &[u8] = b"worker";
+
+    /// Whether the node is a worker (`docs/spec/workers.md`). The ID is in the node's certificate, so a peer knows this
+    /// without a current state.
+    #[must_use]
+    pub fn is_worker(self) -> bool {
+        self.0.ends_with(Self::WORKER_SUFFIX)
+    }
+
+    /// The ID of a worker that begins like this one.
+    #[must_use]
+    pub fn for_worker(mut self) -> Self {
+        let start = self.0.len() - Self::WORKER_SUFFIX.len();
+        self.0[start..].copy_from_slice(Self::WORKER_SUFFIX);
+        self
+    }
+}
+
 macro_rules! growing_number {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

@@ -113,16 +113,16 @@ pub fn check_new_node(state: &State, supported: FeatureLevel) -> Result<(), Code
         .with_fix("install the version that the cluster's nodes run, then try again"))
 }
 
-/// Checks that the cluster can have a witness.
+/// Checks that the cluster can have a node in this `role`: a witness or a worker.
 ///
 /// # Errors
-/// A member may be unable to read a witness's record.
-pub fn check_new_witness(state: &State) -> Result<(), CodedError> {
+/// A member may be unable to read a witness's record, or would trust a worker like any other node.
+pub fn check_new_role(state: &State, role: &str) -> Result<(), CodedError> {
     let needed = FeatureLevel::COMMITTED;
     if state.feature_level() >= needed {
         return Ok(());
     }
-    let text = format!("a witness requires feature level {needed} on every node");
+    let text = format!("a {role} requires feature level {needed} on every node");
     Err(CodedError::new(ErrorCode::FeatureLevel, text).with_fix(
         "upgrade and start all nodes (`godwit doctor` lists them), then try again; the token is still valid",
     ))

@@ -85,12 +85,13 @@ fn check_volumes(state: &State, guest: &Guest, lost: NodeId) -> Result<(), Strin
 }
 
 /// The state does not list the voters, so this assumes those that [`voters`](crate::voters) converges to: only the leader
-/// below three nodes, and otherwise nodes that are up.
+/// below three nodes, and otherwise nodes that are up. Workers do not count.
 fn keeps_quorum(state: &State, lost: NodeId) -> bool {
-    let others = state
-        .nodes()
+    let candidates = state.nodes().filter(|node| !node.id.is_worker());
+    let others = candidates
+        .clone()
         .filter(|node| node.id != lost && state.holds_lease(node.id));
-    match state.nodes().len() {
+    match candidates.take(3).count() {
         ..3 => state.leader().is_some_and(|leader| leader != lost),
         _ => others.take(2).count() == 2,
     }

@@ -194,7 +194,7 @@ impl Senders {
             RaftCall::Snapshot(piece) => piece.vote,
             RaftCall::Transfer(transfer) => transfer.vote,
         };
-        if self.is_chosen(vote) || self.votes(from, &group).await {
+        if !from.is_worker() && (self.is_chosen(vote) || self.votes(from, &group).await) {
             return Ok(None);
         }
         match is_member {

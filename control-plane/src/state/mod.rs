@@ -56,6 +56,7 @@ pub(crate) mod tests;
 mod tuning;
 mod volume_content;
 mod witness;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -34,12 +34,19 @@ impl State {
     /// # Errors
     /// The node is the last host. Or, without `force`, it is the last one that is ready: the others may lack recent images.
     pub fn check_host_remains(&self, id: NodeId, force: bool) -> Result<(), Refusal> {
-        let Some(node) = self.node(id).filter(|node| !node.is_witness()) else {
+        self.check_voter_remains(id, force)?;
+        let Some(node) = self
+            .node(id)
+            .filter(|node| !node.is_witness() && !id.is_worker())
+        else {
             return Ok(());
         };
         let must_be_ready = !force && self.holds_lease(id);
-        let remains =
-            |other: &Node| other.id != id && (!must_be_ready || self.holds_lease(other.id));
+        let remains = |other: &Node| {
+            other.id != id
+                && !other.id.is_worker()
+                && (!must_be_ready || self.holds_lease(other.id))
+        };
         match self.witnesses().next().is_none() || self.hosts().any(remains) {
             true => Ok(()),
             false => Err(Refusal::LastHost {

@@ -192,6 +192,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(godwit_api::serve(router, unix, stopped));
     let space = SpaceGuard::new(me, node.log.clone(), node.vm_requests.clone());
     agent.space.get_or_init(|| space.clone());
+    agent.tokens.peers.get_or_init(|| peers.clone());
     tasks.spawn(space.clone().watch_arrivals());
     let replicas = Arc::new(storage::replicas::Replicas {
         me,

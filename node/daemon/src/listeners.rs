@@ -35,7 +35,10 @@ impl Listeners {
         credentials: &Credentials,
         mut inherited: Inherited,
     ) -> Result<Self, CodedError> {
-        let api = options.listen_api.or(config.listen_api);
+        let mut api = options.listen_api.or(config.listen_api);
+        if credentials.node.is_worker() && api.take().is_some() {
+            tracing::warn!("ignoring the API address: a worker does not serve the API over TLS");
+        }
         let mut take =
             |address: Option<SocketAddr>| address.map(|address| (address, inherited.tcp(address)));
         let (api, metrics) = (take(api), take(config.listen_metrics));

@@ -409,6 +409,13 @@ impl Recovery {
         let lock = crate::lock(data)?;
         crate::membership::lockout::check(data)?;
         let (config, (credentials, has_ca_key)) = (NodeConfig::load(data)?, load_identity(data)?);
+        if credentials.node.is_worker() {
+            return Err(
+                CodedError::new(ErrorCode::Denied, "a worker cannot recover a cluster").with_fix(
+                    "run this on a node that is not a worker, or use `godwit cluster restore`",
+                ),
+            );
+        }
         let identity = StoreIdentity {
             cluster: credentials.cluster(),
             node: credentials.node,

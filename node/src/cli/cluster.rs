@@ -242,6 +242,9 @@ pub(super) struct Token {
     #[arg(long, value_name = "MINUTES", default_value_t = 60)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=10_080))]
     valid: u64,
+    /// Admit a worker: a node that runs the VMs placed on it, but never votes and cannot manage the cluster
+    #[arg(long)]
+    worker: bool,
 }
 
 impl Token {
@@ -255,12 +258,16 @@ impl Token {
             authority.ok_or_else(|| godwit_peers::identity::IdentityError::NoAuthority.coded())?;
         let issued = IssuedTokens::open(&data.tokens()).and_then(|tokens| {
             let lifetime = Duration::from_secs(self.valid * 60);
-            tokens.issue(
+            let token = tokens.issue(
                 own.node,
                 authority.certificate(),
                 lifetime,
                 vec![config.address()],
-            )
+            )?;
+            if self.worker {
+                tokens.limit_to_worker(&token)?;
+            }
+            Ok(token)
         });
         println!("{}", issued.map_err(|error| error.coded())?.to_text());
         eprintln!("on the joining host, run\n  godwit cluster join - --listen ADDRESS:PORT");
@@ -290,7 +297,7 @@ impl Join {
         let token: JoinToken = token::read(self.token.as_deref(), self.token_file.as_deref())?
             .parse()
             .map_err(|error: godwit_peers::identity::IdentityError| error.coded())?;
-        let config = NodeConfig {
+        let mut config = NodeConfig {
             witness: self.witness,
             ..self.node.config(None)?
         };
@@ -315,6 +322,12 @@ impl Join {
             return Err(CodedError::new(ErrorCode::FeatureLevel, text)
                 .with_fix("upgrade all nodes, then join with a new token"));
         }
+        let is_worker = joined.node.is_worker();
+        if is_worker && (!config.labels.is_empty() || config.listen_api.is_some()) {
+            Output::default().say("warning: ignoring --label and --listen-api: a worker gets its labels from an administrator, and serves no API over TLS");
+            config.labels.clear();
+            config.listen_api = None;
+        }
         if data.has_left()? {
             data.clear()?;
         }
@@ -322,7 +335,11 @@ impl Join {
         Credentials::joined(joined, key)
             .save(&data.identity(), None)
             .map_err(|error| error.coded())?;
-        let role = if self.witness { "witness" } else { "node" };
+        let role = match (self.witness, is_worker) {
+            (true, _) => "witness",
+            (_, true) => "worker",
+            _ => "node",
+        };
         eprintln!("this host can join as {role} {}", config.name);
         self.node.say_how_to_go_on();
         Ok(())

@@ -275,13 +275,17 @@ fn jail(usage: &NodeUsage) -> String {
 }
 
 fn placement(node: &Node) -> String {
-    match &node.scheduling {
+    let placement = match &node.scheduling {
         Scheduling::Enabled if node.witness => "witness".into(),
         _ if node.witness => "witness (cordoned)".into(),
         Scheduling::Enabled => "enabled".into(),
         Scheduling::Cordoned { reason } if reason.is_empty() => "cordoned".into(),
         Scheduling::Cordoned { reason } => format!("cordoned ({reason})"),
         Scheduling::Draining { .. } => "draining".into(),
+    };
+    match node.worker {
+        true => format!("worker, {placement}"),
+        false => placement,
     }
 }
 

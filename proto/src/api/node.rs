@@ -37,6 +37,10 @@ pub struct Node {
     /// `scheduling` and `processor`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
+    /// Whether the node is a worker. A worker runs the VMs that are placed on it, but never votes and cannot manage the
+    /// cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub worker: bool,
     /// The failure domain. Nodes in the same failure domain can fail together. Empty if not set.
     pub failure_domain: String,
     /// Number of logical CPUs.

@@ -43,6 +43,24 @@ impl Node {
     pub const fn is_witness(&self) -> bool {
         self.cpu.witness
     }
+
+    /// Whether the node may have the keys of RBD pools.
+    #[must_use]
+    pub fn may_have_ceph_keys(&self) -> bool {
+        self.may_have_keys("ceph-keys")
+    }
+
+    /// Whether the node may have the keys and credentials of backup targets.
+    #[must_use]
+    pub fn may_have_backup_keys(&self) -> bool {
+        self.may_have_keys("backup-keys")
+    }
+
+    /// These keys open the data of all VMs, so a worker needs a label, which only an administrator can set.
+    fn may_have_keys(&self, label: &str) -> bool {
+        !self.is_witness()
+            && (!self.id.is_worker() || self.meta.labels.value(label) == Some("allow"))
+    }
 }
 
 /// A node's resources for guests.

@@ -156,6 +156,9 @@ pub enum PeerRequest {
         /// The epoch and the offset at which the last response ended.
         after: Option<Box<(Epoch, u64)>>,
     },
+    /// The token of this migration from the receiver to the sender, which keeps it out of the log because workers can read
+    /// that: [`PeerResponse::Done`].
+    MigrationToken(Box<(MigrationId, String)>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

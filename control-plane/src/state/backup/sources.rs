@@ -218,6 +218,8 @@ impl State {
         let best = self.readers_of(volumes).min_by_key(|node| {
             (
                 Some(node.id) != preferred,
+                // A worker's word that it has a shared pool must not bring it the jobs of other nodes' VMs.
+                node.id.is_worker(),
                 node.scheduling != Scheduling::Enabled,
                 derive_id(&[seed, node.id.as_bytes()]),
             )

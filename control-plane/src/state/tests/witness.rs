@@ -8,7 +8,7 @@ use godwit_proto::codes::ErrorCode;
 use godwit_proto::id::{GuestId, ImageId, NodeId, PoolId, VolumeId};
 
 use super::restored;
-use crate::feature_level::{check_new_witness, requirement};
+use crate::feature_level::{check_new_role, requirement};
 use crate::scheduler::{Purpose, Rejection, Scheduler};
 use crate::state::Refusal;
 use crate::workload::{Size, Workload};
@@ -179,11 +179,11 @@ fn a_member_keeps_its_role_and_a_witness_reports_no_resources() {
 fn a_witness_needs_feature_level_3() {
     let mut old = Workload::new(Size { nodes: 2, ..EMPTY }, 1);
     let command = join(old.witness(3));
-    let error = check_new_witness(&old.state).unwrap_err();
+    let error = check_new_role(&old.state, "witness").unwrap_err();
     assert_eq!(error.code(), ErrorCode::FeatureLevel);
     let needed = requirement(&old.state, &command).unwrap();
     assert_eq!(needed.level, FeatureLevel::COMMITTED);
     let (new, _) = cluster();
-    check_new_witness(&new.state).unwrap();
+    check_new_role(&new.state, "witness").unwrap();
     assert_eq!(requirement(&new.state, &command), None);
 }

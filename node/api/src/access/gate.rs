@@ -26,11 +26,13 @@ const MAX_RECORDED: usize = 200;
 pub(crate) struct Gate {
     cluster: Arc<dyn Cluster>,
     failures: Arc<Failures>,
+    is_worker: bool,
 }
 
 impl Gate {
     pub(crate) fn new(cluster: Arc<dyn Cluster>) -> Self {
         Self {
+            is_worker: cluster.status().node.is_worker(),
             cluster,
             failures: Arc::default(),
         }
@@ -48,6 +50,8 @@ pub(crate) async fn admit(
         .get::<MatchedPath>()
         .map(MatchedPath::as_str);
     let need = policy::need(request.method(), route);
+    let is_served = !gate.is_worker
+        || route.is_none_or(|route| policy::is_served_by_worker(request.method(), route));
     let is_audited = route.is_some_and(|route| policy::is_audited(request.method(), route));
     let (method, uri) = (request.method().clone(), request.uri().clone());
     let source = connection.caller.source.clone();
@@ -94,7 +98,8 @@ pub(crate) async fn admit(
         .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let admitted = confine(&mut access, named)
         .await
-        .and_then(|()| check(&access, need));
+        .and_then(|()| check(&access, need))
+        .and_then(|()| is_served.then_some(()).ok_or_else(not_on_worker));
     let own_project = access.project.clone().filter(|_| access.is_member());
     let record = |outcome| AuditRecord {
         project: own_project.clone(),
@@ -188,6 +193,14 @@ fn check(access: &Access, need: Need) -> Result<(), CodedError> {
         }
         Need::Project(role) => access.require("this request", role, access.project.as_deref()),
     }
+}
+
+fn not_on_worker() -> CodedError {
+    CodedError::new(
+        ErrorCode::Denied,
+        "this node is a worker, and cannot manage the cluster",
+    )
+    .with_fix("run the command on a node that is not a worker")
 }
 
 fn code_of(response: &Response) -> Option<ErrorCode> {

@@ -183,6 +183,21 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
     }
 }
 
+/// Whether a worker attempts a request. This only gives a clear error early: the other nodes enforce its limits.
+pub(super) fn is_served_by_worker(method: &Method, route: &str) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+        || matches!(
+            route,
+            "/v1/cluster/leave"
+                | "/v1/guests/explain"
+                | "/v1/nodes/{node}/cordon"
+                | "/v1/nodes/{node}/uncordon"
+                | "/v1/nodes/{node}/drain"
+                | "/v1/nodes/{node}/restart"
+                | "/v1/operations/{operation}/abort"
+        )
+}
+
 /// Whether a request is audited even if it is allowed: a change, or a read of a VM's data.
 pub(super) fn is_audited(method: &Method, route: &str) -> bool {
     match *method {

@@ -29,6 +29,7 @@ pub(in super::super) fn node(state: &State, node: &Node) -> api::Node {
         lease: state.lease(node.id).map(Into::into),
         scheduling: (&node.scheduling).into(),
         witness: node.is_witness(),
+        worker: node.id.is_worker(),
         failure_domain: node.failure_domain.clone(),
         cpus: capacity.cpus,
         used_vcpus,

@@ -93,7 +93,10 @@ impl DiskLeases {
     /// This node if it has the pool, and otherwise each of the others in turn.
     fn reader(&self, state: &State, guest: GuestId, round: usize) -> Option<Peer> {
         let (pool, ownership) = (lease_pool(state, guest)?.id, state.guest(guest)?.ownership);
-        let nodes = state.nodes().filter(|node| node.pools.contains(&pool));
+        // A worker could prevent a failover by inventing renewals.
+        let nodes = state
+            .nodes()
+            .filter(|node| node.pools.contains(&pool) && !node.id.is_worker());
         let mut nodes: Vec<NodeId> = nodes.map(|node| node.id).collect();
         if nodes.contains(&self.me) {
             return peer_of(state, self.me).ok();

@@ -49,7 +49,9 @@ pub(crate) async fn run(me: NodeId, replica: Replica) {
 async fn look(me: NodeId, replica: &Replica) -> Result<bool, ChangeError> {
     let role = replica.role().borrow().clone();
     let admitted = replica.with_state(|state| {
-        let admitted = state.nodes().map(|found| Admitted {
+        // A worker is not even a learner, whose responses could depose the leader. It fetches the log.
+        let candidates = state.nodes().filter(|found| !found.id.is_worker());
+        let admitted = candidates.map(|found| Admitted {
             member: Member {
                 id: found.id,
                 address: found.address.clone(),

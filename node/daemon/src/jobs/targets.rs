@@ -6,7 +6,7 @@ use std::time::Duration;
 use godwit_backup::{Location, MasterKey, S3Credentials};
 use godwit_control_plane::state::State;
 use godwit_proto::api::CreateBackupTarget;
-use godwit_proto::cluster::{BackupTarget, TargetAccess};
+use godwit_proto::cluster::{BackupTarget, Node, TargetAccess};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, TargetId};
 use godwit_proto::peer::DataRequest;
@@ -125,12 +125,12 @@ impl Jobs {
         .with_fix("repeat `godwit backup target create` with the same name, location and password"))
     }
 
-    /// Responds to a member's request for a secret. A witness does not get it.
+    /// Responds to a member's request for a secret. Witnesses and workers without the label do not get it.
     pub(super) async fn send_secret(&self, to: NodeId, target: TargetId) -> Option<String> {
         // The target may be new to this node, which may be the only one that has the secret.
         self.log.linearize().await.ok()?;
         let digest = self.log.with_state(|state| {
-            state.node(to).filter(|node| !node.is_witness())?;
+            state.node(to).filter(|node| node.may_have_backup_keys())?;
             Some(state.object::<BackupTarget>(target)?.access.secret_digest)
         })?;
         block_in_place(|| self.storage.backup_secret(digest))
@@ -149,9 +149,14 @@ impl Jobs {
     fn check_host(&self) -> Result<(), CodedError> {
         match self
             .log
-            .with_state(|state| state.node(self.me).is_some_and(|node| !node.is_witness()))
+            .with_state(|state| state.node(self.me).is_some_and(Node::may_have_backup_keys))
         {
             true => Ok(()),
+            false if self.me.is_worker() => Err(CodedError::new(
+                ErrorCode::Denied,
+                "the node is a worker, and has no access to backups",
+            )
+            .with_fix("use a node that is not a worker, or trust this one with all backups by giving it the label backup-keys=allow")),
             false => Err(CodedError::new(
                 ErrorCode::RequestInvalid,
                 "this node runs no VMs, so it has no access to backups",

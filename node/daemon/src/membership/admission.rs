@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::feature_level::{check_new_node, check_new_witness};
+use godwit_control_plane::feature_level::{check_new_node, check_new_role};
 use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{AdmittedMachine, Entry, EntryHeader, FeatureLevel, limits};
@@ -74,10 +74,17 @@ impl Admission {
         self.log.with_state(|state| {
             check_new_node(state, request.level.unwrap_or(FeatureLevel::IMAGES))
         })?;
-        if request.witness {
+        if request.witness && node.is_worker() {
+            let text = "this token admits a worker, which cannot be a witness";
+            return Err(CodedError::new(ErrorCode::RequestInvalid, text).with_fix(
+                "join without --witness, or use a token that was created without --worker",
+            ));
+        }
+        if request.witness || node.is_worker() {
+            let role = if request.witness { "witness" } else { "worker" };
             // The level may have risen a moment ago.
             self.log.linearize().await.map_err(unnoted)?;
-            self.log.with_state(check_new_witness)?;
+            self.log.with_state(|state| check_new_role(state, role))?;
         }
         self.note(node, &request.name).await?;
         self.tokens.redeem(secret).map_err(coded)?;
@@ -87,7 +94,10 @@ impl Admission {
             address: self.config.address(),
         }];
         self.log.with_state(|state| {
-            let others = state.nodes().filter(|node| node.id != self.me);
+            // The new node takes its first log from these.
+            let others = state
+                .nodes()
+                .filter(|node| node.id != self.me && !node.id.is_worker());
             peers.extend(others.take(MAX_PEERS).map(|node| Peer {
                 id: node.id,
                 address: node.address.clone(),

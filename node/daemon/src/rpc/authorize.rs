@@ -9,7 +9,8 @@ use godwit_proto::cluster::{
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
 
-/// Checks whether `from` may propose `command`. Any node may forward the commands of users.
+/// Checks whether `from` may propose `command`. Any node may forward the commands of users, except a
+/// [worker](super::workers).
 ///
 /// # Errors
 /// The node may not propose the command.

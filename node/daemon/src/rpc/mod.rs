@@ -8,3 +8,4 @@ pub(crate) mod peer_rpc;
 pub(crate) mod peer_trust;
 pub(crate) mod vm_handlers;
 pub(crate) mod vm_requests;
+pub(crate) mod workers;

@@ -28,6 +28,7 @@ use crate::rpc::peer::peer;
 use crate::rpc::peer_clocks::PeerClocks;
 use crate::rpc::peer_trust::{PeerTrust, no_member};
 use crate::rpc::vm_handlers::VmHandlers;
+use crate::rpc::workers;
 use crate::storage::images::Images;
 use crate::storage::rbd::RbdPools;
 use crate::vms::agent::AgentLoop;
@@ -55,6 +56,11 @@ pub(crate) struct PeerRpc {
 
 impl PeerRpc {
     async fn answer(&self, from: NodeId, request: PeerRequest) -> Reply {
+        if from.is_worker()
+            && let Err(error) = self.check_worker(from, &request).await
+        {
+            return PeerResponse::Error(error).into();
+        }
         match request {
             PeerRequest::Relay(relayed) => return self.answer_relay(from, relayed).await,
             PeerRequest::Raft(bytes) => match self.replica.handle(from, &bytes).await {
@@ -141,6 +147,14 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
                 Ok(()) => return Reply::Stream(self.links.receive(self.mesh.clone(), from)),
                 Err(error) => PeerResponse::Error(error),
             },
+            PeerRequest::MigrationToken(sent) => match self.trust.check_member(from).await {
+                Ok(()) => {
+                    let (migration, token) = *sent;
+                    let kept = self.agent.tokens.receive(&self.log, from, migration, token);
+                    kept.await.map_or_else(PeerResponse::Error, |()| PeerResponse::Done)
+                }
+                Err(error) => PeerResponse::Error(error),
+            },
             PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {
                 Ok(()) => self.rbd.send_key(from, pool),
                 Err(error) => PeerResponse::Error(error),
@@ -158,6 +172,16 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
             )),
         }
         .into()
+    }
+
+    async fn check_worker(&self, worker: NodeId, request: &PeerRequest) -> Result<(), CodedError> {
+        let check = |state: &State| workers::check_request(state, worker, request);
+        if self.replica.with_state(check).is_ok() {
+            return Ok(());
+        }
+        // A VM or job may have been placed on the worker a moment ago. Without a quorum, the known state decides.
+        let _ = self.log.linearize().await;
+        self.replica.with_state(check)
     }
 
     async fn answer_relay(&self, from: NodeId, relayed: Box<Relayed>) -> Reply {
@@ -183,7 +207,7 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
     }
 
     async fn answer_propose(&self, from: NodeId, bytes: &[u8]) -> PeerResponse {
-        let (entry, proposer) = match Entry::decode_proposal(bytes) {
+        let (mut entry, proposer) = match Entry::decode_proposal(bytes) {
             Ok(proposal) => proposal,
             Err(error) => {
                 let error = CodedError::from_error(ErrorCode::PeerProtocol, &error);
@@ -201,7 +225,13 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
             return PeerResponse::Error(error);
         }
         self.clocks.check(from, entry.header.now);
-        let allowed = |state: &State| authorize::check(from, &entry.command, state);
+        let allowed = |state: &State| {
+            authorize::check(from, &entry.command, state)?;
+            match from.is_worker() {
+                true => workers::screen_entry(state, from, &mut entry),
+                false => Ok(()),
+            }
+        };
         match self.replica.with_state(allowed) {
             Ok(()) => self.log.commit_for(proposer, entry).await,
             Err(error) => PeerResponse::Error(error),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use godwit_peers::peers::Peers;
 use godwit_proto::api::CephAccess;
-use godwit_proto::cluster::{Pool, RbdPool};
+use godwit_proto::cluster::{Node, Pool, RbdPool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, PoolId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
@@ -60,9 +60,9 @@ impl RbdPools {
         }
     }
 
-    /// Responds to a member's request for the key of a pool. A witness does not get it.
+    /// Responds to a member's request for the key of a pool. Witnesses and workers without the label do not get it.
     pub(crate) fn send_key(&self, to: NodeId, pool: PoolId) -> PeerResponse {
-        if !self.is_host(to) {
+        if !self.may_have_keys(to) {
             return PeerResponse::Text(None);
         }
         let rbd = self.pool(pool).and_then(|pool| pool.rbd);
@@ -76,7 +76,7 @@ impl RbdPools {
         pool: String,
         access: CephAccess,
     ) -> Result<(RbdPool, Vec<String>), CodedError> {
-        if !self.is_host(self.me) {
+        if !self.may_have_keys(self.me) {
             return Err(CodedError::new(
                 ErrorCode::RequestInvalid,
                 "this node runs no VMs, so it stores no Ceph keys",
@@ -93,7 +93,9 @@ impl RbdPools {
     pub(crate) async fn await_key(self: Arc<Self>, pool: PoolId, rbd: RbdPool) -> Vec<String> {
         let key = block_in_place(|| self.storage.ceph_key(&rbd)).map(|key| key.0);
         let others: Vec<_> = self.log.with_state(|state| {
-            let hosts = state.hosts().filter(|node| node.id != self.me);
+            let hosts = state
+                .hosts()
+                .filter(|node| node.id != self.me && node.may_have_ceph_keys());
             hosts
                 .filter_map(|node| Some((node.meta.name.clone(), peer_of(state, node.id).ok()?)))
                 .collect()
@@ -117,9 +119,9 @@ impl RbdPools {
         missing
     }
 
-    fn is_host(&self, id: NodeId) -> bool {
+    fn may_have_keys(&self, id: NodeId) -> bool {
         self.log
-            .with_state(|state| state.node(id).is_some_and(|node| !node.is_witness()))
+            .with_state(|state| state.node(id).is_some_and(Node::may_have_ceph_keys))
     }
 
     async fn probe(self: Arc<Self>, id: PoolId) {
@@ -162,6 +164,15 @@ impl RbdPools {
         else {
             return Ok(());
         };
+        if self.me.is_worker() && !self.may_have_keys(self.me) {
+            return Err(CodedError::new(
+                ErrorCode::Denied,
+                "this node is a worker, and has no access to Ceph keys",
+            )
+            .with_fix(
+                "to trust it with all data in RBD pools, give it the label ceph-keys=allow",
+            ));
+        }
         let others: Vec<_> = self.log.with_state(|state| {
             let mut nodes: Vec<_> = state.hosts().filter(|node| node.id != self.me).collect();
             nodes.sort_by_key(|node| (!state.holds_lease(node.id), !node.pools.contains(&pool.id)));

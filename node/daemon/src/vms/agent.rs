@@ -26,6 +26,7 @@ use crate::storage::space_guard::SpaceGuard;
 use crate::storage::volumes::Volumes;
 use crate::vms::lease_renewals::LeaseRenewals;
 use crate::vms::ledger::LedgerFile;
+use crate::vms::migration_tokens::MigrationTokens;
 use crate::vms::migrations;
 use crate::vms::processes::Guests;
 
@@ -60,6 +61,7 @@ pub(crate) struct AgentLoop {
     renewals: LeaseRenewals,
     /// Checks free space before a migration is admitted. Set before the agent acts.
     pub(crate) space: OnceLock<Arc<SpaceGuard>>,
+    pub(crate) tokens: Arc<MigrationTokens>,
     /// The volumes in the desired state.
     pub(crate) volumes: tokio::sync::watch::Sender<Vec<godwit_proto::cluster::DesiredVolume>>,
 }
@@ -83,6 +85,7 @@ impl AgentLoop {
             learned: Notify::new(),
             renewals: LeaseRenewals::default(),
             space: OnceLock::new(),
+            tokens: Arc::new(MigrationTokens::new(me)),
             volumes: Default::default(),
         }))
     }
@@ -326,6 +329,7 @@ impl AgentLoop {
             } => match log.with_state(|state| migrations::request(state, migration)) {
                 Some(request) => {
                     volumes.prepare_departure(migration);
+                    let token = self.tokens.resolve(migration, token);
                     guests.send(guest, epoch, migration, token, request);
                 }
                 // The terms of the migration are in the cluster's state, which may be behind on this node. The
@@ -364,7 +368,7 @@ impl AgentLoop {
         };
         let actor = forced.map_or_else(|| log.actor().into(), |forced| forced.note(log.actor()));
         let (log, volumes) = (log.clone(), volumes.clone());
-        let space = self.space.get().cloned();
+        let (space, tokens) = (self.space.get().cloned(), self.tokens.clone());
         let is_final = self
             .agent()
             .desired()
@@ -378,10 +382,14 @@ impl AgentLoop {
             let Some(command) = amended else {
                 return;
             };
-            let command = match space {
+            let mut command = match space {
                 Some(space) => space.screen(command).await,
                 None => command,
             };
+            if let Err(error) = tokens.withhold(&log, &mut command).await {
+                tracing::info!(%error, "cannot send the token of a migration to its source; retrying");
+                return;
+            }
             let shown = match &command {
                 // The token admits to the guest's memory, and logs are read by others.
                 Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {

@@ -177,6 +177,8 @@ async fn uncordon(me: NodeId, drained: bool, log: &ClusterLog) -> Result<(), Cod
 
 /// `None` if an operator has changed the node's scheduling since the shutdown.
 fn uncordon_command(state: &State, node: NodeId, drained: bool) -> Option<Command> {
+    // The leader cannot tell a worker's own drain from an operator's, so only an operator ends it.
+    let drained = drained && !node.is_worker();
     let is_from_shutdown = match &state.node(node)?.scheduling {
         Scheduling::Enabled => false,
         Scheduling::Draining { .. } => drained,

@@ -6,6 +6,7 @@ pub(crate) mod history;
 pub mod host_shutdown;
 pub(crate) mod lease_renewals;
 pub(crate) mod ledger;
+pub(crate) mod migration_tokens;
 pub(crate) mod migrations;
 pub(crate) mod processes;
 pub(crate) mod stalls;

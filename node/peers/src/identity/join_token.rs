@@ -22,6 +22,8 @@ use super::credentials::sha256;
 
 const PREFIX: &str = "godwit-join1_";
 const ISSUER: &str = "node=";
+/// Precedes the expiry in the file of a worker's token. To a version without workers, such a token has expired.
+const WORKER: &str = "worker ";
 const MAX_TEXT_BYTES: usize = 2048;
 /// The most unused tokens.
 const MAX_TOKENS: usize = 1024;
@@ -155,6 +157,18 @@ impl IssuedTokens {
         Ok(token)
     }
 
+    /// Makes a token that was just issued admit only a worker.
+    ///
+    /// # Errors
+    /// The token cannot be written.
+    pub fn limit_to_worker(&self, token: &JoinToken) -> Result<(), IdentityError> {
+        let path = self.path(&token.secret);
+        let text = format!("{WORKER}{}", token.expires_unix_seconds);
+        // After a power cut, the earlier content would admit a full member.
+        let written = fs::write(&path, text).and_then(|()| fs::File::open(&path)?.sync_all());
+        written.map_err(|source| IdentityError::File { path, source })
+    }
+
     /// Returns the id for the machine that has the token with this secret. The id is derived from the secret, so a
     /// machine that asks again because an answer was lost gets the same id.
     ///
@@ -165,7 +179,12 @@ impl IssuedTokens {
         check_end(&text)?;
         let digest = sha256(&[b"godwit node ", secret.as_slice()].concat());
         let id = digest.first_chunk().expect("a digest is longer than an id");
-        Ok(NodeId::from_bytes(*id))
+        let id = NodeId::from_bytes(*id);
+        Ok(if text.starts_with(WORKER) {
+            id.for_worker()
+        } else {
+            id
+        })
     }
 
     /// Uses up the token with this secret.
@@ -193,7 +212,7 @@ impl IssuedTokens {
         let mut left = 0;
         for entry in entries.flatten() {
             let text = fs::read_to_string(entry.path()).unwrap_or_default();
-            if text.parse::<u64>().is_ok_and(|expires| expires > now()) {
+            if check_end(&text).is_ok() {
                 left += 1;
             } else {
                 // Another call may have removed it.
@@ -211,7 +230,7 @@ impl IssuedTokens {
 
 /// Checks that a token is still valid, by the content of its file.
 fn check_end(text: &str) -> Result<(), IdentityError> {
-    match text.parse::<u64>() {
+    match text.strip_prefix(WORKER).unwrap_or(text).parse::<u64>() {
         Ok(expires) if expires > now() => Ok(()),
         _ => Err(IdentityError::Token("the join token has expired")),
     }
@@ -273,6 +292,23 @@ mod tests {
         assert!(tokens.look_up(&token.secret).is_err());
         assert!(tokens.redeem(&token.secret).is_err());
         assert!(tokens.redeem(&[0; 16]).is_err());
+    }
+
+    #[test]
+    fn the_issuer_of_a_token_decides_whether_it_admits_a_worker() {
+        let (_dir, tokens) = tokens();
+        let issue = || {
+            tokens
+                .issue(NODE, b"a", Duration::from_secs(60), Vec::new())
+                .unwrap()
+        };
+        let worker = issue();
+        tokens.limit_to_worker(&worker).unwrap();
+        let member = issue();
+        assert!(tokens.look_up(&worker.secret).unwrap().is_worker());
+        assert!(!tokens.look_up(&member.secret).unwrap().is_worker());
+        tokens.redeem(&worker.secret).unwrap();
+        assert!(tokens.look_up(&worker.secret).is_err());
     }
 
     #[test]

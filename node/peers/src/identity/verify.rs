@@ -172,7 +172,7 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Accepts the certificate of any node of the cluster whose authority's certificate has this SHA-256.
+/// Accepts the certificate of any node of the cluster whose authority's certificate has this SHA-256, except a worker's.
 #[derive(Debug)]
 pub struct AnyNode {
     authority: [u8; 32],
@@ -208,7 +208,9 @@ impl ServerCertVerifier for AnyNode {
             .iter()
             .find(|certificate| super::credentials::sha256(certificate) == self.authority)
             .ok_or(CertificateError::UnknownIssuer)?;
-        let node = node_in(certificate).ok_or(CertificateError::NotValidForName)?;
+        // A worker would learn the client's token.
+        let node = node_in(certificate).filter(|node| !node.is_worker());
+        let node = node.ok_or(CertificateError::NotValidForName)?;
         let broken = |error: VerifyError| {
             rustls::Error::from(CertificateError::Other(OtherError(Arc::new(error))))
         };
@@ -254,5 +256,27 @@ impl ServerCertVerifier for AnyNode {
         provider()
             .signature_verification_algorithms
             .supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::{Authority, Credentials, sha256};
+
+    #[test]
+    fn a_client_does_not_accept_a_worker_as_its_server() {
+        let authority = Authority::generate().unwrap();
+        let verifier = AnyNode::of(sha256(authority.certificate()));
+        let accepts = |node| {
+            let chain = Credentials::first(node, &authority).unwrap().chain();
+            let name = ServerName::try_from("godwit").unwrap();
+            verifier
+                .verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now())
+                .is_ok()
+        };
+        let node = NodeId::from_bytes([1; 16]);
+        assert!(accepts(node));
+        assert!(!accepts(node.for_worker()));
     }
 }

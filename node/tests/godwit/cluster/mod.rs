@@ -65,6 +65,7 @@ mod two_hosts;
 mod upgrade;
 mod volume_safety;
 mod witness;
+mod workers;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -95,6 +95,7 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::Data(Box::new(DataRequest::Export(VolumeId::from_bytes([7; 16])))),
         PeerRequest::Data(Box::new(DataRequest::Audit(r#"{"limit":1}"#.into()))),
         PeerRequest::WasRecovered,
+        PeerRequest::MigrationToken(Box::new((migration, "godwit1_token".into()))),
         PeerRequest::ResetGuest {
             guest: GuestId::from_bytes([1; 16]),
         },
@@ -171,6 +172,7 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::Data(data) if matches!(**data, DataRequest::Audit(_)) => "audit",
         PeerRequest::Data(_) => "data",
         PeerRequest::WasRecovered => "was-recovered",
+        PeerRequest::MigrationToken(_) => "migration-token",
         PeerRequest::ResetGuest { .. } => "reset-guest",
         PeerRequest::SerialLog { .. } => "serial-log",
     }

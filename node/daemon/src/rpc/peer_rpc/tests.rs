@@ -1,5 +1,7 @@
 //! Tests a node's answers, by request and by peer.
 
+mod senders;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -7,18 +9,20 @@ use std::time::Duration;
 use godwit_control_plane::raft::{Limits, Member, Replica, ReplicaConfig, Timing};
 use godwit_control_plane::state::TIME_TO_JOIN;
 use godwit_control_plane::workload::{Size, Workload};
-use godwit_proto::cluster::{AdmittedMachine, EntryHeader, NodeReport, Response, limits};
+use godwit_proto::cluster::{AdmittedMachine, EntryHeader, NodeReport, limits};
 use godwit_proto::id::{
-    GuestId, ImageId, Incarnation, MigrationId, PoolId, Revision, Timestamp, VolumeId,
+    Epoch, GuestId, ImageId, Incarnation, JobId, MigrationId, PoolId, Revision, TargetId,
+    Timestamp, VolumeId,
 };
-use godwit_proto::peer::{JoinRequest, NewVolume, Peer, VolumeSource};
+use godwit_proto::peer::{DataRequest, JoinRequest, NewVolume, Peer, VolumeSource};
 use godwit_proto::process::ConsoleKind;
 use godwit_proto::raft::{
-    AppendRequest, FetchRequest, LogId, RaftCall, RaftReply, RaftRequest, SnapshotPiece,
-    StoredMembership, TransferRequest, Vote, VoteRequest,
+    AppendRequest, FetchRequest, LogId, RaftCall, RaftRequest, SnapshotPiece, StoredMembership,
+    TransferRequest, Vote, VoteRequest,
 };
 use godwit_proto::record::{Record, RecordWriter};
 
+use self::senders::{ALL, Who, outcome};
 use super::*;
 use crate::config::{DataDir, NodeConfig};
 use crate::consensus::raft_link::RaftLink;
@@ -37,7 +41,12 @@ use godwit_storage::Storage;
 const LONG: Duration = Duration::from_secs(20);
 
 fn id(number: u8) -> NodeId {
-    NodeId::from_bytes([number; 16])
+    let id = NodeId::from_bytes([number; 16]);
+    if number == Who::Worker as u8 {
+        id.for_worker()
+    } else {
+        id
+    }
 }
 
 fn same(authority: &Authority) -> Authority {
@@ -189,92 +198,63 @@ fn join(number: u8, address: &str) -> Entry {
     };
     entry(NodeCommand::Join {
         report: Box::new(report),
-        lower_baseline: true,
+        lower_baseline: !id(number).is_worker(),
     })
 }
 
-/// The sender of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
-    Voter = 2,
-    /// A member of the Raft group without a vote.
-    Learner = 3,
-    /// A node of the cluster outside the Raft group.
-    Member = 4,
-    Removed = 5,
-    /// A machine that used a token and has not joined.
-    Admitted = 6,
-    /// A client with a certificate for the API.
-    Client = 7,
-    /// A peer without a certificate.
-    Stranger = 8,
-}
-
-const ALL: [Who; 7] = [
-    Who::Voter,
-    Who::Learner,
-    Who::Member,
-    Who::Removed,
-    Who::Admitted,
-    Who::Client,
-    Who::Stranger,
-];
-
-/// The outcomes of a request, one character each.
-const HEARD: char = '+';
-/// Only machines that are not nodes yet may send this request.
-const OUT_OF_PLACE: char = 'x';
-const NO_VOTER: char = 'v';
-const NO_MEMBER: char = 'm';
-const NO_NODE: char = 'n';
-/// The node refuses the connection.
-const NO_CONNECTION: char = '-';
-
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 38] = [
-    ("join", "xxxxx-+"),
-    ("raft append", "+vvmm-n"),
-    ("raft vote", "+vvmm-n"),
-    ("raft pre-vote", "+vvmm-n"),
-    ("raft snapshot", "+vvmm-n"),
-    ("raft transfer", "+vvmm-n"),
-    ("raft fetch", "+++mm-n"),
-    ("propose", "+++mm-n"),
-    ("read-revision", "+++mm-n"),
+const TABLE: [(&str, &str); 46] = [
+    ("join", "xxxxx-+d"),
+    ("raft append", "+vvmm-nv"),
+    ("raft vote", "+vvmm-nv"),
+    ("raft pre-vote", "+vvmm-nv"),
+    ("raft snapshot", "+vvmm-nv"),
+    ("raft transfer", "+vvmm-nv"),
+    ("raft fetch", "+++mm-n+"),
+    ("propose", "+++mm-nd"),
+    ("read-revision", "+++mm-n+"),
     // Any node that sends a heartbeat learns whether it is a member.
-    ("heartbeat", "+++++-n"),
-    ("relay own", "+++mm-n"),
-    ("relay for another", "+vvvv-n"),
+    ("heartbeat", "+++++-n+"),
+    ("relay own", "+++mm-n+"),
+    ("relay for another", "+vvvv-nd"),
     // Only nodes that could lead may wake others.
-    ("wake", "++mmm-n"),
-    ("progress", "+++mm-n"),
-    ("watch-progress", "+++mm-n"),
-    ("cancel", "+++mm-n"),
-    ("forecast", "+++mm-n"),
-    ("await-forecast", "+++mm-n"),
-    ("guest-usage", "+++mm-n"),
-    ("node-usage", "+++mm-n"),
-    ("history", "+++mm-n"),
-    ("restart", "+++mm-n"),
-    ("console", "+++mm-n"),
-    ("connect", "+++mm-n"),
-    ("end-guest", "+++mm-n"),
-    ("reset-guest", "+++mm-n"),
-    ("serial-log", "+++mm-n"),
-    ("read-image", "+++mm-n"),
-    ("read-volume", "+++mm-n"),
-    ("read-disk-lease", "+++mm-n"),
-    ("make-volume", "+++mm-n"),
-    ("read-ceph-key", "+++mm-n"),
-    ("settle-volume", "+++mm-n"),
-    ("take-frames", "+++mm-n"),
-    ("data", "+++mm-n"),
+    ("wake", "++mmm-nd"),
+    ("progress", "+++mm-n+"),
+    ("watch-progress", "+++mm-n+"),
+    ("cancel", "+++mm-nd"),
+    ("forecast", "+++mm-nd"),
+    ("await-forecast", "+++mm-nd"),
+    ("guest-usage", "+++mm-n+"),
+    ("node-usage", "+++mm-n+"),
+    ("history", "+++mm-n+"),
+    ("restart", "+++mm-nd"),
+    ("console", "+++mm-nd"),
+    ("connect", "+++mm-nd"),
+    ("end-guest", "+++mm-nd"),
+    ("reset-guest", "+++mm-nd"),
+    ("serial-log", "+++mm-nd"),
+    ("read-image", "+++mm-n+"),
+    ("read-volume", "+++mm-nd"),
+    ("read-disk-lease", "+++mm-nd"),
+    ("make-volume", "+++mm-nd"),
+    ("read-ceph-key", "+++mm-nd"),
+    ("settle-volume", "+++mm-nd"),
+    ("take-frames", "+++mm-n+"),
+    ("data revision", "+++mm-n+"),
+    ("data secret", "+++mm-nd"),
+    ("data changes", "+++mm-nd"),
+    ("data progress", "+++mm-n+"),
+    ("data guest-agent", "+++mm-nd"),
+    ("data export", "+++mm-nd"),
+    ("data prepare-growth", "+++mm-nd"),
+    ("data audit", "+++mm-nd"),
+    ("migration-token", "+++mm-n+"),
     // A node that a recovery has removed must be able to learn that.
-    ("was-recovered", "+++++-n"),
+    ("was-recovered", "+++++-n+"),
     // A node that leaves passes the key on after it was removed.
-    ("keep-authority-key", "++++m-n"),
+    ("keep-authority-key", "++++m-nd"),
     // Must be last: it makes the admitted machine a member.
-    ("propose join", "+++m+-n"),
+    ("propose join", "+++m+-n+"),
 ];
 
 /// The request of a row in [`TABLE`].
@@ -311,6 +291,7 @@ fn request(
         };
         PeerRequest::Raft(request.encode().unwrap())
     };
+    let data = |request| PeerRequest::Data(Box::new(request));
     let guest = GuestId::from_bytes([1; 16]);
     let migration = MigrationId::from_bytes([1; 16]);
     let image = ImageId::from_bytes([1; 16]);
@@ -418,7 +399,19 @@ fn request(
             created: false,
         },
         "take-frames" => PeerRequest::TakeFrames,
-        "data" => PeerRequest::Data(Box::new(godwit_proto::peer::DataRequest::Revision)),
+        "data revision" => data(DataRequest::Revision),
+        "data secret" => data(DataRequest::Secret(TargetId::from_bytes([1; 16]))),
+        "data changes" => data(DataRequest::Changes {
+            guest,
+            epoch: Epoch::new(1),
+            since: 0,
+        }),
+        "data progress" => data(DataRequest::Progress(JobId::from_bytes([1; 16]))),
+        "data guest-agent" => data(DataRequest::GuestAgent(guest)),
+        "data export" => data(DataRequest::Export(volume)),
+        "data prepare-growth" => data(DataRequest::PrepareGrowth(volume, 512)),
+        "data audit" => data(DataRequest::Audit("{}".into())),
+        "migration-token" => PeerRequest::MigrationToken(Box::new((migration, String::new()))),
         "was-recovered" => PeerRequest::WasRecovered,
         "keep-authority-key" => PeerRequest::KeepAuthorityKey(b"no key".to_vec()),
         name => panic!("{name} is no request"),
@@ -463,40 +456,19 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],
-        PeerRequest::Data(_) => &["data"],
+        PeerRequest::Data(request) => match **request {
+            DataRequest::Revision => &["data revision"],
+            DataRequest::Secret(_) => &["data secret"],
+            DataRequest::Changes { .. } => &["data changes"],
+            DataRequest::Progress(_) => &["data progress"],
+            DataRequest::GuestAgent(_) => &["data guest-agent"],
+            DataRequest::Export(_) => &["data export"],
+            DataRequest::PrepareGrowth(..) => &["data prepare-growth"],
+            DataRequest::Audit(_) => &["data audit"],
+        },
+        PeerRequest::MigrationToken(_) => &["migration-token"],
         PeerRequest::WasRecovered => &["was-recovered"],
         PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],
-    }
-}
-
-fn outcome(who: Who, answer: &Result<PeerResponse, String>) -> char {
-    match answer {
-        Err(_) => NO_CONNECTION,
-        Ok(PeerResponse::Error(error)) => {
-            let text = error.to_string();
-            match error.code() {
-                ErrorCode::NotMember => NO_MEMBER,
-                _ if text.contains("is not a voter") => NO_VOTER,
-                _ if text.contains("only nodes of this cluster") => NO_NODE,
-                _ if text.contains("is already a cluster node") => OUT_OF_PLACE,
-                _ => HEARD,
-            }
-        }
-        // A member without a vote learns the highest vote, and changes nothing. The voter is a candidate in an old
-        // term here.
-        Ok(PeerResponse::Raft(bytes)) => match RaftReply::decode(bytes).unwrap() {
-            RaftReply::Vote(reply) if who != Who::Voter && !reply.granted => NO_VOTER,
-            _ => HEARD,
-        },
-        // A command that the state refuses is committed, with the reason.
-        Ok(PeerResponse::Proposed(bytes)) => {
-            let response = RecordReader::new(bytes).and_then(|mut reader| reader.one());
-            match response.unwrap() {
-                Response::Refused(error) if error.code() == ErrorCode::NotMember => NO_MEMBER,
-                _ => HEARD,
-            }
-        }
-        Ok(_) => HEARD,
     }
 }
 
@@ -542,6 +514,9 @@ async fn cluster(authority: &Authority) -> (TestNode, TestNode) {
 async fn each_peer_is_answered_what_it_may_ask_and_nothing_else() {
     let authority = Authority::generate().unwrap();
     let (one, two) = cluster(&authority).await;
+    let worker = join(Who::Worker as u8, "127.0.0.1:1");
+    let joined = one.node.replica.propose(worker).await.unwrap();
+    joined.response.into_result().unwrap();
     let hash = ring::digest::digest(&ring::digest::SHA256, authority.certificate());
     let hash: [u8; 32] = hash.as_ref().try_into().unwrap();
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -559,6 +534,7 @@ async fn each_peer_is_answered_what_it_may_ask_and_nothing_else() {
     let mut asked = BTreeSet::new();
     let mut wrong = Vec::new();
     for (name, expected) in TABLE {
+        assert_eq!(expected.len(), ALL.len(), "{name}");
         for (who, expected) in ALL.into_iter().zip(expected.chars()) {
             let request = request(name, who, cluster_id.unwrap(), "127.0.0.1:1");
             asked.extend(names(&request));

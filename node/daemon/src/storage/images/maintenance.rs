@@ -180,7 +180,10 @@ fn to_keep(state: &State, me: NodeId) -> Vec<Image> {
         return Vec::new();
     }
     let ready = state.hosts().map(|node| node.id);
-    let ready: Vec<NodeId> = ready.filter(|id| state.holds_lease(*id)).collect();
+    // A copy on a worker does not count, because its owner may delete it.
+    let ready: Vec<NodeId> = ready
+        .filter(|id| state.holds_lease(*id) && !id.is_worker())
+        .collect();
     let keeps = |image: &&Image| {
         let home = ready.partition_point(|id| *id < image.home);
         let (before, from_home) = ready.split_at(home);

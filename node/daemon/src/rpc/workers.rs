@@ -1,0 +1,275 @@
+//! What a worker may ask of other nodes, and propose to the leader (`docs/spec/workers.md`).
+
+#[cfg(test)]
+mod tests;
+
+use godwit_control_plane::state::State;
+use godwit_proto::cluster::{
+    BackupCommand, ClusterCommand, Command, Entry, GuestCommand, GuestControl, Job, JobPhase,
+    Labels, MigrationCommand, Node, NodeCommand, OperationKind, ReplicaChange, ResourceCommand,
+    Scheduling, Task,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::firmware::Firmware;
+use godwit_proto::id::{GuestId, JobId, MigrationId, NodeId};
+use godwit_proto::peer::{DataRequest, PeerRequest};
+
+use crate::vms::host_shutdown::CORDON_REASON;
+
+/// Checks a request of a worker, before the checks that apply to all nodes.
+pub(crate) fn check_request(
+    state: &State,
+    id: NodeId,
+    request: &PeerRequest,
+) -> Result<(), CodedError> {
+    match (Worker { state, id }).may_request(request) {
+        true => Ok(()),
+        false => Err(denied(id, "send this request")),
+    }
+}
+
+/// Checks an entry that a worker proposes, and names the worker as its author. [`super::authorize::check`] must pass too:
+/// it decides which end of a migration, or which replica, a node may report on.
+pub(crate) fn screen_entry(state: &State, id: NodeId, entry: &mut Entry) -> Result<(), CodedError> {
+    if entry.header.identity.is_some() || !(Worker { state, id }).may_propose(&entry.command) {
+        return Err(denied(id, "make this change"));
+    }
+    let name = state
+        .node(id)
+        .map_or_else(|| id.to_string(), |node| node.meta.name.clone());
+    let own = format!("node {name}");
+    // The agent appends notes to its name.
+    let rest = entry.header.actor.strip_prefix(&own);
+    if !rest.is_some_and(|rest| rest.starts_with([' ', ',', ':'])) {
+        entry.header.actor = own;
+    }
+    Ok(())
+}
+
+fn denied(id: NodeId, action: &str) -> CodedError {
+    CodedError::new(
+        ErrorCode::Denied,
+        format!("node {id} is a worker, and may not {action}"),
+    )
+    .with_fix("run the command on a node that is not a worker")
+}
+
+struct Worker<'a> {
+    state: &'a State,
+    id: NodeId,
+}
+
+impl Worker<'_> {
+    /// There is no wildcard, so that each new request needs a decision.
+    fn may_request(&self, request: &PeerRequest) -> bool {
+        match request {
+            // Their handlers check the content. Of the Raft calls, a node without a vote may only fetch the log.
+            PeerRequest::Raft(_)
+            | PeerRequest::Propose(_)
+            | PeerRequest::Heartbeat(_)
+            | PeerRequest::MigrationToken(_) => true,
+            PeerRequest::Relay(relayed) => relayed.origin == self.id,
+            // What a viewer can read too.
+            PeerRequest::ReadRevision
+            | PeerRequest::Progress { .. }
+            | PeerRequest::WatchProgress { .. }
+            | PeerRequest::GuestUsage { .. }
+            | PeerRequest::NodeUsage
+            | PeerRequest::History { .. }
+            | PeerRequest::WasRecovered => true,
+            // The file of a volume is made from its image before the state has the volume.
+            PeerRequest::ReadImage { .. } => true,
+            PeerRequest::TakeFrames => true,
+            PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
+            PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
+            PeerRequest::EndGuest { guest } => self.may_stop(*guest),
+            PeerRequest::ReadCephKey { .. } => self.node().is_some_and(Node::may_have_ceph_keys),
+            PeerRequest::Data(request) => match &**request {
+                DataRequest::Revision | DataRequest::Progress(_) => true,
+                DataRequest::Secret(_) => self.node().is_some_and(Node::may_have_backup_keys),
+                DataRequest::Changes { guest, .. } => {
+                    self.tasks().any(|task| task.guest() == Some(*guest))
+                }
+                DataRequest::GuestAgent(_)
+                | DataRequest::Export(_)
+                | DataRequest::PrepareGrowth(..)
+                | DataRequest::Audit(_) => false,
+            },
+            PeerRequest::Join(_)
+            | PeerRequest::Wake
+            | PeerRequest::Forecast { .. }
+            | PeerRequest::Console { .. }
+            | PeerRequest::Connect { .. }
+            | PeerRequest::SerialLog { .. }
+            | PeerRequest::ResetGuest { .. }
+            | PeerRequest::Restart
+            | PeerRequest::KeepAuthorityKey(_)
+            | PeerRequest::MakeVolume(_)
+            | PeerRequest::SettleVolume { .. }
+            | PeerRequest::ReadVolume { .. }
+            | PeerRequest::ReadDiskLease { .. } => false,
+        }
+    }
+
+    fn may_propose(&self, command: &Command) -> bool {
+        match command {
+            Command::Node(command) => self.may_change_node(command),
+            Command::Guest(GuestCommand::Report(report)) => report.node == self.id,
+            Command::Guest(GuestCommand::Control { guest, control, .. }) => {
+                matches!(
+                    **control,
+                    GuestControl::Report(_) | GuestControl::Progress(..)
+                ) && self.hosts(*guest)
+            }
+            Command::Guest(GuestCommand::Start {
+                guest,
+                node,
+                use_reserve: false,
+                ..
+            }) => {
+                *node == self.id
+                    && self
+                        .tasks()
+                        .any(|task| matches!(task, Task::BootTest(test) if test.new.id == *guest))
+            }
+            Command::Guest(GuestCommand::Stop { guest, .. }) => self.may_stop(*guest),
+            Command::Migration(
+                MigrationCommand::TargetReady { migration, .. }
+                | MigrationCommand::OpenWindow { migration }
+                | MigrationCommand::MemoryArrived { migration }
+                | MigrationCommand::NoteReceipt { migration, .. }
+                | MigrationCommand::Complete { migration, .. }
+                | MigrationCommand::Abort { migration, .. },
+            ) => self.takes_part_in(*migration),
+            Command::Replica(command) => matches!(
+                command.change,
+                ReplicaChange::Adopt(..)
+                    | ReplicaChange::Available(..)
+                    | ReplicaChange::Unavailable(..)
+                    | ReplicaChange::Erased(_)
+                    | ReplicaChange::Report(..)
+            ),
+            Command::Backup(BackupCommand::BeginJob(_, node)) => *node == self.id,
+            Command::Backup(
+                BackupCommand::FinishJob { job, .. }
+                | BackupCommand::FinishTemplate { job, .. }
+                | BackupCommand::CreateTestVm { job, .. }
+                | BackupCommand::FailJob { job, .. },
+            ) => self.has_job(*job),
+            // The node has removed the file of a volume that a user has deleted.
+            Command::Resource(ResourceCommand::DeleteVolume { id }) => {
+                self.state.volume(*id).is_some_and(|volume| {
+                    let has_pool = self
+                        .node()
+                        .is_some_and(|node| node.pools.contains(&volume.pool));
+                    volume.erasing && volume.node.map_or(has_pool, |node| node == self.id)
+                })
+            }
+            // A host that shuts down gives up its drain after a timeout. The node stays cordoned.
+            Command::Cluster(ClusterCommand::AbortOperation { operation, .. }) => {
+                self.state.operation(*operation).is_some_and(
+                    |found| matches!(found.kind, OperationKind::Drain { node } if node == self.id),
+                )
+            }
+            _ => false,
+        }
+    }
+
+    fn may_change_node(&self, command: &NodeCommand) -> bool {
+        let scheduling = self.node().map(|node| &node.scheduling);
+        let is_shut_down =
+            matches!(scheduling, Some(Scheduling::Cordoned { reason }) if reason == CORDON_REASON);
+        match command {
+            // The labels of a report count only when the node is new.
+            NodeCommand::Join {
+                report,
+                lower_baseline,
+            } => {
+                report.id == self.id
+                    && !lower_baseline
+                    && !report.cpu.witness
+                    && (self.node().is_some() || assigned(&report.labels).next().is_none())
+            }
+            NodeCommand::SetLabels {
+                node,
+                labels,
+                expected,
+            } => {
+                *node == self.id
+                    && self.node().is_some_and(|own| {
+                        *expected == Some(own.meta.revision)
+                            && assigned(labels).eq(assigned(&own.meta.labels))
+                    })
+            }
+            // It must not replace an operator's cordon with one that it may lift.
+            NodeCommand::Cordon { node, .. } => {
+                *node == self.id && (is_shut_down || scheduling == Some(&Scheduling::Enabled))
+            }
+            NodeCommand::Uncordon { node, plan: None } => *node == self.id && is_shut_down,
+            // A later restore brings the VMs of the plan to the worker.
+            NodeCommand::Drain { node, plan, .. } => {
+                *node == self.id
+                    && plan
+                        .iter()
+                        .flat_map(|plan| &plan.moves)
+                        .all(|one| self.holds(one.guest))
+            }
+            NodeCommand::Remove { node, force: false } => *node == self.id,
+            _ => false,
+        }
+    }
+
+    fn node(&self) -> Option<&Node> {
+        self.state.node(self.id)
+    }
+
+    fn hosts(&self, guest: GuestId) -> bool {
+        self.state.guests_on(self.id).any(|found| found.id == guest)
+    }
+
+    /// Whether the VM runs on the worker, or has a local volume there.
+    fn holds(&self, guest: GuestId) -> bool {
+        let disks = self
+            .state
+            .guest(guest)
+            .into_iter()
+            .flat_map(|found| &found.template.volumes);
+        let mut volumes = disks.filter_map(|disk| self.state.volume(disk.volume));
+        self.hosts(guest) || volumes.any(|volume| volume.node == Some(self.id))
+    }
+
+    fn takes_part_in(&self, migration: MigrationId) -> bool {
+        self.state
+            .migration(migration)
+            .is_some_and(|found| [found.source, found.target].contains(&self.id))
+    }
+
+    fn has_job(&self, job: JobId) -> bool {
+        self.state
+            .object::<Job>(job)
+            .is_some_and(|job| job.node == Some(self.id))
+    }
+
+    /// The tasks of the jobs that are running on the worker.
+    fn tasks(&self) -> impl Iterator<Item = &Task> {
+        let jobs = self.state.unfinished_jobs();
+        jobs.filter(|job| job.phase == JobPhase::Running && job.node == Some(self.id))
+            .map(|job| &job.task)
+    }
+
+    fn may_stop(&self, vm: GuestId) -> bool {
+        self.tasks().any(|task| match task {
+            Task::Rollback { guest, .. } => *guest == vm,
+            Task::BootTest(test) => test.new.id == vm,
+            _ => false,
+        })
+    }
+}
+
+/// The labels that only an administrator may give to a worker, because placement rules and access to keys depend on them.
+fn assigned(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
+    let reported = [Firmware::NODE_LABEL.0, Firmware::BIOS_NODE_LABEL.0];
+    labels
+        .iter()
+        .filter(move |(key, _)| !reported.contains(key))
+}

@@ -1,0 +1,194 @@
+//! The rights of a worker that depend on the state. The table of all requests is in the tests of `peer_rpc`.
+
+use godwit_control_plane::workload::{Size, Workload};
+use godwit_proto::cluster::{AbortCause, EntryHeader, NodeReport};
+use godwit_proto::id::{IdentityId, OperationId, PoolId, TargetId, Timestamp};
+
+use super::*;
+
+fn join(report: NodeReport, lower_baseline: bool) -> Command {
+    Command::Node(NodeCommand::Join {
+        report: Box::new(report),
+        lower_baseline,
+    })
+}
+
+fn labels(key: &str, value: &str) -> Labels {
+    [(key, value)].into_iter().collect()
+}
+
+fn entry(command: Command) -> Entry {
+    let header = EntryHeader {
+        now: Timestamp::from_millis(0),
+        actor: "root".into(),
+        request: None,
+        identity: None,
+    };
+    Entry { header, command }
+}
+
+fn allows(workload: &Workload, worker: NodeId, command: Command) -> bool {
+    screen_entry(&workload.state, worker, &mut entry(command)).is_ok()
+}
+
+/// A node with one VM, and the report of a worker that has not joined.
+fn cluster() -> (Workload, NodeReport) {
+    let mut workload = Workload::new(
+        Size {
+            nodes: 1,
+            guests: 1,
+            services: 1,
+        },
+        1,
+    );
+    let new = workload.guest();
+    workload.make(new);
+    let mut report = workload.node(1);
+    (report.id, report.labels) = (report.id.for_worker(), Labels::default());
+    (workload, report)
+}
+
+fn cluster_with_worker() -> (Workload, NodeId) {
+    let (mut workload, report) = cluster();
+    let worker = report.id;
+    workload.apply(join(report, true)).unwrap();
+    (workload, worker)
+}
+
+#[test]
+fn a_worker_proposes_nothing_about_other_nodes_or_their_vms() {
+    let (workload, worker) = cluster_with_worker();
+    let other = workload
+        .state
+        .nodes()
+        .find(|node| node.id != worker)
+        .unwrap()
+        .id;
+    let guest = workload.state.guests().next().unwrap().id;
+    let volume = workload.state.volumes().next().unwrap().id;
+    let migration = MigrationId::from_bytes([1; 16]);
+    let drain = |node| {
+        Command::Node(NodeCommand::Drain {
+            node,
+            operation: OperationId::from_bytes([1; 16]),
+            plan: None,
+            use_reserve: false,
+            stopped_vms: false,
+            move_replicas: false,
+        })
+    };
+    let remove = |node, force| Command::Node(NodeCommand::Remove { node, force });
+    for command in [
+        drain(other),
+        remove(other, false),
+        remove(worker, true),
+        Command::Guest(GuestCommand::Start {
+            guest,
+            node: worker,
+            expected: None,
+            use_reserve: false,
+        }),
+        Command::Guest(GuestCommand::Stop {
+            guest,
+            expected: None,
+        }),
+        Command::Guest(GuestCommand::Delete {
+            guest,
+            expected: None,
+        }),
+        Command::Guest(GuestCommand::Control {
+            guest,
+            control: Box::new(GuestControl::Pause),
+            expected: None,
+        }),
+        Command::Migration(MigrationCommand::PrepareInPlace { migration, guest }),
+        Command::Migration(MigrationCommand::Abort {
+            migration,
+            cause: AbortCause::NotOpened,
+            error: CodedError::new(ErrorCode::Cancelled, "canceled"),
+        }),
+        Command::Resource(ResourceCommand::EraseVolume { id: volume }),
+        Command::Resource(ResourceCommand::DeleteVolume { id: volume }),
+        Command::Cluster(ClusterCommand::Revoke { node: other }),
+    ] {
+        assert!(!allows(&workload, worker, command.clone()), "{command:?}");
+    }
+    for request in [
+        PeerRequest::EndGuest { guest },
+        PeerRequest::AwaitForecast { guest },
+    ] {
+        assert!(check_request(&workload.state, worker, &request).is_err());
+    }
+    assert!(allows(&workload, worker, remove(worker, false)));
+
+    let mut own = entry(drain(worker));
+    screen_entry(&workload.state, worker, &mut own).unwrap();
+    assert_eq!(own.header.actor, "node node-1");
+    own.header.identity = Some(IdentityId::from_bytes([1; 16]));
+    assert!(screen_entry(&workload.state, worker, &mut own).is_err());
+}
+
+#[test]
+fn a_worker_cannot_lift_an_operators_cordon() {
+    let (mut workload, node) = cluster_with_worker();
+    let cordon = |reason: &str| {
+        Command::Node(NodeCommand::Cordon {
+            node,
+            reason: reason.into(),
+            use_reserve: false,
+        })
+    };
+    let uncordon = || Command::Node(NodeCommand::Uncordon { node, plan: None });
+    assert!(allows(&workload, node, cordon(CORDON_REASON)));
+    workload.apply(cordon(CORDON_REASON)).unwrap();
+    assert!(allows(&workload, node, uncordon()));
+    workload.apply(cordon("suspect")).unwrap();
+    assert!(!allows(&workload, node, uncordon()));
+    assert!(!allows(&workload, node, cordon(CORDON_REASON)));
+}
+
+#[test]
+fn only_an_administrator_labels_a_worker_and_gives_it_keys() {
+    let (mut workload, report) = cluster();
+    let node = report.id;
+    let labeled = NodeReport {
+        labels: labels("ceph-keys", "allow"),
+        ..report.clone()
+    };
+    assert!(!allows(&workload, node, join(labeled, false)));
+    assert!(!allows(&workload, node, join(report.clone(), true)));
+    assert!(allows(&workload, node, join(report.clone(), false)));
+    workload.apply(join(report, true)).unwrap();
+
+    let set = |workload: &Workload, (key, value): (&str, &str)| {
+        Command::Node(NodeCommand::SetLabels {
+            node,
+            labels: labels(key, value),
+            expected: workload.state.node(node).map(|own| own.meta.revision),
+        })
+    };
+    assert!(allows(
+        &workload,
+        node,
+        set(&workload, Firmware::NODE_LABEL)
+    ));
+    let requests = [
+        PeerRequest::ReadCephKey {
+            pool: PoolId::from_bytes([1; 16]),
+        },
+        PeerRequest::Data(Box::new(DataRequest::Secret(TargetId::from_bytes([1; 16])))),
+    ];
+    for (key, expected) in [
+        ("zone", [false, false]),
+        ("ceph-keys", [true, false]),
+        ("backup-keys", [false, true]),
+    ] {
+        let command = set(&workload, (key, "allow"));
+        assert!(!allows(&workload, node, command.clone()));
+        workload.apply(command).unwrap();
+        let found = requests
+            .each_ref()
+            .map(|request| check_request(&workload.state, node, request).is_ok());
+        assert_eq!(found, expected, "{key}");
+    }
+}

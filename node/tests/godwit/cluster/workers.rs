@@ -1,0 +1,76 @@
+//! A worker runs VMs, and has no other rights.
+
+use std::process::Command;
+
+use super::Cluster;
+use super::sites::Site;
+use crate::support::GODWIT;
+
+#[test]
+fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
+    // A third node that is not a worker would make all three vote.
+    let mut cluster = Cluster::with_long_leases(2);
+    let worker = cluster.add(Site::shared());
+    let token = Command::new(GODWIT)
+        .args(["cluster", "token", "--worker", "--data-dir"])
+        .arg(&cluster.nodes[0].dir)
+        .output()
+        .unwrap();
+    assert!(token.status.success(), "{token:?}");
+    let joined = cluster.join(worker, String::from_utf8(token.stdout).unwrap().trim());
+    assert!(joined.status.success(), "{joined:?}");
+    cluster.start(worker);
+    cluster.until("the worker is ready", |cluster| {
+        let node = cluster.ask(0, &["node", "show", "c"]).document;
+        (node["state"] == "ready" && node["worker"] == true).then_some(())
+    });
+
+    cluster.run(0, "node cordon a");
+    cluster.run(0, "node cordon b");
+    cluster.create(0, "web", "never");
+    let wait_for = |node: usize| {
+        cluster.until("the VM runs on the expected node", |cluster| {
+            (cluster.runs_on(0, "web")? == node).then_some(())
+        });
+    };
+    wait_for(worker);
+    cluster.run(0, "vm logs web");
+    cluster.run(0, "node uncordon a");
+    cluster.run(0, "vm migrate web --to a");
+    wait_for(0);
+
+    for command in [
+        "vm stop web",
+        "vm logs web",
+        "node cordon a",
+        "node uncordon b",
+    ] {
+        cluster.fails(worker, command, "is a worker");
+    }
+    assert_eq!(cluster.runs_on(worker, "web"), Some(0));
+
+    cluster.run(0, "vm migrate web --to c");
+    wait_for(worker);
+    cluster.run(0, "node drain c --retain 0");
+    wait_for(0);
+    cluster.fails(worker, "node uncordon c", "is a worker");
+
+    let status = cluster.run(0, "cluster status");
+    assert_eq!(status["voters"].as_array().unwrap().len(), 1, "{status:#}");
+    assert_ne!(status["voters"][0]["name"], "c");
+    let has_key = |node: usize| {
+        cluster.nodes[node]
+            .dir
+            .join("identity/authority.key")
+            .exists()
+    };
+    assert!(has_key(0) && !has_key(worker));
+
+    // The worker has a copy of the log, in which a token would let it pose as the source of any migration.
+    let logs = std::fs::read_dir(cluster.nodes[worker].dir.join("replica/log")).unwrap();
+    let stored: Vec<u8> = logs
+        .flat_map(|entry| std::fs::read(entry.unwrap().path()).unwrap_or_default())
+        .collect();
+    let contains = |text: &[u8]| stored.windows(text.len()).any(|window| window == text);
+    assert!(contains(b"withheld") && !contains(b"godwit1_"));
+}
