@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use godwit_control_plane::grace::Forced;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     BackupCommand, ClusterCommand, Command, Entry, GuestCommand, GuestControl, Job, JobPhase,
@@ -38,11 +39,10 @@ pub(crate) fn screen_entry(state: &State, id: NodeId, entry: &mut Entry) -> Resu
         .node(id)
         .map_or_else(|| id.to_string(), |node| node.meta.name.clone());
     let own = format!("node {name}");
-    // The agent appends notes to its name.
-    let rest = entry.header.actor.strip_prefix(&own);
-    if !rest.is_some_and(|rest| rest.starts_with([' ', ',', ':'])) {
-        entry.header.actor = own;
-    }
+    entry.header.actor = match Forced::noted_in(&entry.header.actor) {
+        Some(forced) => forced.note(&own),
+        None => own,
+    };
     Ok(())
 }
 
