@@ -57,6 +57,7 @@ pub(crate) mod tests;
 mod tuning;
 mod volume_content;
 mod witness;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
