@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use godwit_proto::cluster::OidcUser;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::sync::watch;
 
@@ -45,6 +46,8 @@ pub enum Proof {
     Client(Certificate),
     /// It has the certificate of an identity, with this SHA-256.
     Certificate([u8; 32]),
+    /// It has a dashboard session, for which a provider has vouched for this user.
+    Oidc(Box<OidcUser>),
 }
 
 /// The certificate of a client of the API.
@@ -79,9 +82,19 @@ impl Connection {
         }
     }
 
+    /// A request of `caller` that is made within the process.
+    pub(super) const fn internal(caller: Caller) -> Self {
+        Self {
+            caller,
+            stopping: None,
+            slot: None,
+            access: None,
+        }
+    }
+
     /// Keeps the connection's slot from being taken by others, because a request has arrived.
     /// Returns whether it still has its slot.
-    pub(super) fn settle(&self) -> bool {
+    pub fn settle(&self) -> bool {
         self.slot.as_ref().is_none_or(|slot| slot.settle())
     }
 
@@ -127,11 +140,6 @@ impl<S: Sync> FromRequestParts<S> for Connection {
     /// A request without a connection comes from within the process.
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
         let connection = parts.extensions.get::<Self>().cloned();
-        Ok(connection.unwrap_or_else(|| Self {
-            caller: Caller::trusted("internal", "local"),
-            stopping: None,
-            slot: None,
-            access: None,
-        }))
+        Ok(connection.unwrap_or_else(|| Self::internal(Caller::trusted("internal", "local"))))
     }
 }

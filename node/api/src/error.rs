@@ -24,6 +24,18 @@ impl ApiError {
         }
     }
 
+    /// The status of the response.
+    #[must_use]
+    pub const fn status(&self) -> StatusCode {
+        self.status
+    }
+
+    /// The body of the response.
+    #[must_use]
+    pub fn failure(&self) -> Failure {
+        Failure::from(&*self.error)
+    }
+
     /// The error for an invalid request.
     #[must_use]
     pub fn invalid(message: impl Into<String>) -> Self {

@@ -152,7 +152,7 @@ impl Accept for TlsSocket {
 }
 
 /// The owner of the slots that `address` shares. One host usually has 2^64 IPv6 addresses.
-fn network_of(address: IpAddr) -> String {
+pub(super) fn network_of(address: IpAddr) -> String {
     match address.to_canonical() {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("{:x}/64", address.to_bits() >> 64),

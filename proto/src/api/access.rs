@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{CreateRequest, Resource, Time};
-use crate::cluster::{Grant, Quota, Resources};
+use crate::cluster::{Grant, OidcUser, Quota, Resources};
 
 /// The kind of an identity's credential.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +16,8 @@ pub enum CredentialKind {
     Certificate,
     /// All certificates that `godwit cluster client` has issued, or will issue, for the identity's name.
     ClientName,
+    /// A login to the dashboard through OpenID Connect.
+    Oidc,
 }
 
 /// `POST /v1/identities`: the identity to create.
@@ -32,9 +34,12 @@ pub struct CreateIdentity {
     /// For a certificate, its SHA-256 in hexadecimal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_sha256: Option<String>,
+    /// For `oidc`, the user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc: Option<OidcUser>,
     /// The roles.
     pub roles: Vec<Grant>,
-    /// How long the identity is valid, in seconds: at most 3650 days. The default is 90 days.
+    /// How long the identity is valid, in seconds: at most 3650 days. The default is 90 days, or 3650 for `client-name` and `oidc`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_seconds: Option<u32>,
 }
@@ -76,6 +81,9 @@ pub struct Identity {
     pub created: Time,
     /// The kind of credential.
     pub credential: CredentialKind,
+    /// For `oidc`, the user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc: Option<OidcUser>,
     /// The roles.
     pub roles: Vec<Grant>,
     /// When the identity expires.

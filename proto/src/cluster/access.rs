@@ -93,6 +93,47 @@ pub enum Credential {
     /// With any certificate that `godwit cluster client` has issued for this name. Without such an identity, those
     /// certificates have all rights.
     ClientName(String),
+    /// With a login to a node's dashboard through OpenID Connect.
+    Oidc(Box<OidcUser>),
+}
+
+/// A user of an OpenID Connect provider. An identity has either the subject or the email address.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+    Clone,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct OidcUser {
+    /// The issuer URL of the provider.
+    pub issuer: String,
+    /// The provider's ID for the user: the claim `sub`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// An email address that the provider has verified.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub email: Option<String>,
+}
+
+impl OidcUser {
+    /// The form that is stored and compared: the issuer without a final slash, and the address in lowercase.
+    #[must_use]
+    pub fn normalized(&self) -> Self {
+        Self {
+            issuer: self.issuer.trim_end_matches('/').into(),
+            subject: self.subject.clone(),
+            email: self.email.as_deref().map(str::to_ascii_lowercase),
+        }
+    }
 }
 
 /// A client of the API.

@@ -81,7 +81,7 @@ mod snapshot;
 mod version_1;
 
 pub use access::{
-    AccessCommand, AccessRole, Credential, Grant, Identity, Project, Quota, Resources,
+    AccessCommand, AccessRole, Credential, Grant, Identity, OidcUser, Project, Quota, Resources,
 };
 pub use admission::AdmittedMachine;
 pub use agent::{

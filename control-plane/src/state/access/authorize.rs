@@ -319,9 +319,9 @@ impl Author<'_> {
 
     fn access(&self, command: &AccessCommand) -> Result<(), Refusal> {
         let project = match command {
-            // An identity for a client's name would take that client's rights.
+            // An identity for a client's name would take that client's rights, and one for a provider's user that user's login.
             AccessCommand::CreateIdentity {
-                credential: Credential::ClientName(_),
+                credential: Credential::ClientName(_) | Credential::Oidc(_),
                 ..
             } => None,
             AccessCommand::CreateIdentity { name, .. } => Identity::owner_of(name),

@@ -1,6 +1,8 @@
 //! Creates, changes and revokes identities.
 
-use godwit_proto::cluster::{Credential, EventKind, Grant, Identity, Object, ObjectRef, limits};
+use godwit_proto::cluster::{
+    Credential, EventKind, Grant, Identity, Object, ObjectRef, OidcUser, limits,
+};
 use godwit_proto::id::{IdentityId, Timestamp};
 
 use crate::state::resource::new_meta;
@@ -64,6 +66,9 @@ impl State {
                 "identity name",
                 "must be the name in the certificates, without a project",
             ));
+        }
+        if let Credential::Oidc(user) = credential {
+            check_oidc_user(user, owner)?;
         }
         self.table::<Identity>().check_new(id, name)?;
         if self.index.identities.contains_key(credential) {
@@ -219,5 +224,29 @@ impl State {
         self.changed(context, object);
         self.happened(context, object, EventKind::Updated, message);
         object
+    }
+}
+
+fn check_oidc_user(user: &OidcUser, owner: Option<&str>) -> Result<(), Refusal> {
+    if owner.is_some() {
+        return Err(Refusal::invalid(
+            "identity name",
+            "must have no project for an OpenID Connect user",
+        ));
+    }
+    check::filled("the issuer", &user.issuer)?;
+    if !user.issuer.starts_with("https://") && !user.issuer.starts_with("http://") {
+        return Err(Refusal::invalid(
+            "the issuer",
+            "must be the URL that the nodes have as --oidc-issuer",
+        ));
+    }
+    match (&user.subject, &user.email) {
+        (Some(subject), None) => check::filled("the subject", subject),
+        (None, Some(email)) if email.contains('@') => check::filled("the email address", email),
+        _ => Err(Refusal::invalid(
+            "an OpenID Connect user",
+            "must have either a subject or an email address",
+        )),
     }
 }

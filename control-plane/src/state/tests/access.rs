@@ -153,8 +153,14 @@ fn the_administrator_of_a_project_cannot_give_or_take_rights_outside_it() {
         );
     }
     let known = teams.named::<Identity>("ann").credential.clone();
+    let user = godwit_proto::cluster::OidcUser {
+        issuer: "https://login.example.org".into(),
+        subject: Some("eve".into()),
+        email: None,
+    };
     for (credential, code) in [
         (Credential::ClientName("eve".into()), Denied),
+        (Credential::Oidc(Box::new(user)), Denied),
         (known, RequestInvalid),
     ] {
         let create = AccessCommand::CreateIdentity {

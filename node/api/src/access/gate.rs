@@ -10,6 +10,7 @@ use godwit_proto::api::{AuditOutcome, AuditRecord, PROJECT};
 use godwit_proto::cluster::{AccessRole, Project, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use super::dashboard::LoginRoute;
 use super::login::{Failures, log_in};
 use super::policy::{self, Need};
 use super::{Access, lock, redact};
@@ -49,7 +50,10 @@ pub(crate) async fn admit(
         .map(MatchedPath::as_str);
     let need = policy::need(request.method(), route);
     let is_audited = route.is_some_and(|route| policy::is_audited(request.method(), route));
-    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let (is_audited, method, uri) = match request.extensions().get::<LoginRoute>() {
+        Some(LoginRoute(method, uri)) => (true, method.clone(), uri.clone()),
+        None => (is_audited, request.method().clone(), request.uri().clone()),
+    };
     let source = connection.caller.source.clone();
     let record = |actor: String, outcome| AuditRecord {
         at: now().into(),

@@ -11,7 +11,7 @@ use godwit_proto::cluster::{Credential, Grant};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::time::Instant;
 
-use super::{Basis, lock};
+use super::{Basis, dashboard, gate, lock};
 use crate::cluster::Cluster;
 use crate::connection::{Caller, Proof};
 use crate::error::ApiError;
@@ -83,6 +83,7 @@ pub(super) async fn log_in(
             Ok(Credential::ClientName(certificate.client.clone()))
         }
         (None, Proof::Certificate(digest)) => Ok(Credential::Certificate(*digest)),
+        (None, Proof::Oidc(user)) => Ok(Credential::Oidc(user.clone())),
         (None, Proof::Nothing) => Err("is missing: send an API token or a client certificate"),
     };
     let find = || {
@@ -90,7 +91,11 @@ pub(super) async fn log_in(
             let credential = credential
                 .as_ref()
                 .map_err(|why| (None, Refusal::Unauthenticated(why)))?;
-            let Some(identity) = state.identity_with(credential) else {
+            let identity = match credential {
+                Credential::Oidc(user) => dashboard::identity_of(state, user),
+                _ => state.identity_with(credential),
+            };
+            let Some(identity) = identity else {
                 return match credential {
                     Credential::ClientName(client) => {
                         Ok(unrestricted(Basis::Client(client.clone())))
@@ -140,7 +145,13 @@ pub(super) async fn log_in(
             .await
             .map_err(|error| rejected(None, error))?;
     }
-    find().map_err(|(name, refusal)| rejected(name, refusal.to_coded_error()))
+    find().map_err(|(name, refusal)| match &credential {
+        Ok(Credential::Oidc(user)) if name.is_none() => {
+            let name = gate::shorten(&format!("user {}", dashboard::name_of(user)));
+            rejected(Some(name), dashboard::unknown(user))
+        }
+        _ => rejected(name, refusal.to_coded_error()),
+    })
 }
 
 /// Any other authorization is ignored, as it was before tokens existed.

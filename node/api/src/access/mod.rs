@@ -6,6 +6,7 @@
 //!
 //! The state checks the roles again when it applies a command.
 
+pub(super) mod dashboard;
 mod gate;
 mod login;
 mod policy;

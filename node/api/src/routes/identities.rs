@@ -33,6 +33,11 @@ impl Collection for Identity {
                 Credential::Token(_) => CredentialKind::Token,
                 Credential::Certificate(_) => CredentialKind::Certificate,
                 Credential::ClientName(_) => CredentialKind::ClientName,
+                Credential::Oidc(_) => CredentialKind::Oidc,
+            },
+            oidc: match &self.credential {
+                Credential::Oidc(user) => Some((**user).clone()),
+                _ => None,
             },
             roles: self.grants.clone(),
             expires: self.expires.into(),
@@ -111,10 +116,22 @@ async fn create(
 ) -> Result<Response, ApiError> {
     let name = api.access.identity_name(&request.name)?;
     let token = ApiToken::generate(api.cluster.authority()).map_err(|error| error.coded())?;
-    let (credential, days) = match (request.credential, &request.certificate_sha256) {
-        (CredentialKind::Token, None) => (Credential::Token(token.digest()), 90),
-        (CredentialKind::ClientName, None) => (Credential::ClientName(name.clone()), 3650),
-        (CredentialKind::Certificate, Some(text)) => {
+    let (credential, days) = match (
+        request.credential,
+        &request.certificate_sha256,
+        &request.oidc,
+    ) {
+        (CredentialKind::Oidc, None, Some(user)) => {
+            (Credential::Oidc(Box::new(user.normalized())), 3650)
+        }
+        (CredentialKind::Oidc, _, None) | (_, None, Some(_)) => {
+            return Err(ApiError::invalid(
+                "oidc is required for an OpenID Connect user, and only for that",
+            ));
+        }
+        (CredentialKind::Token, None, None) => (Credential::Token(token.digest()), 90),
+        (CredentialKind::ClientName, None, None) => (Credential::ClientName(name.clone()), 3650),
+        (CredentialKind::Certificate, Some(text), None) => {
             let digest = data_encoding::HEXLOWER_PERMISSIVE
                 .decode(text.as_bytes())
                 .ok()

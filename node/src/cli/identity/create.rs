@@ -6,11 +6,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use godwit_client::parse;
 use godwit_peers::identity::ClientIdentity;
 use godwit_proto::api::{CreateIdentity, CredentialKind, Identity, Written};
-use godwit_proto::cluster::project_name;
+use godwit_proto::cluster::{OidcUser, project_name};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use super::roles::{Roles, describe};
@@ -27,21 +27,22 @@ Examples:
   godwit identity create red/ci --role operator --out ci.token
   godwit identity create alice --role admin:red --role viewer:blue --valid 30d
   sudo godwit identity create prometheus --role viewer --certificate
-  godwit identity create laptop --role operator --client-name";
+  godwit identity create laptop --role operator --client-name
+  godwit identity create bob --role operator:red --oidc-issuer https://login.example.org --oidc-email bob@example.org";
 
 /// Create an identity, and print its API token
 ///
 /// The cluster does not store the token, so it cannot be shown again. An identity named PROJECT/NAME has roles only in that
 /// project, whose administrators manage it.
 #[derive(Args, Debug)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, group = ArgGroup::new("oidc_user"))]
 pub(super) struct Create {
     /// Identity name: a-z, 0-9 and dashes
     #[arg(value_name = "[PROJECT/]NAME")]
     name: String,
     #[command(flatten)]
     roles: Roles,
-    /// How long the identity is valid, such as 12h or 30d; at most 3650d [default: 90d, or 3650d with --client-name]
+    /// How long the identity is valid, such as 12h or 30d; at most 3650d [default: 90d, or 3650d with --client-name or --oidc-issuer]
     #[arg(long, value_name = "TIME", value_parser = parse_validity)]
     valid: Option<u32>,
     /// Issue a client certificate instead of a token; run this on a voter, with access to its data directory
@@ -53,6 +54,20 @@ pub(super) struct Create {
     /// Instead of issuing a credential, limit all certificates of `godwit cluster client NAME` to these roles
     #[arg(long, conflicts_with_all = ["certificate", "out"])]
     client_name: bool,
+    /// Instead of issuing a credential, let a user of this OpenID Connect provider log in to the dashboard
+    #[arg(long, value_name = "URL", requires = "oidc_user", conflicts_with_all = ["certificate", "client_name", "out"])]
+    oidc_issuer: Option<String>,
+    /// The provider's ID for the user (the claim `sub`)
+    #[arg(long, value_name = "ID", group = "oidc_user", requires = "oidc_issuer")]
+    oidc_subject: Option<String>,
+    /// The user's email address, which the provider must have verified
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        group = "oidc_user",
+        requires = "oidc_issuer"
+    )]
+    oidc_email: Option<String>,
     /// Write the credential to this file, which must not exist [default: stdout for a token, NAME.pem for a certificate]
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -71,6 +86,7 @@ impl Create {
             name: self.name.clone(),
             credential: CredentialKind::Token,
             certificate_sha256: None,
+            oidc: None,
             roles: self.roles.grants(session, &self.name)?,
             valid_seconds: self.valid,
         };
@@ -78,6 +94,15 @@ impl Create {
         if self.client_name {
             request.credential = CredentialKind::ClientName;
             // The name is that in the certificates, whatever the current project.
+            client = client.with_project(None);
+        }
+        if let Some(issuer) = &self.oidc_issuer {
+            request.credential = CredentialKind::Oidc;
+            request.oidc = Some(OidcUser {
+                issuer: issuer.clone(),
+                subject: self.oidc_subject.clone(),
+                email: self.oidc_email.clone(),
+            });
             client = client.with_project(None);
         }
         if self.certificate {
@@ -105,7 +130,7 @@ impl Create {
             "created identity {name} with roles {}",
             describe(&request.roles)
         );
-        if self.client_name {
+        if self.client_name || request.oidc.is_some() {
             return session.done(&created, &line);
         }
         let lost = |error: CodedError| {

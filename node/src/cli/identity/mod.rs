@@ -154,6 +154,7 @@ fn revoke_client(session: &Session, name: &str, confirm: Confirm) -> Result<(), 
         name: name.into(),
         credential: CredentialKind::ClientName,
         certificate_sha256: None,
+        oidc: None,
         roles: Vec::new(),
         valid_seconds: None,
     };
@@ -195,11 +196,16 @@ impl Listed for Identity {
 }
 
 fn facts(identity: &Identity) -> String {
+    let oidc = identity.oidc.as_ref().and_then(|user| {
+        let name = user.subject.as_ref().or(user.email.as_ref())?;
+        Some(format!("{name} at {}", user.issuer))
+    });
     let facts = Facts::default()
         .add("name", &identity.name)
         .add("id", &identity.id)
         .add("state", sign(&identity.state))
         .add("credential", sign(&identity.credential))
+        .add("user", oidc.unwrap_or_default())
         .add("roles", describe(&identity.roles))
         .add("expires", identity.expires.to_string())
         .add("created", identity.created.to_string());

@@ -57,6 +57,17 @@ pub(super) fn records() -> Vec<Sample> {
             "identity-client-name",
             identity(Credential::ClientName("ann".into()), Some(NOW)),
         ),
+        record(
+            "identity-oidc",
+            identity(
+                Credential::Oidc(Box::new(godwit_proto::cluster::OidcUser {
+                    issuer: "https://login.example.org".into(),
+                    subject: Some("1234".into()),
+                    email: Some("ann@example.org".into()),
+                })),
+                None,
+            ),
+        ),
         record("project", project),
         record("change-of-identity", change(ObjectRef::Identity(IDENTITY))),
         record("change-of-project", change(ObjectRef::Project(PROJECT))),
