@@ -43,7 +43,10 @@ enum Target {
         address: String,
         config: Arc<rustls::ClientConfig>,
     },
+    InProcess(Arc<Connect>),
 }
+
+type Connect = dyn Fn() -> io::Result<Box<dyn Stream>> + Send + Sync;
 
 /// The address of a node's API, parsed from `https://HOST:PORT`.
 #[derive(Clone, Debug)]
@@ -95,6 +98,17 @@ impl Endpoint {
         }
     }
 
+    /// An API in the same process, to which `connect` opens a connection.
+    #[must_use]
+    pub fn in_process(
+        connect: impl Fn() -> io::Result<Box<dyn Stream>> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            target: Target::InProcess(Arc::new(connect)),
+            diagnose: |_| None,
+        }
+    }
+
     /// If no daemon listens at the socket, calls `diagnose` with its path and reports the reason that it returns.
     #[must_use]
     pub fn with_diagnosis(self, diagnose: fn(&Path) -> Option<CodedError>) -> Self {
@@ -110,6 +124,7 @@ impl Endpoint {
         match &self.target {
             Target::Socket(path) => format!("{path:?}"),
             Target::Tls { address, .. } => format!("https://{address}"),
+            Target::InProcess(_) => "this node".into(),
         }
     }
 
@@ -128,6 +143,7 @@ impl Endpoint {
                 let stream = UnixStream::connect(short.as_path()).await.map_err(failed)?;
                 Ok(Box::new(stream))
             }
+            Target::InProcess(connect) => connect().map_err(failed),
             Target::Tls { address, config } => {
                 let stream = TcpStream::connect(address).await.map_err(failed)?;
                 let name = ServerName::try_from(ANY_NODE).expect("it is a name");

@@ -15,6 +15,7 @@ use godwit_vmm::processor::ProcessorChoice;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::dashboard;
 use crate::membership::record::MembershipRecord;
 use crate::vms::host_shutdown;
 use godwit_system::{address, encoding};
@@ -44,6 +45,9 @@ pub struct NodeConfig {
     /// The TCP address of the metrics endpoint, which has no authentication. Off by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen_metrics: Option<SocketAddr>,
+    /// The dashboard over HTTPS. Versions `249b1025` and `0126b1b` reject this field.
+    #[serde(default, skip_serializing_if = "dashboard::Settings::is_default")]
+    pub dashboard: dashboard::Settings,
     /// The failure domain: nodes in the same one may fail together. Empty if the node is in none.
     #[serde(default)]
     pub failure_domain: String,
@@ -259,6 +263,7 @@ impl DataDir {
             self.change_records(),
             // The next cluster of this directory must not read it.
             self.audit_log(),
+            self.dashboard(),
             self.identity(),
         ] {
             is_gone(fs::remove_dir_all(&dir)).map_err(|error| failed(&dir, &error))?;
@@ -290,6 +295,7 @@ impl DataDir {
             self.jobs(),
             self.change_records(),
             self.audit_log(),
+            self.dashboard(),
             self.lockout(),
             self.previous_stores(),
             self.0.join(godwit_storage::Storage::BACKUP_SECRETS),
@@ -306,6 +312,12 @@ impl DataDir {
     #[must_use]
     pub fn identity(&self) -> PathBuf {
         self.0.join("identity")
+    }
+
+    /// The directory of the dashboard's self-signed certificate.
+    #[must_use]
+    pub fn dashboard(&self) -> PathBuf {
+        self.0.join("dashboard")
     }
 
     /// The directory of unused join tokens.
@@ -433,6 +445,7 @@ mod tests {
             advertise: None,
             listen_api: Some("192.0.2.7:7443".parse().unwrap()),
             listen_metrics: Some("192.0.2.7:7480".parse().unwrap()),
+            dashboard: dashboard::Settings::default(),
             renumbered: std::collections::BTreeMap::new(),
             failure_domain: "rack-1".into(),
             labels: [("zone".into(), "north".into())].into(),
@@ -581,6 +594,7 @@ mod tests {
         };
         let text = serde_json::to_string(&config).unwrap();
         assert!(!text.contains("guest_files"), "{text}");
+        assert!(!text.contains("dashboard"), "{text}");
         assert!(!text.contains("host_shutdown"), "{text}");
     }
 

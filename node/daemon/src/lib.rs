@@ -13,6 +13,7 @@
 mod audit;
 pub mod config;
 mod consensus;
+pub mod dashboard;
 pub mod host;
 pub mod jobs;
 mod listeners;
@@ -83,6 +84,8 @@ pub struct Options {
     pub socket_group: Option<u32>,
     /// The address of the API over TLS, instead of the configured one.
     pub listen_api: Option<SocketAddr>,
+    /// The dashboard, if the node serves it.
+    pub dashboard: Option<Arc<dyn dashboard::Server>>,
     /// The directories that guests may use files from, instead of the configured ones.
     pub guest_files: Option<Vec<PathBuf>>,
     /// Whether the node joins even if that lowers the CPU features that new guests are promised.
@@ -184,6 +187,9 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
             "the API is available over TLS"
         );
         tasks.spawn(godwit_api::serve(router.clone(), tls, stopped.clone()));
+    }
+    if let Some(dashboard) = &options.dashboard {
+        tasks.spawn(dashboard.start(router.clone(), stopped.clone())?);
     }
     if let Some(monitoring) = monitoring {
         let router = godwit_api::monitoring(router.clone());

@@ -7,12 +7,15 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use godwit_api::ApiError;
+use godwit_api::{ApiError, Connection};
+use godwit_client::Client;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_system::random;
 use ring::hmac;
+use serde_json::{Value, json};
 
-use crate::server::App;
+use crate::https::Visit;
+use crate::server::{App, Mode};
 
 /// The protocol of the page's WebSockets. The secret follows it in the same header: a page cannot set others.
 pub(crate) const PROTOCOL: &str = "godwit-ui";
@@ -59,8 +62,14 @@ impl Auth {
         Ok((auth, text))
     }
 
+    /// Whether a request has the secret.
+    pub(crate) fn admits(&self, headers: &HeaderMap) -> bool {
+        let given = bearer(headers).or_else(|| of_websocket(headers));
+        given.is_some_and(|given| self.secret.is(given))
+    }
+
     /// The secret, for the first request with the token.
-    fn exchange(&self, token: &str) -> Option<String> {
+    pub(crate) fn exchange(&self, token: &str) -> Option<String> {
         let mut expected = self.token.lock().unwrap_or_else(PoisonError::into_inner);
         expected.take_if(|expected| expected.is(token))?;
         Some(self.secret.text.clone())
@@ -88,29 +97,64 @@ pub(crate) fn host(headers: &HeaderMap) -> Option<&str> {
     (is_port && NAMES.contains(&name)).then_some(host)
 }
 
-/// `POST /ui/session`: the secret for the token.
+/// `POST /ui/session` on loopback: the secret for the token.
 pub(crate) async fn exchange(Of(app): Of<App>, headers: HeaderMap) -> Result<String, ApiError> {
-    let token = bearer(&headers).unwrap_or_default();
-    let secret = app.auth.exchange(token).ok_or_else(refused)?;
+    let Mode::Local { auth, .. } = &app.mode else {
+        return Err(refused());
+    };
+    let secret = auth
+        .exchange(bearer(&headers).unwrap_or_default())
+        .ok_or_else(refused)?;
     app.opened.send_replace(true);
     Ok(secret)
 }
 
+/// `GET /session` on loopback.
+pub(crate) async fn describe(Of(app): Of<App>, headers: HeaderMap) -> Response {
+    let logged_in = matches!(&app.mode, Mode::Local { auth, .. } if auth.admits(&headers));
+    document(&json!({"mode": "local", "loggedIn": logged_in, "oidc": false, "error": null}))
+}
+
+/// A response that no cache keeps.
+pub(crate) fn document(value: &Value) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, "application/json"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    (headers, value.to_string()).into_response()
+}
+
 /// Shows that a request has the secret.
-pub(crate) struct Authenticated;
+pub(crate) struct Authenticated {
+    /// Reaches the cluster with the rights of the request.
+    pub(crate) client: Client,
+    /// On a node, whose request it is.
+    pub(crate) visit: Option<Visit>,
+}
 
 impl FromRequestParts<App> for Authenticated {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, ApiError> {
-        let headers = &parts.headers;
-        let given = bearer(headers).or_else(|| of_websocket(headers));
-        let authenticated = given.is_some_and(|given| app.auth.secret.is(given));
-        authenticated.then_some(Self).ok_or_else(refused)
+        match &app.mode {
+            Mode::Local { auth, client } if auth.admits(&parts.headers) => Ok(Self {
+                client: client.clone(),
+                visit: None,
+            }),
+            Mode::Local { .. } => Err(refused()),
+            Mode::Node(site) => {
+                let Ok(connection) = Connection::from_request_parts(parts, app).await;
+                let visit = site.visit(&parts.headers, &connection)?;
+                Ok(Self {
+                    client: visit.client(),
+                    visit: Some(visit),
+                })
+            }
+        }
     }
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     value.strip_prefix("Bearer ")
 }

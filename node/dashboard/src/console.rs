@@ -1,6 +1,6 @@
 //! A guest's console, for the page: rows that change one way, what is typed the other way.
 
-use axum::extract::{Path, Request, State as Of};
+use axum::extract::{Path, Request};
 use axum::response::Response;
 use futures_util::StreamExt;
 use godwit_api::{ApiError, Connection};
@@ -10,7 +10,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, split};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::auth::Authenticated;
-use crate::server::App;
 use crate::stream::report;
 use crate::terminal::Screen;
 use crate::websocket::{WebSocket, send, upgrade};
@@ -20,15 +19,14 @@ const MAX_TYPED_BYTES: usize = 2 << 20;
 
 /// `GET /ui/console/{guest}`, by name or id.
 pub(crate) async fn attach(
-    Of(app): Of<App>,
-    _: Authenticated,
+    Authenticated { client, .. }: Authenticated,
     Path(guest): Path<String>,
     connection: Connection,
     request: Request,
 ) -> Result<Response, ApiError> {
     check_name(&guest)?;
     upgrade(request, connection, async move |socket| {
-        match app.client.connect(&guest, Channel::Serial).await {
+        match client.connect(&guest, Channel::Serial).await {
             Ok(console) => carry(socket, console).await,
             Err(error) => report(socket, &error).await,
         }

@@ -62,7 +62,7 @@ impl Downloads {
 /// `GET /ui/export/{volume}/{format}`: a WebSocket with the progress, and then the address of the download.
 pub(crate) async fn prepare(
     Of(app): Of<App>,
-    _: Authenticated,
+    user: Authenticated,
     Path((volume, format)): Path<(String, String)>,
     connection: Connection,
     request: Request,
@@ -71,18 +71,27 @@ pub(crate) async fn prepare(
         return Err(ApiError::invalid("the format must be raw or qcow2"));
     }
     upgrade(request, connection, async move |socket| {
-        carry(socket, app, volume, format).await
+        carry(socket, app, user, volume, format).await
     })
 }
 
 async fn carry(
     mut socket: WebSocket,
     app: App,
+    user: Authenticated,
     volume: String,
     format: String,
 ) -> Result<(), Error> {
+    let turn = match &user.visit {
+        Some(visit) => visit.begin_export().await.map(Some),
+        None => Ok(None),
+    };
+    let _turn = match turn {
+        Ok(turn) => turn,
+        Err(error) => return fail(socket, error.status(), &error.failure()).await,
+    };
     let (progress, mut reports) = mpsc::channel(1);
-    let client = app.client.with_timeout(START_TIMEOUT);
+    let client = user.client.with_timeout(START_TIMEOUT);
     let mut export = std::pin::pin!(export(&client, &volume, &format, &progress));
     let exported = loop {
         tokio::select! {
@@ -141,7 +150,7 @@ async fn export(
     }
     let file = written.await.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
         CodedError::new(ErrorCode::Disk, format!("cannot write a temporary file in {}: {error}", scratch_dir().display()))
-            .with_fix("run `godwit ui` with TMPDIR set to a directory with free space, or use `godwit volume export`")
+            .with_fix("set TMPDIR of `godwit ui` or of the node to a directory with free space, or use `godwit volume export`")
     })?;
     // The name goes into a header.
     let stem = volume

@@ -9,6 +9,7 @@ use godwit_api::ApiError;
 use godwit_proto::codes::{CodedError, ErrorCode};
 
 use crate::auth;
+use crate::https::SecureHost;
 
 macro_rules! files {
     ($($kind:literal: $($path:literal)*;)*) => {
@@ -86,8 +87,11 @@ pub(crate) async fn serve(request: Request) -> Response {
         let error = CodedError::new(ErrorCode::NotFound, text);
         return ApiError::with_status(StatusCode::NOT_FOUND, error).into_response();
     };
-    let host = auth::host(request.headers()).unwrap_or_default();
-    let policy = HeaderValue::from_str(&policy(host)).expect("the host has been checked");
+    let sockets = match request.extensions().get::<SecureHost>() {
+        Some(SecureHost(host)) => format!("wss://{host}"),
+        None => format!("ws://{}", auth::host(request.headers()).unwrap_or_default()),
+    };
+    let policy = HeaderValue::from_str(&policy(&sockets)).expect("the host has been checked");
     let mut answer = (*content).into_response();
     if name == "index.html" {
         answer.headers_mut().insert(header::LINK, LINKS.clone());
@@ -141,9 +145,9 @@ const CROSS_ORIGIN_RESOURCE: header::HeaderName =
 
 /// The page may load and reach what is here, and nothing turns text into markup or scripts. WebSockets are named, since
 /// not every browser counts them as `'self'`.
-fn policy(host: &str) -> String {
+fn policy(sockets: &str) -> String {
     format!(
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self' ws://{host}; \
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self' {sockets}; \
          base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
     )
 }

@@ -1,4 +1,4 @@
-//! The dashboard: the web page of a cluster, for one browser on the same machine.
+//! The dashboard: the web page of a cluster, for one browser on the same machine, or served by a node (see `https`).
 //!
 //! ```text
 //! browser --HTTP, loopback--> Host? secret? --> files of the page
@@ -10,7 +10,7 @@
 //!                             Host? ticket? --> /ui/download/... that file, once
 //! ```
 //!
-//! The page changes the cluster through the API alone, with the rights of the user who runs the server. The address of
+//! On loopback, the page uses the API with the rights of the user who runs the server. The address of
 //! the page has a token in its fragment, which browsers send to no server. The page exchanges the token for a secret,
 //! once, and sends that in a header with each request. There are no cookies, so no other page can use the secret.
 //!
@@ -22,6 +22,7 @@ mod auth;
 mod console;
 mod export;
 mod files;
+mod https;
 mod proxy;
 mod screen;
 mod server;
@@ -31,4 +32,5 @@ mod terminal;
 mod tests;
 mod websocket;
 
+pub use https::{HttpsDashboard, HttpsOptions, OidcOptions};
 pub use server::Dashboard;

@@ -1,6 +1,6 @@
 //! A VM's screen, for the page: the bytes of its RFB stream in binary messages, unchanged in both directions.
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Path, Request};
 use axum::response::Response;
 use futures_util::{SinkExt, StreamExt};
 use godwit_api::{ApiError, Connection};
@@ -10,7 +10,6 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::auth::Authenticated;
 use crate::console::check_name;
-use crate::server::App;
 use crate::stream::report;
 use crate::websocket::{WebSocket, upgrade};
 
@@ -19,15 +18,14 @@ const MAX_PART_BYTES: usize = 64 << 10;
 
 /// `GET /ui/screen/{guest}`, by name or ID.
 pub(crate) async fn attach(
-    State(app): State<App>,
-    _: Authenticated,
+    Authenticated { client, .. }: Authenticated,
     Path(guest): Path<String>,
     connection: Connection,
     request: Request,
 ) -> Result<Response, ApiError> {
     check_name(&guest)?;
     upgrade(request, connection, async move |socket| {
-        match app.client.connect(&guest, Channel::Screen).await {
+        match client.connect(&guest, Channel::Screen).await {
             Ok(screen) => carry(socket, screen).await,
             Err(error) => report(socket, &error).await,
         }

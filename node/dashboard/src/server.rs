@@ -16,21 +16,39 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::auth::{self, Auth};
+use crate::https::Site;
 use crate::{console, export, files, proxy, screen, stream};
 
 /// A download cannot be resumed, so it may pause for this long.
-const PATIENCE: Duration = Duration::from_mins(10);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(10);
 
 /// What requests share.
 #[derive(Clone)]
 pub(crate) struct App(Arc<Shared>);
 
 pub(crate) struct Shared {
-    pub(crate) auth: Auth,
-    pub(crate) client: Client,
+    pub(crate) mode: Mode,
     pub(crate) downloads: export::Downloads,
     /// Becomes true when a browser has been let in.
     pub(crate) opened: watch::Sender<bool>,
+}
+
+/// Whose rights a request has.
+pub(crate) enum Mode {
+    /// Those of the user who runs the server.
+    Local { auth: Box<Auth>, client: Client },
+    /// Those of its session.
+    Node(Arc<Site>),
+}
+
+impl App {
+    pub(crate) fn new(mode: Mode) -> Self {
+        Self(Arc::new(Shared {
+            mode,
+            downloads: export::Downloads::default(),
+            opened: watch::Sender::new(false),
+        }))
+    }
 }
 
 impl std::ops::Deref for App {
@@ -68,12 +86,10 @@ impl Dashboard {
         Ok(Self {
             listener: Loopback(listener),
             address: format!("http://127.0.0.1:{port}/#token={token}"),
-            app: App(Arc::new(Shared {
-                auth,
+            app: App::new(Mode::Local {
+                auth: Box::new(auth),
                 client,
-                downloads: export::Downloads::default(),
-                opened: watch::Sender::new(false),
-            })),
+            }),
         })
     }
 
@@ -91,13 +107,18 @@ impl Dashboard {
 
     /// Serves until `stop` becomes true or is dropped.
     pub async fn serve(self, stop: watch::Receiver<bool>) {
-        godwit_api::serve_patiently(PATIENCE, router(self.app), self.listener, stop).await;
+        let router = routes()
+            .route("/session", get(auth::describe))
+            .route("/ui/session", post(auth::exchange))
+            .layer(middleware::from_fn(auth::check_host))
+            .with_state(self.app);
+        godwit_api::serve_patiently(PATIENCE, router, self.listener, stop).await;
     }
 }
 
-fn router(app: App) -> Router {
+/// The routes of both modes.
+pub(crate) fn routes() -> Router<App> {
     Router::new()
-        .route("/ui/session", post(auth::exchange))
         .route("/ui/stream/{*path}", get(stream::follow))
         .route("/ui/console/{guest}", get(console::attach))
         .route("/ui/screen/{guest}", get(screen::attach))
@@ -105,8 +126,6 @@ fn router(app: App) -> Router {
         .route("/ui/download/{ticket}", get(export::download))
         .route(&format!("{PATH_PREFIX}{{*path}}"), any(proxy::forward))
         .fallback(files::serve)
-        .layer(middleware::from_fn(auth::check_host))
-        .with_state(app)
 }
 
 /// The port. All its connections count as those of one client.

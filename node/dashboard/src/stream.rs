@@ -1,6 +1,6 @@
 //! Watches of the API, for the page. Each message has one or more whole lines.
 
-use axum::extract::{Request, State as Of};
+use axum::extract::Request;
 use axum::http::uri::PathAndQuery;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
@@ -13,7 +13,6 @@ use hyper::body::{Bytes, Incoming};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::auth::Authenticated;
-use crate::server::App;
 use crate::websocket::{WebSocket, fail, upgrade};
 
 /// Where the path of the API begins.
@@ -23,8 +22,7 @@ const MAX_LINE_BYTES: usize = 1 << 20;
 
 /// `GET /ui/stream/v1/...`: the endless answer to `GET /v1/...`.
 pub(crate) async fn follow(
-    Of(app): Of<App>,
-    _: Authenticated,
+    Authenticated { client, .. }: Authenticated,
     connection: Connection,
     request: Request,
 ) -> Result<Response, ApiError> {
@@ -42,7 +40,7 @@ pub(crate) async fn follow(
     upgrade(request, connection, async move |socket| {
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = target;
-        let error = match app.client.forward(request).await {
+        let error = match client.forward(request).await {
             Ok(response) if response.status().is_success() => {
                 return carry(socket, response.into_body()).await;
             }

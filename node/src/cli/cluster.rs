@@ -127,6 +127,7 @@ impl NodeArgs {
             advertise: self.advertise.clone(),
             listen_api: self.listen_api,
             listen_metrics: self.listen_metrics,
+            dashboard: Default::default(),
             renumbered: std::collections::BTreeMap::new(),
             failure_domain: self.failure_domain.clone(),
             labels: labels

@@ -13,6 +13,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::level_filters::LevelFilter;
 
+use super::dashboard_args::DashboardArgs;
 use super::group::Group;
 use super::output::{Output, log_to};
 use super::processor::ProcessorArg;
@@ -39,6 +40,8 @@ pub(super) struct Daemon {
     /// Also serve the API over TLS on this address (TCP); overrides the node's config.json
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = address::to_listen)]
     listen_api: Option<SocketAddr>,
+    #[command(flatten)]
+    dashboard: DashboardArgs,
     /// Allowed paths for the pools, kernels and initrds that API clients specify; overrides the node's config.json
     /// [default: all except system and hidden directories]
     #[arg(long, value_name = "DIR", value_delimiter = ',')]
@@ -92,6 +95,7 @@ impl Daemon {
         if !NodeConfig::load(&data)?.witness {
             self.processor.notice()?;
         }
+        self.dashboard.server(&data)?;
         Credentials::load(&data.identity()).map_err(|error| error.coded())?;
         writeln!(std::io::stderr(), "{}", restart::CHECK_PASSED)
             .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))
@@ -128,6 +132,7 @@ impl Daemon {
                 socket: socket.to_owned(),
                 socket_group: self.socket_group.map(|group| group.0),
                 listen_api: self.listen_api,
+                dashboard: self.dashboard.server(&DataDir::existing(&self.data_dir)?)?,
                 guest_files: self.guest_files.clone(),
                 lower_cpu_baseline: self.lower_cpu_baseline,
                 program: GuestProgram {

@@ -26,6 +26,7 @@ mod context;
 mod context_file;
 mod current_project;
 mod daemon;
+mod dashboard_args;
 mod demo;
 mod doctor;
 #[cfg(test)]

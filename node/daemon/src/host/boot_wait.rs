@@ -38,6 +38,7 @@ pub async fn until_there(
         Some(config.listen),
         listen_api.or(config.listen_api),
         config.listen_metrics,
+        config.dashboard.listen,
     ];
     wait(socket, PATIENCE, || {
         addresses.iter().flatten().find_map(|at| missing(*at))

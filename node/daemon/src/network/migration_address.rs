@@ -51,6 +51,7 @@ mod tests {
                 advertise: Some(advertise.into()),
                 listen_api: None,
                 listen_metrics: None,
+                dashboard: Default::default(),
                 renumbered: std::collections::BTreeMap::new(),
                 failure_domain: String::new(),
                 labels: Default::default(),

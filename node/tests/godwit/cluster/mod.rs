@@ -5,6 +5,7 @@ mod apply;
 mod backups;
 mod boot_source;
 mod cloud_image;
+mod dashboard;
 mod debian_hot_plug;
 mod defaults;
 mod disasters;

@@ -75,6 +75,7 @@ impl TestNode {
             advertise: None,
             listen_api: None,
             listen_metrics: None,
+            dashboard: Default::default(),
             renumbered: std::collections::BTreeMap::new(),
             failure_domain: String::new(),
             labels: BTreeMap::new(),

@@ -1,0 +1,61 @@
+//! The settings of the dashboard, and how the daemon starts it. Its server is in a crate above this one.
+
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::pin::Pin;
+
+pub use godwit_api::Router;
+use godwit_proto::codes::CodedError;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// The dashboard that a node serves over HTTPS.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "DashboardSettings")]
+pub struct Settings {
+    /// The TCP address of the dashboard. Off by default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listen: Option<SocketAddr>,
+    /// A PEM file with the certificate, followed by its chain. The default is a self-signed certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cert: Option<PathBuf>,
+    /// A PEM file with the private key of the certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<PathBuf>,
+    /// The URL at which browsers reach the dashboard. Required for OpenID Connect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// The issuer URL of an OpenID Connect provider.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc_issuer: Option<String>,
+    /// The dashboard's client ID at the provider.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc_client_id: Option<String>,
+    /// A file with the client secret. A public client has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc_client_secret_file: Option<PathBuf>,
+    /// A PEM file with the CAs that verify the provider, instead of the host's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc_ca: Option<PathBuf>,
+}
+
+impl Settings {
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// A server that runs until it is told to stop.
+pub type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The server of the dashboard.
+pub trait Server: Debug + Send + Sync {
+    /// Opens its port. It reaches the cluster only through `api`.
+    ///
+    /// # Errors
+    /// The port cannot be opened, or the certificate cannot be used.
+    fn start(&self, api: Router, stop: watch::Receiver<bool>) -> Result<Serving, CodedError>;
+}

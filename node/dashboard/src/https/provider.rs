@@ -1,0 +1,373 @@
+//! The OpenID Connect provider: the authorization code flow with PKCE.
+//!
+//! A login that has only begun takes no memory, so strangers cannot displace it. Its state, nonce and code verifier are
+//! derived from the browser's cookie with a key that stays in this process.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use data_encoding::BASE64URL_NOPAD;
+use godwit_proto::cluster::OidcUser;
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_system::random;
+use openidconnect::core::{
+    CoreAuthenticationFlow, CoreClient, CoreJwsSigningAlgorithm as Algorithm, CoreProviderMetadata,
+    CoreUserInfoClaims,
+};
+use openidconnect::url::{Host, Url};
+use openidconnect::{
+    AuthorizationCode, ClientId, ClientSecret, CsrfToken, EndUserEmail, EndpointMaybeSet,
+    EndpointNotSet, EndpointSet, HttpRequest, HttpResponse, IssuerUrl, Nonce, OAuth2TokenResponse,
+    PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, Scope, SyncHttpClient, TokenResponse,
+};
+use ring::hmac;
+use ureq::Agent;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+use super::certificate::{parse_chain, read_text};
+use super::session::lock;
+use super::{OidcOptions, invalid};
+use crate::auth::Secret;
+
+pub(super) const CALLBACK: &str = "/oidc/callback";
+/// How long a user may take at the provider.
+pub(super) const LOGIN_TIME: Duration = Duration::from_mins(10);
+/// How long the provider's endpoints and keys are cached. It may begin to use a new key at any time.
+const CACHE_TIME: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: u64 = 1 << 20;
+/// The most logins that wait for the provider, in all and from one address.
+const MAX_WAITING: usize = 32;
+const MAX_WAITING_PER_ADDRESS: usize = 4;
+/// OpenID Connect Core 1.0, section 2.
+const MAX_SUBJECT_BYTES: usize = 255;
+/// Only those with a public key: with others, whoever has the client secret could sign.
+const ALGORITHMS: [Algorithm; 5] = [
+    Algorithm::RsaSsaPkcs1V15Sha256,
+    Algorithm::RsaSsaPssSha256,
+    Algorithm::EcdsaP256Sha256,
+    Algorithm::EcdsaP384Sha384,
+    Algorithm::EdDsa,
+];
+
+type Client = CoreClient<
+    EndpointSet,
+    EndpointNotSet,
+    EndpointNotSet,
+    EndpointNotSet,
+    EndpointMaybeSet,
+    EndpointMaybeSet,
+>;
+
+pub(super) struct Provider {
+    issuer: IssuerUrl,
+    client_id: ClientId,
+    client_secret: Option<ClientSecret>,
+    redirect: RedirectUrl,
+    http: Http,
+    key: hmac::Key,
+    began: Instant,
+    discovered: Mutex<Option<(Instant, Arc<Client>)>>,
+    /// The address of each login that waits for the provider.
+    waiting: Mutex<Vec<String>>,
+}
+
+/// A place in [`Provider::waiting`].
+struct Turn(Arc<Provider>, String);
+
+impl Provider {
+    pub(super) fn new(options: &OidcOptions, dashboard: &Url) -> Result<Self, CodedError> {
+        let issuer = IssuerUrl::new(options.issuer.clone()).ok();
+        let issuer = issuer
+            .filter(|issuer| is_secure(issuer.url(), true))
+            .ok_or_else(|| {
+                let text = format!("{:?} is not a valid OpenID Connect issuer", options.issuer);
+                invalid(
+                    text,
+                    "use the provider's https:// URL; http:// is allowed only on loopback",
+                )
+            })?;
+        let secret = options
+            .client_secret_file
+            .as_deref()
+            .map(read_text)
+            .transpose()?;
+        let secret = secret.map(|secret| secret.trim().to_owned());
+        if secret.as_deref() == Some("") {
+            return Err(invalid(
+                "the file with the client secret is empty",
+                "omit --oidc-client-secret-file for a public client",
+            ));
+        }
+        let roots = match &options.ca {
+            Some(path) => parse_chain(path, &read_text(path)?)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let roots: Vec<_> = roots
+            .iter()
+            .map(|der| Certificate::from_der(der).to_owned())
+            .collect();
+        let mut redirect = dashboard.clone();
+        redirect.set_path(CALLBACK);
+        Ok(Self {
+            http: Http::new(&roots, is_loopback(issuer.url())),
+            issuer,
+            client_id: ClientId::new(options.client_id.clone()),
+            client_secret: secret.map(ClientSecret::new),
+            redirect: RedirectUrl::from_url(redirect),
+            key: hmac::Key::new(hmac::HMAC_SHA256, &random::bytes::<32>()?),
+            began: Instant::now(),
+            discovered: Mutex::default(),
+            waiting: Mutex::default(),
+        })
+    }
+
+    /// Runs a step of a login from `address` on a thread that may block.
+    pub(super) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        address: &str,
+        step: impl FnOnce(&Self) -> Result<T, CodedError> + Send + 'static,
+    ) -> Result<T, CodedError> {
+        let turn = self.take_turn(address)?;
+        let done = tokio::task::spawn_blocking(move || {
+            let result = step(&turn.0);
+            drop(turn);
+            result
+        });
+        done.await
+            .map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
+    }
+
+    /// Returns where to send the browser, and the cookie that it must come back with.
+    pub(super) fn begin(&self) -> Result<(Url, String), CodedError> {
+        let cookie = format!(
+            "{}.{}",
+            self.began.elapsed().as_secs(),
+            Secret::draw()?.text
+        );
+        let (state, nonce) = (self.derive("state", &cookie), self.derive("nonce", &cookie));
+        let verifier = PkceCodeVerifier::new(self.derive("verifier", &cookie));
+        let client = self.client()?;
+        let (url, _, _) = client
+            .authorize_url(
+                CoreAuthenticationFlow::AuthorizationCode,
+                move || CsrfToken::new(state),
+                move || Nonce::new(nonce),
+            )
+            .add_scope(Scope::new("email".into()))
+            .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(&verifier))
+            .url();
+        match is_secure(&url, self.http.is_loopback) {
+            true => Ok((url, cookie)),
+            false => Err(rejected("the provider's login page does not use HTTPS")),
+        }
+    }
+
+    /// Returns the user whom the provider has sent back with `query`.
+    pub(super) fn finish(
+        &self,
+        cookie: &str,
+        query: &HashMap<String, String>,
+    ) -> Result<OidcUser, CodedError> {
+        let field = |name: &str| query.get(name).map_or("", String::as_str);
+        if !self.is_own(cookie, field("state"), self.began.elapsed()) {
+            return Err(rejected(
+                "this login has expired, or was started in another browser or tab",
+            ));
+        }
+        if field("code").is_empty() {
+            let (error, description) = (field("error"), field("error_description"));
+            let text = format!("the provider has refused the login: {error} {description}");
+            return Err(rejected(text.trim_end()));
+        }
+        let client = self.client()?;
+        let tokens = client
+            .exchange_code(AuthorizationCode::new(field("code").into()))
+            .map_err(|error| failed("the provider has no token endpoint", &error))?
+            .set_pkce_verifier(PkceCodeVerifier::new(self.derive("verifier", cookie)))
+            .request(&self.http)
+            .map_err(|error| failed("cannot get an ID token from the provider", &error))?;
+        let verifier = client.id_token_verifier().set_allowed_algs(ALGORITHMS);
+        let nonce = Nonce::new(self.derive("nonce", cookie));
+        let claims = tokens
+            .id_token()
+            .ok_or_else(|| rejected("the provider has sent no ID token"))?
+            .claims(&verifier, &nonce)
+            .map_err(|error| failed("the provider's ID token is invalid", &error))?;
+        let subject = claims.subject();
+        if subject.is_empty() || !is_printable(subject) {
+            return Err(rejected("the provider's ID token has an invalid subject"));
+        }
+        let mut email = verified(claims.email(), claims.email_verified());
+        // Many providers put only the subject in the ID token.
+        if claims.email().is_none()
+            && let Ok(request) =
+                client.user_info(tokens.access_token().clone(), Some(subject.clone()))
+        {
+            let info: Result<CoreUserInfoClaims, _> = request.request(&self.http);
+            match info {
+                Ok(info) => email = verified(info.email(), info.email_verified()),
+                // The subject may be enough.
+                Err(error) => {
+                    tracing::warn!(%error, "cannot get a user's email address from the provider")
+                }
+            }
+        }
+        Ok(OidcUser {
+            issuer: self.issuer.as_str().into(),
+            subject: Some(subject.as_str().into()),
+            email,
+        })
+    }
+
+    /// Whether this process has given `state` to the browser with `cookie`, and not too long before `now`.
+    pub(super) fn is_own(&self, cookie: &str, state: &str, now: Duration) -> bool {
+        let tag = BASE64URL_NOPAD.decode(state.as_bytes()).unwrap_or_default();
+        let began = cookie
+            .split_once('.')
+            .and_then(|(seconds, _)| seconds.parse::<u64>().ok());
+        hmac::verify(&self.key, format!("state {cookie}").as_bytes(), &tag).is_ok()
+            && began
+                .is_some_and(|began| now.saturating_sub(Duration::from_secs(began)) < LOGIN_TIME)
+    }
+
+    /// 43 characters, the least that RFC 7636 allows for a code verifier.
+    pub(super) fn derive(&self, purpose: &str, cookie: &str) -> String {
+        let tag = hmac::sign(&self.key, format!("{purpose} {cookie}").as_bytes());
+        BASE64URL_NOPAD.encode(tag.as_ref())
+    }
+
+    fn client(&self) -> Result<Arc<Client>, CodedError> {
+        let cached = lock(&self.discovered).clone();
+        if let Some((_, client)) = cached.filter(|(at, _)| at.elapsed() < CACHE_TIME) {
+            return Ok(client);
+        }
+        let metadata =
+            CoreProviderMetadata::discover(&self.issuer, &self.http).map_err(|error| {
+                failed(
+                    "cannot get the configuration of the OpenID Connect provider",
+                    &error,
+                )
+            })?;
+        let client = CoreClient::from_provider_metadata(
+            metadata,
+            self.client_id.clone(),
+            self.client_secret.clone(),
+        );
+        let client: Arc<Client> = Arc::new(client.set_redirect_uri(self.redirect.clone()));
+        *lock(&self.discovered) = Some((Instant::now(), client.clone()));
+        Ok(client)
+    }
+
+    fn take_turn(self: &Arc<Self>, address: &str) -> Result<Turn, CodedError> {
+        let mut waiting = lock(&self.waiting);
+        let own = waiting.iter().filter(|other| *other == address).count();
+        if own >= MAX_WAITING_PER_ADDRESS || waiting.len() >= MAX_WAITING {
+            let error = CodedError::new(
+                ErrorCode::Busy,
+                "too many logins are waiting for the provider",
+            );
+            return Err(error.with_fix("try again, or log in with a token"));
+        }
+        waiting.push(address.into());
+        Ok(Turn(self.clone(), address.into()))
+    }
+}
+
+impl fmt::Debug for Provider {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.issuer.as_str())
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut waiting = lock(&self.0.waiting);
+        if let Some(index) = waiting.iter().position(|address| *address == self.1) {
+            waiting.swap_remove(index);
+        }
+    }
+}
+
+struct Http {
+    agent: Agent,
+    /// Whether the issuer is on this host.
+    is_loopback: bool,
+}
+
+impl Http {
+    fn new(roots: &[Certificate<'static>], is_loopback: bool) -> Self {
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .root_certs(RootCerts::new_with_certs(roots));
+        let config = Agent::config_builder()
+            .tls_config(tls.build())
+            .proxy(ureq::Proxy::try_from_env().filter(|_| !is_loopback))
+            .http_status_as_error(false)
+            // A redirect could lead the node to any address.
+            .max_redirects(0)
+            .timeout_global(Some(REQUEST_TIMEOUT));
+        Self {
+            agent: config.build().new_agent(),
+            is_loopback,
+        }
+    }
+}
+
+impl SyncHttpClient for Http {
+    type Error = io::Error;
+
+    fn call(&self, request: HttpRequest) -> io::Result<HttpResponse> {
+        let url = request.uri().to_string();
+        if !Url::parse(&url).is_ok_and(|url| is_secure(&url, self.is_loopback)) {
+            return Err(io::Error::other(format!("{url} does not use HTTPS")));
+        }
+        let response = match request.body().is_empty() {
+            true => self.agent.run(request.map(drop)),
+            false => self.agent.run(request),
+        };
+        let (parts, mut body) = response.map_err(io::Error::other)?.into_parts();
+        let body = body.with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
+        Ok(HttpResponse::from_parts(
+            parts,
+            body.map_err(io::Error::other)?,
+        ))
+    }
+}
+
+fn is_secure(url: &Url, allows_loopback: bool) -> bool {
+    url.scheme() == "https" || (url.scheme() == "http" && allows_loopback && is_loopback(url))
+}
+
+fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Ipv4(address)) => address.is_loopback(),
+        Some(Host::Ipv6(address)) => address.is_loopback(),
+        Some(Host::Domain(name)) => name == "localhost",
+        None => false,
+    }
+}
+
+/// Users can often enter any address at a provider.
+pub(super) fn verified(email: Option<&EndUserEmail>, is_verified: Option<bool>) -> Option<String> {
+    let email = email.filter(|email| is_verified == Some(true) && is_printable(email))?;
+    Some(email.as_str().into())
+}
+
+fn is_printable(text: &str) -> bool {
+    text.len() <= MAX_SUBJECT_BYTES && !text.chars().any(char::is_control)
+}
+
+fn rejected(text: &str) -> CodedError {
+    CodedError::new(ErrorCode::Unauthenticated, text).with_fix("log in again")
+}
+
+fn failed(text: &str, error: &dyn std::error::Error) -> CodedError {
+    CodedError::from_error(ErrorCode::Unauthenticated, error)
+        .causing(text)
+        .with_fix(
+            "try again, or ask an administrator to check the node's --oidc options and its clock",
+        )
+}

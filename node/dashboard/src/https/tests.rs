@@ -1,0 +1,172 @@
+use std::collections::HashMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, Instant};
+
+use axum::http::{HeaderMap, header};
+use godwit_api::{Caller, Proof};
+use openidconnect::EndUserEmail;
+
+use super::certificate::{Certificate, generate};
+use super::provider::{LOGIN_TIME, Provider, verified};
+use super::session::{Credential, IDLE_TIME, LIFETIME, MAX_PER_IDENTITY, Opened, Sessions};
+use super::{OidcOptions, check_origin, parse_url};
+
+fn open(sessions: &Sessions, identity: &str, now: Instant) -> Opened {
+    sessions
+        .open(identity, Credential::Token("token".into()), now)
+        .unwrap()
+}
+
+fn provider(issuer: &str) -> Option<Provider> {
+    let options = OidcOptions {
+        issuer: issuer.into(),
+        client_id: "godwit".into(),
+        client_secret_file: None,
+        ca: None,
+    };
+    Provider::new(&options, &parse_url("https://localhost:8443").unwrap()).ok()
+}
+
+#[test]
+fn a_session_ends_when_it_is_idle_and_at_its_age_limit_even_in_use() {
+    let (sessions, now) = (Sessions::default(), Instant::now());
+    let idle = open(&sessions, "ann", now).cookie;
+    let streaming = open(&sessions, "ann", now);
+    assert!(sessions.find("", now).is_none());
+    assert!(sessions.find(&idle, now + IDLE_TIME / 2).is_some());
+    assert!(sessions.find(&idle, now + IDLE_TIME).is_none());
+    assert!(sessions.find(&streaming.cookie, now + IDLE_TIME).is_some());
+    assert!(sessions.find(&streaming.cookie, now + LIFETIME).is_none());
+}
+
+#[tokio::test]
+async fn many_logins_end_only_the_oldest_session_of_the_same_identity() {
+    let (sessions, now) = (Sessions::default(), Instant::now());
+    let (bob, first) = (open(&sessions, "bob", now), open(&sessions, "ann", now));
+    let later: Vec<_> = (0..MAX_PER_IDENTITY)
+        .map(|_| open(&sessions, "ann", now))
+        .collect();
+    assert!(sessions.find(&first.cookie, now).is_none());
+    tokio::time::timeout(Duration::from_secs(30), first.session.ended())
+        .await
+        .unwrap();
+    for opened in later.iter().chain([&bob]) {
+        assert!(sessions.find(&opened.cookie, now).is_some());
+    }
+}
+
+#[test]
+fn a_session_never_has_the_proof_of_its_connection() {
+    let connection = Caller {
+        name: "root".into(),
+        source: "local".into(),
+        proof: Proof::Trusted,
+    };
+    assert_eq!(
+        Credential::Token(String::new()).caller(&connection).proof,
+        Proof::Nothing
+    );
+}
+
+#[test]
+fn requests_from_other_sites_and_other_ports_are_rejected() {
+    for (host, origin, is_allowed) in [
+        ("node:8443", None, true),
+        ("node:8443", Some("https://node:8443"), true),
+        ("[::1]:8443", Some("https://[::1]:8443"), true),
+        ("node:8443", Some("https://proxy.example"), true),
+        ("node:8443", Some("https://node:8080"), false),
+        ("node:8443", Some("http://node:8443"), false),
+        ("node:8443", Some("null"), false),
+        ("node; script-src *", None, false),
+    ] {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::HOST, host.parse().unwrap());
+        if let Some(origin) = origin {
+            headers.insert(header::ORIGIN, origin.parse().unwrap());
+        }
+        let checked = check_origin(&headers, Some("https://proxy.example"));
+        assert_eq!(checked.is_ok(), is_allowed, "{host} {origin:?}");
+    }
+}
+
+/// None of these is contacted.
+#[test]
+fn urls_must_use_https_except_for_an_issuer_on_loopback() {
+    for (issuer, is_valid) in [
+        ("https://login.example/realms/a", true),
+        ("http://127.0.0.1:9000", true),
+        ("http://login.example", false),
+        ("http://localhost.example", false),
+        ("login.example", false),
+    ] {
+        assert_eq!(provider(issuer).is_some(), is_valid, "{issuer}");
+    }
+    for url in [
+        "http://node:8443",
+        "node:8443",
+        "https://node/ui",
+        "https://ann@node",
+    ] {
+        assert!(parse_url(url).is_err(), "{url}");
+    }
+}
+
+#[test]
+fn an_oidc_login_needs_its_own_browser_in_time_and_a_verified_address() {
+    let provider = provider("https://login.example").unwrap();
+    let (state, now) = (provider.derive("state", "0.a"), Duration::from_secs(1));
+    assert!(provider.is_own("0.a", &state, now));
+    assert!(!provider.is_own("0.a", &state, LOGIN_TIME));
+    assert!(!provider.is_own("0.a", &provider.derive("nonce", "0.a"), now));
+    for cookie in ["", "0.b", "600.a"] {
+        assert!(!provider.is_own(cookie, &state, now), "{cookie}");
+    }
+    let query = HashMap::from([
+        ("state".to_owned(), state),
+        ("error".to_owned(), "access_denied".to_owned()),
+    ]);
+    let error = provider.finish("0.a", &query).unwrap_err().to_string();
+    assert!(error.contains("access_denied"), "{error}");
+
+    let email = EndUserEmail::new("ann@example.org".into());
+    assert!(verified(Some(&email), Some(true)).is_some());
+    assert_eq!(verified(Some(&email), Some(false)), None);
+    assert_eq!(verified(Some(&email), None), None);
+}
+
+#[test]
+fn a_self_signed_certificate_is_created_once_and_kept_private() {
+    let dir = tempfile::tempdir().unwrap();
+    let create = || Certificate::self_signed(dir.path(), vec!["a".into()]).unwrap();
+    assert_eq!(create().fingerprint(), create().fingerprint());
+    let file = fs::metadata(dir.path().join("self-signed.pem")).unwrap();
+    assert_eq!(file.permissions().mode() & 0o777, 0o600);
+}
+
+#[test]
+fn a_renewed_certificate_is_used_once_its_key_matches_and_bad_files_are_explained() {
+    let dir = tempfile::tempdir().unwrap();
+    let (chain, key) = (dir.path().join("chain.pem"), dir.path().join("key.pem"));
+    let [old, new] = ["a", "b"].map(|name| generate(vec![name.into()]).unwrap());
+    fs::write(&chain, format!("\u{feff}{old}{new}").replace('\n', "\r\n")).unwrap();
+    fs::write(&key, &old).unwrap();
+    let certificate = Certificate::load(&chain, &key).unwrap();
+    let before = certificate.fingerprint();
+    fs::write(&chain, &new).unwrap();
+    for (text, reason) in [
+        (old.clone(), "does not belong"),
+        (new.replace("PRIVATE", "ENCRYPTED PRIVATE"), "passphrase"),
+        (String::new(), "no valid private key"),
+    ] {
+        fs::write(&key, text).unwrap();
+        let error = Certificate::load(&chain, &key).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+        certificate.reload();
+        assert_eq!(certificate.fingerprint(), before);
+    }
+    fs::write(&key, &new).unwrap();
+    certificate.reload();
+    assert_ne!(certificate.fingerprint(), before);
+}
