@@ -1,8 +1,8 @@
 // What a browser and Node.js have by themselves; every other name has to be imported.
 const browser = ['AbortController', 'AbortSignal', 'DecompressionStream', 'ImageData', 'Intl', 'Node', 'URLSearchParams', 'WebSocket', 'WritableStream',
   'addEventListener', 'clearInterval', 'clearTimeout', 'crypto', 'document', 'fetch', 'getSelection', 'history',
-  'innerHeight', 'localStorage', 'location', 'matchMedia', 'removeEventListener', 'requestAnimationFrame', 'scrollTo', 'scrollY', 'setInterval', 'setTimeout'];
-const node = ['Buffer', 'console', 'process', 'innerWidth', 'performance', 'scrollBy'];
+  'innerHeight', 'localStorage', 'location', 'matchMedia', 'removeEventListener', 'requestAnimationFrame', 'scrollTo', 'scrollY', 'sessionStorage', 'setInterval', 'setTimeout'];
+const node = ['Buffer', 'URL', 'console', 'process', 'innerWidth', 'performance', 'scrollBy'];
 const globals = (names) => Object.fromEntries(names.map((name) => [name, 'readonly']));
 
 const rules = Object.fromEntries(['array-callback-return', 'constructor-super', 'eqeqeq', 'getter-return', 'no-cond-assign', 'no-const-assign', 'no-constant-condition', 'no-dupe-args', 'no-dupe-else-if',

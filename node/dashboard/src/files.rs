@@ -21,6 +21,7 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
     "text/html; charset=utf-8": "index.html";
     "text/css; charset=utf-8": "app.css";
     "text/javascript; charset=utf-8":
+        "access.js"
         "api.js"
         "console.js"
         "dom.js"
@@ -30,10 +31,12 @@ pub(crate) const FILES: &[(&str, &str, &[u8])] = files! {
         "health.js"
         "history.js"
         "jobs.js"
+        "login.js"
         "main.js"
         "make-guest.js"
         "memory-strip.js"
         "plot.js"
+        "projects.js"
         "rebalance.js"
         "replicas.js"
         "roll.js"

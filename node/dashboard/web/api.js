@@ -1,4 +1,4 @@
-// The API of the node behind `godwit ui`: requests by `fetch`, streams by WebSockets.
+// The API of the node behind the dashboard: requests by `fetch`, streams by WebSockets.
 //
 // A browser opens only six other connections to one server, for all its tabs together: streams would take them all.
 
@@ -12,6 +12,13 @@ export class Failure extends Error {
 }
 
 const KEY = 'godwit-ui';
+const ENDED = 'session-ended';
+
+/**
+ * `mode` is `node` if a node serves the page, and `local` for `godwit ui`. `error` is why single sign-on failed.
+ * @type {{mode: 'node' | 'local' | null, loggedIn: boolean, oidc: boolean, error: Failure | null, hasEnded: boolean, isLeaving?: boolean}}
+ */
+export const session = { mode: null, loggedIn: false, oidc: false, error: null, hasEnded: false };
 
 /** The secret that admits this browser. It is exchanged for the token in the address, which is good for one use. */
 async function exchange() {
@@ -33,7 +40,7 @@ export const now = () => Date.now() + ahead;
 
 async function request(method, path, body) {
   const headers = { authorization: `Bearer ${await secret()}` };
-  const options = { method, headers, cache: 'no-store', credentials: 'omit' };
+  const options = { method, headers, cache: 'no-store', credentials: 'same-origin' };
   if (method !== 'GET') {
     headers['idempotency-key'] = crypto.randomUUID();
     if (body) {
@@ -42,11 +49,16 @@ async function request(method, path, body) {
     }
   }
   const answer = await fetch(path, options).catch(() => {
+    if (location.protocol === 'https:') throw new Failure({ message: 'cannot reach the node', fix: 'check the network, or open the dashboard of another node' }, 0);
     throw new Failure({ message: 'cannot reach `godwit ui`', fix: 'run it again and open the link it prints' }, 0);
   });
   const there = Date.parse(answer.headers.get('date'));
   if (there) ahead = Math.abs(there - Date.now()) > 2000 ? there - Date.now() : 0;
   if (answer.ok) return answer;
+  if (answer.status === 401 && session.mode === 'node' && session.loggedIn) {
+    if (!session.isLeaving) sessionStorage.setItem(ENDED, 'yes');
+    await forget();
+  }
   const told = await answer.json().catch(() => ({ message: `the server returned HTTP ${answer.status}` }));
   throw new Failure(told, answer.status);
 }
@@ -59,12 +71,49 @@ export async function send(method, path, body) {
   return text ? JSON.parse(text) : null;
 }
 
+/** Loads the page again, which drops all data of the previous user or roles. Never resolves. @type {() => Promise<never>} */
+export const restart = () => new Promise(() => location.reload());
+
+/** @type {() => Promise<never>} */
+async function forget() {
+  // Another tab may have logged in since.
+  if (localStorage.getItem(KEY) === await secret()) localStorage.removeItem(KEY);
+  return restart();
+}
+
+/** @type {() => Promise<void>} */
+export async function readSession() {
+  const found = await get('/session');
+  Object.assign(session, found, { loggedIn: found.loggedIn && Boolean(await secret()), hasEnded: Boolean(sessionStorage.getItem(ENDED)) });
+  sessionStorage.removeItem(ENDED);
+}
+
+/** @type {(token: string) => Promise<never>} */
+export async function logIn(token) {
+  localStorage.setItem(KEY, (await send('POST', '/login', { token })).secret);
+  return restart();
+}
+
+/** @type {() => Promise<never>} */
+export async function logOut() {
+  // The node closes the streams first, which must not look like an expiry.
+  session.isLeaving = true;
+  await send('POST', '/logout').catch((failure) => {
+    session.isLeaving = false;
+    throw failure;
+  });
+  return forget();
+}
+
+// All tabs share one session.
+addEventListener('storage', ({ key }) => key === KEY && session.mode === 'node' && restart());
+
 /**
  * Calls `take` with each line or binary message of a stream until that ends. `opened` gets a function that sends the other way.
  * Fails when the stream could not begin, or when `signal` aborts it.
  */
 async function stream(path, take, signal, opened) {
-  const socket = new WebSocket(`ws://${location.host}${path}`, [KEY, await secret()]);
+  const socket = new WebSocket(`${location.origin.replace('http', 'ws')}${path}`, [KEY, await secret()]);
   socket.binaryType = 'arraybuffer';
   const abort = () => socket.close();
   signal.addEventListener('abort', abort);
@@ -106,7 +155,7 @@ export const attach = (guest, take, signal, opened) => stream(`/ui/console/${enc
 export const attachScreen = (guest, take, signal, opened) => stream(`/ui/screen/${encodeURIComponent(guest)}`, take, signal, opened);
 
 /**
- * Has `godwit ui` export a volume. The lines have the progress, and at last the path of the download.
+ * Has the server export a volume. The lines have the progress, and at last the path of the download.
  * @type {(volume: string, format: string, take: (line: Record<string, any>) => void, signal: AbortSignal) => Promise<void>}
  */
 export const exportVolume = (volume, format, take, signal) => stream(`/ui/export/${encodeURIComponent(volume)}/${format}`, take, signal);

@@ -1,6 +1,7 @@
 // Exports of volumes. They continue on other pages of the dashboard, and end with its tab.
 
-import { exportVolume, Failure } from './api.js';
+import { may, mayOperate } from './access.js';
+import { exportVolume, Failure, session } from './api.js';
 import { h } from './dom.js';
 import { bytes } from './format.js';
 import { changed } from './store.js';
@@ -23,7 +24,7 @@ async function start(volume, format) {
       else view.progress = `Exporting: ${bytes(line.done_bytes)} of ${bytes(line.total_bytes)}`;
       changed();
     }, view.abort.signal);
-    if (!path) throw new Failure({ message: 'the connection to `godwit ui` was lost', fix: 'try again' });
+    if (!path) throw new Failure({ message: 'the connection was lost', fix: 'try again' });
     h('a', { href: path, download: '' }).click();
     say(`Downloading volume ${volume.name}`);
   } catch (failure) {
@@ -32,6 +33,9 @@ async function start(volume, format) {
   running.delete(volume.id);
   changed();
 }
+
+/** A node prepares the file on its own disk, which only operators of the cluster may fill. @type {(volume: Volume) => boolean} */
+export const mayExport = (volume) => (session.mode === 'node' ? may('operator') : mayOperate(volume));
 
 /** The buttons that export a volume, or its progress. @type {(volume: Volume) => Node[]} */
 export function exportControls(volume) {

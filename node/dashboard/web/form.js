@@ -25,10 +25,6 @@ export const entry = (label, control, hint) => h('label', { class: 'entry' }, h(
 export const nameEntry = (values, hint = 'Lowercase letters, digits and hyphens') =>
   entry('Name', text(values, 'name', { required: true, maxlength: 63, pattern: '[a-z0-9\\-]+', title: 'Lowercase letters, digits and hyphens' }), hint);
 
-/** As `nameEntry`, for an object that can be in a project. @type {(values: object, hint?: string) => Node} */
-export const projectNameEntry = (values, hint = 'Lowercase letters, digits and hyphens') =>
-  entry('Name', text(values, 'name', { required: true, maxlength: 127, pattern: '([a-z0-9\\-]{1,63}/)?[a-z0-9\\-]{1,63}', title: 'NAME or PROJECT/NAME, in lowercase letters, digits and hyphens' }), hint);
-
 /** A form whose button is `yes`. `view` holds its state: `doing` is a text while it works, `failure` what went wrong. */
 export function form(view, yes, act, ...fields) {
   const submit = async (event) => {

@@ -1,5 +1,6 @@
 // Go to anything by typing a part of its name.
 
+import { mayOpen } from './access.js';
 import { h, morph } from './dom.js';
 import { db } from './store.js';
 import { stateOf, nodeState, stateWord, to } from './ui.js';
@@ -15,7 +16,7 @@ function found(text) {
     ...[...db.nodes.values()].map((node) => ({ name: `Drain ${node.name}`, href: `${to.node(node)}/drain`, kind: 'drain plan' })),
     ...[...db.guests.values()].map((guest) => ({ name: guest.name, href: to.guest(guest), kind: `VM${guest.node ? ` on ${guest.node.name}` : ''}, ${stateWord(stateOf(guest)).toLowerCase()}` })),
   ];
-  const hits = all.filter(({ name }) => name.toLowerCase().includes(wanted));
+  const hits = all.filter(({ name, href }) => mayOpen(href) && name.toLowerCase().includes(wanted));
   return hits.sort((a, b) => a.name.toLowerCase().indexOf(wanted) - b.name.toLowerCase().indexOf(wanted)).slice(0, 9);
 }
 

@@ -1,5 +1,6 @@
 // Starts and lists jobs: the work on snapshots, clones, templates and backups.
 
+import { mayOperate } from './access.js';
 import { send } from './api.js';
 import { h } from './dom.js';
 import { ago, bytes, span } from './format.js';
@@ -114,7 +115,7 @@ export function jobList(most) {
     return h('li', { key: job.id },
       icon(isCanceled(job) ? 'off' : { queued: 'wait', running: 'move', succeeded: 'ok', failed: 'bad' }[job.state]),
       h('div', {}, guest ? h('a', { href: isCopy ? to.guest(guest) : to.snapshots(guest) }, title(job)) : title(job), status(job)),
-      isActive(job) ? button('Cancel', cancel, { 'aria-label': `Cancel: ${title(job)}` }) : null);
+      isActive(job) && mayOperate(job) ? button('Cancel', cancel, { 'aria-label': `Cancel: ${title(job)}` }) : null);
   }
 
   return (jobs) => {

@@ -54,7 +54,7 @@ export async function makeGuest(wanted, tell) {
     let provisioner = image.provisioning?.provisioner;
     // With netplan's default configuration, a guest without a NIC would wait for one.
     if (provisioner === 'cloud-init-netplan' && !wanted.network) provisioner = 'cloud-init';
-    disks.push(await make('seed', { name: `${request.name}-seed`, size_bytes: 0, seed: { hostname: request.name, provisioner, ...seed } }));
+    disks.push(await make('seed', { name: `${request.name}-seed`, size_bytes: 0, seed: { hostname: localName(request.name), provisioner, ...seed } }));
     if (request.firmware === 'auto') disks.push(await make('uefi-variables', { name: `${request.name}-uefi`, size_bytes: UEFI_VARIABLES }));
     tell('Starting the VM…');
     return await send('POST', '/v1/guests', { ...request, disks });

@@ -1,5 +1,6 @@
 // Rebalancing: suggestions, progress and results.
 
+import { may } from './access.js';
 import { h } from './dom.js';
 import { ago, bytes, count, cpus, span } from './format.js';
 import { changed, db, learn, poller } from './store.js';
@@ -25,7 +26,7 @@ function table(label, moves, ...more) {
 }
 
 const panel = (title, text, buttons, ...content) => h('section', { key: 'rebalance', class: 'rebalance', 'aria-labelledby': 'rebalance' },
-  h('header', { class: 'title' }, h('div', {}, h('h2', { id: 'rebalance' }, title), h('p', {}, text)), h('div', { class: 'buttons' }, buttons)), content);
+  h('header', { class: 'title' }, h('div', {}, h('h2', { id: 'rebalance' }, title), h('p', {}, text)), h('div', { class: 'buttons' }, may('operator') && buttons)), content);
 
 async function apply(shown) {
   applying = true;

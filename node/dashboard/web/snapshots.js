@@ -1,11 +1,13 @@
 // The parts of a VM's page about its snapshots, clones, templates, backups, jobs and guest agent.
 
+import { may, mayOperate } from './access.js';
 import { h } from './dom.js';
 import { choice, entry, form, nameEntry, text } from './form.js';
 import { ago, bytes, dateTime } from './format.js';
 import { consistency, isActive, jobList, queue, startJob } from './jobs.js';
+import { nameBeside } from './projects.js';
 import { db, need, poller } from './store.js';
-import { act, ask, button, byName, fact, icon, table, to, unsupported } from './ui.js';
+import { act, ask, button, byName, fact, icon, say, table, to, unsupported } from './ui.js';
 
 /** @typedef {Record<string, any>} Guest The API's `Guest`. */
 /** @typedef {Record<string, any>} Snapshot The API's `Snapshot`. */
@@ -29,7 +31,12 @@ export async function clone(guest, snapshot) {
     title: snapshot ? `Clone snapshot ${shortName(snapshot)} of ${guest.name}` : `Clone ${guest.name}`,
     text: 'The new VM is stopped. It has its own disks and MAC addresses, and publishes no ports.', yes: 'Clone VM', input: 'Name of the new VM',
   });
-  if (name !== null) startJob(`/v1/guests/${guest.id}/clone`, { name: name.trim(), snapshot: snapshot && shortName(snapshot) });
+  if (name === null) return;
+  try {
+    await queue(`/v1/guests/${guest.id}/clone`, { name: nameBeside(guest, name.trim()), snapshot: snapshot && shortName(snapshot) });
+  } catch (failure) {
+    say('', failure);
+  }
 }
 
 /** @type {(guest: Guest, snapshot: Snapshot) => Promise<void>} */
@@ -59,7 +66,7 @@ function row(guest, snapshot) {
     h('td', {}, consistency(snapshot.consistency),
       disabled ? h('small', { class: 'bad' }, 'Unavailable: no node that is up can read it') : snapshot.degraded ? h('small', { class: 'warn' }, 'Degraded: too few replicas') : null),
     h('td', { class: 'n' }, bytes(snapshot.stored_bytes)),
-    h('td', {}, h('div', { class: 'buttons' },
+    h('td', {}, mayOperate(guest) && h('div', { class: 'buttons' },
       button('Roll back', () => rollBack(guest, snapshot), { disabled, 'aria-label': `Roll back to ${name}` }),
       button('Clone', () => clone(guest, snapshot), { disabled, 'aria-label': `Clone snapshot ${name}` }),
       button('Delete', () => remove(snapshot), { 'aria-label': `Delete snapshot ${name}` }))));
@@ -72,8 +79,9 @@ export const lastBackup = ({ backup }) => (backup?.last_success ? age(backup.las
 export const backupError = ({ backup }) =>
   (backup?.last_error ? h('p', { key: 'backup', class: 'note warn' }, icon('warn'), `The last backup failed: ${backup.last_error}`) : null);
 
-/** The channel is a device, so on a running VM a change would only be pending. @type {(guest: Guest) => Node} */
+/** The channel is a device, so on a running VM a change would only be pending. @type {(guest: Guest) => Node | null} */
 function agentSwitch(guest) {
+  if (!mayOperate(guest)) return null;
   if (guest.node) return h('small', {}, 'can be changed while the VM is stopped');
   const enabled = !guest.guest_agent, verb = enabled ? 'Enable' : 'Disable';
   const set = () => act('PUT', `/v1/guests/${guest.id}/agent`, { enabled }, `${verb}d the guest agent of ${guest.name}`);
@@ -124,6 +132,7 @@ export function snapshotViews() {
   /** @type {(guest: Guest) => Node} */
   function backupForm(guest) {
     const targets = byName(db['backup-targets']);
+    if (!targets.length && !may('admin')) return h('p', { class: 'empty' }, 'The cluster has no backup target. Its administrators can create one.');
     if (!targets.length) return h('p', { class: 'empty' }, 'To back up this VM, ', h('a', { href: '#/new/backup-target' }, 'create a backup target'), '.');
     if (!db['backup-targets'].has(values.target)) values.target = targets[0].id;
     return form(backingUp, 'Back up now', () => queue(`/v1/guests/${guest.id}/backups`, { target: values.target }),
@@ -134,7 +143,7 @@ export function snapshotViews() {
   /** @type {(guest: Guest) => Node} */
   function templateForm(guest) {
     if (!guest.disks.some((disk) => disk.id === values.disk)) values.disk = (guest.disks.find((disk) => !disk.read_only) ?? guest.disks[0]).id;
-    return form(templating, 'Create template', () => queue(`/v1/guests/${guest.id}/template`, { name: values.image, disk: values.disk }),
+    return form(templating, 'Create template', () => queue(`/v1/guests/${guest.id}/template`, { name: nameBeside(guest, values.image), disk: values.disk }),
       entry('Image name', text(values, 'image', { required: true, maxlength: 63 }), 'New VMs get everything that is on the disk, including keys and passwords'),
       guest.disks.length > 1 ? entry('Disk', choice(values, 'disk', guest.disks.map(({ id, volume }) => [id, `${id} (${volume.name})`]))) : null);
   }
@@ -154,10 +163,10 @@ export function snapshotViews() {
             snapshots.length ? table(['Name', 'Taken', 'Consistency', 'Size', ''], snapshots.map((one) => row(guest, one)), ['Size']) : h('p', { class: 'empty' }, 'No snapshots yet.')),
           jobSection(jobsOf(guest))),
         h('div', { class: 'aside' },
-          h('section', { 'aria-labelledby': 'take' }, h('h2', { id: 'take' }, 'New snapshot'), takeForm(guest)),
+          mayOperate(guest) && h('section', { 'aria-labelledby': 'take' }, h('h2', { id: 'take' }, 'New snapshot'), takeForm(guest)),
           h('section', { 'aria-labelledby': 'backups' }, h('h2', { id: 'backups' }, 'Backups'),
-            h('dl', { class: 'facts list' }, fact('Last good backup', lastBackup(guest))), backupForm(guest)),
-          guest.disks.length ? h('section', { 'aria-labelledby': 'template' }, h('h2', { id: 'template' }, 'New template'), templateForm(guest)) : null));
+            h('dl', { class: 'facts list' }, fact('Last good backup', lastBackup(guest))), mayOperate(guest) && backupForm(guest)),
+          guest.disks.length && mayOperate(guest) ? h('section', { 'aria-labelledby': 'template' }, h('h2', { id: 'template' }, 'New template'), templateForm(guest)) : null));
     },
   };
 }

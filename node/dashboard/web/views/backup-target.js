@@ -1,5 +1,6 @@
 // The backups in a target. They are not part of the cluster state, so they are read from the repository on demand.
 
+import { isSelected, may, mayOperate, projectOf } from '../access.js';
 import { get } from '../api.js';
 import { h } from '../dom.js';
 import { text } from '../form.js';
@@ -71,14 +72,14 @@ export default function backupTarget([name], query) {
     h('td', { class: 'n' }, bytes(backup.data_bytes), h('small', {}, `of ${bytes(backup.size_bytes)}`)),
     h('td', {}, h('span', { class: 'mono', title: backup.id }, shortId(backup.id))),
     h('td', {}, h('div', { class: 'buttons' },
-      h('a', { class: 'button', href: `${to.target({ name })}/restore/${encodeURIComponent(backup.id)}?${new URLSearchParams({ vm: backup.vm, time: backup.time })}`, 'aria-label': `Restore backup ${shortId(backup.id)} of ${backup.vm}` }, 'Restore'),
-      button('Boot test', () => boot(backup), { 'aria-label': `Boot test of backup ${shortId(backup.id)} of ${backup.vm}` }),
-      button('Delete', () => remove(backup), { 'aria-label': `Delete backup ${shortId(backup.id)} of ${backup.vm}` }))));
+      mayOperate({ name: backup.vm }) && h('a', { class: 'button', href: `${to.target({ name })}/restore/${encodeURIComponent(backup.id)}?${new URLSearchParams({ vm: backup.vm, time: backup.time })}`, 'aria-label': `Restore backup ${shortId(backup.id)} of ${backup.vm}` }, 'Restore'),
+      mayOperate({ name: backup.vm }) && button('Boot test', () => boot(backup), { 'aria-label': `Boot test of backup ${shortId(backup.id)} of ${backup.vm}` }),
+      may('admin', projectOf(backup.vm)) && button('Delete', () => remove(backup), { 'aria-label': `Delete backup ${shortId(backup.id)} of ${backup.vm}` }))));
 
   /** @returns {Array<Node | null>} */
   function contents() {
     const { items, damaged } = view.found;
-    const shown = items.filter((backup) => backup.vm.includes(view.q.trim().toLowerCase())).reverse();
+    const shown = items.filter((backup) => isSelected({ name: backup.vm }) && backup.vm.includes(view.q.trim().toLowerCase())).reverse();
     return [
       damaged.length ? h('p', { class: 'note warn' }, icon('warn'), `${count(damaged.length, 'backup is', 'backups are')} damaged and cannot be listed: ${list(damaged.map(shortId))}`) : null,
       shown.length ? table(['VM', 'Time', 'Consistency', 'Data', 'ID', ''], shown.slice(0, view.most).map(row), ['Data'])

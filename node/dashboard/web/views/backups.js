@@ -1,5 +1,6 @@
 // Backup targets, schedules, the VMs whose last backup failed, and recent jobs.
 
+import { isSelected, may } from '../access.js';
 import { h } from '../dom.js';
 import { count, dateTime, span } from '../format.js';
 import { jobList, startJob } from '../jobs.js';
@@ -31,9 +32,9 @@ function targetRow(target) {
     h('div', {}, h('b', {}, target.name), h('small', {}, [target.location, target.endpoint, target.region].filter(Boolean).join(', '))),
     h('span', { class: 'buttons' },
       h('a', { class: 'button', href: to.target(target), 'aria-label': `List backups in ${target.name}` }, 'List backups'),
-      button('Verify', () => startJob(`${path}/verify`, {}), { 'aria-label': `Verify ${target.name}`, title: 'Read all backups and check their data' }),
-      button('Prune', () => startJob(`${path}/prune`), { 'aria-label': `Prune ${target.name}`, title: 'Free the space of deleted backups' }),
-      button('Delete', () => removeTarget(target), { 'aria-label': `Delete target ${target.name}` })));
+      may('operator') && button('Verify', () => startJob(`${path}/verify`, {}), { 'aria-label': `Verify ${target.name}`, title: 'Read all backups and check their data' }),
+      may('operator') && button('Prune', () => startJob(`${path}/prune`), { 'aria-label': `Prune ${target.name}`, title: 'Free the space of deleted backups' }),
+      may('admin') && button('Delete', () => removeTarget(target), { 'aria-label': `Delete target ${target.name}` })));
 }
 
 /** @type {(schedule: Schedule) => Node} */
@@ -47,7 +48,7 @@ function scheduleRow(schedule) {
         h('span', { class: schedule.selected ? '' : 'warn' }, `(${count(schedule.selected, 'VM')})`), ' to ', link('target', schedule.target)),
       h('small', {}, `${days.length ? `On ${days.join(', ')}` : 'Daily'} at ${at.join(', ')} (${schedule.time_zone}); keeps ${keep.join(', ') || 'all backups'}`),
       next ? h('small', {}, `Next run: ${dateTime(next)}, ${wait > 0 ? `in ${span(Math.ceil(wait / 60_000) * 60_000)}` : 'due now'}`) : null),
-    button('Delete', () => removeSchedule(schedule), { 'aria-label': `Delete schedule ${schedule.name}` }));
+    may('admin') && button('Delete', () => removeSchedule(schedule), { 'aria-label': `Delete schedule ${schedule.name}` }));
 }
 
 /** @returns {Node | null} */
@@ -76,17 +77,17 @@ export default function backups() {
       const targets = canBackUp ? byName(db['backup-targets']) : [];
       return h('div', { class: 'page backups' },
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Backups'), h('p', {}, 'A target is an encrypted restic repository in a directory or an S3 bucket.')),
-          canBackUp ? h('div', { class: 'buttons' },
+          canBackUp && may('admin') ? h('div', { class: 'buttons' },
             targets.length ? h('a', { class: 'button', href: '#/new/backup-schedule' }, 'New schedule') : null,
             h('a', { class: 'button primary', href: '#/new/backup-target' }, 'New target')) : null),
         !isLoaded ? h('p', { class: 'empty' }, 'Loading…') : !canBackUp ? unsupported() : h('div', { class: 'columns even' },
           h('div', {}, failures(),
             h('section', { key: 'targets', 'aria-labelledby': 'targets' }, h('h2', { id: 'targets' }, 'Targets'),
               targets.length ? h('ul', { class: 'rows actions' }, targets.map(targetRow)) : h('p', { class: 'empty' }, 'No targets yet.')),
-            h('section', { key: 'schedules', 'aria-labelledby': 'schedules' }, h('h2', { id: 'schedules' }, 'Schedules'),
+            may('viewer') && h('section', { key: 'schedules', 'aria-labelledby': 'schedules' }, h('h2', { id: 'schedules' }, 'Schedules'),
               db['backup-schedules'].size ? h('ul', { class: 'rows' }, byName(db['backup-schedules']).map(scheduleRow)) : h('p', { class: 'empty' }, 'No schedules yet.')),
-            clusterItself()),
-          h('section', { class: 'aside', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Recent jobs'), jobs([...db.jobs.values()]))));
+            may('admin') && clusterItself()),
+          h('section', { class: 'aside', 'aria-labelledby': 'jobs' }, h('h2', { id: 'jobs' }, 'Recent jobs'), jobs([...db.jobs.values()].filter(isSelected)))));
     },
   };
 }

@@ -1,5 +1,6 @@
 // A drain: first as a plan that can be read and refused, then the same rows as they are done.
 
+import { may } from '../access.js';
 import * as api from '../api.js';
 import { h } from '../dom.js';
 import { bytes, count, list, percent, span } from '../format.js';
@@ -170,7 +171,7 @@ export default function drain([name]) {
       return h('div', { class: 'page drain' },
         h('p', { class: 'up' }, h('a', { href: '#/' }, 'Nodes'), ' / ', link('node', one)),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, title), h('p', {}, text)),
-          h('div', { class: 'buttons' }, running ? [
+          may('operator') && h('div', { class: 'buttons' }, running ? [
             operation.state === 'paused' ? button('Resume', () => act('POST', `${path2}/resume`), { class: 'primary' }) : button('Pause', () => act('POST', `${path2}/pause`)),
             button('Abort', () => act('POST', `${path}/uncordon`, null, `Aborted the drain and uncordoned ${one.name}`), { title: 'VMs that have already migrated stay on their new nodes' }),
           ] : operation?.state === 'done' || !here ? (one.scheduling.cordoned ? [

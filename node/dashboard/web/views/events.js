@@ -1,5 +1,6 @@
 // What happened and who did it, and the tasks in progress.
 
+import { may } from '../access.js';
 import { h } from '../dom.js';
 import { ago, count, dayOf, span, timeOfDay } from '../format.js';
 import { entryText, fold } from '../event-log.js';
@@ -12,7 +13,7 @@ const TONES = {
   'migration-prepared': 'move', 'migration-window-open': 'move', operation: 'move', stopped: 'off',
 };
 const KINDS = [['', 'All'], ['guest', 'VMs'], ['migration', 'Migrations'], ['node', 'Nodes'], ['person', 'User actions']];
-const isPerson = (actor) => /^(client |uid |root)/.test(actor);
+const isPerson = (actor) => /^(client |identity |uid |root)/.test(actor);
 
 function where(object) {
   const found = { guest: db.guests, node: db.nodes, migration: db.migrations }[object.kind]?.get(object.id);
@@ -33,10 +34,10 @@ function tasks() {
     drains.map((drain) => {
       const { gone, left, share } = drainShare(drain);
       return h('li', { key: drain.id }, icon('move'), h('div', {}, h('a', { href: `${to.node(drain.node)}/drain` }, `Drain of ${drain.node.name}`), h('small', {}, `${gone} of ${count(gone + left, 'VM')} migrated, started ${ago(since(drain.created))}`)),
-        bar(share, `${gone} of ${gone + left} VMs migrated`), button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `Aborted the drain and uncordoned ${drain.node.name}`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
+        bar(share, `${gone} of ${gone + left} VMs migrated`), may('operator') && button('Abort', () => act('POST', `/v1/nodes/${drain.node.name}/uncordon`, null, `Aborted the drain and uncordoned ${drain.node.name}`), { 'aria-label': `Abort the drain of ${drain.node.name}` }));
     }),
     moves.map((move) => h('li', { key: move.id }, icon('move'), h('div', {}, h('a', { href: to.move(move) }, `${move.guest.name} ${isInPlace(move) ? 'on' : 'to'} ${move.target.name}`), h('small', {}, `${why(move)}, ${span(since(move.created))} elapsed`)),
-      h('span', {}), button('Cancel', () => act('POST', `/v1/migrations/${move.id}/cancel`, null, `Canceling the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
+      h('span', {}), may('operator') && button('Cancel', () => act('POST', `/v1/migrations/${move.id}/cancel`, null, `Canceling the migration of ${move.guest.name}`), { 'aria-label': `Cancel the migration of ${move.guest.name}` }))));
 }
 
 export default function events() {
@@ -56,7 +57,7 @@ export default function events() {
             view.q = event.target.value.toLowerCase();
             changed();
           } }),
-          h('div', { class: 'choice', role: 'group', 'aria-label': 'Event type' }, KINDS.map(([kind, text]) => h('button', { type: 'button', 'aria-pressed': view.kind === kind ? 'true' : 'false', onclick: () => {
+          h('div', { class: 'choice', role: 'group', 'aria-label': 'Event type' }, KINDS.filter(([kind]) => kind !== 'node' || may('viewer')).map(([kind, text]) => h('button', { type: 'button', 'aria-pressed': view.kind === kind ? 'true' : 'false', onclick: () => {
             view.kind = kind;
             changed();
           } }, text)))),

@@ -1,5 +1,6 @@
 // A guest: where it is and why, where else it could go and what speaks against that, its moves, and the tabs for the rest.
 
+import { isMember, may, mayOperate } from '../access.js';
 import * as api from '../api.js';
 import { h } from '../dom.js';
 import { ago, bytes, count, cpus, percent, rate, span } from '../format.js';
@@ -47,6 +48,9 @@ const FIRMWARE = { auto: 'UEFI', bios: 'BIOS' };
 /** @type {(guest: {name: string}, tab: string) => string} */
 const tabLink = (guest, tab) => `${to.guest(guest)}${tab === 'placement' ? '' : `/${tab}`}`;
 
+/** @type {(guest: {name: string}, tab: string) => boolean} */
+const mayUse = (guest, tab) => !['console', 'screen', 'log'].includes(tab) || mayOperate(guest);
+
 export default function guest([name, tab = 'placement']) {
   const view = { told: null, failure: null, at: 0 };
   /** The open console or screen, and the element that it fills. */
@@ -67,7 +71,7 @@ export default function guest([name, tab = 'placement']) {
     try {
       // Replicas and protection depend on volumes and other nodes, so they change without a change of the VM.
       view.current = await api.get(`${path}?stale=true`);
-      view.told = await api.get(`${path}/explain?stale=true`);
+      if (!isMember()) view.told = await api.get(`${path}/explain?stale=true`);
       view.failure = null;
     } catch (failure) {
       view.failure = failure;
@@ -98,7 +102,7 @@ export default function guest([name, tab = 'placement']) {
         const node = db.nodes.get(verdict.id);
         const then = node ? (node.used_memory_bytes + (here ? 0 : one.memory_bytes)) / node.memory_bytes : 0;
         const [tone, word] = here ? ['here', 'Current'] : VERDICTS[verdict.verdict];
-        const can = !here && verdict.verdict !== 'rejected' && !one.moving && one.state === 'running';
+        const can = may('operator') && !here && verdict.verdict !== 'rejected' && !one.moving && one.state === 'running';
         return h('li', { key: verdict.id, class: `v-${tone}` },
           h('a', { href: to.node(verdict) }, verdict.name), h('span', { class: 'word' }, word),
           h('div', { class: 'reasons' }, here ? h('p', {}, whyHere(one)) : verdict.reasons.map((reason) => h('p', {}, reason))),
@@ -142,6 +146,7 @@ export default function guest([name, tab = 'placement']) {
 
   /** @type {(one: import('../vm/change.js').Guest) => Node} */
   function content(one) {
+    if (!mayUse(one, tab)) return h('p', { class: 'empty' }, 'This tab needs the role operator.');
     const unavailable = (what) => h('p', { class: 'empty' }, `The ${what} is unavailable because the VM is not running.`);
     if (tab === 'screen' && !one.firmware) {
       return h('p', { class: 'empty' }, 'This VM has no screen, because it boots without firmware. Use its ', h('a', { href: tabLink(one, 'console') }, 'serial console'), ' instead.');
@@ -151,7 +156,7 @@ export default function guest([name, tab = 'placement']) {
     if (tab === 'hardware') return hardware(one);
     if (tab === 'snapshots') return snapshots.tab(one);
     return h('div', { class: 'columns' },
-      h('div', {}, snapshots.activeJobs(one), h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
+      h('div', {}, snapshots.activeJobs(one), !isMember() && h('section', { 'aria-labelledby': 'where' }, h('h2', { id: 'where' }, one.node ? 'Current node and migration targets' : 'Placement preview'), placement(one)),
         charts(),
         h('section', { 'aria-labelledby': 'moves' }, h('h2', { id: 'moves' }, 'Migrations'), past(one))),
       h('section', { class: 'aside', 'aria-labelledby': 'about' }, h('h2', { id: 'about' }, 'Details'), about(one)));
@@ -187,14 +192,15 @@ export default function guest([name, tab = 'placement']) {
           used?.outdated ? [' ', h('span', { class: 'label warn', title: 'The VM does not run the installed binary. Run `godwit cluster upgrade`.' }, 'old version')] : null)),
           h('div', { class: 'buttons' },
             one.moving ? h('a', { class: 'button', href: `#/moves/${one.moving.migration}` }, 'View migration') : null,
-            db.lacks.has('jobs') ? null : button('Clone', () => clone(one)),
-            powerButtons(one))),
+            db.lacks.has('jobs') || !mayOperate(one) ? null : button('Clone', () => clone(one)),
+            mayOperate(one) && powerButtons(one))),
         one.failure ? failed(one.failure) : null,
         one.stall ? failed(one.stall) : null,
         used?.limits_error ? h('p', { key: 'limits', class: 'note warn' }, icon('warn'), `Limits are not in effect: ${used.limits_error}`) : null,
         backupError(one),
         pendingNote(one),
-        h('nav', { class: 'tabs', 'aria-label': one.name }, TABS.map(([id, text]) => h('a', { href: tabLink(one, id), 'aria-current': tab === id ? 'page' : null }, text))),
+        h('nav', { class: 'tabs', 'aria-label': one.name }, TABS.filter(([id]) => mayUse(one, id)).map(([id, text]) =>
+          h('a', { href: tabLink(one, id), 'aria-current': tab === id ? 'page' : null }, id === 'placement' && isMember() ? 'Summary' : text))),
         content(one));
     },
   };

@@ -1,5 +1,6 @@
 // A migration in progress, and its report.
 
+import { may } from '../access.js';
 import * as api from '../api.js';
 import { h, s } from '../dom.js';
 import { ago, bytes, percent, rate, span } from '../format.js';
@@ -210,7 +211,7 @@ export default function move([id]) {
         follow();
       }
       if (!one.ended && view.once) readOnce(one);
-      if (one.has_receipt) fetchReceipt();
+      if (one.has_receipt && may('viewer')) fetchReceipt();
       const now = view.lines.at(-1);
       const took = one.ended && Date.parse(one.ended) - Date.parse(one.created);
       const inPlace = isInPlace(one);
@@ -222,7 +223,7 @@ export default function move([id]) {
           h('p', {}, one.phase === 'completed' ? [icon('ok'), ` ${inPlace ? 'Upgraded on' : 'Migrated from'} ${one.source.name} in ${span(took)}${downtime ? ` with ${span(downtime)} of downtime` : ''}, ${ago(since(one.ended))}.`]
             : one.phase === 'aborted' ? `The migration was aborted after ${span(took)}.` : telling(now, one)),
           h('p', { class: 'quiet' }, `${why(one)}. `.replace(/^./, (c) => c.toUpperCase()), '')),
-        one.ended ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', `/v1/migrations/${one.id}/cancel`, null, `Canceling the migration of ${one.guest.name}`)))),
+        one.ended || !may('operator') ? null : h('div', { class: 'buttons' }, button('Cancel migration', () => act('POST', `/v1/migrations/${one.id}/cancel`, null, `Canceling the migration of ${one.guest.name}`)))),
         inPlace ? null : way(one, now),
         one.failure ? failed(one.failure) : null,
         one.ended || inPlace ? (view.receipt ? receipt(one) : null)

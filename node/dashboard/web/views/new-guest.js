@@ -1,10 +1,12 @@
 // A new guest: what it is to be, and where the scheduler would put it.
 
+import { mayOperate } from '../access.js';
 import { send } from '../api.js';
 import { h } from '../dom.js';
-import { choice, entry, form, labels, lines, projectNameEntry, sizeOf, text } from '../form.js';
+import { choice, entry, form, labels, lines, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
 import { makeGuest, requestFor } from '../make-guest.js';
+import { projectNameEntry, storedName } from '../projects.js';
 import { changed, db, learn, need } from '../store.js';
 import { icon, say, to } from '../ui.js';
 
@@ -26,7 +28,7 @@ export default function newGuest() {
   const view = { values, told: null, asked: '' };
 
   function begin() {
-    const images = [...db.images.values()].filter((one) => one.startup !== 'nothing');
+    const images = [...db.images.values()].filter((one) => mayOperate(one) && one.startup !== 'nothing');
     const network = usual(db.networks);
     // A guest with a card on a network that no node has would run nowhere.
     Object.assign(values, { image: images[0]?.id ?? '', pool: usual(db.pools)?.id ?? '', network: network?.nodes.length ? network.id : '', node: '' });
@@ -34,7 +36,7 @@ export default function newGuest() {
   }
 
   const wanted = () => ({
-    name: values.name ?? '', vcpus: Number(values.vcpus), memory: sizeOf(values.memory), labels: labels(values.labels),
+    name: storedName({ ...values, name: values.name || 'new' }), vcpus: Number(values.vcpus), memory: sizeOf(values.memory), labels: labels(values.labels),
     failover: values.failover === 'never' ? 'never' : { restart: { priority: Number(values.failover) } },
     network: values.network, node: values.node, image: db.images.get(values.image), pool: db.pools.get(values.pool),
     disk: values.disk ? sizeOf(values.disk) : null, firmware: values.firmware,
@@ -46,7 +48,7 @@ export default function newGuest() {
   function explain() {
     let request;
     try {
-      request = { ...requestFor(wanted()), name: values.name || 'new' };
+      request = requestFor(wanted());
     } catch {
       return;
     }
@@ -65,7 +67,7 @@ export default function newGuest() {
     learn('guests', made.object);
     if (values.key) localStorage.setItem('ssh-key', values.key);
     say(made.warnings?.length ? made.warnings.join(' ') : `Created VM ${values.name}`);
-    location.hash = to.guest(made.object ?? values);
+    location.hash = to.guest(made.object ?? wanted());
   };
 
   function placement() {
@@ -84,9 +86,10 @@ export default function newGuest() {
     render() {
       if (!need('images', 'pools', 'networks')) return h('p', { class: 'empty' }, 'Loading…');
       if (!view.begun) begin();
+      const nameFields = projectNameEntry(values);
       explain();
       const image = db.images.get(values.image), pool = db.pools.get(values.pool);
-      const images = [...db.images.values()].map((one) => [one.id, `${one.name}, ${bytes(one.size_bytes)}${one.startup === 'nothing' ? ' (BIOS only, or not bootable)' : ''}`]);
+      const images = [...db.images.values()].filter(mayOperate).map((one) => [one.id, `${one.name}, ${bytes(one.size_bytes)}${one.startup === 'nothing' ? ' (BIOS only, or not bootable)' : ''}`]);
       const isLocal = image && pool?.kind === 'local';
       return h('div', { class: 'page' },
         h('p', { class: 'up' }, h('a', { href: '#/guests' }, 'VMs')),
@@ -94,7 +97,7 @@ export default function newGuest() {
           h('p', {}, 'To bring a VM from libvirt, Proxmox or VMware, run ', h('code', {}, 'godwit vm import'), ' on the machine that has its files.'))),
         h('div', { class: 'columns' },
           form(view, 'Create and start', make,
-            projectNameEntry(values),
+            nameFields,
             entry('Image', choice(values, 'image', [...images, ['', 'Built-in test guest']]),
               images.length ? null : ['To add a distribution image, run ', h('code', {}, 'godwit image import FILE')]),
             image ? [

@@ -1,9 +1,11 @@
 // A new volume: empty, or with the content of an image.
 
+import { mayOperate } from '../access.js';
 import { send } from '../api.js';
 import { h } from '../dom.js';
-import { choice, entry, form, projectNameEntry, sizeOf, text } from '../form.js';
+import { choice, entry, form, sizeOf, text } from '../form.js';
 import { bytes } from '../format.js';
+import { projectNameEntry, storedName } from '../projects.js';
 import { db, need } from '../store.js';
 import { say } from '../ui.js';
 
@@ -14,7 +16,7 @@ export default function newVolume() {
     const pool = db.pools.get(values.pool);
     if (values.image) tell('Copying the image…');
     const made = await send('POST', '/v1/volumes', {
-      name: values.name, pool: pool.id, size_bytes: sizeOf(values.size),
+      name: storedName(values), pool: pool.id, size_bytes: sizeOf(values.size),
       ...(pool.kind === 'local' ? { node: values.node } : {}), ...(values.image ? { image: values.image } : {}),
       ...(pool.kind === 'local' && values.replicas !== '1' ? { replicas: Number(values.replicas) } : {}),
     });
@@ -35,7 +37,7 @@ export default function newVolume() {
         !pool ? h('p', { class: 'empty' }, 'A volume needs a storage pool. Run ', h('code', {}, 'godwit pool create default'), ' to create one.')
           : form(view, 'Create volume', make,
             projectNameEntry(values),
-            entry('Source', choice(values, 'image', [['', 'Empty'], ...[...db.images.values()].map((image) => [image.id, `Image ${image.name}, ${bytes(image.size_bytes)}`])])),
+            entry('Source', choice(values, 'image', [['', 'Empty'], ...[...db.images.values()].filter(mayOperate).map((image) => [image.id, `Image ${image.name}, ${bytes(image.size_bytes)}`])])),
             entry('Size (GiB)', text(values, 'size', { type: 'number', min: values.image ? 0 : 0.001, step: 'any', required: !values.image }), values.image ? 'Defaults to the image size' : 'Thin-provisioned: only written data uses space'),
             pools.length > 1 ? entry('Pool', choice(values, 'pool', pools.map((one) => [one.id, `${one.name}, ${one.kind}`]))) : null,
             pool.kind === 'local' ? entry('Node', choice(values, 'node', pool.nodes.map((node) => [node.id, node.name])), 'The volume is stored on this node, so its VM runs there') : null,

@@ -1,5 +1,6 @@
 // A node: what it has, who is on it, and what can be done with it.
 
+import { may } from '../access.js';
 import { h } from '../dom.js';
 import { bytes, count, percent } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
@@ -36,8 +37,8 @@ export default function node([name]) {
         h('p', { class: 'up' }, h('a', { href: '#/' }, 'Nodes')),
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, one.name), h('p', {}, state(now), reason ? ` ${reason}` : '')),
           h('div', { class: 'buttons' },
-            now === 'ready' && !one.witness ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
-            now === 'cordoned' ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`)) : null,
+            may('operator') && now === 'ready' && !one.witness ? button('Cordon', cordon, { title: 'Stop placing new VMs on this node; existing VMs keep running' }) : null,
+            may('operator') && now === 'cordoned' ? button('Uncordon', () => act('POST', `${path}/uncordon`, null, `Uncordoned ${one.name}`)) : null,
             one.state === 'ready' ? h('a', { class: 'button primary', href: `${to.node(one)}/drain` }, now === 'draining' ? 'View drain' : 'Plan drain') : null)),
         roll(),
         one.witness ? null : berths(one, all, usage),

@@ -1,14 +1,16 @@
 // Is the cluster all right, what is going on, and where is everything?
 
+import { access, isMember, isSelected } from '../access.js';
 import { h } from '../dom.js';
 import { ago, bytes, count, list, percent, span } from '../format.js';
 import { aboard, berths } from '../memory-strip.js';
 import { health, loss } from '../health.js';
+import { quotas } from '../projects.js';
 import { rebalancing } from '../rebalance.js';
 import { roll } from '../roll.js';
 import { db } from '../store.js';
 import { entryText, fold } from '../event-log.js';
-import { bar, fact, icon, isInPlace, link, nodeState, state, to } from '../ui.js';
+import { bar, byName, fact, icon, isInPlace, link, nodeState, pageButton, state, stateOf, table, to } from '../ui.js';
 
 export const moving = () => [...db.migrations.values()].filter((one) => !one.ended).sort((a, b) => (a.created < b.created ? -1 : 1));
 export const since = (time) => db.now() - Date.parse(time);
@@ -112,20 +114,35 @@ function nodeRow(node, guests) {
       fact('VMs', String(node.guests))));
 }
 
+const SHOWN_VMS = 20;
+
+/** What a member of projects sees instead of the nodes. @type {() => Node} */
+function ownGuests() {
+  const guests = byName(db.guests).filter(isSelected);
+  const row = (guest) => h('tr', { key: guest.id }, h('th', { scope: 'row' }, link('guest', guest)), h('td', {}, state(stateOf(guest))),
+    h('td', { class: 'n' }, guest.vcpus), h('td', { class: 'n' }, bytes(guest.memory_bytes)));
+  return h('section', { 'aria-labelledby': 'vms' }, h('header', { class: 'tools' }, h('h2', { id: 'vms' }, 'VMs'), pageButton('#/new/guest', 'New VM')),
+    guests.length ? table(['VM', 'State', 'vCPUs', 'Memory'], guests.slice(0, SHOWN_VMS).map(row), ['vCPUs', 'Memory']) : h('p', { class: 'empty' }, 'No VMs yet.'),
+    guests.length > SHOWN_VMS ? h('a', { class: 'more', href: '#/guests' }, `${guests.length - SHOWN_VMS} more`) : null);
+}
+
 export default function overview() {
+  const quota = quotas();
   return {
     title: 'Overview',
     wide: true,
     render() {
+      const aside = h('div', { class: 'aside' }, happening(), latest());
+      if (isMember()) return h('div', { class: 'overview' }, verdict(), quota(), h('div', { class: 'columns' }, ownGuests(), aside));
       const guests = [...db.guests.values()];
       const nodes = [...db.nodes.values()].sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
-      return h('div', { class: 'overview' }, verdict(), facts(), roll(), rebalancing(),
+      return h('div', { class: 'overview' }, verdict(), facts(), access.selected ? quota() : null, roll(), rebalancing(),
         h('div', { class: 'columns' },
           h('section', { class: 'nodes', 'aria-labelledby': 'nodes' },
             h('header', {}, h('h2', { id: 'nodes' }, 'Nodes'),
               h('p', { class: 'key', 'aria-hidden': 'true' }, h('i', { class: 'berth' }), 'allocated to a VM', h('i', { class: 'berth comes' }), 'incoming', h('i', { class: 'berth leaves' }), 'outgoing', db.can('usage') ? [h('i', { class: 'line' }), 'in use'] : null)),
             nodes.length ? h('ul', {}, nodes.map((node) => nodeRow(node, guests))) : h('p', { class: 'empty' }, 'No nodes have joined yet.')),
-          h('div', { class: 'aside' }, happening(), latest())));
+          aside));
     },
   };
 }

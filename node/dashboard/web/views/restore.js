@@ -1,9 +1,11 @@
 // Restores a backup as a new VM.
 
+import { projectOf } from '../access.js';
 import { h } from '../dom.js';
-import { choice, entry, form, projectNameEntry } from '../form.js';
+import { choice, entry, form } from '../form.js';
 import { dateTime } from '../format.js';
 import { queue } from '../jobs.js';
+import { projectNameEntry, storedName } from '../projects.js';
 import { db, need } from '../store.js';
 import { byName, to } from '../ui.js';
 import { shortId } from './backup-target.js';
@@ -21,12 +23,12 @@ const options = (map, original) => [['', original], ...byName(map).map(({ name }
  */
 export default function restore([target, backup], query) {
   const vm = query.get('vm') ?? '', time = query.get('time');
-  const values = {}, view = {};
+  const values = { project: projectOf(vm) }, view = {};
   const submit = async (tell) => {
     tell('Reading the backup…');
-    const { name, pool, network, isolated } = values;
+    const { pool, network, isolated } = values;
     await queue(`/v1/backup-targets/${encodeURIComponent(target)}/restore`, {
-      backup, name, pool: pool || undefined, network: (!isolated && network) || undefined, isolated: Boolean(isolated),
+      backup, name: storedName(values), pool: pool || undefined, network: (!isolated && network) || undefined, isolated: Boolean(isolated),
     });
     location.hash = '#/backups';
   };

@@ -1,8 +1,9 @@
 // Rules: which guests run together, apart, or on which nodes.
 
+import { may } from '../access.js';
 import { h } from '../dom.js';
 import { db, need } from '../store.js';
-import { act, ask, button, byName, labelTags } from '../ui.js';
+import { act, ask, button, byName, labelTags, pageButton } from '../ui.js';
 
 function sentence({ guests, rule }) {
   const who = [Object.keys(guests).length ? 'VMs with ' : 'All VMs', labelTags(guests)];
@@ -25,10 +26,10 @@ export default function rules() {
       const all = byName(db.rules);
       return h('div', { class: 'page' },
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Rules'), h('p', {}, 'The scheduler applies these rules when it places a VM. Rules do not trigger migrations.')),
-          h('a', { class: 'button primary', href: '#/new/rule' }, 'New rule')),
+          pageButton('#/new/rule', 'New rule')),
         all.length ? h('ul', { class: 'rows' }, all.map((rule) => h('li', { key: rule.id }, h('div', {}, h('b', {}, rule.name), h('p', {}, sentence(rule)),
           h('small', {}, rule.strength === 'required' ? 'Required' : `Preferred, weight ${rule.strength.preferred.weight}`)),
-        button('Delete', () => remove(rule), { 'aria-label': `Delete rule ${rule.name}` })))) : h('p', { class: 'empty' }, 'No rules yet. VMs are placed on any node with free capacity.'));
+        may('operator') && button('Delete', () => remove(rule), { 'aria-label': `Delete rule ${rule.name}` })))) : h('p', { class: 'empty' }, 'No rules yet. VMs are placed on any node with free capacity.'));
     },
   };
 }

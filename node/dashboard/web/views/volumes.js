@@ -1,11 +1,12 @@
 // Volumes, and what they are made of: pools and images.
 
+import { isSelected, mayOperate } from '../access.js';
 import { h } from '../dom.js';
-import { exportControls } from '../export.js';
+import { exportControls, mayExport } from '../export.js';
 import { bytes } from '../format.js';
 import { replicas } from '../replicas.js';
 import { db, need } from '../store.js';
-import { act, ask, button, byName, link, table } from '../ui.js';
+import { act, ask, button, byName, link, pageButton, table } from '../ui.js';
 
 const HOLDERS = { snapshot: 'Part of a snapshot', job: 'Being written by a job' };
 
@@ -19,22 +20,23 @@ const row = (volume) => h('tr', { key: volume.id },
   h('td', {}, volume.pool.name, volume.node ? [' on ', link('node', volume.node)] : null),
   h('td', {}, volume.replication ? replicas(volume.replication) : '–'),
   h('td', {}, volume.deleting ? 'Deleting' : volume.holder ? HOLDERS[volume.holder.kind] ?? 'In use' : volume.attached ? link('guest', volume.attached) : 'Not attached'),
-  h('td', {}, volume.deleting || volume.holder?.kind === 'job' ? '–' : h('div', { class: 'buttons' }, exportControls(volume))),
-  h('td', { class: 'n' }, volume.attached || volume.holder || volume.deleting ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
+  h('td', {}, volume.deleting || volume.holder?.kind === 'job' || !mayExport(volume) ? '–' : h('div', { class: 'buttons' }, exportControls(volume))),
+  h('td', { class: 'n' }, volume.attached || volume.holder || volume.deleting || !mayOperate(volume) ? null : button('Delete', () => remove(volume), { 'aria-label': `Delete volume ${volume.name}` })));
 
 export default function volumes() {
   return {
     title: 'Volumes',
     render() {
       if (!need('volumes', 'images', 'pools')) return h('p', { class: 'empty' }, 'Loading…');
+      const shown = byName(db.volumes).filter(isSelected), images = byName(db.images).filter(isSelected);
       return h('div', { class: 'page' },
         h('header', { class: 'title' }, h('div', {}, h('h1', { tabindex: -1 }, 'Volumes'), h('p', {}, 'Volumes are VM disks. Deleting a VM keeps its volumes.')),
-          h('a', { class: 'button primary', href: '#/new/volume' }, 'New volume')),
+          pageButton('#/new/volume', 'New volume')),
         h('div', { class: 'columns' },
-          db.volumes.size ? table(['Volume', 'Size', 'Pool', 'Replicas', 'VM', 'Export', ''], byName(db.volumes).map(row), ['Size']) : h('p', { class: 'empty' }, 'No volumes yet.'),
+          shown.length ? table(['Volume', 'Size', 'Pool', 'Replicas', 'VM', 'Export', ''], shown.map(row), ['Size']) : h('p', { class: 'empty' }, 'No volumes yet.'),
           h('div', { class: 'aside' },
             h('section', { 'aria-labelledby': 'images' }, h('h2', { id: 'images' }, 'Images'),
-              db.images.size ? h('ul', { class: 'rows' }, byName(db.images).map((image) => h('li', { key: image.id }, h('div', {}, image.name, h('small', {}, `${bytes(image.size_bytes)}, created on ${image.home.name}`)))))
+              images.length ? h('ul', { class: 'rows' }, images.map((image) => h('li', { key: image.id }, h('div', {}, image.name, h('small', {}, `${bytes(image.size_bytes)}, created on ${image.home.name}`)))))
                 : h('p', { class: 'empty' }, 'No images yet. Run ', h('code', {}, 'godwit image import FILE'), ' to add one.')),
             h('section', { 'aria-labelledby': 'pools' }, h('h2', { id: 'pools' }, 'Pools'),
               h('ul', { class: 'rows' }, byName(db.pools).map((pool) => h('li', { key: pool.id }, h('div', {}, pool.name,

@@ -1,5 +1,6 @@
 // What the forms that change a VM share: the request, the wait for its effect, and fields that follow the VM.
 
+import { may } from '../access.js';
 import { Failure, send } from '../api.js';
 import { GIB, sizeOf } from '../form.js';
 import { changed, learn, subscribe } from '../store.js';
@@ -34,7 +35,7 @@ export async function changeWithinReserve(guest, method, action, body, done) {
   try {
     await change(guest, method, action, body, done);
   } catch (failure) {
-    if (failure.name !== 'NoRoomForNodeLoss') throw failure;
+    if (failure.name !== 'NoRoomForNodeLoss' || !may('operator')) throw failure;
     const sure = await ask({ title: 'Use failover capacity?', text: `${sentence(failure.message)} If a node fails, some VMs may not restart.`, yes: 'Change anyway', danger: true });
     if (sure === null) throw failure;
     await change(guest, method, `${action}?force=true`, body, done);

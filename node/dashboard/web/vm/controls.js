@@ -1,5 +1,6 @@
 // A VM's everyday operations: power, name, delete protection, and its pending change.
 
+import { mayOperate } from '../access.js';
 import { h } from '../dom.js';
 import { act, ask, button, fact, icon, sentence } from '../ui.js';
 import { change, reported } from './change.js';
@@ -59,8 +60,8 @@ export function identityFacts(guest) {
   const enabled = !guest.delete_protection, verb = enabled ? 'Enable' : 'Disable';
   const protect = () => act('PUT', `/v1/guests/${guest.id}/delete-protection`, { enabled }, `${verb}d delete protection for ${guest.name}`);
   return [
-    fact('Name', h('div', { class: 'editable' }, guest.name, button('Rename', rename))),
-    fact('Delete protection', h('div', { class: 'editable' }, enabled ? 'Disabled' : 'Enabled', button(verb, protect, { 'aria-label': `${verb} delete protection` }))),
+    fact('Name', h('div', { class: 'editable' }, guest.name, mayOperate(guest) && button('Rename', rename))),
+    fact('Delete protection', h('div', { class: 'editable' }, enabled ? 'Disabled' : 'Enabled', mayOperate(guest) && button(verb, protect, { 'aria-label': `${verb} delete protection` }))),
   ];
 }
 
@@ -72,5 +73,5 @@ export function pendingNote(guest) {
   const cancel = () => reported(change(guest, 'DELETE', 'pending', null, `Canceled the pending change of ${guest.name}`));
   return h('div', { key: 'pending', class: 'note warn pending', role: 'status' }, icon(symbol),
     h('div', {}, h('b', {}, title), changes.length ? `: ${changes.join(', ')}` : null, h('p', {}, sentence(reason))),
-    button('Cancel change', cancel));
+    mayOperate(guest) && button('Cancel change', cancel));
 }

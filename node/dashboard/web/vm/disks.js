@@ -1,5 +1,6 @@
 // A VM's disks and CD-ROMs.
 
+import { mayOperate, projectOf } from '../access.js';
 import { Failure, get, send } from '../api.js';
 import { h } from '../dom.js';
 import { choice, entry, form, sizeOf, text } from '../form.js';
@@ -88,7 +89,7 @@ function row(guest, disk) {
     h('th', { scope: 'row' }, disk.id), h('td', {}, disk.volume.name),
     h('td', {}, role ?? (disk.cdrom ? 'CD-ROM' : disk.read_only ? 'Read-only' : 'Data'), guest.pending?.remove.includes(disk.id) ? h('small', { class: 'warn' }, 'Removal pending') : null),
     h('td', { class: 'n' }, bytes(size)),
-    h('td', {}, h('div', { class: 'buttons' },
+    h('td', {}, mayOperate(guest) && h('div', { class: 'buttons' },
       disk.read_only || disk.id === UEFI_VARIABLES ? null : action('Grow', () => grow(disk, size)),
       disk.cdrom ? action('Eject', () => eject(guest, disk)) : role && guest.node ? null : action('Remove', () => remove(guest, disk, role)))));
 }
@@ -99,7 +100,7 @@ export function diskEditor() {
 
   /** @type {(guest: Guest) => Node} */
   function addForm(guest) {
-    const free = byName(db.volumes).filter((volume) => !volume.attached && !volume.holder && !volume.deleting);
+    const free = byName(db.volumes).filter((volume) => projectOf(volume.name) === projectOf(guest.name) && !volume.attached && !volume.holder && !volume.deleting);
     if (!free.some((volume) => volume.id === values.volume)) values.volume = '';
     if (!db.pools.has(values.pool)) values.pool = usualPool(guest);
     const done = `Added a disk to ${guest.name}`;
@@ -115,7 +116,7 @@ export function diskEditor() {
 
   /** @type {(guest: Guest) => Node} */
   function insertForm(guest) {
-    const images = byName(db.images);
+    const images = byName(db.images).filter(mayOperate);
     if (!images.length) return h('p', { class: 'empty' }, 'To insert an ISO image, import it with ', h('code', {}, 'godwit image import FILE'), '.');
     const insert = (tell) => {
       tell('Copying the image…');
@@ -129,6 +130,6 @@ export function diskEditor() {
 
   return (guest) => [
     guest.disks.length ? table(['Disk', 'Volume', 'Use', 'Size', ''], guest.disks.map((disk) => row(guest, disk)), ['Size']) : h('p', { class: 'empty' }, 'No disks.'),
-    addForm(guest), insertForm(guest),
+    mayOperate(guest) && [addForm(guest), insertForm(guest)],
   ];
 }

@@ -1,5 +1,6 @@
 // A VM's NICs.
 
+import { mayOperate } from '../access.js';
 import { h } from '../dom.js';
 import { choice, entry, form, text } from '../form.js';
 import { db } from '../store.js';
@@ -20,7 +21,7 @@ const row = (guest, nic) => h('tr', { key: nic.id },
   h('th', { scope: 'row' }, nic.id),
   h('td', {}, nic.network.name, guest.pending?.remove.includes(nic.id) ? h('small', { class: 'warn' }, 'Removal pending') : null),
   h('td', { class: 'mono' }, nic.mac), h('td', { class: 'mono' }, nic.address ?? '–'),
-  h('td', {}, h('div', { class: 'buttons' }, button('Remove', () => reported(remove(guest, nic)), { 'aria-label': `Remove ${nic.id}` }))));
+  h('td', {}, mayOperate(guest) && h('div', { class: 'buttons' }, button('Remove', () => reported(remove(guest, nic)), { 'aria-label': `Remove ${nic.id}` }))));
 
 /** Needs the list of networks. @type {() => (guest: Guest) => Node[]} */
 export function nicEditor() {
@@ -39,6 +40,6 @@ export function nicEditor() {
 
   return (guest) => [
     guest.networks.length ? table(['NIC', 'Network', 'MAC address', 'IP address', ''], guest.networks.map((nic) => row(guest, nic)), []) : h('p', { class: 'empty' }, 'No NICs.'),
-    addForm(guest),
+    mayOperate(guest) && addForm(guest),
   ];
 }

@@ -1,5 +1,6 @@
 // A VM's vCPUs and memory, and the migration that a larger size may need.
 
+import { may } from '../access.js';
 import { Failure, get, send } from '../api.js';
 import { h } from '../dom.js';
 import { entry, form, text } from '../form.js';
@@ -19,7 +20,7 @@ async function resize(guest, size, tell) {
   try {
     return await setSize(guest, size);
   } catch (failure) {
-    if (failure.name !== 'Unschedulable' || !guest.node) throw failure;
+    if (failure.name !== 'Unschedulable' || !guest.node || !may('operator')) throw failure;
     const { vcpus, memory_bytes } = { ...(guest.pending ?? guest), ...size };
     const { chosen, nodes } = await get(`/v1/guests/${guest.id}/explain?vcpus=${vcpus}&memory_bytes=${memory_bytes}`);
     if (!chosen || chosen.id === guest.node.id) {
