@@ -6,7 +6,7 @@ import { request } from 'node:http';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
-const program = process.env.GODWIT_BIN ?? join(import.meta.dirname, '../../target/debug/godwit');
+export const program = process.env.GODWIT_BIN ?? join(import.meta.dirname, '../../target/debug/godwit');
 const dir = mkdtempSync(join(tmpdir(), 'godwit-dashboard-'));
 const running = [];
 
@@ -30,19 +30,19 @@ async function freePort() {
   return port;
 }
 
-async function node(name, cluster, input) {
+async function node(name, cluster, input, options = []) {
   const data = join(dir, name);
   mkdirSync(data);
   run(['cluster', ...cluster, '--name', name, '--listen', `127.0.0.1:${await freePort()}`, '--data-dir', data], input);
   const log = openSync(join(data, 'daemon.log'), 'a');
-  running.push(spawn(program, ['node', '--data-dir', data, '--socket', join(data, 'api.sock')], { stdio: ['ignore', log, log] }));
+  running.push(spawn(program, ['node', '--data-dir', data, '--socket', join(data, 'api.sock'), ...options], { stdio: ['ignore', log, log] }));
   return data;
 }
 
-/** Asks the API of a node. */
-export function ask(method, path, body, name = 'alpha') {
+/** Asks the API of a node, as its administrator or with a token. */
+export function ask(method, path, body, name = 'alpha', token = null) {
   return new Promise((answered, failed) => {
-    const headers = { 'content-type': 'application/json' };
+    const headers = { 'content-type': 'application/json', ...(token && { authorization: `Bearer ${token}` }) };
     const asked = request({ socketPath: join(dir, name, 'api.sock'), method, path, headers, timeout: 60_000 }, async (answer) => {
       let text = '';
       for await (const part of answer) text += part;
@@ -66,10 +66,16 @@ export async function until(what, look) {
   throw new Error(`waited in vain until ${what}${last ? `: ${last.message}` : ''}`);
 }
 
+/** Creates a cluster of node alpha, whose daemon gets `options`. @type {(name: string, options?: string[]) => Promise<string>} */
+export async function startFirstNode(name, options) {
+  const alpha = await node('alpha', ['init', '--fast-leases', '--cluster-name', name], undefined, options);
+  await until('a node is ready', async () => (await ask('GET', '/v1/cluster')).nodes.ready === 1);
+  return alpha;
+}
+
 /** Creates a cluster of node alpha and `others`, and returns the dashboard's login link. */
 export async function start({ name = 'check', others = ['bravo'] } = {}) {
-  const alpha = await node('alpha', ['init', '--fast-leases', '--cluster-name', name]);
-  await until('a node is ready', async () => (await ask('GET', '/v1/cluster')).nodes.ready === 1);
+  const alpha = await startFirstNode(name);
   for (const [n, other] of others.entries()) {
     await node(other, ['join', '-'], run(['cluster', 'token', '--data-dir', alpha]));
     await until(`${other} is ready`, async () => (await ask('GET', '/v1/cluster')).nodes.ready === n + 2);
