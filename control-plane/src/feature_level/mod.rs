@@ -49,6 +49,10 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),
         Command::Access(_) => Identity::REQUIRES.unwrap_or(NOTHING),
+        Command::Certificate(_) => (
+            FeatureLevel::COMMITTED,
+            "rotating certificates or replacing the CA",
+        ),
         Command::Guest(GuestCommand::Tune { .. }) => (
             FeatureLevel::COMMITTED,
             "setting a VM's limits, start priority or pinning",

@@ -21,6 +21,7 @@ impl State {
             Command::Rebalance(command) => self.apply_rebalance(context, command),
             Command::Backup(command) => self.apply_backup(context, command),
             Command::Access(command) => self.apply_access(context, command),
+            Command::Certificate(command) => self.apply_certificate(context, command),
             Command::RaiseLevel(raise) => self.raise_level(context, raise),
         }
     }

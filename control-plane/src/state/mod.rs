@@ -20,6 +20,7 @@
 mod access;
 mod admission;
 mod backup;
+mod certificates;
 mod check;
 mod cluster;
 mod command;

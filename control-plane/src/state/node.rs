@@ -137,6 +137,7 @@ impl State {
             networks: Vec::new(),
             state: NodeState::Joining,
             scheduling: Scheduling::Enabled,
+            rotation: None,
         });
         node.meta.generation = node.meta.generation.next();
         node.address.clone_from(&report.address);

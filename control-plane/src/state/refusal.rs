@@ -257,7 +257,7 @@ pub enum Refusal {
         /// The amount that the command adds.
         more: u64,
     },
-    /// The state of an identity or a project does not allow the command.
+    /// The state of an identity, a project or the CA does not allow the command.
     #[error("{message}")]
     Access {
         /// What is wrong.

@@ -27,6 +27,7 @@
 mod access;
 mod audit;
 mod backup;
+mod certificate;
 mod cluster;
 mod collection;
 mod drain;
@@ -65,6 +66,7 @@ use crate::cluster::Labels;
 pub use access::*;
 pub use audit::*;
 pub use backup::*;
+pub use certificate::*;
 pub use cluster::{
     Admitted, ClusterStatus, Configure, Counts, CpuBaseline, Lease, OFFERS, Overcommit, Settings,
     SlowLink, Standing, Strategy, Voter,

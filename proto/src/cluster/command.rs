@@ -90,6 +90,8 @@ families! {
     Backup(super::BackupCommand),
     /// Commands about identities and projects.
     Access(super::AccessCommand),
+    /// Commands about node certificates and the CA.
+    Certificate(super::CertificateCommand),
 }
 
 impl Command {

@@ -45,6 +45,7 @@ mod admission;
 mod agent;
 mod arch_capabilities;
 mod backup;
+mod certificate;
 mod command;
 mod cpu;
 mod drain_plan;
@@ -92,6 +93,9 @@ pub use arch_capabilities::ArchCapabilities;
 pub use backup::{
     BackupCommand, BackupSchedule, BackupTarget, GuestBackups, SchedulePlan, TargetAccess,
     Tracking, VmSnapshot,
+};
+pub use certificate::{
+    CaReplacement, CertificateCommand, CertificateReport, ClusterCa, NodeCertificate,
 };
 pub use command::{
     ClusterCommand, Command, GuestCommand, GuestReport, NewGuest, NodeCommand, NodeReport,

@@ -3,7 +3,8 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::version_1::NodeCpuV1;
-use super::{Meta, NodeCpu};
+use super::{Meta, NodeCertificate, NodeCpu};
+use crate::field::{self, Required};
 use crate::id::{NetworkId, NodeId, OperationId, PoolId};
 use crate::record;
 use crate::record::Kind;
@@ -17,7 +18,7 @@ pub struct Node<Cpu = NodeCpu> {
     pub meta: Meta,
     /// The host and port at which other nodes reach it.
     pub address: String,
-    /// SHA-256 of its certificate. The node can authenticate itself with no other.
+    /// SHA-256 of the certificate with which it joined. See [`Node::current_certificate`].
     pub certificate: [u8; 32],
     /// Its resources for guests.
     pub capacity: Capacity,
@@ -34,6 +35,9 @@ pub struct Node<Cpu = NodeCpu> {
     pub state: NodeState,
     /// Whether guests may be placed on it.
     pub scheduling: Scheduling,
+    /// See [`Node::current_certificate`].
+    #[rkyv(with = Required<{ field::name("node.rotation") }, 3>)]
+    pub rotation: Option<Box<NodeCertificate>>,
 }
 record!(Node, Kind::Node, version = 2, previous = Node<NodeCpuV1>);
 

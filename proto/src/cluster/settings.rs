@@ -38,6 +38,9 @@ pub struct Settings {
     /// How many VMs restart at a time.
     #[rkyv(with = Required<{ field::name("settings.boot") }, 3>)]
     pub boot: BootSettings,
+    /// The CAs. Only [`CertificateCommand`](super::CertificateCommand) changes them.
+    #[rkyv(with = Required<{ field::name("settings.ca") }, 3>)]
+    pub ca: super::ClusterCa,
 }
 record!(Settings, Kind::Settings, version = 1);
 
@@ -238,6 +241,7 @@ impl Default for Settings {
             replication: ReplicationSettings::default(),
             rebalance: RebalanceSettings::default(),
             boot: BootSettings::default(),
+            ca: super::ClusterCa::default(),
         }
     }
 }

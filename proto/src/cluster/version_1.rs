@@ -78,6 +78,7 @@ impl<Cpu> Node<Cpu> {
             networks: self.networks,
             state: self.state,
             scheduling: self.scheduling,
+            rotation: self.rotation,
         }
     }
 }

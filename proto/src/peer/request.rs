@@ -156,6 +156,9 @@ pub enum PeerRequest {
         /// The epoch and the offset at which the last response ended.
         after: Option<Box<(Epoch, u64)>>,
     },
+    /// Issue the sender's next certificate for this public key, if the receiver has the CA key: [`PeerResponse::Text`] with
+    /// the certificate in Base64.
+    RenewCertificate(Vec<u8>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

@@ -50,6 +50,9 @@ pub struct Joined {
     /// Confirms that the machine may be a witness. Released versions ignore that part of the request.
     #[rkyv(with = Optional<{ field::name("joined.witness") }>)]
     pub witness: bool,
+    /// The certificate of the CA that issued `certificate`, if that CA has replaced `authority`.
+    #[rkyv(with = Optional<{ field::name("joined.issuer") }>)]
+    pub issuer: Option<Vec<u8>>,
 }
 
 /// A node and its address.

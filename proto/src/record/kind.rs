@@ -94,6 +94,7 @@ kinds! {
     RebalanceCommand = 0x0109 => cluster::RebalanceCommand,
     BackupCommand = 0x010a => cluster::BackupCommand,
     AccessCommand = 0x010b => cluster::AccessCommand,
+    CertificateCommand = 0x010d => cluster::CertificateCommand,
     ClusterResponse = 0x010f => cluster::Response,
     Node = 0x0110 => cluster::Node,
     Guest = 0x0111 => cluster::Guest,

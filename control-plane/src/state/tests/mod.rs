@@ -4,6 +4,7 @@ mod access;
 mod admission;
 mod bad_input;
 mod baseline;
+mod certificates;
 mod changing;
 mod cluster;
 mod forced_removal;

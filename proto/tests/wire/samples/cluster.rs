@@ -25,6 +25,7 @@ use super::{Sample, coded_error, record};
 mod access;
 mod added;
 mod backups;
+mod certificates;
 mod commands;
 mod controls;
 mod rebalancing;
@@ -47,6 +48,7 @@ pub(super) fn records() -> Vec<Sample> {
     let mut samples = objects();
     samples.extend(commands::records());
     samples.extend(access::records());
+    samples.extend(certificates::records());
     samples.extend(added::records());
     samples.extend(backups::records());
     samples.extend(backups::template_and_boot_test_records());
@@ -163,6 +165,7 @@ fn node(state: NodeState, scheduling: Scheduling) -> Node {
         networks: vec![NETWORK],
         state,
         scheduling,
+        rotation: None,
     }
 }
 

@@ -95,6 +95,7 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::Data(Box::new(DataRequest::Export(VolumeId::from_bytes([7; 16])))),
         PeerRequest::Data(Box::new(DataRequest::Audit(r#"{"limit":1}"#.into()))),
         PeerRequest::WasRecovered,
+        PeerRequest::RenewCertificate(counting(65)),
         PeerRequest::ResetGuest {
             guest: GuestId::from_bytes([1; 16]),
         },
@@ -123,6 +124,15 @@ fn responses() -> Vec<PeerResponse> {
             certificate: counting(40),
             peers: vec![peer.clone()],
             witness: false,
+            issuer: None,
+        }),
+        PeerResponse::Joined(Joined {
+            node: NodeId::from_bytes([5; 16]),
+            authority: counting(30),
+            certificate: counting(40),
+            peers: Vec::new(),
+            witness: false,
+            issuer: Some(counting(31)),
         }),
         PeerResponse::Raft(counting(20)),
         PeerResponse::Proposed(counting(20)),
@@ -173,12 +183,14 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::WasRecovered => "was-recovered",
         PeerRequest::ResetGuest { .. } => "reset-guest",
         PeerRequest::SerialLog { .. } => "serial-log",
+        PeerRequest::RenewCertificate(_) => "renew-certificate",
     }
 }
 
 fn response_name(response: &PeerResponse) -> &'static str {
     match response {
         PeerResponse::Done => "done",
+        PeerResponse::Joined(joined) if joined.issuer.is_some() => "joined-under-new-ca",
         PeerResponse::Joined(_) => "joined",
         PeerResponse::Raft(_) => "raft",
         PeerResponse::Proposed(_) => "proposed",
