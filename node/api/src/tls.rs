@@ -7,6 +7,8 @@
 //! and an address that connects often loses its slots to those that connect rarely. Thus a client with a certificate
 //! gets in, however many strangers connect.
 
+mod revocable;
+
 use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -19,15 +21,17 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use rustls::version::TLS13;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use self::revocable::Revocable;
 use super::connection::{Caller, Certificate, Proof};
 use super::serve::Accept;
 use super::serve::connection_limit::ConnectionLimit;
-use godwit_peers::identity::verify::{Clients, VerifyError, client_in, provider};
-use godwit_peers::identity::{Credentials, sha256};
+use godwit_peers::identity::verify::{Clients, VerifyError, client_in, issuer_of, provider};
+use godwit_peers::identity::{Certificates, Credentials, sha256};
 
 /// The most connections at a time that have not authenticated. A new one takes the slot of
 /// another.
@@ -43,9 +47,16 @@ const PLAIN: &str = "HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\
 /// A TCP socket for clients of the API.
 pub struct TlsSocket {
     listener: TcpListener,
+    setup: Arc<Setup>,
+    certificates: watch::Receiver<Certificates>,
+    handshakes: ConnectionLimit,
+}
+
+/// What handshakes need, for one version of the node's certificates.
+struct Setup {
     acceptor: TlsAcceptor,
     clients: Arc<Clients>,
-    handshakes: ConnectionLimit,
+    trusted: Vec<Vec<u8>>,
 }
 
 impl TlsSocket {
@@ -71,9 +82,7 @@ impl TlsSocket {
                 "restore the node's identity, or remove the node and rejoin it to the cluster",
             )
         };
-        let clients = Clients::of_the_api(&credentials.authority).map_err(unusable)?;
-        let clients = Arc::new(clients);
-        let config = config(credentials, clients.clone()).map_err(unusable)?;
+        let setup = Setup::new(&credentials.certificates).map_err(unusable)?;
         let listener = listen(address, previous).await.map_err(|error| {
             let text = format!("cannot listen on {address} (TCP): {error}");
             CodedError::new(ErrorCode::Other, text)
@@ -81,10 +90,20 @@ impl TlsSocket {
         })?;
         Ok(Self {
             listener,
-            acceptor: TlsAcceptor::from(Arc::new(config)),
-            clients,
+            setup,
+            certificates: watch::channel(credentials.certificates.clone()).1,
             handshakes: ConnectionLimit::new(MAX_HANDSHAKES),
         })
+    }
+
+    /// Uses the latest of these `certificates` for each new connection.
+    #[must_use]
+    pub fn following(self, mut certificates: watch::Receiver<Certificates>) -> Self {
+        certificates.mark_changed();
+        Self {
+            certificates,
+            ..self
+        }
     }
 
     /// The address on which the socket listens.
@@ -112,34 +131,45 @@ pub(super) async fn listen(
     }
 }
 
-fn config(
-    credentials: &Credentials,
-    clients: Arc<Clients>,
-) -> Result<rustls::ServerConfig, VerifyError> {
-    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(clients)
-        .with_single_cert(credentials.chain(), credentials.private_key())?;
-    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-    // A resumed session would skip the check of certificates, which expire.
-    tls.send_tls13_tickets = 0;
-    Ok(tls)
+impl Setup {
+    fn new(own: &Certificates) -> Result<Arc<Self>, VerifyError> {
+        let clients = Arc::new(Clients::of_the_api_under(own.trusted())?);
+        let mut tls = rustls::ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(clients.clone())
+            .with_cert_resolver(own.api_resolver()?);
+        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        // A resumed session would skip the check of certificates, which expire.
+        tls.send_tls13_tickets = 0;
+        Ok(Arc::new(Self {
+            acceptor: TlsAcceptor::from(Arc::new(tls)),
+            clients,
+            trusted: own.trusted().to_vec(),
+        }))
+    }
 }
 
 impl Accept for TlsSocket {
-    type Stream = TlsStream<TcpStream>;
-    type Handshake =
-        Pin<Box<dyn Future<Output = io::Result<(TlsStream<TcpStream>, Caller)>> + Send>>;
+    type Stream = Revocable<TlsStream<TcpStream>>;
+    type Handshake = Pin<Box<dyn Future<Output = io::Result<(Self::Stream, Caller)>> + Send>>;
 
     async fn accept(&mut self) -> io::Result<Self::Handshake> {
         let (stream, address) = self.listener.accept().await?;
-        let (acceptor, clients) = (self.acceptor.clone(), self.clients.clone());
+        if self.certificates.has_changed().unwrap_or(false) {
+            match Setup::new(&self.certificates.borrow_and_update()) {
+                Ok(setup) => self.setup = setup,
+                Err(error) => {
+                    tracing::error!(%error, "cannot use this node's new certificates for the API")
+                }
+            }
+        }
+        let (setup, certificates) = (self.setup.clone(), self.certificates.clone());
         let slot = self.handshakes.take(network_of(address.ip()));
         let slot = slot.expect("a slot for a handshake is never settled");
         Ok(Box::pin(async move {
             let shaken = tokio::select! {
                 biased;
-                shaken = timeout(HANDSHAKE_TIME, handshake(acceptor, clients, stream, address)) => {
+                shaken = timeout(HANDSHAKE_TIME, handshake(&setup, certificates, stream, address)) => {
                     shaken.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
                 }
                 () = slot.lost() => Err(io::Error::other("handshake dropped in favor of another connection")),
@@ -160,17 +190,17 @@ fn network_of(address: IpAddr) -> String {
 }
 
 async fn handshake(
-    acceptor: TlsAcceptor,
-    clients: Arc<Clients>,
+    setup: &Setup,
+    certificates: watch::Receiver<Certificates>,
     mut stream: TcpStream,
     address: SocketAddr,
-) -> io::Result<(TlsStream<TcpStream>, Caller)> {
+) -> io::Result<(Revocable<TlsStream<TcpStream>>, Caller)> {
     stream.set_nodelay(true)?;
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
         return Err(say_what_is_spoken(&mut stream).await);
     }
-    let stream = acceptor.accept(stream).await?;
+    let stream = setup.acceptor.accept(stream).await?;
     let (_, session) = stream.get_ref();
     let shown = session.peer_certificates().and_then(<[_]>::first);
     let stranger = format!("address {}", network_of(address.ip()));
@@ -178,7 +208,7 @@ async fn handshake(
         None => (stranger, Proof::Nothing),
         Some((shown, None)) => (stranger, Proof::Certificate(sha256(shown))),
         Some((shown, Some(client))) => {
-            let ends_at = clients.end_of(shown).unwrap_or(u64::MAX);
+            let ends_at = setup.clients.end_of(shown).unwrap_or(u64::MAX);
             (
                 format!("client {client}"),
                 Proof::Client(Certificate { client, ends_at }),
@@ -190,7 +220,11 @@ async fn handshake(
         source: address.to_string(),
         proof,
     };
-    Ok((stream, caller))
+    let issuer = shown.map(|shown| match setup.trusted.as_slice() {
+        [only] => only.clone(),
+        several => issuer_of(shown, several).unwrap_or_default().to_vec(),
+    });
+    Ok((Revocable::new(stream, issuer, certificates), caller))
 }
 
 /// Responds to a client without TLS that it must use TLS.

@@ -312,6 +312,11 @@ impl Workload {
                     Ok(String::new())
                 })
             }
+            Operation::RotateCertificate(node) => {
+                let name = self.resolve(target, node)?;
+                target.api().rotate_certificate(&name).wait()?;
+                Ok(String::new())
+            }
             Operation::Restore(node) => {
                 let (name, terms) = (self.resolve(target, node)?, self.terms());
                 target

@@ -222,7 +222,7 @@ pub(crate) fn fix(error: &rustls::Error) -> &'static str {
             "the server is not a node of the client's cluster: check the address and the identity"
         }
         rustls::Error::Other(_) => {
-            "before you trust a node, compare its digest with `sha256sum identity/node.der` in its data directory"
+            "before you trust a node, compare its digest with the one that `godwit cluster ca status` shows on a node"
         }
         _ => "check that a godwit node serves its API there (--listen-api)",
     }

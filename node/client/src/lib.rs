@@ -27,6 +27,7 @@
 mod access;
 mod backups;
 mod call;
+mod certificates;
 mod client;
 mod document;
 mod endpoint;

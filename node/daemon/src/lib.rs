@@ -178,6 +178,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
     tasks.spawn(guests.clone().enforce_limits());
     if let Some(tls) = tls {
+        let tls = tls.following(node.rotation.certificates.subscribe());
         let address = tls.address().ok();
         tracing::info!(
             address = address.map(tracing::field::display),
@@ -252,6 +253,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.following.clone().run());
     tasks.spawn(node.leaving.clone().run());
     tasks.spawn(node.key.clone().run());
+    tasks.spawn(node.rotation.clone().run());
     let wake = {
         let (replica, peers, agent) = (replica.clone(), peers.clone(), agent.clone());
         move |to| match to == me {

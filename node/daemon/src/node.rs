@@ -24,6 +24,7 @@ use crate::membership::ca_key::CaKey;
 use crate::membership::joining::Joining;
 use crate::membership::leaving::Leaving;
 use crate::membership::report::Reporter;
+use crate::membership::rotation::Rotation;
 use crate::membership::status::Membership;
 use crate::network::mesh::Links;
 use crate::network::nat_activation::NatActivation;
@@ -39,7 +40,7 @@ use crate::storage::volumes::Volumes;
 use crate::vms::agent::AgentLoop;
 use crate::vms::history::LoadHistory;
 use crate::vms::processes::Guests;
-use godwit_peers::identity::{Authority, Credentials, IssuedTokens, sha256};
+use godwit_peers::identity::{Authority, Credentials, IssuedTokens};
 use godwit_peers::peers::Peers;
 
 /// What the daemon has opened at its start: files, sockets, guest processes.
@@ -67,8 +68,7 @@ pub(crate) struct Opened<'a> {
 pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) name: String,
-    /// The SHA-256 of the cluster's CA certificate.
-    pub(crate) authority: [u8; 32],
+    pub(crate) rotation: Arc<Rotation>,
     pub(crate) audit: Arc<AuditLog>,
     pub(crate) replica: Replica,
     pub(crate) levels: Arc<LevelGate>,
@@ -149,12 +149,22 @@ impl Node {
         );
         let joining = Joining::new(membership.clone(), replica.clone(), reporter.clone());
         let key = CaKey::new(
-            opened.identity,
+            opened.identity.clone(),
             credentials,
             opened.authority,
             replica.clone(),
             peers.clone(),
         );
+        let rotation = Arc::new(Rotation {
+            me: id,
+            dir: opened.identity,
+            first_ca: credentials.authority.clone(),
+            certificates: tokio::sync::watch::Sender::new(credentials.certificates.clone()),
+            key: key.clone(),
+            log: log.clone(),
+            replica: replica.clone(),
+            peers: peers.clone(),
+        });
         let admission = Admission::new(
             credentials,
             config,
@@ -235,6 +245,7 @@ impl Node {
             guests: vm_handlers.clone(),
             key: key.clone(),
             admission: admission.clone(),
+            rotation: rotation.clone(),
             images: images.clone(),
             jobs: jobs.clone(),
             disk_leases: disk_leases.clone(),
@@ -244,7 +255,7 @@ impl Node {
         Arc::new(Self {
             id,
             name,
-            authority: sha256(&credentials.authority),
+            rotation,
             audit: opened.audit,
             replica,
             levels,

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use data_encoding::BASE64;
 use godwit_control_plane::raft::recovery;
 use godwit_control_plane::state::{State, not_found};
-use godwit_peers::identity::Credentials;
+use godwit_peers::identity::{Certificates, Credentials};
 use godwit_peers::peers::Peers;
 use godwit_proto::api::ClusterDump;
 use godwit_proto::cluster::{FeatureLevel, Node};
@@ -221,7 +221,8 @@ impl ClusterBackup {
             .filter(|name| *name != CONFIG && staging.join(name).is_file())
         {
             let path = data.path().join(name);
-            if !path.exists() {
+            // Newer certificates may be from a CA that the restored state does not know.
+            if !path.exists() || path.ends_with(Certificates::FILE) {
                 move_secret(&staging.join(name), &path).map_err(failed(&path))?;
             }
         }

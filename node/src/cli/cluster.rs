@@ -12,6 +12,7 @@ use godwit_proto::id::NodeId;
 use godwit_proto::peer::JoinRequest;
 use godwit_vmm::processor::ProcessorChoice;
 
+use super::cluster_ca::CaArgs;
 use super::cluster_client::Client;
 use super::cluster_leave::Leave;
 use super::cluster_recovery::{Backup, Recover, Restore};
@@ -41,6 +42,7 @@ pub(super) enum Cluster {
     Token(Token),
     Join(Join),
     Client(Client),
+    Ca(CaArgs),
     Leave(Leave),
     Renumber(Renumber),
     Roll(Roll),
@@ -56,6 +58,7 @@ impl Cluster {
         let done = match self {
             Self::Status(status) => return status.execute(),
             Self::Settings(settings) => return settings.execute(),
+            Self::Ca(ca) => return ca.execute(),
             Self::Leave(leave) => return leave.execute(),
             Self::Roll(roll) => return roll.execute(),
             Self::Rebalance(rebalance) => return rebalance.execute(),

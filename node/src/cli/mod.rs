@@ -11,6 +11,7 @@ mod chaos;
 mod chaos_run;
 mod check_jail;
 mod cluster;
+mod cluster_ca;
 mod cluster_client;
 mod cluster_leave;
 mod cluster_recovery;

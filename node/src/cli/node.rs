@@ -71,6 +71,8 @@ enum Command {
     /// Uncordon a node and migrate back the VMs that its last drain moved away
     Restore(BringBack),
     PrepareShutdown(PrepareShutdown),
+    /// Have a node renew its key and certificate now; nodes do that by themselves every 30 days
+    RotateCertificate(Name),
     /// Remove a node from the cluster
     ///
     /// With --force, the node is removed even if it has VMs, and those VMs are restarted on other nodes where possible.
@@ -127,6 +129,12 @@ impl NodeArgs {
                 let cordon = session.client.cordon_node(&node, &request).force(*force);
                 let changed = cordon.raw().wait()?;
                 session.done(&changed, &format!("node {node} is cordoned"))
+            }
+            Command::RotateCertificate(node) => {
+                let node = node.find(session, Purpose::Use)?;
+                let changed = session.change(session.client.rotate_certificate(&node))?;
+                let text = format!("asked node {node} to rotate its certificate; see `godwit cluster ca status`");
+                session.done(&changed, &text)
             }
             Command::Uncordon(node) => {
                 let node = node.find(session, Purpose::Use)?;

@@ -161,6 +161,7 @@ impl Beginning {
             certificate: certificate.map_err(|error| error.coded())?,
             peers: self.voters.clone(),
             witness: false,
+            issuer: None,
         };
         let credentials = Credentials::joined(joined, key);
         let peers = Peers::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), &credentials)?;

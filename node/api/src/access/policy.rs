@@ -91,6 +91,7 @@ pub(super) fn need(method: &Method, route: Option<&str>) -> Need {
         (
             "GET",
             "/metrics"
+            | "/v1/cluster/ca"
             | "/v1/cluster/rebalance"
             | "/v1/operations/{operation}"
             | "/v1/rebalances/{rebalance}"

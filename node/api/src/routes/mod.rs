@@ -3,6 +3,7 @@
 mod audit;
 mod backup_targets;
 mod backups;
+mod certificates;
 pub(super) mod cluster;
 pub(super) mod console;
 mod controls;
@@ -49,6 +50,7 @@ pub(super) fn of_resources(routes: Routes) -> Routes {
         snapshots::routes,
         backup_targets::routes,
         backups::routes,
+        certificates::routes,
         identities::routes,
         projects::routes,
         audit::routes,

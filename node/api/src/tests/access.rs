@@ -102,6 +102,7 @@ red     admin    PUT    /v1/identities/red%2Fspare/roles {"roles":[]}
 red     admin    POST   /v1/identities/red%2Fspare/revoke
 red     admin    DELETE /v1/identities/red%2Fspare
 cluster viewer   GET    /metrics
+cluster viewer   GET    /v1/cluster/ca
 cluster viewer   GET    /v1/cluster/rebalance
 cluster viewer   GET    /v1/operations/x
 cluster viewer   GET    /v1/rebalances/x
@@ -139,6 +140,9 @@ cluster admin    POST   /v1/backup-targets {"name":"new","location":"/new","pass
 cluster admin    DELETE /v1/backup-targets/offsite
 cluster admin    POST   /v1/backup-schedules {"name":"new","target":"offsite","at":["02:00"]}
 cluster admin    DELETE /v1/backup-schedules/x
+cluster admin    POST   /v1/cluster/ca/replace
+cluster admin    POST   /v1/cluster/ca/finish
+cluster admin    POST   /v1/nodes/a/rotate-certificate
 cluster admin    POST   /v1/cluster/leave
 cluster admin    POST   /v1/cluster/raise-baseline
 cluster admin    PATCH  /v1/cluster/settings {"strategy":"pack"}

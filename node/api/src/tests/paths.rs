@@ -9,7 +9,7 @@ use super::bad_input::requests;
 use super::described::DOCUMENT;
 
 /// Requests for a change that take no document.
-const WITHOUT: [&str; 22] = [
+const WITHOUT: [&str; 25] = [
     "/identities/{}/revoke",
     "/jobs/{}/cancel",
     "/backup-targets/{}/prune",
@@ -31,6 +31,9 @@ const WITHOUT: [&str; 22] = [
     "/nodes/{}/uncordon",
     "/volumes/{}/scrub",
     "/cluster/leave",
+    "/cluster/ca/replace",
+    "/cluster/ca/finish",
+    "/nodes/{}/rotate-certificate",
     "/cluster/raise-baseline",
 ];
 

@@ -82,6 +82,7 @@ pub(crate) enum Operation {
     Cancel(String),
     Drain(NodeRef, Transfer),
     Restore(NodeRef),
+    RotateCertificate(NodeRef),
     SetReplicas {
         vm: String,
         count: u8,

@@ -17,7 +17,8 @@ use super::{
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
-    resync-rate, upgrade, restart-daemon, rebalance, roll, snapshot, rollback, backup, template, boot-test, \
+    resync-rate, upgrade, restart-daemon, rotate-certificate, rebalance, roll, \
+    snapshot, rollback, backup, template, boot-test, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
@@ -326,6 +327,9 @@ impl Known<'_> {
             "cancel" => Operation::Cancel(self.vm(args.subject("a VM")?)?),
             "drain" => Operation::Drain(self.node(args.subject("a node")?)?, args.transfer()?),
             "restore" => Operation::Restore(self.node(args.subject("a node")?)?),
+            "rotate-certificate" => {
+                Operation::RotateCertificate(self.node(args.subject("a node")?)?)
+            }
             "set-replicas" => Operation::SetReplicas {
                 vm: self.vm(args.subject("a VM")?)?,
                 count: (args.option("count", |text| self.replicas(text, 1))?)

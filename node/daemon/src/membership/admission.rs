@@ -30,7 +30,7 @@ const ACTOR: &str = "controller";
 pub(crate) struct Admission {
     me: NodeId,
     config: Arc<NodeConfig>,
-    /// The certificate of the cluster's authority.
+    /// The certificate of CA 0, which identifies the cluster.
     certificate: Vec<u8>,
     key: Arc<CaKey>,
     tokens: IssuedTokens,
@@ -61,8 +61,12 @@ impl Admission {
     /// Gives a machine with a valid token a certificate. Its id is in the log before that, so that the machine can be
     /// removed.
     pub(crate) async fn admit(&self, request: &JoinRequest) -> Result<Joined, CodedError> {
-        let authority = self.key.authority();
-        let authority = authority.ok_or_else(|| IdentityError::NoAuthority.coded())?;
+        let issuer = || {
+            self.key
+                .authority()
+                .ok_or_else(|| IdentityError::NoAuthority.coded())
+        };
+        issuer()?;
         let taken = |state: &State| state.node_named(&request.name).is_some();
         if self.log.with_state(taken) {
             return Err(name_taken(&request.name));
@@ -80,6 +84,8 @@ impl Admission {
             self.log.with_state(check_new_witness)?;
         }
         self.note(node, &request.name).await?;
+        // Only now: a new CA does not take over while the log has a host that has yet to join.
+        let authority = issuer()?;
         self.tokens.redeem(secret).map_err(coded)?;
         let certificate = authority.admit(node, &request.public_key).map_err(coded)?;
         let mut peers = vec![Peer {
@@ -100,6 +106,7 @@ impl Admission {
             certificate,
             peers,
             witness: request.witness,
+            issuer: Some(authority.certificate().to_vec()).filter(|ca| *ca != self.certificate),
         })
     }
 

@@ -3,11 +3,11 @@
 //! A node that has the key sends it to the voters that a committed entry of its own log names, at the addresses
 //! in the log, over connections that it made itself. So no node gets the key by asking for it, or by claiming to
 //! lead. A node that receives a key keeps it if it is the authority's. See decision 34 in
-//! `docs/decisions.md`.
+//! `docs/decisions.md`. While the CA is being replaced, the same holds for the keys of both CAs.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use godwit_control_plane::raft::Replica;
@@ -18,7 +18,9 @@ use tokio::time::Instant;
 
 use crate::host::poll::next_poll;
 use crate::rpc::peer::{peer, wrong_answer};
-use godwit_peers::identity::{Authority, Credentials, IdentityError, forget_authority_key};
+use godwit_peers::identity::{
+    Authority, Credentials, IdentityError, forget_authority_keys, sha256,
+};
 use godwit_peers::peers::Peers;
 
 /// How often to check whether a voter lacks the key.
@@ -33,13 +35,20 @@ pub(crate) struct CaKey {
     me: NodeId,
     /// The directory of the node's identity.
     dir: PathBuf,
-    /// The certificate of the authority.
-    certificate: Vec<u8>,
+    /// The certificate of CA 0.
+    first: Vec<u8>,
     replica: Replica,
     peers: Peers,
-    authority: Mutex<Option<Arc<Authority>>>,
-    /// Nodes that have confirmed to this daemon that they have the key.
-    holders: Mutex<BTreeSet<NodeId>>,
+    held: Mutex<Held>,
+    /// Nodes that have confirmed to this daemon that they have the key of the CA with this SHA-256.
+    holders: Mutex<BTreeSet<(NodeId, [u8; 32])>>,
+}
+
+struct Held {
+    /// The certificates of the CAs whose keys are accepted.
+    trusted: Vec<Vec<u8>>,
+    /// Those of them whose keys are on disk.
+    keys: Vec<Arc<Authority>>,
 }
 
 impl CaKey {
@@ -51,51 +60,94 @@ impl CaKey {
         replica: Replica,
         peers: Peers,
     ) -> Arc<Self> {
+        let (first, own) = (credentials.authority.clone(), &credentials.certificates);
+        let others = own.trusted().iter().filter(|ca| *ca != own.issuer());
+        // The voters send a damaged key again.
+        let others = others.filter_map(|ca| Authority::load(&dir, &first, ca).ok().flatten());
+        let held = Held {
+            trusted: own.trusted().to_vec(),
+            keys: others.chain(authority).map(Arc::new).collect(),
+        };
         Arc::new(Self {
             me: credentials.node,
             dir,
-            certificate: credentials.authority.clone(),
+            first,
             replica,
             peers,
-            authority: Mutex::new(authority.map(Arc::new)),
+            held: Mutex::new(held),
             holders: Mutex::default(),
         })
     }
 
-    /// The authority, if its key is on this node.
+    fn held(&self) -> MutexGuard<'_, Held> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The CA that issues node certificates, if its key is on this node.
     pub(crate) fn authority(&self) -> Option<Arc<Authority>> {
-        let authority = self.authority.lock();
-        authority.unwrap_or_else(PoisonError::into_inner).clone()
+        let ca = self.replica.with_state(|state| state.settings().ca.clone());
+        self.key_of(ca.issuer().unwrap_or(&self.first))
+    }
+
+    /// The CA with this certificate, if its key is on this node.
+    pub(crate) fn key_of(&self, certificate: &[u8]) -> Option<Arc<Authority>> {
+        let held = self.held();
+        held.keys
+            .iter()
+            .find(|ca| ca.certificate() == certificate)
+            .cloned()
+    }
+
+    /// Accepts the keys of these CAs from now on, and deletes all others.
+    ///
+    /// # Errors
+    /// A key cannot be read or deleted.
+    pub(crate) fn trust(&self, trusted: &[Vec<u8>]) -> Result<(), IdentityError> {
+        let mut held = self.held();
+        forget_authority_keys(&self.dir, &self.first, trusted)?;
+        let mut keys = Vec::new();
+        for ca in trusted {
+            keys.extend(Authority::load(&self.dir, &self.first, ca)?.map(Arc::new));
+        }
+        let trusted = trusted.to_vec();
+        *held = Held { trusted, keys };
+        Ok(())
     }
 
     /// Keeps a key that a peer sent, on disk first.
     ///
     /// # Errors
-    /// The key is not the authority's, or cannot be written.
+    /// The key is not that of a trusted CA, or cannot be written.
     pub(crate) fn take(&self, key: &[u8]) -> Result<(), IdentityError> {
-        let sent = Authority::from_sent(&self.certificate, key)?;
-        let mut authority = self
-            .authority
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if authority.is_none() {
-            sent.keep(&self.dir)?;
+        let mut held = self.held();
+        let sent = held
+            .trusted
+            .iter()
+            .find_map(|ca| Authority::from_sent(ca, key).ok());
+        let sent = sent.ok_or(IdentityError::OtherAuthority)?;
+        if held
+            .keys
+            .iter()
+            .all(|ca| ca.certificate() != sent.certificate())
+        {
+            sent.keep(&self.dir, &self.first)?;
             tracing::info!("received the cluster CA key; this node can now admit hosts");
-            *authority = Some(Arc::new(sent));
+            held.keys.push(Arc::new(sent));
         }
         Ok(())
     }
 
-    fn lacks(&self, node: NodeId) -> bool {
-        let holders = self.holders.lock();
-        !holders
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(&node)
+    /// The keys of this node that `node` is not known to have.
+    fn lacking(&self, node: NodeId) -> Vec<Arc<Authority>> {
+        let mut keys = self.held().keys.clone();
+        let holders = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        keys.retain(|ca| !holders.contains(&(node, sha256(ca.certificate()))));
+        keys
     }
 
-    fn has_it(&self, node: NodeId) {
-        let holders = self.holders.lock();
-        holders.unwrap_or_else(PoisonError::into_inner).insert(node);
+    fn has_it(&self, node: NodeId, ca: &Authority) {
+        let mut holders = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        holders.insert((node, sha256(ca.certificate())));
     }
 
     /// Sends the key to the voters that are not known to have it.
@@ -103,18 +155,19 @@ impl CaKey {
     /// # Errors
     /// The error of the last voter that did not take the key.
     async fn give(&self) -> Result<(), CodedError> {
-        let Some(authority) = self.authority() else {
+        if self.held().keys.is_empty() {
             return Ok(());
-        };
+        }
         let mut failed = Ok(());
-        let voters = self.other_voters();
-        for voter in voters.iter().filter(|voter| self.lacks(voter.id)) {
-            let request = PeerRequest::KeepAuthorityKey(authority.key().to_der());
-            match self.peers.call_there(voter, &request, GIVE_TIME).await {
-                Ok(PeerResponse::Done) => self.has_it(voter.id),
-                Ok(PeerResponse::Error(error)) => failed = Err(error),
-                Ok(_) => failed = Err(wrong_answer()),
-                Err(error) => failed = Err(error.coded()),
+        for voter in self.other_voters() {
+            for ca in self.lacking(voter.id) {
+                let request = PeerRequest::KeepAuthorityKey(ca.key().to_der());
+                match self.peers.call_there(&voter, &request, GIVE_TIME).await {
+                    Ok(PeerResponse::Done) => self.has_it(voter.id, &ca),
+                    Ok(PeerResponse::Error(error)) => failed = Err(error),
+                    Ok(_) => failed = Err(wrong_answer()),
+                    Err(error) => failed = Err(error.coded()),
+                }
             }
         }
         failed
@@ -132,7 +185,7 @@ impl CaKey {
 
     /// Waits until another voter has the key, for at most `within`, and deletes the key here.
     pub(crate) async fn hand_on(&self, within: Duration) {
-        if self.authority().is_none() {
+        if self.held().keys.is_empty() {
             return;
         }
         let deadline = Instant::now() + within;
@@ -141,7 +194,7 @@ impl CaKey {
             if self
                 .other_voters()
                 .iter()
-                .any(|voter| !self.lacks(voter.id))
+                .any(|voter| self.lacking(voter.id).is_empty())
             {
                 break;
             }
@@ -149,13 +202,13 @@ impl CaKey {
                 let dir = self.dir.display();
                 return tracing::error!(
                     ?given, %dir,
-                    "no voter accepted the CA key; copy authority.key to a voter's identity directory"
+                    "no voter accepted the CA key; copy authority*.key to a voter's identity directory"
                 );
             }
             tokio::time::sleep(LOOK).await;
         }
-        if let Err(error) = forget_authority_key(&self.dir) {
-            tracing::error!(%error, "cannot delete the cluster CA key from this node; delete authority.key manually");
+        if let Err(error) = forget_authority_keys(&self.dir, &self.first, &[]) {
+            tracing::error!(%error, "cannot delete the cluster CA key from this node; delete authority*.key manually");
         }
     }
 

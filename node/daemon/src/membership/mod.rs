@@ -7,4 +7,6 @@ pub(crate) mod leaving;
 pub(crate) mod lockout;
 pub(crate) mod record;
 pub(crate) mod report;
+pub(crate) mod rotation;
+pub(crate) mod rotation_step;
 pub(crate) mod status;

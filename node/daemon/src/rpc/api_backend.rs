@@ -239,7 +239,7 @@ impl Cluster for ApiBackend {
     }
 
     fn authority(&self) -> [u8; 32] {
-        self.0.authority
+        godwit_peers::identity::sha256(self.0.rotation.certificates.borrow().issuer())
     }
 
     fn audit(&self, record: AuditRecord) {

@@ -3,8 +3,9 @@
 
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    AbortCause, BackupCommand, ClusterCommand, Command, GuestCommand, GuestControl, Job,
-    MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange, ReplicaCommand,
+    AbortCause, BackupCommand, CertificateCommand, ClusterCommand, Command, GuestCommand,
+    GuestControl, Job, MigrationCommand, NodeCommand, RebalanceCommand, ReplicaChange,
+    ReplicaCommand,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{MigrationId, NodeId};
@@ -51,6 +52,12 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
                 "the job has not begun",
             )),
         },
+        Command::Certificate(CertificateCommand::Report(node, _)) => {
+            itself(*node, "report a certificate")
+        }
+        Command::Certificate(CertificateCommand::AddCa(..) | CertificateCommand::SwitchCa(_)) => {
+            leader("introduce a new CA")
+        }
         Command::RaiseLevel(_) => leader("raise the feature level"),
         Command::Node(NodeCommand::GrantLease { .. }) => leader("grant a lease"),
         Command::Node(NodeCommand::LapseLease { .. }) => leader("expire a lease"),

@@ -46,6 +46,7 @@ pub(crate) struct PeerRpc {
     pub(crate) key: Arc<CaKey>,
     pub(crate) rbd: Arc<RbdPools>,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) rotation: Arc<crate::membership::rotation::Rotation>,
     pub(crate) images: Arc<Images>,
     pub(crate) jobs: Arc<crate::jobs::Jobs>,
     pub(crate) disk_leases: Arc<DiskLeases>,
@@ -143,6 +144,10 @@ PeerRequest::TakeFrames => match self.trust.check_member(from).await {
             },
             PeerRequest::ReadCephKey { pool } => match self.trust.check_member(from).await {
                 Ok(()) => self.rbd.send_key(from, pool),
+                Err(error) => PeerResponse::Error(error),
+            },
+            PeerRequest::RenewCertificate(key) => match self.trust.check_member(from).await {
+                Ok(()) => self.rotation.respond(from, &key).await,
                 Err(error) => PeerResponse::Error(error),
             },
             PeerRequest::KeepAuthorityKey(key) => match self.trust.may_give_the_key(from).await {

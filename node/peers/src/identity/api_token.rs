@@ -10,7 +10,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustls::version::TLS13;
 
 use super::credentials::sha256;
-use super::verify::{AnyNode, VerifyError, provider};
+use super::verify::{AnyNode, VerifyError, ca_protocol, provider};
 use super::{IdentityError, KnownNodes};
 
 /// The credential of an identity.
@@ -62,7 +62,7 @@ impl ApiToken {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyNode::pinned(self.authority, known)))
             .with_no_client_auth();
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        tls.alpn_protocols = vec![b"http/1.1".to_vec(), ca_protocol(&self.authority)];
         // A resumed session would not check the certificate.
         tls.resumption = rustls::client::Resumption::disabled();
         Ok(tls)

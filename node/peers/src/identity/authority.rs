@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 
 use super::verify::Clients;
-use super::{IdentityError, KeyPair, credentials, name_of};
+use super::{GENERATION_DOMAIN, IdentityError, KeyPair, credentials, name_of};
 
 /// The name of every authority. Clusters differ by the key, not by this name.
 const NAME: &str = "godwit cluster authority";
@@ -67,13 +67,33 @@ impl Authority {
         }
     }
 
+    /// Reads the key of the CA with this `certificate` from `dir`, if it is there. `first` is the certificate of CA 0.
+    ///
+    /// # Errors
+    /// The file is damaged.
+    pub fn load(
+        dir: &Path,
+        first: &[u8],
+        certificate: &[u8],
+    ) -> Result<Option<Self>, IdentityError> {
+        let name = credentials::authority_key_file(first, certificate);
+        let key = dir
+            .join(&name)
+            .exists()
+            .then(|| credentials::key(dir, &name));
+        Ok(key
+            .transpose()?
+            .map(|key| Self::from_parts(certificate.to_vec(), key)))
+    }
+
     /// Writes the key next to the identity in `dir`, readable by this user only, and returns when it is
-    /// on disk.
+    /// on disk. `first` is the certificate of CA 0.
     ///
     /// # Errors
     /// The key cannot be written.
-    pub fn keep(&self, dir: &Path) -> Result<(), IdentityError> {
-        credentials::keep_authority_key(dir, &self.key)
+    pub fn keep(&self, dir: &Path, first: &[u8]) -> Result<(), IdentityError> {
+        let name = credentials::authority_key_file(first, &self.certificate);
+        credentials::replace(dir, &name, &self.key.to_der())
     }
 
     /// Its certificate, DER.
@@ -93,10 +113,25 @@ impl Authority {
     /// # Errors
     /// The key is not a point of P-256.
     pub fn admit(&self, node: NodeId, public_key: &[u8]) -> Result<Vec<u8>, IdentityError> {
+        self.renew(node, public_key, 0)
+    }
+
+    /// As [`Authority::admit`], for a certificate of this `generation`.
+    ///
+    /// # Errors
+    /// The key is not a point of P-256.
+    pub fn renew(
+        &self,
+        node: NodeId,
+        public_key: &[u8],
+        generation: u32,
+    ) -> Result<Vec<u8>, IdentityError> {
         if public_key.len() != POINT_BYTES || public_key[0] != 4 {
             return Err(IdentityError::Token("the public key is malformed"));
         }
-        let mut params = CertificateParams::new([name_of(node)])?;
+        let mut names = vec![name_of(node)];
+        names.extend((generation > 0).then(|| format!("g{generation}{GENERATION_DOMAIN}")));
+        let mut params = CertificateParams::new(names)?;
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,
@@ -175,7 +210,7 @@ mod tests {
             Authority::generate().unwrap(),
         );
         let sent = Authority::from_sent(one.certificate(), &one.key().to_der()).unwrap();
-        sent.keep(dir.path()).unwrap();
+        sent.keep(dir.path(), one.certificate()).unwrap();
         let file = dir.path().join("authority.key");
         let mode = std::fs::metadata(&file).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);

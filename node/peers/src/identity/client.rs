@@ -14,7 +14,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 
 use super::credentials::sha256;
-use super::verify::{AnyNode, Clients, VerifyError, provider};
+use super::verify::{AnyNode, Clients, VerifyError, ca_protocol, provider};
 use super::{Authority, CLIENT_DOMAIN, IDENTITY_NAME, IdentityError, KeyPair, KnownNodes};
 use godwit_system::encoding;
 
@@ -228,7 +228,7 @@ impl ClientIdentity {
             .dangerous()
             .with_custom_certificate_verifier(std::sync::Arc::new(verifier))
             .with_client_auth_cert(chain, key)?;
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+        tls.alpn_protocols = vec![b"http/1.1".to_vec(), ca_protocol(&sha256(&self.authority))];
         // A resumed session would not check the certificates.
         tls.resumption = rustls::client::Resumption::disabled();
         Ok(tls)
@@ -248,6 +248,7 @@ impl ClientIdentity {
             certificate: self.certificate.clone(),
             peers: Vec::new(),
             witness: false,
+            issuer: None,
         };
         let key = KeyPair::from_der(&self.key).expect("it was a key");
         super::Credentials::joined(joined, key)

@@ -5,12 +5,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use data_encoding::HEXLOWER;
 use godwit_proto::id::{ClusterId, NodeId};
 use godwit_proto::peer::Peer;
 use ring::hmac;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-use super::{Authority, IdentityError};
+use super::{Authority, Certificates, IdentityError};
 
 const AUTHORITY: &str = "authority.der";
 const AUTHORITY_KEY: &str = "authority.key";
@@ -59,10 +60,12 @@ impl KeyPair {
 pub struct Credentials {
     /// The node's id.
     pub node: NodeId,
-    /// The certificate of its cluster's authority, DER.
+    /// The certificate of CA 0, DER. It identifies the cluster, also after that CA was replaced.
     pub authority: Vec<u8>,
-    /// The node's certificate, DER.
+    /// The certificate with which the node joined, DER.
     pub certificate: Vec<u8>,
+    /// What the node presents and trusts.
+    pub certificates: Certificates,
     /// The nodes that it knew when it joined; empty on the first.
     pub peers: Vec<Peer>,
     key: KeyPair,
@@ -81,10 +84,12 @@ impl Credentials {
     /// The kernel provides no random bytes.
     pub fn first(node: NodeId, authority: &Authority) -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?;
+        let certificate = authority.admit(node, key.public())?;
         Ok(Self {
             node,
             authority: authority.certificate().to_vec(),
-            certificate: authority.admit(node, key.public())?,
+            certificates: Certificates::first(authority.certificate(), &certificate, &key),
+            certificate,
             peers: Vec::new(),
             key,
         })
@@ -93,7 +98,9 @@ impl Credentials {
     /// Creates the credentials of a node that was admitted with `key`.
     #[must_use]
     pub fn joined(joined: godwit_proto::peer::Joined, key: KeyPair) -> Self {
+        let issuer = joined.issuer.as_ref().unwrap_or(&joined.authority);
         Self {
+            certificates: Certificates::first(issuer, &joined.certificate, &key),
             node: joined.node,
             authority: joined.authority,
             certificate: joined.certificate,
@@ -122,6 +129,9 @@ impl Credentials {
         }
         write(dir, CERTIFICATE, &self.certificate)?;
         write(dir, KEY, &self.key.to_der())?;
+        if self.certificates.issuer() != self.authority {
+            self.certificates.save(dir)?;
+        }
         let node = NodeFile {
             id: self.node.to_string(),
             peers: self
@@ -143,16 +153,12 @@ impl Credentials {
         dir.join(NODE).exists()
     }
 
-    /// Reads the credentials from `dir`, and the authority's key if it is there.
+    /// Reads the credentials from `dir`, and the key of the CA that issued the node's certificate if it is there.
     ///
     /// # Errors
     /// A file is missing or damaged.
     pub fn load(dir: &Path) -> Result<(Self, Option<Authority>), IdentityError> {
         let authority = read(dir, AUTHORITY)?;
-        let authority_key = match dir.join(AUTHORITY_KEY).exists() {
-            true => Some(key(dir, AUTHORITY_KEY)?),
-            false => None,
-        };
         let path = dir.join(NODE);
         let damaged = |what: String| IdentityError::Damaged {
             path: path.clone(),
@@ -167,33 +173,35 @@ impl Credentials {
                 address: address.clone(),
             })
         });
+        let (certificate, key) = (read(dir, CERTIFICATE)?, key(dir, KEY)?);
+        let certificates = Certificates::load(dir)?;
+        let certificates =
+            certificates.unwrap_or_else(|| Certificates::first(&authority, &certificate, &key));
+        let issuer = Authority::load(dir, &authority, certificates.issuer())?;
         let credentials = Self {
             node: id(&node.id)?,
-            authority: authority.clone(),
-            certificate: read(dir, CERTIFICATE)?,
+            authority,
+            certificate,
+            certificates,
             peers: peers.collect::<Result<_, IdentityError>>()?,
-            key: key(dir, KEY)?,
+            key,
         };
-        let authority = authority_key.map(|key| Authority::from_parts(authority, key));
-        Ok((credentials, authority))
+        Ok((credentials, issuer))
     }
 
     /// The certificates that peers are shown.
     #[must_use]
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![
-            CertificateDer::from(self.certificate.clone()),
-            CertificateDer::from(self.authority.clone()),
-        ]
+        self.certificates.chain()
     }
 
-    /// The private key.
+    /// The private key of [`Credentials::chain`].
     #[must_use]
     pub fn private_key(&self) -> PrivateKeyDer<'static> {
-        PrivatePkcs8KeyDer::from(self.key.to_der()).into()
+        self.certificates.private_key()
     }
 
-    /// Derives a secret for `purpose` from the private key. It is the same after each start of the
+    /// Derives a secret for `purpose` from the first private key. It is the same after each start of the
     /// node, and does not reveal the key.
     #[must_use]
     pub fn lasting_secret(&self, purpose: &str) -> [u8; 32] {
@@ -209,7 +217,7 @@ impl Credentials {
         ClusterId::from_bytes(*hash.first_chunk().expect("SHA-256 has 32 bytes"))
     }
 
-    /// SHA-256 of the node's certificate.
+    /// SHA-256 of the certificate with which the node joined.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
         sha256(&self.certificate)
@@ -223,40 +231,66 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Writes the authority's key to `dir`, completely or not at all.
-pub(super) fn keep_authority_key(dir: &Path, key: &KeyPair) -> Result<(), IdentityError> {
-    const PARTIAL: &str = "authority.key.partial";
-    write(dir, PARTIAL, &key.to_der())?;
-    let path = dir.join(AUTHORITY_KEY);
-    let renamed = fs::rename(dir.join(PARTIAL), &path);
+/// Writes a file, completely or not at all.
+pub(super) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
+    let partial = format!("{name}.partial");
+    // A leftover would keep its mode.
+    let _ = fs::remove_file(dir.join(&partial));
+    write(dir, &partial, bytes)?;
+    let path = dir.join(name);
+    let renamed = fs::rename(dir.join(partial), &path);
     renamed
         .and_then(|()| File::open(dir)?.sync_all())
         .map_err(|source| IdentityError::File { path, source })
 }
 
-/// Removes the authority's key from `dir`.
-///
-/// # Errors
-/// The file cannot be removed.
-pub fn forget_authority_key(dir: &Path) -> Result<(), IdentityError> {
-    let path = dir.join(AUTHORITY_KEY);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(IdentityError::File {
-            path,
-            source: error,
-        }),
-        _ => Ok(()),
+/// The name of the file with the key of a CA. `first` is the certificate of CA 0.
+pub(super) fn authority_key_file(first: &[u8], certificate: &[u8]) -> String {
+    match certificate == first {
+        true => AUTHORITY_KEY.into(),
+        false => format!(
+            "authority-{}.key",
+            HEXLOWER.encode(&sha256(certificate)[..8])
+        ),
     }
 }
 
-fn key(dir: &Path, name: &str) -> Result<KeyPair, IdentityError> {
+/// Removes the keys of all CAs from `dir`, except those with the certificates `kept`. `first` is the certificate of CA 0.
+///
+/// # Errors
+/// A file cannot be removed.
+pub fn forget_authority_keys(
+    dir: &Path,
+    first: &[u8],
+    kept: &[Vec<u8>],
+) -> Result<(), IdentityError> {
+    let kept: Vec<_> = kept
+        .iter()
+        .map(|ca| authority_key_file(first, ca))
+        .collect();
+    let forget = || -> io::Result<()> {
+        for entry in fs::read_dir(dir)? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.starts_with("authority") && name.contains(".key") && !kept.contains(&name) {
+                fs::remove_file(dir.join(name))?;
+            }
+        }
+        File::open(dir)?.sync_all()
+    };
+    forget().map_err(|source| IdentityError::File {
+        path: dir.into(),
+        source,
+    })
+}
+
+pub(super) fn key(dir: &Path, name: &str) -> Result<KeyPair, IdentityError> {
     KeyPair::from_der(&read(dir, name)?).map_err(|error| IdentityError::Damaged {
         path: dir.join(name),
         what: error.to_string(),
     })
 }
 
-fn read(dir: &Path, name: &str) -> Result<Vec<u8>, IdentityError> {
+pub(super) fn read(dir: &Path, name: &str) -> Result<Vec<u8>, IdentityError> {
     let path = dir.join(name);
     fs::read(&path).map_err(|source| IdentityError::File { path, source })
 }

@@ -8,6 +8,7 @@
 
 mod api_token;
 mod authority;
+mod certificates;
 mod client;
 mod credentials;
 mod join_token;
@@ -16,8 +17,9 @@ pub mod verify;
 
 pub use api_token::ApiToken;
 pub use authority::Authority;
+pub use certificates::Certificates;
 pub use client::ClientIdentity;
-pub use credentials::{Credentials, KeyPair, forget_authority_key, sha256};
+pub use credentials::{Credentials, KeyPair, forget_authority_keys, sha256};
 pub use join_token::{IssuedTokens, JoinToken};
 pub use known_nodes::KnownNodes;
 
@@ -41,6 +43,9 @@ pub fn name_of(node: NodeId) -> String {
 pub fn node_of(name: &str) -> Option<NodeId> {
     name.strip_suffix(DOMAIN)?.parse().ok()
 }
+
+/// The suffix of the second name in a renewed node certificate, after `g` and its generation.
+const GENERATION_DOMAIN: &str = ".generation.godwit";
 
 /// The suffix of clients' names in certificates.
 const CLIENT_DOMAIN: &str = ".client.godwit";
@@ -87,6 +92,9 @@ pub enum IdentityError {
     /// A key that a peer sent is not the authority's.
     #[error("the key does not match the cluster CA")]
     OtherAuthority,
+    /// A certificate that another node has issued cannot be used.
+    #[error("a certificate from another node is malformed, or is not the one that was requested")]
+    Issued,
     /// The name is not valid for a client.
     #[error("invalid client name {0:?}")]
     ClientName(String),
@@ -118,6 +126,10 @@ impl IdentityError {
             Self::OtherAuthority => (
                 ErrorCode::CertificateInvalid,
                 "check the identity directory of the node that sent the key",
+            ),
+            Self::Issued => (
+                ErrorCode::CertificateInvalid,
+                "if this persists, check the logs of the voters",
             ),
             Self::Token(_) => (
                 ErrorCode::TokenInvalid,

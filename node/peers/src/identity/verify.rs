@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use data_encoding::HEXLOWER;
 use godwit_proto::id::NodeId;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -18,7 +19,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::{IDENTITY_NAME, KnownNodes, client_of, name_of, node_of};
+use super::{GENERATION_DOMAIN, IDENTITY_NAME, KnownNodes, client_of, name_of, node_of};
 
 /// The year 9999, after which no certificate expires (RFC 5280, section 4.1.2.5).
 const FAR_FUTURE: Duration = Duration::from_secs(253_402_300_799);
@@ -45,9 +46,50 @@ pub fn provider() -> Arc<CryptoProvider> {
 /// # Errors
 /// It is not a certificate.
 pub fn roots(authority: &[u8]) -> Result<Arc<RootCertStore>, VerifyError> {
+    roots_of(&[authority])
+}
+
+/// Returns a certificate store with these authorities.
+///
+/// # Errors
+/// One is not a certificate.
+pub fn roots_of(authorities: &[impl AsRef<[u8]>]) -> Result<Arc<RootCertStore>, VerifyError> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from(authority.to_vec()))?;
+    for authority in authorities {
+        roots.add(CertificateDer::from(authority.as_ref()))?;
+    }
     Ok(Arc::new(roots))
+}
+
+/// Returns the one of the `trusted` CAs that issued a valid certificate of a node or a client.
+#[must_use]
+pub fn issuer_of<'a>(certificate: &CertificateDer<'_>, trusted: &'a [Vec<u8>]) -> Option<&'a [u8]> {
+    let has_issued = |authority: &&[u8]| {
+        Clients::new(&[*authority], |_| true).is_ok_and(|any| {
+            any.verify_client_cert(certificate, &[], UnixTime::now())
+                .is_ok()
+        })
+    };
+    trusted.iter().map(Vec::as_slice).find(has_issued)
+}
+
+/// Returns the generation of a node's certificate. The first one has 0.
+#[must_use]
+pub fn generation_in(certificate: &CertificateDer<'_>) -> u32 {
+    let parse = |name: &str| {
+        name.strip_prefix('g')?
+            .strip_suffix(GENERATION_DOMAIN)?
+            .parse::<u32>()
+            .ok()
+    };
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok();
+    let found = certificate.and_then(|certificate| certificate.valid_dns_names().find_map(parse));
+    found.unwrap_or(0)
+}
+
+/// The ALPN name by which an API client says which CA it trusts. It is never selected as the protocol.
+pub(super) fn ca_protocol(authority: &[u8; 32]) -> Vec<u8> {
+    format!("godwit-ca/{}", HEXLOWER.encode(&authority[..8])).into_bytes()
 }
 
 /// Returns the node that a certificate was issued for.
@@ -89,11 +131,12 @@ impl Clients {
     /// # Errors
     /// The authority's certificate cannot be used.
     pub fn nodes_or_nobody(authority: &[u8]) -> Result<Self, VerifyError> {
-        let builder = WebPkiClientVerifier::builder_with_provider(roots(authority)?, provider());
-        Ok(Self {
-            inner: builder.allow_unauthenticated().build()?,
-            is_right: |certificate| node_in(certificate).is_some(),
-        })
+        Self::nodes_under(&[authority])
+    }
+
+    /// As [`Clients::nodes_or_nobody`], with several authorities.
+    pub(crate) fn nodes_under(authorities: &[impl AsRef<[u8]>]) -> Result<Self, VerifyError> {
+        Self::new(authorities, |certificate| node_in(certificate).is_some())
     }
 
     /// Accepts clients of the API, and peers without a certificate, which may have a token.
@@ -101,11 +144,27 @@ impl Clients {
     /// # Errors
     /// The authority's certificate cannot be used.
     pub fn of_the_api(authority: &[u8]) -> Result<Self, VerifyError> {
-        let builder = WebPkiClientVerifier::builder_with_provider(roots(authority)?, provider());
-        Ok(Self {
-            inner: builder.allow_unauthenticated().build()?,
-            is_right: |certificate| client_in(certificate).is_some() || is_of_identity(certificate),
+        Self::of_the_api_under(&[authority])
+    }
+
+    /// As [`Clients::of_the_api`], with several authorities.
+    ///
+    /// # Errors
+    /// An authority's certificate cannot be used.
+    pub fn of_the_api_under(authorities: &[impl AsRef<[u8]>]) -> Result<Self, VerifyError> {
+        Self::new(authorities, |certificate| {
+            client_in(certificate).is_some() || is_of_identity(certificate)
         })
+    }
+
+    fn new(
+        authorities: &[impl AsRef<[u8]>],
+        is_right: fn(&CertificateDer<'_>) -> bool,
+    ) -> Result<Self, VerifyError> {
+        let builder =
+            WebPkiClientVerifier::builder_with_provider(roots_of(authorities)?, provider());
+        let inner = builder.allow_unauthenticated().build()?;
+        Ok(Self { inner, is_right })
     }
 
     /// When a certificate that this accepts expires, in seconds since 1970.

@@ -17,9 +17,10 @@ use tokio::time::timeout;
 use super::renumbering::{Renumbering, renumbered};
 use super::server::{self, Duplex, Handler, PeerServer};
 use super::tls;
+use super::trust::{Generations, Presented, Trust};
 use super::wire::{self, WireError};
 use crate::identity::verify::VerifyError;
-use crate::identity::{Credentials, JoinToken, name_of};
+use crate::identity::{Certificates, Credentials, JoinToken, name_of};
 
 /// The size of the socket's buffers in the kernel: thousands of nodes may send at once.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
@@ -53,7 +54,9 @@ impl PeerError {
 #[derive(Clone)]
 pub struct Peers {
     endpoint: Endpoint,
-    config: quinn::ClientConfig,
+    /// The configuration for calls, and the SHA-256 of the certificate in it.
+    config: Arc<Mutex<(quinn::ClientConfig, [u8; 32])>>,
+    trust: Trust,
     connections: PeerConnections,
     renumbering: Arc<Renumbering>,
     /// The handler of requests, once it is set and as long as it exists.
@@ -85,16 +88,21 @@ struct Known {
     /// The address at which the node was called; `None` if the node made the connection.
     address: Option<String>,
     connection: Connection,
+    presented: Presented,
 }
 
 impl Known {
     fn reaches(&self, address: &str) -> bool {
         let is_there = self.address.as_ref().is_none_or(|known| known == address);
-        is_there && self.connection.close_reason().is_none()
+        is_there && self.is_usable()
+    }
+
+    fn is_usable(&self) -> bool {
+        self.connection.close_reason().is_none() && self.presented.is_current()
     }
 
     fn gives_way(&self) -> bool {
-        self.address.is_none() || self.connection.close_reason().is_some()
+        self.address.is_none() || !self.is_usable()
     }
 }
 
@@ -104,10 +112,10 @@ impl PeerConnections {
         connections.entry(node).or_default().clone()
     }
 
-    /// Records a connection that `node` made. It is used for requests to `node` unless this node has made one
-    /// itself. The newest connection replaces older ones of `node`, which may have been restarted.
-    pub(super) fn called(&self, node: NodeId, connection: &Connection) {
-        let peer_connection = self.to(node);
+    /// Records a connection that a node made. It is used for requests to that node unless this node has made one
+    /// itself. The newest connection replaces older ones of the node, which may have been restarted.
+    pub(super) fn called(&self, presented: &Presented, connection: &Connection) {
+        let peer_connection = self.to(presented.node);
         // If the lock is taken, this node is connecting to `node` and will soon have its own connection.
         if let Ok(mut known) = peer_connection.connection.try_lock()
             && known.as_ref().is_none_or(Known::gives_way)
@@ -115,6 +123,7 @@ impl PeerConnections {
             *known = Some(Known {
                 address: None,
                 connection: connection.clone(),
+                presented: presented.clone(),
             });
         }
     }
@@ -126,7 +135,8 @@ impl Peers {
     /// # Errors
     /// The address is in use, or the certificate is invalid.
     pub fn bind(address: SocketAddr, credentials: &Credentials) -> Result<Self, CodedError> {
-        let server = tls::server(credentials).map_err(|error| unusable(&error))?;
+        let own = &credentials.certificates;
+        let server = tls::server(own).map_err(|error| unusable(&error))?;
         let listening = UdpSocket::bind(address).and_then(|socket| {
             enlarge_buffers(&socket, SOCKET_BUFFER_BYTES);
             let config = tls::endpoint(credentials);
@@ -138,14 +148,41 @@ impl Peers {
                 "stop the process that is using the address, or change `listen` in the node's config.json",
             )
         })?;
-        let config = tls::client(credentials).map_err(|error| unusable(&error))?;
+        let config = tls::client(own).map_err(|error| unusable(&error))?;
+        let trust = Trust::default();
+        trust.set_authorities(own.trusted());
         Ok(Self {
             endpoint,
-            config,
+            config: Arc::new(Mutex::new((config, own.digest()))),
+            trust,
             connections: PeerConnections::default(),
             renumbering: Arc::default(),
             handler: watch::Sender::new(None),
         })
+    }
+
+    /// Presents and trusts `own` from now on. Open streams continue on their connections.
+    ///
+    /// # Errors
+    /// A certificate is invalid. Nothing has changed then.
+    pub fn set_certificates(&self, own: &Certificates) -> Result<(), CodedError> {
+        let server = tls::server(own).map_err(|error| unusable(&error))?;
+        let client = tls::client(own).map_err(|error| unusable(&error))?;
+        self.trust.set_authorities(own.trusted());
+        self.endpoint.set_server_config(Some(server));
+        let mut config = self.config.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, before) = std::mem::replace(&mut *config, (client, own.digest()));
+        if before != own.digest() {
+            // Peers will soon reject requests on the connections that have the old certificate.
+            let connections = self.connections.0.lock();
+            connections.unwrap_or_else(PoisonError::into_inner).clear();
+        }
+        Ok(())
+    }
+
+    /// Exchanges no further requests with peers whose certificates these have superseded.
+    pub fn set_generations(&self, generations: Generations) {
+        self.trust.set_generations(generations);
     }
 
     /// Also looks for nodes at their new addresses.
@@ -188,7 +225,12 @@ impl Peers {
     #[must_use]
     pub fn serve(&self, handler: Arc<dyn Handler>) -> PeerServer {
         self.handler.send_replace(Some(Arc::downgrade(&handler)));
-        PeerServer::start(self.endpoint.clone(), handler, self.connections.clone())
+        PeerServer::start(
+            self.endpoint.clone(),
+            handler,
+            self.connections.clone(),
+            self.trust.clone(),
+        )
     }
 
     /// Sends a request to `peer`, and waits up to `within` for the answer.
@@ -307,10 +349,11 @@ impl Peers {
             return connection.open_bi().await.map_err(|error| chain(&error));
         }
         *known = None;
-        let made = self.connect(peer).await?;
+        let (made, presented) = self.connect(peer).await?;
         *known = Some(Known {
             address: Some(peer.address.clone()),
             connection: made.clone(),
+            presented,
         });
         drop(known);
         made.open_bi().await.map_err(|error| chain(&error))
@@ -337,7 +380,7 @@ impl Peers {
         Ok(match known {
             Some(connection) => connection,
             None => {
-                let made = self.connect(peer).await?;
+                let (made, presented) = self.connect(peer).await?;
                 let mut known = peer_connection.connection.lock().await;
                 // Another task may have connected meanwhile: keep only one connection.
                 if let Some(other) = own(&known) {
@@ -347,6 +390,7 @@ impl Peers {
                     *known = Some(Known {
                         address: Some(peer.address.clone()),
                         connection: made.clone(),
+                        presented,
                     });
                     made
                 }
@@ -355,15 +399,21 @@ impl Peers {
     }
 
     /// Makes a new connection, and answers the requests of the other end on it.
-    async fn connect(&self, peer: &Peer) -> Result<Connection, String> {
+    async fn connect(&self, peer: &Peer) -> Result<(Connection, Presented), String> {
+        let (config, _) = self
+            .config
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let name = name_of(peer.id);
         let new = renumbered(&self.renumbering, &peer.address).map(|new| new.to_string());
         let addresses = new.iter().chain([&peer.address]);
-        let attempts =
-            addresses.map(|to| Box::pin(connect(&self.endpoint, &self.config, to, &name)));
+        let attempts = addresses.map(|to| Box::pin(connect(&self.endpoint, &config, to, &name)));
         let attempts: Vec<_> = attempts.collect();
         let (made, _) = select_ok(attempts).await?;
-        let (connection, from) = (made.clone(), Some(peer.id));
+        let presented = self.trust.presented(&made).filter(Presented::is_current);
+        let presented = presented.ok_or("the node presents a superseded certificate")?;
+        let (connection, from) = (made.clone(), presented.clone());
         let mut handler = self.handler.subscribe();
         tokio::spawn(async move {
             // Raft calls other nodes before a starting daemon serves, and they keep using those connections.
@@ -372,10 +422,10 @@ impl Peers {
                 _ = connection.closed() => None,
             };
             if let Some(handler) = handler {
-                server::requests(&connection, from, &handler).await;
+                server::requests(&connection, &from, &handler).await;
             }
         });
-        Ok(made)
+        Ok((made, presented))
     }
 
     /// Closes all connections, and gives sent data a moment to arrive.

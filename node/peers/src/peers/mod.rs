@@ -13,8 +13,10 @@ mod server;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod trust;
 mod wire;
 
 pub use dialer::{PeerError, Peers, ask_as_stranger, join};
 pub use renumbering::Renumbering;
 pub use server::{BoxFuture, Duplex, Handler, PeerServer, Reply};
+pub use trust::Generations;

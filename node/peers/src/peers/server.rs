@@ -17,7 +17,8 @@ use tokio::time::timeout;
 
 use super::connection_limit::{Bounds, ConnectionLimit};
 use super::dialer::PeerConnections;
-use super::tls::{peer_of, widen};
+use super::tls::widen;
+use super::trust::{Presented, Trust};
 use super::wire;
 
 /// The future that a trait's method returns.
@@ -46,6 +47,11 @@ const MAX_UNKNOWN_REQUESTS: usize = 16;
 const MAX_HANDSHAKES: usize = 1024;
 /// With this many handshakes, a client has to prove that it owns its address.
 const MANY_HANDSHAKES: usize = 256;
+
+/// How often a quiet connection's certificate is checked. Its streams outlive a superseded one by one to two intervals.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1800);
+/// How long a peer has to read why its certificate is rejected.
+const REJECTION_TIME: Duration = Duration::from_secs(2);
 
 /// The most bytes of a raw stream that are passed on at once.
 const COPIED: usize = 64 << 10;
@@ -94,8 +100,9 @@ impl PeerServer {
         endpoint: Endpoint,
         handler: Arc<dyn Handler>,
         connections: PeerConnections,
+        trust: Trust,
     ) -> Self {
-        let acceptor = tokio::spawn(accept(endpoint.clone(), handler, connections));
+        let acceptor = tokio::spawn(accept(endpoint.clone(), handler, connections, trust));
         Self { endpoint, acceptor }
     }
 
@@ -119,6 +126,7 @@ impl Drop for PeerServer {
 struct Hall {
     handler: Arc<dyn Handler>,
     connections: PeerConnections,
+    trust: Trust,
     strangers: Arc<ConnectionLimit>,
     unknown: Arc<ConnectionLimit>,
     /// Permits for requests of nodes that are not known to be members.
@@ -126,9 +134,15 @@ struct Hall {
     handshakes: Arc<Semaphore>,
 }
 
-async fn accept(endpoint: Endpoint, handler: Arc<dyn Handler>, connections: PeerConnections) {
+async fn accept(
+    endpoint: Endpoint,
+    handler: Arc<dyn Handler>,
+    connections: PeerConnections,
+    trust: Trust,
+) {
     let hall = Arc::new(Hall {
         handler,
+        trust,
         connections,
         strangers: ConnectionLimit::new(STRANGERS),
         unknown: ConnectionLimit::new(UNKNOWN),
@@ -162,10 +176,17 @@ async fn serve(incoming: Incoming, hall: Arc<Hall>, place: OwnedSemaphorePermit)
         }
     };
     drop(place);
-    match peer_of(&connection) {
-        Some(peer) => {
-            hall.connections.called(peer, &connection);
-            hall.attend(&connection, peer).await;
+    match hall.trust.presented(&connection) {
+        Some(presented) if presented.is_current() => {
+            hall.connections.called(&presented, &connection);
+            hall.attend(&connection, &presented).await;
+        }
+        Some(presented) => {
+            let _place = hall.strangers.take(&connection);
+            if let Ok(Ok(stream)) = timeout(STRANGER_TIME, connection.accept_bi()).await {
+                reject(&connection, stream, presented.node).await;
+            }
+            connection.close(0_u32.into(), b"");
         }
         None => {
             let _place = hall.strangers.take(&connection);
@@ -185,10 +206,14 @@ async fn serve(incoming: Incoming, hall: Arc<Hall>, place: OwnedSemaphorePermit)
 
 impl Hall {
     /// Answers a calling node. Until it is known to be a member, it has one request at a time.
-    async fn attend(&self, connection: &Connection, peer: NodeId) {
+    async fn attend(&self, connection: &Connection, presented: &Presented) {
+        let peer = presented.node;
         if !self.handler.knows(peer) {
             let _place = self.unknown.take(connection);
             while let Ok((send, receive)) = connection.accept_bi().await {
+                if !presented.is_current() {
+                    return reject(connection, (send, receive), peer).await;
+                }
                 if self.handler.knows(peer) {
                     begin(send, receive, Some(peer), &self.handler);
                     break;
@@ -202,19 +227,49 @@ impl Hall {
             }
         }
         widen(connection);
-        requests(connection, Some(peer), &self.handler).await;
+        requests(connection, presented, &self.handler).await;
     }
 }
 
-/// Answers the requests on `connection` until it ends.
+/// Answers the requests on `connection` until it ends, or the peer's certificate is superseded.
 pub(super) async fn requests(
     connection: &Connection,
-    from: Option<NodeId>,
+    from: &Presented,
     handler: &Arc<dyn Handler>,
 ) {
-    while let Ok((send, receive)) = connection.accept_bi().await {
-        begin(send, receive, from, handler);
+    let mut was_current = true;
+    loop {
+        match timeout(RECHECK_INTERVAL, connection.accept_bi()).await {
+            Ok(Ok((send, receive))) if from.is_current() => {
+                begin(send, receive, Some(from.node), handler)
+            }
+            Ok(Ok(stream)) => return reject(connection, stream, from.node).await,
+            Ok(Err(_)) => return,
+            Err(_) if was_current => was_current = from.is_current(),
+            Err(_) => return connection.close(0_u32.into(), b"superseded certificate"),
+        }
     }
+}
+
+/// Responds before it closes the connection: a restore from an old backup must learn that this node is alive.
+async fn reject(
+    connection: &Connection,
+    (mut send, _receive): (SendStream, RecvStream),
+    peer: NodeId,
+) {
+    let text = format!("this certificate of node {peer} has been superseded");
+    let error = CodedError::new(ErrorCode::CertificateInvalid, text).with_fix(
+        "if the node's data directory was restored from a copy, remove the node and join it again",
+    );
+    let response = PeerResponse::Error(error);
+    let told = async {
+        if wire::send_response(&mut send, &response).await.is_ok() && send.finish().is_ok() {
+            // The peer has the response once the stream is acknowledged.
+            let _ = send.stopped().await;
+        }
+    };
+    let _ = timeout(REJECTION_TIME, told).await;
+    connection.close(0_u32.into(), b"superseded certificate");
 }
 
 fn begin(send: SendStream, receive: RecvStream, from: Option<NodeId>, handler: &Arc<dyn Handler>) {

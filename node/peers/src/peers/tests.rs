@@ -53,6 +53,7 @@ impl Handler for Echo {
                         certificate,
                         peers: Vec::new(),
                         witness: false,
+                        issuer: None,
                     })
                     .into()
                 }
@@ -114,6 +115,59 @@ async fn a_request_comes_with_the_proven_id_of_who_asks() {
         assert_eq!(answer, PeerResponse::Raft(bytes));
     }
     assert_eq!(*two.echo.asked.lock().unwrap(), [Some(id(1)); 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificate() {
+    let authority = Authority::generate().unwrap();
+    let first = Credentials::first(id(1), &authority).unwrap();
+    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let (one, copy) = (
+        node_at(any, &first, same(&authority)),
+        Peers::bind(any, &first).unwrap(),
+    );
+    let two = node(2, same(&authority));
+    let is_served = async |peers: &Peers| match peers
+        .call(&two.here, &PeerRequest::Wake, LONG)
+        .await
+        .unwrap()
+    {
+        PeerResponse::Error(error) if error.to_string().contains("superseded") => false,
+        response => {
+            assert_eq!(response, PeerResponse::Done);
+            true
+        }
+    };
+    assert!(is_served(&copy).await);
+    let console = PeerRequest::Console {
+        guest: godwit_proto::id::GuestId::from_bytes([1; 16]),
+        which: ConsoleKind::Serial,
+    };
+    let mut stream = one.peers.stream(&two.here, &console, LONG).await.unwrap();
+    let [renewed, unreported] = [(); 2].map(|()| {
+        let key = KeyPair::generate().unwrap();
+        let certificate = authority.renew(id(1), key.public(), 1).unwrap();
+        first
+            .certificates
+            .renewed(id(1), authority.certificate(), &certificate, &key)
+            .unwrap()
+    });
+    one.peers.set_certificates(&renewed).unwrap();
+    assert!(is_served(&one.peers).await, "before the log has it");
+    two.peers
+        .set_generations([(id(1), (1, renewed.digest()))].into());
+    assert!(is_served(&one.peers).await);
+    assert!(!is_served(&copy).await, "on a connection from before");
+    let other = Peers::bind(any, &first).unwrap();
+    other.set_certificates(&unreported).unwrap();
+    assert!(
+        !is_served(&other).await,
+        "another certificate of the same generation"
+    );
+    let mut echoed = [0; 5];
+    stream.write_all(b"hello").await.unwrap();
+    stream.read_exact(&mut echoed).await.unwrap();
+    assert_eq!(&echoed, b"hello");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,8 +12,8 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::pki_types::CertificateDer;
 use rustls::version::TLS13;
 
-use crate::identity::Credentials;
-use crate::identity::verify::{self, AnyNode, Clients, VerifyError, provider, roots};
+use crate::identity::verify::{self, AnyNode, Clients, VerifyError, provider, roots_of};
+use crate::identity::{Certificates, Credentials};
 
 /// The protocol's name in TLS. A change that an older build cannot follow gets a new number.
 const ALPN: &[u8] = b"godwit-peer/1";
@@ -77,13 +77,13 @@ pub(super) fn endpoint(credentials: &Credentials) -> EndpointConfig {
 }
 
 /// The configuration of the listening side.
-pub(super) fn server(credentials: &Credentials) -> Result<quinn::ServerConfig, VerifyError> {
+pub(super) fn server(own: &Certificates) -> Result<quinn::ServerConfig, VerifyError> {
     // A joining machine has no certificate yet. Any certificate that is shown must be a node's.
-    let verifier = Clients::nodes_or_nobody(&credentials.authority)?;
+    let verifier = Clients::nodes_under(own.trusted())?;
     let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
-        .with_single_cert(credentials.chain(), credentials.private_key())?;
+        .with_single_cert(own.chain(), own.private_key())?;
     tls.alpn_protocols = vec![ALPN.to_vec()];
     tls.send_tls13_tickets = 0;
     let crypto = QuicServerConfig::try_from(tls).expect("AES-128 is among the cipher suites");
@@ -97,14 +97,14 @@ pub(super) fn server(credentials: &Credentials) -> Result<quinn::ServerConfig, V
 }
 
 /// The configuration for calls to other nodes, each under [`name_of`](crate::identity::name_of) it.
-pub(super) fn client(credentials: &Credentials) -> Result<quinn::ClientConfig, VerifyError> {
-    let roots = roots(&credentials.authority)?;
+pub(super) fn client(own: &Certificates) -> Result<quinn::ClientConfig, VerifyError> {
+    let roots = roots_of(own.trusted())?;
     let tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_webpki_verifier(
             WebPkiServerVerifier::builder_with_provider(roots, provider()).build()?,
         )
-        .with_client_auth_cert(credentials.chain(), credentials.private_key())?;
+        .with_client_auth_cert(own.chain(), own.private_key())?;
     Ok(client_config(tls))
 }
 

@@ -23,12 +23,12 @@ impl Cluster {
         )
     }
 
-    fn offline_fails(&self, node: usize, command: &str, reason: &str) {
+    pub(super) fn offline_fails(&self, node: usize, command: &str, reason: &str) {
         let (is_done, said) = self.offline(node, command);
         assert!(!is_done && said.contains(reason), "{command}: {said}");
     }
 
-    fn offline_works(&self, node: usize, command: &str) -> String {
+    pub(super) fn offline_works(&self, node: usize, command: &str) -> String {
         let (is_done, said) = self.offline(node, command);
         assert!(is_done, "{command}: {said}");
         said

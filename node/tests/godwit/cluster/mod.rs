@@ -4,6 +4,7 @@ mod admission;
 mod apply;
 mod backups;
 mod boot_source;
+mod certificates;
 mod cloud_image;
 mod debian_hot_plug;
 mod defaults;

@@ -268,6 +268,7 @@ const TABLE: [(&str, &str); 38] = [
     ("read-ceph-key", "+++mm-n"),
     ("settle-volume", "+++mm-n"),
     ("take-frames", "+++mm-n"),
+    ("renew-certificate", "+++mm-n"),
     ("data", "+++mm-n"),
     // A node that a recovery has removed must be able to learn that.
     ("was-recovered", "+++++-n"),
@@ -418,6 +419,7 @@ fn request(
             created: false,
         },
         "take-frames" => PeerRequest::TakeFrames,
+        "renew-certificate" => PeerRequest::RenewCertificate(Vec::new()),
         "data" => PeerRequest::Data(Box::new(godwit_proto::peer::DataRequest::Revision)),
         "was-recovered" => PeerRequest::WasRecovered,
         "keep-authority-key" => PeerRequest::KeepAuthorityKey(b"no key".to_vec()),
@@ -463,6 +465,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
         PeerRequest::ReadCephKey { .. } => &["read-ceph-key"],
         PeerRequest::SettleVolume { .. } => &["settle-volume"],
         PeerRequest::TakeFrames => &["take-frames"],
+        PeerRequest::RenewCertificate(_) => &["renew-certificate"],
         PeerRequest::Data(_) => &["data"],
         PeerRequest::WasRecovered => &["was-recovered"],
         PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],

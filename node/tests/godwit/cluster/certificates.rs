@@ -1,0 +1,152 @@
+//! The rotation of node certificates and the replacement of the CA, while a VM runs.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use godwit_peers::identity::Credentials;
+use godwit_peers::peers::Peers;
+use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use serde_json::{Value, json};
+
+use super::remote::{ask, client, serve_api};
+use super::sites::Site;
+use super::{Cluster, NAMES};
+use crate::support::{PATIENCE, free_address};
+
+impl Cluster {
+    fn credentials_of(&self, node: usize) -> Credentials {
+        Credentials::load(&self.nodes[node].dir.join("identity"))
+            .unwrap()
+            .0
+    }
+
+    fn await_ca(&self, what: &str, is_reached: impl Fn(&Value) -> bool) {
+        self.until(what, |cluster| {
+            is_reached(&cluster.run(0, "cluster ca status")).then_some(())
+        });
+    }
+
+    /// What node a responds to a peer with these credentials.
+    fn response_to(&self, credentials: &Credentials) -> Option<PeerResponse> {
+        let peer = Peer {
+            id: self.credentials_of(0).node,
+            address: self.nodes[0].site.address.clone(),
+        };
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        runtime.block_on(async {
+            let peers =
+                Peers::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), credentials).unwrap();
+            let response = peers.call(&peer, &PeerRequest::NodeUsage, PATIENCE).await;
+            peers.close().await;
+            response.ok()
+        })
+    }
+}
+
+#[test]
+fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
+    let mut cluster = Cluster::with_long_leases(3);
+    let address = free_address();
+    serve_api(&mut cluster, 1, &address);
+    let api = format!("https://{address}");
+    let connects = |identity: &Path| {
+        ask(&api, identity, &["node", "list", "--stale"])
+            .status
+            .success()
+    };
+    cluster.until("feature level 3", |cluster| {
+        cluster.has_current_level(0).then_some(())
+    });
+    cluster.create(0, "web", "never");
+    let home = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    let process = cluster.process_ids(home);
+    let dirs = cluster.lab.data_dirs();
+    let old_client = client(&dirs[0], "old");
+    cluster.until("the client pins node b", |_| {
+        connects(&old_client).then_some(())
+    });
+
+    let superseded = cluster.credentials_of(1);
+    cluster.run(0, "node rotate-certificate b");
+    cluster.await_ca("node b rotates", |ca| ca["nodes"][1]["generation"] == 1);
+    cluster.until("its old certificate is rejected", |cluster| {
+        match cluster.response_to(&superseded)? {
+            PeerResponse::Error(error) => error.to_string().contains("superseded").then_some(()),
+            _ => None,
+        }
+    });
+    assert!(connects(&old_client));
+
+    cluster.kill(2);
+    cluster.run(0, "cluster ca replace");
+    cluster.await_ca("only node c is missing", |ca| {
+        ca["waiting_for"] == json!(["c"])
+    });
+    cluster.fails(0, "cluster ca finish", "do not use the new CA yet: c");
+    cluster.start(2);
+    cluster.await_ca("all nodes use the new CA", |ca| ca["stage"] == "ready");
+    let new_client = client(&dirs[0], "new");
+    assert!(connects(&old_client) && connects(&new_client));
+    cluster.run(0, "cluster ca finish");
+    cluster.until("the old CA and its key are gone", |_| {
+        let has_key = dirs
+            .iter()
+            .any(|dir| dir.join("identity/authority.key").exists());
+        (!has_key && !connects(&old_client)).then_some(())
+    });
+    cluster.until("node a trusts only the new CA", |cluster| {
+        (cluster.credentials_of(0).certificates.trusted().len() == 1).then_some(())
+    });
+    assert_eq!(cluster.process_ids(home), process);
+
+    cluster.kill(1);
+    cluster.start(1);
+    cluster.until("node b serves the API again", |_| {
+        connects(&new_client).then_some(())
+    });
+    assert!(!connects(&old_client));
+    let joined = cluster.add(Site::shared());
+    cluster.lab.join(joined).unwrap();
+    assert_eq!(
+        cluster.credentials_of(joined).cluster(),
+        superseded.cluster()
+    );
+    // It has no CA key, so it must ask a voter.
+    cluster.run(0, "node rotate-certificate d");
+    cluster.await_ca("node d rotates", |ca| {
+        ca["nodes"][joined]["generation"] == 1
+    });
+    cluster.run(0, &format!("vm migrate web --to {}", NAMES[joined]));
+    cluster.until("the VM runs on node d", |cluster| {
+        (cluster.runs_on(0, "web") == Some(joined)).then_some(())
+    });
+
+    let repository = cluster.repository(&cluster.lab.dir().join("state"));
+    cluster.run(
+        0,
+        &format!(
+            "cluster backup {repository} --init --data-dir {}",
+            dirs[0].display()
+        ),
+    );
+    cluster.run(0, "node rotate-certificate a");
+    cluster.await_ca("the backup's certificate is superseded", |ca| {
+        ca["nodes"][0]["generation"] == 2
+    });
+    cluster.lab.kill_node(0);
+    for name in ["replica", "identity"] {
+        fs::remove_dir_all(dirs[0].join(name)).unwrap();
+    }
+    let restore = format!("restore {repository} --yes");
+    cluster.offline_fails(0, &restore, "but they respond");
+    for node in 1..=joined {
+        cluster.lab.kill_node(node);
+    }
+    cluster.offline_works(0, &restore);
+    cluster.start(0);
+    cluster.run(0, "node rotate-certificate a");
+    cluster.await_ca("the restored node has the CA key", |ca| {
+        ca["nodes"][0]["generation"] == 2
+    });
+}
