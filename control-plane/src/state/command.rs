@@ -22,6 +22,7 @@ impl State {
             Command::Backup(command) => self.apply_backup(context, command),
             Command::Access(command) => self.apply_access(context, command),
             Command::SecurityGroup(command) => self.apply_security_group(context, command),
+            Command::Certificate(command) => self.apply_certificate(context, command),
             Command::RaiseLevel(raise) => self.raise_level(context, raise),
         }
     }

@@ -181,6 +181,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
     tasks.spawn(guests.clone().enforce_limits());
     if let Some(tls) = tls {
+        let tls = tls.following(node.rotation.certificates.subscribe());
         let address = tls.address().ok();
         tracing::info!(
             address = address.map(tracing::field::display),
@@ -188,8 +189,15 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         );
         tasks.spawn(godwit_api::serve(router.clone(), tls, stopped.clone()));
     }
-    if let Some(dashboard) = &options.dashboard {
-        tasks.spawn(dashboard.start(router.clone(), stopped.clone())?);
+    match &options.dashboard {
+        // Users would give their tokens to the worker.
+        Some(_) if me.is_worker() => tracing::warn!(
+            "ignoring the dashboard's address: a worker does not serve the dashboard"
+        ),
+        Some(dashboard) => {
+            tasks.spawn(dashboard.start(router.clone(), stopped.clone())?);
+        }
+        None => {}
     }
     if let Some(monitoring) = monitoring {
         let router = godwit_api::monitoring(router.clone());
@@ -259,6 +267,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tasks.spawn(node.following.clone().run());
     tasks.spawn(node.leaving.clone().run());
     tasks.spawn(node.key.clone().run());
+    tasks.spawn(node.rotation.clone().run());
     let wake = {
         let (replica, peers, agent) = (replica.clone(), peers.clone(), agent.clone());
         move |to| match to == me {

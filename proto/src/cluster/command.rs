@@ -92,6 +92,8 @@ families! {
     Access(super::AccessCommand),
     /// Commands about security groups.
     SecurityGroup(super::SecurityGroupCommand),
+    /// Commands about node certificates and the CA.
+    Certificate(super::CertificateCommand),
 }
 
 impl Command {

@@ -159,6 +159,9 @@ pub enum PeerRequest {
     /// The token of this migration from the receiver to the sender, which keeps it out of the log because workers can read
     /// that: [`PeerResponse::Done`].
     MigrationToken(Box<(MigrationId, String)>),
+    /// Issue the sender's next certificate for this public key, if the receiver has the CA key: [`PeerResponse::Text`] with
+    /// the certificate in Base64.
+    RenewCertificate(Vec<u8>),
 }
 
 /// A request about jobs, backups or the content of VMs. The response is a [`PeerResponse::Text`].

@@ -95,6 +95,7 @@ kinds! {
     BackupCommand = 0x010a => cluster::BackupCommand,
     AccessCommand = 0x010b => cluster::AccessCommand,
     SecurityGroupCommand = 0x010c => cluster::SecurityGroupCommand,
+    CertificateCommand = 0x010d => cluster::CertificateCommand,
     ClusterResponse = 0x010f => cluster::Response,
     Node = 0x0110 => cluster::Node,
     Guest = 0x0111 => cluster::Guest,

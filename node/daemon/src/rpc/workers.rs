@@ -6,9 +6,9 @@ mod tests;
 use godwit_control_plane::grace::Forced;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
-    BackupCommand, ClusterCommand, Command, Entry, GuestCommand, GuestControl, Job, JobPhase,
-    Labels, MigrationCommand, Node, NodeCommand, OperationKind, ReplicaChange, ResourceCommand,
-    Scheduling, Task,
+    BackupCommand, CertificateCommand, ClusterCommand, Command, Entry, GuestCommand, GuestControl,
+    Job, JobPhase, Labels, MigrationCommand, Node, NodeCommand, OperationKind, ReplicaChange,
+    ResourceCommand, Scheduling, Task,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::firmware::Firmware;
@@ -80,6 +80,8 @@ impl Worker<'_> {
             // The file of a volume is made from its image before the state has the volume.
             PeerRequest::ReadImage { .. } => true,
             PeerRequest::TakeFrames => true,
+            // The certificate is issued for the ID of the connection.
+            PeerRequest::RenewCertificate(_) => true,
             PeerRequest::Cancel { migration } => self.takes_part_in(*migration),
             PeerRequest::AwaitForecast { guest } => self.hosts(*guest),
             PeerRequest::EndGuest { guest } => self.may_stop(*guest),
@@ -114,6 +116,7 @@ impl Worker<'_> {
     fn may_propose(&self, command: &Command) -> bool {
         match command {
             Command::Node(command) => self.may_change_node(command),
+            Command::Certificate(CertificateCommand::Report(node, _)) => *node == self.id,
             Command::Guest(GuestCommand::Report(report)) => report.node == self.id,
             Command::Guest(GuestCommand::Control { guest, control, .. }) => {
                 matches!(

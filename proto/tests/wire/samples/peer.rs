@@ -96,6 +96,7 @@ fn requests() -> Vec<PeerRequest> {
         PeerRequest::Data(Box::new(DataRequest::Audit(r#"{"limit":1}"#.into()))),
         PeerRequest::WasRecovered,
         PeerRequest::MigrationToken(Box::new((migration, "godwit1_token".into()))),
+        PeerRequest::RenewCertificate(counting(65)),
         PeerRequest::ResetGuest {
             guest: GuestId::from_bytes([1; 16]),
         },
@@ -124,6 +125,15 @@ fn responses() -> Vec<PeerResponse> {
             certificate: counting(40),
             peers: vec![peer.clone()],
             witness: false,
+            issuer: None,
+        }),
+        PeerResponse::Joined(Joined {
+            node: NodeId::from_bytes([5; 16]),
+            authority: counting(30),
+            certificate: counting(40),
+            peers: Vec::new(),
+            witness: false,
+            issuer: Some(counting(31)),
         }),
         PeerResponse::Raft(counting(20)),
         PeerResponse::Proposed(counting(20)),
@@ -175,12 +185,14 @@ fn request_name(request: &PeerRequest) -> &'static str {
         PeerRequest::MigrationToken(_) => "migration-token",
         PeerRequest::ResetGuest { .. } => "reset-guest",
         PeerRequest::SerialLog { .. } => "serial-log",
+        PeerRequest::RenewCertificate(_) => "renew-certificate",
     }
 }
 
 fn response_name(response: &PeerResponse) -> &'static str {
     match response {
         PeerResponse::Done => "done",
+        PeerResponse::Joined(joined) if joined.issuer.is_some() => "joined-under-new-ca",
         PeerResponse::Joined(_) => "joined",
         PeerResponse::Raft(_) => "raft",
         PeerResponse::Proposed(_) => "proposed",

@@ -204,7 +204,7 @@ fn join(number: u8, address: &str) -> Entry {
 }
 
 /// The requests, and the outcome for each sender, in the order of [`ALL`].
-const TABLE: [(&str, &str); 46] = [
+const TABLE: [(&str, &str); 47] = [
     ("join", "xxxxx-+d"),
     ("raft append", "+vvmm-nv"),
     ("raft vote", "+vvmm-nv"),
@@ -250,6 +250,7 @@ const TABLE: [(&str, &str); 46] = [
     ("data prepare-growth", "+++mm-nd"),
     ("data audit", "+++mm-nd"),
     ("migration-token", "+++mm-n+"),
+    ("renew-certificate", "+++mm-n+"),
     // A node that a recovery has removed must be able to learn that.
     ("was-recovered", "+++++-n+"),
     // A node that leaves passes the key on after it was removed.
@@ -413,6 +414,7 @@ fn request(
         "data prepare-growth" => data(DataRequest::PrepareGrowth(volume, 512)),
         "data audit" => data(DataRequest::Audit("{}".into())),
         "migration-token" => PeerRequest::MigrationToken(Box::new((migration, String::new()))),
+        "renew-certificate" => PeerRequest::RenewCertificate(Vec::new()),
         "was-recovered" => PeerRequest::WasRecovered,
         "keep-authority-key" => PeerRequest::KeepAuthorityKey(b"no key".to_vec()),
         name => panic!("{name} is no request"),
@@ -468,6 +470,7 @@ fn names(request: &PeerRequest) -> &'static [&'static str] {
             DataRequest::Audit(_) => &["data audit"],
         },
         PeerRequest::MigrationToken(_) => &["migration-token"],
+        PeerRequest::RenewCertificate(_) => &["renew-certificate"],
         PeerRequest::WasRecovered => &["was-recovered"],
         PeerRequest::KeepAuthorityKey(_) => &["keep-authority-key"],
     }
