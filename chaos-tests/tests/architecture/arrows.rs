@@ -66,6 +66,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
         Some(&["proto", "control-plane", "system", "client", "guest", "lab"]),
     ),
     ("node", None),
+    ("deploy/opentofu", Some(&[])),
     ("chaos-tests", None),
 ];
 

@@ -1,0 +1,56 @@
+//! A resource's configuration as an object for `godwit apply`.
+
+use serde_json::{Value, json};
+
+use crate::schema::Kind;
+use crate::value::{is_known, text};
+
+/// Has only what is configured and known. `current` is the object to change, if there is one.
+pub(crate) fn manifest(kind: Kind, config: &Value, current: Option<&Value>) -> Value {
+    let mut manifest = json!({"kind": kind.command()});
+    for (name, value) in config.as_object().into_iter().flatten() {
+        if value.is_null() || !is_known(value) {
+            continue;
+        }
+        match (name.as_str(), current) {
+            ("kernel" | "initrd" | "cmdline", _) => manifest["boot"][name] = value.clone(),
+            ("image" | "seed" | "node", Some(_)) if kind == Kind::Volume => {}
+            ("failover", _) => manifest[name] = failover(text(value)),
+            ("labels", Some(vm)) => {
+                // Null removes a label.
+                let old = vm[name].as_object().into_iter().flatten();
+                let mut labels = value.clone();
+                for (key, _) in old.filter(|(key, _)| value[key].is_null()) {
+                    labels[key] = Value::Null;
+                }
+                manifest[name] = labels;
+            }
+            _ => manifest[name] = without_nulls(value),
+        }
+    }
+    if let Some(current) = current {
+        manifest["id"] = current["id"].clone();
+        manifest["name"] = current["name"].clone();
+    }
+    manifest
+}
+
+fn failover(policy: &str) -> Value {
+    match policy.strip_prefix("restart=").map(str::parse::<u8>) {
+        Some(Ok(priority)) => json!({"restart": {"priority": priority}}),
+        None if policy == "restart" => json!({"restart": {"priority": 0}}),
+        _ => policy.into(),
+    }
+}
+
+fn without_nulls(value: &Value) -> Value {
+    match value {
+        Value::Array(items) => items.iter().map(without_nulls).collect(),
+        Value::Object(fields) => fields
+            .iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(key, value)| (key.as_str(), without_nulls(value)))
+            .collect(),
+        _ => value.clone(),
+    }
+}

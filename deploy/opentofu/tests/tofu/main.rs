@@ -1,0 +1,193 @@
+//! The provider under real OpenTofu, against a real cluster. `GODWIT` names another program than the one built beside it.
+
+mod support;
+
+use serde_json::json;
+
+use self::support::Site;
+
+const APPLY: &str = "apply -auto-approve";
+const DESTROY: &str = "destroy -auto-approve";
+/// Exits with 0 if there is nothing to do, and with 2 otherwise.
+const PLAN: &str = "plan -detailed-exitcode";
+const MEMBER: &str = "token = file(\"red.token\")";
+
+const RESOURCES: &str = r#"
+resource "godwit_image" "base" {
+  name   = "base"
+  source = "base.raw"
+}
+resource "godwit_volume" "root" {
+  name  = "root"
+  image = godwit_image.base.name
+  size  = "2Mi"
+}
+resource "godwit_volume" "seed" {
+  name = "seed"
+  seed = { password = "hunter2-secret" }
+}
+resource "godwit_vm" "web" {
+  name    = "web"
+  vcpus   = 1
+  memory  = "65536K"
+  cmdline = "tick=10000 heartbeat=200 hot-plug=adopt:on"
+  labels  = { stop-grace = "1", tier = "web" }
+  disks   = [{ volume = godwit_volume.root.id }, { volume = godwit_volume.seed.name, read_only = true }]
+  # node
+}
+"#;
+
+#[test]
+fn a_project_member_creates_changes_imports_and_destroys() {
+    let Some(site) = Site::start() else { return };
+    site.godwit("project create red --vcpus 2");
+    site.godwit("identity create red/ci --role operator --out red.token");
+    site.write("base.raw", &"x".repeat(1 << 20));
+    let web = || site.godwit("vm show red/web");
+
+    site.configure(MEMBER, RESOURCES);
+    assert!(!site.tofu(APPLY, 0).contains("hunter2"));
+    let created = web();
+    assert_eq!(created["state"], "running");
+    site.tofu(PLAN, 0);
+
+    // Without `node`, a migration is not drift. With it, the VM returns and grows without a restart.
+    site.godwit("vm migrate red/web --target b");
+    site.tofu(PLAN, 0);
+    let resources = RESOURCES
+        .replace("# node", "node = \"a\"")
+        .replace("= 1\n", "= 2\n")
+        .replace("2Mi", "4M");
+    site.configure(MEMBER, &resources);
+    // A member may not migrate. The volume has grown by then, and the next apply does the rest.
+    site.fails(APPLY, "permission denied");
+    site.configure("project = \"red\"", &resources);
+    assert!(
+        site.tofu(APPLY, 0)
+            .contains("0 added, 1 changed, 0 destroyed")
+    );
+    let changed = web();
+    assert_eq!(changed["id"], created["id"]);
+    assert_eq!(
+        (&changed["node"]["name"], &changed["vcpus"]),
+        (&json!("a"), &json!(2))
+    );
+    assert_eq!(site.godwit("volume show red/root")["size_bytes"], 4 << 20);
+
+    site.godwit("vm set red/web --label tier=db --label extra=1");
+    site.configure(
+        MEMBER,
+        &resources.replace("node = \"a\"", "lifecycle { ignore_changes = [labels] }"),
+    );
+    assert!(site.tofu(APPLY, 0).contains("1 changed"));
+    assert_eq!(web()["labels"]["tier"], "db");
+    site.configure(MEMBER, &resources);
+    site.godwit("vm rename red/web red/other");
+    assert!(site.tofu(APPLY, 0).contains(r#""tier" = "db" -> "web""#));
+    assert_eq!(web()["labels"], created["labels"]);
+
+    for (from, to, command, error) in [
+        ("4M", "3M", PLAN, "cannot shrink"),
+        ("tick=10000", "tick=1", PLAN, "cmdline cannot be changed"),
+        ("hunter2", "hunter3", PLAN, "seed cannot be changed"),
+        ("65536K", "64 parsecs", PLAN, "memory is invalid"),
+        ("= 2\n", "= 3\n", APPLY, "quota"),
+    ] {
+        site.configure(MEMBER, &resources.replace(from, to));
+        assert!(!site.fails(command, error).contains("hunter"));
+    }
+    site.configure(MEMBER, &resources);
+    site.tofu(&format!("{PLAN} -refresh=false"), 0);
+
+    // None of these may look like a cluster whose objects are gone.
+    site.godwit("identity create stranger --role operator:default --out stranger.token");
+    for (settings, error) in [
+        ("socket = \"absent.sock\"", "absent.sock"),
+        ("project = \"default\"", "is in project red"),
+        ("project = \"red\"\n token_file = \"stranger.token\"", "red"),
+        ("token = \"hunter2\"", "GODWIT_TOKEN"),
+    ] {
+        site.configure(settings, &resources);
+        assert!(!site.fails("plan -refresh-only", error).contains("hunter2"));
+    }
+
+    site.configure(MEMBER, &resources.replace("node = \"a\"", ""));
+    site.tofu("state rm godwit_vm.web", 0);
+    site.fails(APPLY, "tofu import godwit_vm.NAME web");
+    site.tofu("import godwit_vm.web web", 0);
+    site.tofu(PLAN, 0);
+
+    site.tofu(DESTROY, 0);
+    for kind in ["vm", "volume", "image"] {
+        assert_eq!(site.godwit(&format!("{kind} list"))["items"], json!([]));
+    }
+}
+
+#[test]
+fn failures_and_namesakes_never_cost_data() {
+    let Some(site) = Site::start() else { return };
+    let resources = r#"
+        resource "godwit_network" "lan" {
+          name   = "lan"
+          bridge = "absent0"
+        }
+        resource "godwit_volume" "data" {
+          name = "data"
+          size = "1M"
+        }
+        resource "godwit_vm" "db" {
+          name     = "db"
+          intent   = "running"
+          memory   = "64M"
+          disks    = [{ volume = godwit_volume.data.id }]
+          networks = [{ network = godwit_network.lan.name }]
+          delete_protection = true
+        }"#;
+    // No node has the bridge, so the VM is created and cannot start.
+    site.configure("", resources);
+    site.fails(APPLY, "tofu untaint");
+    let data = site.godwit("volume show data")["id"].clone();
+    let resources = resources.replace("running", "stopped");
+    site.configure("", &resources);
+    assert!(
+        site.tofu(APPLY, 0)
+            .contains("1 added, 0 changed, 1 destroyed")
+    );
+    assert_eq!(site.godwit("vm show db")["disks"][0]["volume"]["id"], data);
+    site.fails(DESTROY, "protected against deletion");
+
+    site.tofu("state rm godwit_network.lan godwit_volume.data", 0);
+    site.tofu("import godwit_network.lan lan", 0);
+    site.tofu("import godwit_volume.data data", 0);
+    site.tofu(PLAN, 0);
+    site.configure("", &resources.replace("absent0", "absent1"));
+    site.fails(PLAN, "bridge cannot be changed");
+
+    let resources = resources
+        .replace("{ volume = godwit_volume.data.id }", "")
+        .replace("{ network = godwit_network.lan.name }", "")
+        .replace("true", "false\n failover = \"restart=7\"");
+    site.configure("", &resources);
+    site.tofu(APPLY, 0);
+    let db = site.godwit("vm show db");
+    assert_eq!((&db["disks"], &db["networks"]), (&json!([]), &json!([])));
+    assert_eq!(db["failover"]["restart"]["priority"], 7);
+    assert_eq!(site.godwit("volume show data")["id"], data);
+
+    // The way to ask for a re-creation.
+    site.configure("", &resources.replace("\"1M\"", "\"512K\""));
+    site.tofu("taint godwit_volume.data", 0);
+    site.tofu(APPLY, 0);
+    assert_eq!(site.godwit("volume show data")["size_bytes"], 512 << 10);
+
+    // Even without a refresh, another volume with the name is not the one in the state.
+    site.godwit("volume delete data --yes");
+    let namesake = site.godwit("volume create data --size 1M")["id"].clone();
+    assert!(
+        site.tofu(PLAN, 2)
+            .contains("1 to add, 0 to change, 0 to destroy")
+    );
+    site.tofu(&format!("{DESTROY} -refresh=false"), 0);
+    assert_eq!(site.godwit("volume show data")["id"], namesake);
+    assert_eq!(site.godwit("vm list")["items"], json!([]));
+}

@@ -1,0 +1,175 @@
+//! A two-node cluster on loopback, and a directory in which OpenTofu works.
+
+use std::fs;
+use std::net::UdpSocket;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tempfile::TempDir;
+
+const PROVIDER: &str = env!("CARGO_BIN_EXE_terraform-provider-godwit");
+const NODES: [&str; 2] = ["a", "b"];
+const HEADER: &str =
+    "terraform {\n required_providers {\n godwit = { source = \"godwit/godwit\" }\n }\n}";
+
+pub(crate) struct Site {
+    directory: TempDir,
+    godwit: PathBuf,
+    daemons: Vec<Child>,
+}
+
+impl Site {
+    /// `None` if a program is missing.
+    pub(crate) fn start() -> Option<Self> {
+        let built = Path::new(PROVIDER).with_file_name("godwit");
+        let godwit = std::env::var_os("GODWIT").map_or(built, PathBuf::from);
+        if !godwit.exists() || Command::new("tofu").arg("-help").output().is_err() {
+            godwit_testkit::skipped!("it needs tofu in PATH, and {}", godwit.display());
+            return None;
+        }
+        let mut site = Self {
+            directory: tempfile::tempdir().expect("a directory"),
+            godwit,
+            daemons: Vec::new(),
+        };
+        let plugins = Path::new(PROVIDER).parent().expect("a parent").display();
+        let overrides = format!("dev_overrides {{\n \"godwit/godwit\" = \"{plugins}\"\n}}");
+        site.write(
+            "tofurc",
+            &format!("provider_installation {{\n{overrides}\n}}"),
+        );
+        for node in NODES {
+            let free = UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.local_addr());
+            let options = format!(
+                "--data-dir {node} --name {node} --listen {}",
+                free.expect("a port")
+            );
+            if site.daemons.is_empty() {
+                site.godwit(&format!("cluster init {options}"));
+            } else {
+                let token = site
+                    .command(&site.godwit, "cluster token --data-dir a")
+                    .output();
+                site.write(
+                    "join",
+                    &String::from_utf8_lossy(&token.expect("a token").stdout),
+                );
+                site.godwit(&format!("cluster join --token-file join {options}"));
+            }
+            let line =
+                format!("node --data-dir {node} --socket {node}/api.sock --processor software");
+            let daemon = site
+                .command(&site.godwit, &line)
+                .stderr(Stdio::null())
+                .spawn();
+            site.daemons.push(daemon.expect("a daemon"));
+            site.until("cluster status", |status| {
+                status["nodes"]["ready"] == site.daemons.len()
+                    && status["feature_level"].as_u64() >= Some(3)
+            });
+        }
+        site.until("pool list", |pools| {
+            pools["items"][0]["nodes"][1].is_object()
+        });
+        Some(site)
+    }
+
+    pub(crate) fn write(&self, name: &str, text: &str) {
+        fs::write(self.directory.path().join(name), text).expect("a writable directory");
+    }
+
+    /// Writes the provider's settings and the resources.
+    pub(crate) fn configure(&self, settings: &str, resources: &str) {
+        let program = self.godwit.display();
+        let provider = format!("provider \"godwit\" {{\n program = \"{program}\"\n {settings}\n}}");
+        self.write("main.tf", &format!("{HEADER}\n{provider}\n{resources}"));
+    }
+
+    /// Runs a command as the cluster's administrator.
+    #[track_caller]
+    pub(crate) fn godwit(&self, line: &str) -> Value {
+        self.try_godwit(line)
+            .unwrap_or_else(|output| panic!("godwit {line}: {output}"))
+    }
+
+    /// Checks the exit code, and returns the output as one line.
+    #[track_caller]
+    pub(crate) fn tofu(&self, line: &str, code: i32) -> String {
+        let mut command = self.command(Path::new("tofu"), line);
+        command
+            .env("TF_CLI_CONFIG_FILE", "tofurc")
+            .env("TF_CLI_ARGS", "-no-color");
+        let output = command.output().expect("tofu runs");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert_eq!(output.status.code(), Some(code), "tofu {line}:\n{text}");
+        text.split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    #[track_caller]
+    pub(crate) fn fails(&self, line: &str, expected: &str) -> String {
+        let output = self.tofu(line, 1);
+        assert!(output.contains(expected), "{output}");
+        output
+    }
+
+    fn try_godwit(&self, line: &str) -> Result<Value, String> {
+        let mut command = self.command(&self.godwit, line);
+        if !line.contains("--data-dir") {
+            command.arg("--output=json");
+        }
+        let output = command.output().expect("godwit runs");
+        match output.status.success() {
+            true => Ok(serde_json::from_slice(&output.stdout).unwrap_or_default()),
+            false => Err(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into()),
+        }
+    }
+
+    fn until(&self, line: &str, is_met: impl Fn(&Value) -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            match self.try_godwit(line) {
+                Ok(value) if is_met(&value) => return,
+                other => assert!(Instant::now() < deadline, "godwit {line}: {other:?}"),
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    /// Without the user's variables and contexts, which could name a real cluster.
+    fn command(&self, program: &Path, line: &str) -> Command {
+        let (mut command, directory) = (Command::new(program), self.directory.path());
+        command
+            .args(line.split(' '))
+            .current_dir(directory)
+            .stdin(Stdio::null());
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.env("HOME", directory).env("TMPDIR", directory);
+        command.env("GODWIT_SOCKET", "a/api.sock");
+        command
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        for daemon in &mut self.daemons {
+            let _ = daemon.kill();
+            let _ = daemon.wait();
+        }
+        // VMs outlive their daemons.
+        for node in NODES {
+            let vms = fs::read_dir(self.directory.path().join(node).join("guests"));
+            for vm in vms.into_iter().flatten().flatten() {
+                let id = vm.file_name();
+                let line = format!(
+                    "vmm-ctl --socket {node}/guests/{}/guest.sock stop",
+                    id.display()
+                );
+                let _ = self.command(&self.godwit, &line).output();
+            }
+        }
+    }
+}
