@@ -37,8 +37,13 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{Command, NodeCommand};
+    use godwit_proto::cluster::{
+        BackupCommand, Command, CpuChoice, FailoverPolicy, Labels, NodeCommand, Task,
+    };
+    use godwit_proto::id::{JobId, NodeId};
 
+    use crate::scheduler::Purpose;
+    use crate::state::JobPlace;
     use crate::workload::{Size, Workload};
 
     #[test]
@@ -64,5 +69,66 @@ mod tests {
         let refusal = workload.apply(remove(voter)).unwrap_err();
         assert!(refusal.to_string().contains("can vote"), "{refusal}");
         workload.apply(remove(worker)).unwrap();
+    }
+
+    #[test]
+    fn a_worker_that_claims_a_shared_pool_does_not_roll_back_a_stopped_vm() {
+        let size = Size {
+            nodes: 0,
+            guests: 0,
+            services: 0,
+        };
+        let mut workload = Workload::new(size, 1);
+        let (worker, host) = (
+            NodeId::from_bytes([0; 16]).for_worker(),
+            NodeId::from_bytes([1; 16]),
+        );
+        for (number, node) in [(0, host), (1, worker)] {
+            let mut report = Box::new(workload.node(number));
+            report.id = node;
+            report.pools = workload.state.pools().map(|pool| pool.id).collect();
+            let join = NodeCommand::Join {
+                report,
+                lower_baseline: true,
+            };
+            for command in [join, NodeCommand::GrantLease { node }] {
+                workload.apply(Command::Node(command)).unwrap();
+            }
+        }
+        let mut new = workload.guest();
+        new.template.networks.clear();
+        (new.template.node_selector, new.template.cpu) = (Labels::none(), CpuChoice::Cluster);
+        new.failover = FailoverPolicy::Never;
+        let guest = new.id;
+        workload.make(new);
+        let job = JobId::from_bytes([1; 16]);
+        let task = Task::Snapshot {
+            guest,
+            name: "before".into(),
+            memory: false,
+        };
+        for command in [
+            BackupCommand::CreateJob(job, Box::new(task)),
+            BackupCommand::BeginJob(job, host),
+            BackupCommand::FinishJob {
+                job,
+                attempt: 1,
+                sizes: vec![1 << 30],
+                result: Box::default(),
+            },
+        ] {
+            workload.apply(Command::Backup(command)).unwrap();
+        }
+        let state = &workload.state;
+        state
+            .check_fits(state.guest(guest).unwrap(), worker, Purpose::Start)
+            .unwrap();
+        let snapshot = state.snapshots_of(guest).next().unwrap().id;
+        let rollback = Task::Rollback {
+            guest,
+            snapshot,
+            start: false,
+        };
+        assert_eq!(state.place_of_task(job, &rollback), JobPlace::On(host));
     }
 }

@@ -192,3 +192,106 @@ fn only_an_administrator_labels_a_worker_and_gives_it_keys() {
         assert_eq!(found, expected, "{key}");
     }
 }
+
+/// A ready worker that has all pools, and a stopped VM whose pool no other node has.
+fn cluster_with_pools_on_worker() -> (Workload, NodeId) {
+    let size = Size {
+        nodes: 0,
+        guests: 0,
+        services: 0,
+    };
+    let mut workload = Workload::new(size, 1);
+    let worker = NodeId::from_bytes([0; 16]).for_worker();
+    add_with_pools(&mut workload, 0, worker);
+    let new = workload.guest();
+    workload.make(new);
+    (workload, worker)
+}
+
+fn add_with_pools(workload: &mut Workload, number: u32, node: NodeId) {
+    let mut report = workload.node(number);
+    report.id = node;
+    report.pools = workload.state.pools().map(|pool| pool.id).collect();
+    workload.apply(join(report, true)).unwrap();
+    workload
+        .apply(Command::Node(NodeCommand::GrantLease { node }))
+        .unwrap();
+}
+
+#[test]
+fn a_worker_erases_a_shared_volume_only_if_no_other_node_can() {
+    let (mut workload, worker) = cluster_with_pools_on_worker();
+    let guest = workload.state.guests().next().unwrap().id;
+    let id = workload.state.volumes().next().unwrap().id;
+    for command in [
+        Command::Guest(GuestCommand::Delete {
+            guest,
+            expected: None,
+        }),
+        Command::Resource(ResourceCommand::EraseVolume { id }),
+    ] {
+        workload.apply(command).unwrap();
+    }
+    let forget = || Command::Resource(ResourceCommand::DeleteVolume { id });
+    assert!(allows(&workload, worker, forget()));
+    add_with_pools(&mut workload, 1, NodeId::from_bytes([1; 16]));
+    assert!(!allows(&workload, worker, forget()));
+}
+
+#[test]
+fn a_worker_cannot_report_on_the_next_attempt_of_its_job() {
+    let (mut workload, worker) = cluster_with_pools_on_worker();
+    let guest = workload.state.guests().next().unwrap().id;
+    let job = JobId::from_bytes([1; 16]);
+    let task = Task::Snapshot {
+        guest,
+        name: "before".into(),
+        memory: false,
+    };
+    for command in [
+        BackupCommand::CreateJob(job, Box::new(task)),
+        BackupCommand::BeginJob(job, worker),
+    ] {
+        workload.apply(Command::Backup(command)).unwrap();
+    }
+    let finish = |attempt| {
+        Command::Backup(BackupCommand::FinishJob {
+            job,
+            attempt,
+            sizes: vec![1 << 30],
+            result: Box::default(),
+        })
+    };
+    assert!(allows(&workload, worker, finish(1)));
+    // Another node may begin that attempt before this entry is committed.
+    assert!(!allows(&workload, worker, finish(2)));
+}
+
+#[test]
+fn a_workers_entry_in_flight_does_not_undo_an_operators_cordon() {
+    let (mut workload, node) = cluster_with_worker();
+    let cordon = |reason: &str| {
+        Command::Node(NodeCommand::Cordon {
+            node,
+            reason: reason.into(),
+            use_reserve: false,
+        })
+    };
+    let screened = |workload: &Workload, command| {
+        let mut entry = entry(command);
+        entry.header.actor = Forced::OnRequest.note("root");
+        screen_entry(&workload.state, node, &mut entry).unwrap();
+        entry
+    };
+    let replace = screened(&workload, cordon(CORDON_REASON));
+    workload.state.try_apply(&replace).unwrap();
+    let lift = screened(
+        &workload,
+        Command::Node(NodeCommand::Uncordon { node, plan: None }),
+    );
+    workload.state.try_apply(&lift).unwrap();
+
+    workload.apply(cordon("suspect")).unwrap();
+    assert!(workload.state.try_apply(&replace).is_err());
+    assert!(workload.state.try_apply(&lift).is_err());
+}
