@@ -134,7 +134,11 @@ impl State {
                 }
                 // A rollback starts the VM on the job's node.
                 let fitting = || {
-                    self.readers_of(&volumes).map(|node| node.id).find(|node| {
+                    let readers = || self.readers_of(&volumes).map(|node| node.id);
+                    // The job's result erases the VM's disks, so a worker's word that it has the pool is the last resort.
+                    let only_workers = readers().all(NodeId::is_worker);
+                    let mut trusted = readers().filter(|node| only_workers || !node.is_worker());
+                    trusted.find(|node| {
                         replaced.is_some_and(|guest| {
                             self.check_fits(guest, *node, Purpose::Start).is_ok()
                         })
