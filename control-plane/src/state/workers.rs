@@ -1,6 +1,6 @@
 //! Workers: hosts that never vote, and have no rights beyond the VMs that are placed on them.
 
-use godwit_proto::id::NodeId;
+use godwit_proto::id::{NodeId, PoolId};
 
 use super::{Refusal, State};
 
@@ -13,6 +13,15 @@ impl State {
             .map(|node| node.id)
             .chain(admitted)
             .any(NodeId::is_worker)
+    }
+
+    /// The ready node that creates and erases the files of a shared pool. Any worker can claim to have the pool, so they come last.
+    #[must_use]
+    pub fn node_with_pool(&self, pool: PoolId) -> Option<NodeId> {
+        self.nodes()
+            .filter(|node| node.pools.contains(&pool) && self.holds_lease(node.id))
+            .map(|node| node.id)
+            .min_by_key(|id| id.is_worker())
     }
 
     /// Checks that the removal of a node would not leave only workers, none of which can lead.

@@ -43,10 +43,9 @@ pub(super) fn reached_from(state: &State, pool: &Pool, here: NodeId) -> Option<N
         let node = state.node(*id);
         node.is_some_and(|node| node.pools.contains(&pool.id)) && state.holds_lease(*id)
     };
-    let mut others = state.nodes().map(|node| node.id);
     Some(here)
         .filter(reaches)
-        .or_else(|| others.find(|node| reaches(node)))
+        .or_else(|| state.node_with_pool(pool.id))
 }
 
 /// A warning about a volume that may outgrow its pool.

@@ -159,10 +159,10 @@ impl Worker<'_> {
             // The node has removed the file of a volume that a user has deleted.
             Command::Resource(ResourceCommand::DeleteVolume { id }) => {
                 self.state.volume(*id).is_some_and(|volume| {
-                    let has_pool = self
-                        .node()
-                        .is_some_and(|node| node.pools.contains(&volume.pool));
-                    volume.erasing && volume.node.map_or(has_pool, |node| node == self.id)
+                    let eraser = volume
+                        .node
+                        .or_else(|| self.state.node_with_pool(volume.pool));
+                    volume.erasing && eraser == Some(self.id)
                 })
             }
             // A host that shuts down gives up its drain after a timeout. The node stays cordoned.

@@ -204,11 +204,8 @@ impl RbdPools {
             (None, (0, 0), Instant::now() + CLEANUP_INTERVAL);
         while let Some(pool) = self.pool(id) {
             let (first, current) = self.log.with_state(|state| {
-                let first = state
-                    .nodes()
-                    .find(|node| node.pools.contains(&id) && state.holds_lease(node.id));
                 (
-                    first.map(|node| node.id),
+                    state.node_with_pool(id),
                     (state.images().len(), state.volumes().len()),
                 )
             });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::state::State;
-use godwit_proto::cluster::{Command, LeaseState, Node as Member, ResourceCommand, Volume};
+use godwit_proto::cluster::{Command, ResourceCommand, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, PoolId, Revision, VolumeId};
 use godwit_storage::Storage;
@@ -78,13 +78,8 @@ async fn erase(
 }
 
 /// The volumes that `me` must delete, and whether it has their files: those on this node, those in a shared pool if `me`
-/// is the first node with a lease that reaches the pool, and those of removed nodes if `me` is the leader.
+/// is its [`State::node_with_pool`], and those of removed nodes if `me` is the leader.
 fn to_erase(state: &State, me: NodeId) -> BTreeMap<PoolId, Vec<(VolumeId, bool)>> {
-    let reaches = |node: &&Member, volume: &Volume| {
-        let lease = state.lease(node.id);
-        node.pools.contains(&volume.pool)
-            && lease.is_some_and(|lease| lease.state == LeaseState::Held)
-    };
     // The other replicas go first. One on a node that is down stays there, and is reported as unexplained later.
     let has_replicas = |volume: &Volume| {
         volume.mirrored().is_some_and(|found| {
@@ -102,7 +97,7 @@ fn to_erase(state: &State, me: NodeId) -> BTreeMap<PoolId, Vec<(VolumeId, bool)>
         let (eraser, has_file) = match volume.node {
             Some(node) if state.node(node).is_none() => (state.leader()?, false),
             Some(node) => (node, true),
-            None => (state.nodes().find(|node| reaches(node, volume))?.id, true),
+            None => (state.node_with_pool(volume.pool)?, true),
         };
         (eraser == me).then_some((volume, has_file))
     });
