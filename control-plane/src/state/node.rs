@@ -9,6 +9,7 @@ use godwit_proto::codes::CodedError;
 use godwit_proto::id::{BaselineId, Incarnation, NodeId, OperationId, Revision};
 
 use super::admission::is_stand_in;
+use super::workers::check_own_cordon;
 use super::{Context, Refusal, State, check};
 
 /// Checks whether a machine's name, labels and failure domain are valid in any cluster. For use
@@ -364,6 +365,7 @@ impl State {
     ) -> Result<ObjectRef, Refusal> {
         let mut node = self.nodes.want(id)?.clone();
         check::text("reason", reason)?;
+        check_own_cordon(context, &node)?;
         if let Scheduling::Draining { operation } = node.scheduling {
             return Err(self.in_use(
                 ObjectRef::Node(id),
@@ -380,6 +382,7 @@ impl State {
 
     fn uncordon(&mut self, context: &Context<'_>, id: NodeId) -> Result<ObjectRef, Refusal> {
         let mut node = self.nodes.want(id)?.clone();
+        check_own_cordon(context, &node)?;
         if let Scheduling::Draining { operation } = node.scheduling {
             self.end_operation(
                 context,

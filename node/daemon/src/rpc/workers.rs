@@ -39,7 +39,9 @@ pub(crate) fn screen_entry(state: &State, id: NodeId, entry: &mut Entry) -> Resu
         .node(id)
         .map_or_else(|| id.to_string(), |node| node.meta.name.clone());
     let own = format!("node {name}");
-    entry.header.actor = match Forced::noted_in(&entry.header.actor) {
+    // The state recognizes a worker's cordon by the exact actor.
+    let is_report = matches!(entry.command, Command::Guest(GuestCommand::Report(_)));
+    entry.header.actor = match Forced::noted_in(&entry.header.actor).filter(|_| is_report) {
         Some(forced) => forced.note(&own),
         None => own,
     };
@@ -151,11 +153,11 @@ impl Worker<'_> {
             ),
             Command::Backup(BackupCommand::BeginJob(_, node)) => *node == self.id,
             Command::Backup(
-                BackupCommand::FinishJob { job, .. }
-                | BackupCommand::FinishTemplate { job, .. }
-                | BackupCommand::CreateTestVm { job, .. }
-                | BackupCommand::FailJob { job, .. },
-            ) => self.has_job(*job),
+                BackupCommand::FinishJob { job, attempt, .. }
+                | BackupCommand::FinishTemplate { job, attempt, .. }
+                | BackupCommand::CreateTestVm { job, attempt, .. }
+                | BackupCommand::FailJob { job, attempt, .. },
+            ) => self.has_job(*job, *attempt),
             // The node has removed the file of a volume that a user has deleted.
             Command::Resource(ResourceCommand::DeleteVolume { id }) => {
                 self.state.volume(*id).is_some_and(|volume| {
@@ -244,10 +246,11 @@ impl Worker<'_> {
             .is_some_and(|found| [found.source, found.target].contains(&self.id))
     }
 
-    fn has_job(&self, job: JobId) -> bool {
+    /// Another node may begin the next attempt before the worker's entry is committed.
+    fn has_job(&self, job: JobId, attempt: u32) -> bool {
         self.state
             .object::<Job>(job)
-            .is_some_and(|job| job.node == Some(self.id))
+            .is_some_and(|job| job.node == Some(self.id) && job.attempt == attempt)
     }
 
     /// The tasks of the jobs that are running on the worker.

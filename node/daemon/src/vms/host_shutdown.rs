@@ -24,7 +24,7 @@ use crate::consensus::cluster_log::ClusterLog;
 pub use crate::vms::processes::power_off::{Outcome, shut_down_vms};
 
 /// The reason with which a node is cordoned while its host is down.
-pub const CORDON_REASON: &str = "host shutdown";
+pub const CORDON_REASON: &str = State::SHUTDOWN_CORDON;
 /// The reasons that replace it when a drain completes or is aborted.
 const DRAIN_REASONS: [&str; 2] = ["drained", "its drain was aborted"];
 /// The time between attempts to uncordon the node.
