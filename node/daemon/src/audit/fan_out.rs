@@ -46,7 +46,11 @@ pub(crate) async fn read_all(
     let mut page = AuditPage::default();
     while let Some((name, records)) = responses.next().await {
         match records {
-            Ok(records) => {
+            Ok(mut records) => {
+                // A worker must not invent records of other nodes.
+                for record in &mut records {
+                    record.node.clone_from(&name);
+                }
                 page.items.extend(records);
                 // The order of records with the same time must not depend on which node responds first.
                 page.items.sort_by(|a, b| a.node.cmp(&b.node));
