@@ -1,10 +1,33 @@
 //! Workers: hosts that never vote, and have no rights beyond the VMs that are placed on them.
 
-use godwit_proto::id::NodeId;
+use godwit_proto::cluster::{Node, Scheduling};
+use godwit_proto::id::{NodeId, PoolId};
 
-use super::{Refusal, State};
+use super::{Context, Refusal, State};
+
+/// Checks that a worker does not replace or lift an operator's cordon or drain. The leader has screened the entry, but
+/// the operator's may have been ahead of it in the log.
+pub(super) fn check_own_cordon(context: &Context<'_>, node: &Node) -> Result<(), Refusal> {
+    let is_by_worker =
+        node.id.is_worker() && context.actor.strip_prefix("node ") == Some(node.meta.name.as_str());
+    let is_operators = match &node.scheduling {
+        Scheduling::Enabled => false,
+        Scheduling::Cordoned { reason } => reason != State::SHUTDOWN_CORDON,
+        Scheduling::Draining { .. } => true,
+    };
+    match is_by_worker && is_operators {
+        true => Err(Refusal::invalid(
+            "node",
+            "is a worker, and cannot change this cordon; use another node",
+        )),
+        false => Ok(()),
+    }
+}
 
 impl State {
+    /// The reason with which a node is cordoned while its host is down.
+    pub const SHUTDOWN_CORDON: &'static str = "host shutdown";
+
     /// Whether a worker is a member, or has been admitted.
     #[must_use]
     pub fn has_workers(&self) -> bool {
@@ -13,6 +36,15 @@ impl State {
             .map(|node| node.id)
             .chain(admitted)
             .any(NodeId::is_worker)
+    }
+
+    /// The ready node that creates and erases the files of a shared pool. Any worker can claim to have the pool, so they come last.
+    #[must_use]
+    pub fn node_with_pool(&self, pool: PoolId) -> Option<NodeId> {
+        self.nodes()
+            .filter(|node| node.pools.contains(&pool) && self.holds_lease(node.id))
+            .map(|node| node.id)
+            .min_by_key(|id| id.is_worker())
     }
 
     /// Checks that the removal of a node would not leave only workers, none of which can lead.
@@ -37,8 +69,13 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::cluster::{Command, NodeCommand};
+    use godwit_proto::cluster::{
+        BackupCommand, Command, CpuChoice, FailoverPolicy, Labels, NodeCommand, Task,
+    };
+    use godwit_proto::id::{JobId, NodeId};
 
+    use crate::scheduler::Purpose;
+    use crate::state::JobPlace;
     use crate::workload::{Size, Workload};
 
     #[test]
@@ -64,5 +101,66 @@ mod tests {
         let refusal = workload.apply(remove(voter)).unwrap_err();
         assert!(refusal.to_string().contains("can vote"), "{refusal}");
         workload.apply(remove(worker)).unwrap();
+    }
+
+    #[test]
+    fn a_worker_that_claims_a_shared_pool_does_not_roll_back_a_stopped_vm() {
+        let size = Size {
+            nodes: 0,
+            guests: 0,
+            services: 0,
+        };
+        let mut workload = Workload::new(size, 1);
+        let (worker, host) = (
+            NodeId::from_bytes([0; 16]).for_worker(),
+            NodeId::from_bytes([1; 16]),
+        );
+        for (number, node) in [(0, host), (1, worker)] {
+            let mut report = Box::new(workload.node(number));
+            report.id = node;
+            report.pools = workload.state.pools().map(|pool| pool.id).collect();
+            let join = NodeCommand::Join {
+                report,
+                lower_baseline: true,
+            };
+            for command in [join, NodeCommand::GrantLease { node }] {
+                workload.apply(Command::Node(command)).unwrap();
+            }
+        }
+        let mut new = workload.guest();
+        new.template.networks.clear();
+        (new.template.node_selector, new.template.cpu) = (Labels::none(), CpuChoice::Cluster);
+        new.failover = FailoverPolicy::Never;
+        let guest = new.id;
+        workload.make(new);
+        let job = JobId::from_bytes([1; 16]);
+        let task = Task::Snapshot {
+            guest,
+            name: "before".into(),
+            memory: false,
+        };
+        for command in [
+            BackupCommand::CreateJob(job, Box::new(task)),
+            BackupCommand::BeginJob(job, host),
+            BackupCommand::FinishJob {
+                job,
+                attempt: 1,
+                sizes: vec![1 << 30],
+                result: Box::default(),
+            },
+        ] {
+            workload.apply(Command::Backup(command)).unwrap();
+        }
+        let state = &workload.state;
+        state
+            .check_fits(state.guest(guest).unwrap(), worker, Purpose::Start)
+            .unwrap();
+        let snapshot = state.snapshots_of(guest).next().unwrap().id;
+        let rollback = Task::Rollback {
+            guest,
+            snapshot,
+            start: false,
+        };
+        assert_eq!(state.place_of_task(job, &rollback), JobPlace::On(host));
     }
 }
