@@ -83,6 +83,20 @@ async fn failed_requests_evict_no_changes_unless_they_have_made_one() {
 }
 
 #[tokio::test]
+async fn logins_evict_no_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let log = AuditLog::with_segment_size(dir.path(), "a", 1).unwrap();
+    log.append(record(1, Succeeded));
+    for (millis, path) in (2..=40).zip(["/login", "/oidc/callback"].into_iter().cycle()) {
+        log.append(AuditRecord {
+            path: path.into(),
+            ..record(millis, Succeeded)
+        });
+    }
+    assert_eq!(times(&log, "{}").await, [1, 39, 40]);
+}
+
+#[tokio::test]
 async fn the_audit_log_continues_after_a_restart_with_a_torn_line() {
     let dir = tempfile::tempdir().unwrap();
     let log = AuditLog::open(dir.path(), "a").unwrap();
