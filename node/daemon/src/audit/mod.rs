@@ -31,17 +31,18 @@ const MAX_QUERIES: usize = 2;
 /// The longest text in a record. Even if JSON doubles all seven, the line fits [`segments::MAX_LINE_BYTES`].
 const MAX_TEXT_BYTES: usize = 512;
 
-/// Records that share their files and their part of the queue. Denied and failed requests cost their sender nothing, so they
+/// Records that share their files and their part of the queue. Logins and denied and failed requests need no role, so they
 /// must not displace changes.
 #[derive(Clone, Copy, Debug)]
 enum Series {
     Allowed,
     Denied,
     Failed,
+    Logins,
 }
 
 impl Series {
-    const COUNT: usize = 3;
+    const COUNT: usize = 4;
 
     fn of(record: &AuditRecord) -> Self {
         match record.outcome {
@@ -49,6 +50,7 @@ impl Series {
             _ if record.revision.is_some() => Self::Allowed,
             AuditOutcome::Denied => Self::Denied,
             AuditOutcome::Failed => Self::Failed,
+            _ if matches!(record.path.as_str(), "/login" | "/oidc/callback") => Self::Logins,
             _ => Self::Allowed,
         }
     }
@@ -77,6 +79,7 @@ impl AuditLog {
             Segments::new(dir, "allowed", size_bytes, 16),
             Segments::new(dir, "denied", size_bytes, 2),
             Segments::new(dir, "failed", size_bytes, 4),
+            Segments::new(dir, "logins", size_bytes, 2),
         ];
         let queue = Queue::start(files.clone()).map_err(|error| failed("start", &error))?;
         Ok(Arc::new(Self {
