@@ -1,16 +1,26 @@
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use axum::http::{HeaderMap, header};
-use godwit_api::{Caller, Proof};
+use axum::Router;
+use axum::body::Body;
+use axum::http::{HeaderMap, Method, Request, StatusCode, Uri, header};
+use axum::routing::get;
+use godwit_api::{Caller, LoginRoute, Proof};
+use godwit_proto::cluster::OidcUser;
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
 use openidconnect::EndUserEmail;
+use serde_json::json;
+use tokio::sync::Semaphore;
 
 use super::certificate::{Certificate, generate};
 use super::provider::{LOGIN_TIME, Provider, verified};
 use super::session::{Credential, IDLE_TIME, LIFETIME, MAX_PER_IDENTITY, Opened, Sessions};
-use super::{OidcOptions, check_origin, parse_url};
+use super::{Cookies, OidcOptions, Pipes, Site, check_origin, login, parse_url, router};
 
 fn open(sessions: &Sessions, identity: &str, now: Instant) -> Opened {
     sessions
@@ -54,6 +64,61 @@ async fn many_logins_end_only_the_oldest_session_of_the_same_identity() {
     for opened in later.iter().chain([&bob]) {
         assert!(sessions.find(&opened.cookie, now).is_some());
     }
+}
+
+#[tokio::test]
+async fn an_oidc_session_does_not_pass_to_a_later_identity_of_its_user() {
+    let year = Arc::new(AtomicU16::new(2040));
+    let shown = year.clone();
+    let who_am_i = move || {
+        let expires = format!("{}-01-01T00:00:00.000Z", shown.load(Ordering::Relaxed));
+        let user = json!({"name": "identity ann", "roles": [], "expires": expires});
+        std::future::ready(user.to_string())
+    };
+    let site = Arc::new(Site {
+        api: Router::new().route("/v1/whoami", get(who_am_i)),
+        pipes: Pipes::new().0,
+        sessions: Sessions::default(),
+        cookies: Cookies::new(8443),
+        origin: None,
+        provider: None,
+        exports: Arc::new(Semaphore::new(1)),
+    });
+    let browser = Caller {
+        name: "address".into(),
+        source: "local".into(),
+        proof: Proof::Nothing,
+    };
+    let user = Credential::Oidc(Box::new(OidcUser {
+        issuer: "https://login.example".into(),
+        subject: Some("ann".into()),
+        email: None,
+    }));
+    let route = LoginRoute(Method::GET, Uri::from_static("/oidc/callback"));
+    let opened = login::open(&site, &browser, user, route).await.unwrap();
+    let secret = opened.session.auth.exchange(&opened.ticket).unwrap();
+    let server = TowerToHyperService::new(router(site));
+    let open_console = || {
+        let request = Request::get("/ui/console/web")
+            .header(header::HOST, "node:8443")
+            .header(
+                header::COOKIE,
+                format!("__Host-godwit-8443={}", opened.cookie),
+            )
+            .header(header::AUTHORIZATION, format!("Bearer {secret}"));
+        server.call(request.body(Body::empty()).unwrap())
+    };
+    // It is admitted, but is no WebSocket.
+    assert_eq!(
+        open_console().await.unwrap().status(),
+        StatusCode::UPGRADE_REQUIRED
+    );
+    // The identity is revoked, deleted and created again.
+    year.store(2041, Ordering::Relaxed);
+    assert_eq!(
+        open_console().await.unwrap().status(),
+        StatusCode::UNAUTHORIZED
+    );
 }
 
 #[test]
