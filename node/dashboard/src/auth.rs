@@ -145,6 +145,7 @@ impl FromRequestParts<App> for Authenticated {
             Mode::Node(site) => {
                 let Ok(connection) = Connection::from_request_parts(parts, app).await;
                 let visit = site.visit(&parts.headers, &connection)?;
+                visit.check_identity().await?;
                 Ok(Self {
                     client: visit.client(),
                     visit: Some(visit),

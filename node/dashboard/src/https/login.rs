@@ -95,5 +95,5 @@ pub(super) async fn open(
 ) -> Result<Opened, ApiError> {
     let caller = credential.caller(browser);
     let user = authenticate(site.api.clone(), caller, credential.token(), Some(route)).await?;
-    Ok(site.sessions.open(&user.name, credential, Instant::now())?)
+    Ok(site.sessions.open(&user, credential, Instant::now())?)
 }

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_api::{Caller, Proof};
+use godwit_proto::api::{Time, WhoAmI};
 use godwit_proto::cluster::OidcUser;
 use godwit_proto::codes::CodedError;
 use ring::digest::{SHA256, digest};
@@ -52,12 +53,19 @@ pub(super) struct Session {
     /// Comparing digests shows nothing about the cookie by its timing.
     cookie_sha256: Vec<u8>,
     identity: String,
+    /// Never changes, so it tells the identity from a later one with its name.
+    identity_expires: Option<Time>,
     expires: Instant,
     used: Mutex<Instant>,
     is_ended: watch::Sender<bool>,
 }
 
 impl Session {
+    /// Whether `user` is the identity that has logged in.
+    pub(super) fn is_of(&self, user: &WhoAmI) -> bool {
+        self.identity == user.name && self.identity_expires == user.expires
+    }
+
     pub(super) fn touch(&self, now: Instant) {
         *lock(&self.used) = now;
     }
@@ -95,7 +103,7 @@ pub(super) struct Sessions(Mutex<Vec<Arc<Session>>>);
 impl Sessions {
     pub(super) fn open(
         &self,
-        identity: &str,
+        user: &WhoAmI,
         credential: Credential,
         now: Instant,
     ) -> Result<Opened, CodedError> {
@@ -105,7 +113,8 @@ impl Sessions {
             auth,
             credential,
             cookie_sha256: sha256(&cookie),
-            identity: identity.into(),
+            identity: user.name.clone(),
+            identity_expires: user.expires,
             expires: now + LIFETIME,
             used: Mutex::new(now),
             is_ended: watch::Sender::new(false),
@@ -113,7 +122,7 @@ impl Sessions {
         let mut all = lock(&self.0);
         all.retain(|session| session.is_live(now));
         let own: Vec<_> = (0..all.len())
-            .filter(|index| all[*index].identity == identity)
+            .filter(|index| all[*index].identity == user.name)
             .collect();
         if own.len() >= MAX_PER_IDENTITY {
             all.remove(own[0]).end();

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, StatusCode, Uri, header};
 use axum::routing::get;
 use godwit_api::{Caller, LoginRoute, Proof};
+use godwit_proto::api::WhoAmI;
 use godwit_proto::cluster::OidcUser;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -23,8 +24,9 @@ use super::session::{Credential, IDLE_TIME, LIFETIME, MAX_PER_IDENTITY, Opened, 
 use super::{Cookies, OidcOptions, Pipes, Site, check_origin, login, parse_url, router};
 
 fn open(sessions: &Sessions, identity: &str, now: Instant) -> Opened {
+    let user: WhoAmI = serde_json::from_value(json!({"name": identity, "roles": []})).unwrap();
     sessions
-        .open(identity, Credential::Token("token".into()), now)
+        .open(&user, Credential::Token("token".into()), now)
         .unwrap()
 }
 

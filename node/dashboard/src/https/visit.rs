@@ -52,13 +52,24 @@ impl Visit {
     /// Asks the API who the user is now, and ends the session if its credential is no longer valid.
     pub(crate) async fn check(&self) -> Result<WhoAmI, ApiError> {
         let token = self.session.credential.token();
-        match authenticate(self.site.api.clone(), self.caller.clone(), token, None).await {
-            Err(error) if is_rejection(error.status()) => {
-                self.log_out();
-                Err(logged_out())
-            }
-            other => other,
+        let user = authenticate(self.site.api.clone(), self.caller.clone(), token, None).await;
+        let has_ended = match &user {
+            Ok(user) => !self.session.is_of(user),
+            Err(error) => is_rejection(error.status()),
+        };
+        if has_ended {
+            self.log_out();
+            return Err(logged_out());
         }
+        user
+    }
+
+    /// Unlike a token, a provider's user can get another identity after a revocation. Earlier sessions must not get its rights.
+    pub(crate) async fn check_identity(&self) -> Result<(), ApiError> {
+        if self.session.credential.token().is_none() {
+            self.check().await?;
+        }
+        Ok(())
     }
 
     /// An export needs space on the node's own disk, which no quota limits.
