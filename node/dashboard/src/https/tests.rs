@@ -68,6 +68,21 @@ async fn many_logins_end_only_the_oldest_session_of_the_same_identity() {
     }
 }
 
+#[test]
+fn the_logins_of_one_project_end_no_session_of_another() {
+    let (sessions, now) = (Sessions::default(), Instant::now());
+    let others = ["identity ann", "identity blue/ci"].map(|name| open(&sessions, name, now));
+    // An administrator of a project can delete identities and create others.
+    let first = open(&sessions, "identity red/first", now);
+    for number in 0..4096 {
+        open(&sessions, &format!("identity red/i{number}"), now);
+    }
+    for opened in others {
+        assert!(sessions.find(&opened.cookie, now).is_some());
+    }
+    assert!(sessions.find(&first.cookie, now).is_none());
+}
+
 #[tokio::test]
 async fn an_oidc_session_does_not_pass_to_a_later_identity_of_its_user() {
     let year = Arc::new(AtomicU16::new(2040));
