@@ -1,5 +1,6 @@
 //! The sessions of a node's dashboard. They are only in memory, and have no rights: the API checks each request.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ pub(super) const LIFETIME: Duration = Duration::from_hours(12);
 pub(super) const IDLE_TIME: Duration = Duration::from_hours(1);
 /// A further login ends the oldest session of its identity.
 pub(super) const MAX_PER_IDENTITY: usize = 16;
-/// A further login ends the oldest session of all.
+/// A further login ends the oldest session of the [owner](Session::owner) that has the most.
 const MAX_SESSIONS: usize = 4096;
 
 /// What a user has logged in with.
@@ -81,6 +82,14 @@ impl Session {
         let _ = tokio::time::timeout_at(self.expires.into(), ended).await;
     }
 
+    /// The identity's project, whose administrators can create any number of them over time, or else the identity.
+    fn owner(&self) -> &str {
+        self.identity
+            .split_inclusive('/')
+            .next()
+            .unwrap_or_default()
+    }
+
     fn is_live(self: &Arc<Self>, now: Instant) -> bool {
         // Each request and stream holds a reference.
         let is_used = Arc::strong_count(self) > 1 || now < *lock(&self.used) + IDLE_TIME;
@@ -127,7 +136,8 @@ impl Sessions {
         if own.len() >= MAX_PER_IDENTITY {
             all.remove(own[0]).end();
         } else if all.len() >= MAX_SESSIONS {
-            all.remove(0).end();
+            let index = oldest_of_largest_owner(&all);
+            all.remove(index).end();
         }
         all.push(session.clone());
         Ok(Opened {
@@ -149,6 +159,17 @@ impl Sessions {
         }
         Some(all[index].clone())
     }
+}
+
+fn oldest_of_largest_owner(all: &[Arc<Session>]) -> usize {
+    let mut counts = HashMap::<_, usize>::new();
+    for session in all {
+        *counts.entry(session.owner()).or_default() += 1;
+    }
+    let most = counts.values().max();
+    all.iter()
+        .position(|session| counts.get(session.owner()) == most)
+        .unwrap_or_default()
 }
 
 fn sha256(text: &str) -> Vec<u8> {
