@@ -1,9 +1,11 @@
 //! The sessions of a node's dashboard. They are only in memory, and have no rights: the API checks each request.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use godwit_api::{Caller, Proof};
+use godwit_proto::api::{Time, WhoAmI};
 use godwit_proto::cluster::OidcUser;
 use godwit_proto::codes::CodedError;
 use ring::digest::{SHA256, digest};
@@ -16,7 +18,7 @@ pub(super) const LIFETIME: Duration = Duration::from_hours(12);
 pub(super) const IDLE_TIME: Duration = Duration::from_hours(1);
 /// A further login ends the oldest session of its identity.
 pub(super) const MAX_PER_IDENTITY: usize = 16;
-/// A further login ends the oldest session of all.
+/// A further login ends the oldest session of the [owner](Session::owner) that has the most.
 const MAX_SESSIONS: usize = 4096;
 
 /// What a user has logged in with.
@@ -52,12 +54,19 @@ pub(super) struct Session {
     /// Comparing digests shows nothing about the cookie by its timing.
     cookie_sha256: Vec<u8>,
     identity: String,
+    /// Never changes, so it tells the identity from a later one with its name.
+    identity_expires: Option<Time>,
     expires: Instant,
     used: Mutex<Instant>,
     is_ended: watch::Sender<bool>,
 }
 
 impl Session {
+    /// Whether `user` is the identity that has logged in.
+    pub(super) fn is_of(&self, user: &WhoAmI) -> bool {
+        self.identity == user.name && self.identity_expires == user.expires
+    }
+
     pub(super) fn touch(&self, now: Instant) {
         *lock(&self.used) = now;
     }
@@ -71,6 +80,14 @@ impl Session {
         let mut is_ended = self.is_ended.subscribe();
         let ended = async { is_ended.wait_for(|is_ended| *is_ended).await.is_ok() };
         let _ = tokio::time::timeout_at(self.expires.into(), ended).await;
+    }
+
+    /// The identity's project, whose administrators can create any number of them over time, or else the identity.
+    fn owner(&self) -> &str {
+        self.identity
+            .split_inclusive('/')
+            .next()
+            .unwrap_or_default()
     }
 
     fn is_live(self: &Arc<Self>, now: Instant) -> bool {
@@ -95,7 +112,7 @@ pub(super) struct Sessions(Mutex<Vec<Arc<Session>>>);
 impl Sessions {
     pub(super) fn open(
         &self,
-        identity: &str,
+        user: &WhoAmI,
         credential: Credential,
         now: Instant,
     ) -> Result<Opened, CodedError> {
@@ -105,7 +122,8 @@ impl Sessions {
             auth,
             credential,
             cookie_sha256: sha256(&cookie),
-            identity: identity.into(),
+            identity: user.name.clone(),
+            identity_expires: user.expires,
             expires: now + LIFETIME,
             used: Mutex::new(now),
             is_ended: watch::Sender::new(false),
@@ -113,12 +131,13 @@ impl Sessions {
         let mut all = lock(&self.0);
         all.retain(|session| session.is_live(now));
         let own: Vec<_> = (0..all.len())
-            .filter(|index| all[*index].identity == identity)
+            .filter(|index| all[*index].identity == user.name)
             .collect();
         if own.len() >= MAX_PER_IDENTITY {
             all.remove(own[0]).end();
         } else if all.len() >= MAX_SESSIONS {
-            all.remove(0).end();
+            let index = oldest_of_largest_owner(&all);
+            all.remove(index).end();
         }
         all.push(session.clone());
         Ok(Opened {
@@ -140,6 +159,17 @@ impl Sessions {
         }
         Some(all[index].clone())
     }
+}
+
+fn oldest_of_largest_owner(all: &[Arc<Session>]) -> usize {
+    let mut counts = HashMap::<_, usize>::new();
+    for session in all {
+        *counts.entry(session.owner()).or_default() += 1;
+    }
+    let most = counts.values().max();
+    all.iter()
+        .position(|session| counts.get(session.owner()) == most)
+        .unwrap_or_default()
 }
 
 fn sha256(text: &str) -> Vec<u8> {
