@@ -134,6 +134,10 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     cluster.await_ca("the backup's certificate is superseded", |ca| {
         ca["nodes"][0]["generation"] == 2
     });
+    assert_eq!(
+        cluster.run(1, "cluster ca status")["nodes"][0]["generation"],
+        2
+    );
     cluster.lab.kill_node(0);
     for name in ["replica", "identity"] {
         fs::remove_dir_all(dirs[0].join(name)).unwrap();
@@ -144,9 +148,21 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
         cluster.lab.kill_node(node);
     }
     cluster.offline_works(0, &restore);
+    let restored = cluster.credentials_of(0).certificates.generation();
+    assert!(
+        restored > 2,
+        "the former nodes reject generation {restored}"
+    );
     cluster.start(0);
+    cluster.await_ca("the restored node reports its certificate", |ca| {
+        ca["nodes"][0]["generation"] == restored
+    });
     cluster.run(0, "node rotate-certificate a");
     cluster.await_ca("the restored node has the CA key", |ca| {
-        ca["nodes"][0]["generation"] == 2
+        ca["nodes"][0]["generation"] == restored + 1
+    });
+    cluster.lab.start_with(1, |_| {}).unwrap();
+    cluster.until("a former node learns of the restore", |_| {
+        dirs[1].join("locked-out").exists().then_some(())
     });
 }
