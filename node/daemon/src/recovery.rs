@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 use data_encoding::BASE64;
 use godwit_control_plane::raft::recovery;
 use godwit_control_plane::state::{State, not_found};
-use godwit_peers::identity::{Certificates, Credentials};
+use godwit_peers::identity::{Certificates, Credentials, IdentityError};
 use godwit_peers::peers::Peers;
 use godwit_proto::api::ClusterDump;
 use godwit_proto::cluster::{FeatureLevel, Node};
@@ -24,6 +24,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{DataDir, NodeConfig};
+use crate::host::clock::now_millis;
 use crate::rpc::peer::peer_of;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,6 +67,20 @@ fn load_identity(data: &DataDir) -> Result<(Credentials, bool), CodedError> {
     let (credentials, authority) =
         Credentials::load(&data.identity()).map_err(|error| error.coded())?;
     Ok((credentials, authority.is_some()))
+}
+
+/// Returns the certificates in `data` with a generation above any that the node has had since the backup. Former nodes
+/// would otherwise reject it, and never learn that they were removed (CLU-68).
+fn supersede_certificate(data: &DataDir) -> Result<Certificates, IdentityError> {
+    let (credentials, ca) = Credentials::load(&data.identity())?;
+    let (own, ca) = (
+        &credentials.certificates,
+        ca.ok_or(IdentityError::NoAuthority)?,
+    );
+    // The clock outruns earlier restores of the same backup. The fixed step covers a clock that is wrong.
+    let minutes = u32::try_from(now_millis().as_millis() / 60_000).unwrap_or(0);
+    let generation = own.generation().saturating_add(1024).max(minutes);
+    own.reissued(credentials.node, &ca, generation)
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, CodedError> {
@@ -190,6 +205,7 @@ impl ClusterBackup {
         }
         let staged = DataDir::untouched(&staging);
         let (credentials, _) = load_identity(&staged)?;
+        let certificates = supersede_certificate(&staged).map_err(|error| error.coded())?;
         let config = NodeConfig::load(if data.config().exists() {
             data
         } else {
@@ -221,11 +237,14 @@ impl ClusterBackup {
             .filter(|name| *name != CONFIG && staging.join(name).is_file())
         {
             let path = data.path().join(name);
-            // Newer certificates may be from a CA that the restored state does not know.
-            if !path.exists() || path.ends_with(Certificates::FILE) {
+            if !path.exists() {
                 move_secret(&staging.join(name), &path).map_err(failed(&path))?;
             }
         }
+        // This also replaces newer certificates, which may be from a CA that the restored state does not know.
+        certificates
+            .save(&data.identity())
+            .map_err(|error| error.coded())?;
         Recovery {
             data: data.clone(),
             identity,

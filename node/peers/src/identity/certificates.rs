@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use serde::{Deserialize, Serialize};
 
 use super::verify::{self, VerifyError};
-use super::{IdentityError, KeyPair, credentials, sha256};
+use super::{Authority, IdentityError, KeyPair, credentials, sha256};
 
 /// A node's certificates and keys, and the CAs that it trusts. One file holds them all, so that they change atomically.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,6 +165,24 @@ impl Certificates {
         Ok(Self { trusted, peer, api })
     }
 
+    /// The same with a new certificate of any `generation`. `ca` must be [`Certificates::issuer`].
+    ///
+    /// # Errors
+    /// The kernel provides no random bytes.
+    pub fn reissued(
+        &self,
+        node: NodeId,
+        ca: &Authority,
+        generation: u32,
+    ) -> Result<Self, IdentityError> {
+        let key = KeyPair::generate()?;
+        let certificate = ca.renew(node, key.public(), generation)?;
+        Ok(Self {
+            peer: Self::first(ca.certificate(), &certificate, &key).peer,
+            ..self.clone()
+        })
+    }
+
     /// Chooses the API's certificate: that of the CA which the client names, or else that of the oldest CA.
     ///
     /// # Errors
@@ -196,7 +214,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::identity::{Authority, Credentials, forget_authority_keys};
+    use crate::identity::{Credentials, forget_authority_keys};
 
     const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
