@@ -158,8 +158,18 @@ mod tests {
         let Some(Step::Report(report)) = step(&state, own, MAX_AGE_MS, false) else {
             panic!("a stored certificate is reported first");
         };
+        apply(
+            &mut state,
+            Command::Certificate(CertificateCommand::Report(me, report)),
+        );
+        // The leader's clock is decades behind this node's.
+        let now_ms = crate::host::clock::now_millis().as_millis();
+        assert_eq!(step(&state, own, now_ms, false), None);
+        assert!(matches!(
+            step(&state, own, now_ms + MAX_AGE_MS, false),
+            Some(Step::Renew(_))
+        ));
         for command in [
-            CertificateCommand::Report(me, report),
             CertificateCommand::ReplaceCa,
             CertificateCommand::AddCa(1, new_ca.certificate().to_vec()),
         ] {
