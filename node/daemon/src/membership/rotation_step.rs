@@ -77,10 +77,10 @@ pub(super) fn next(state: &State, facts: &Facts<'_>) -> Option<Step> {
     }
 
     let wanted = ca.issuer().unwrap_or(facts.first_ca);
-    let age_ms = facts
-        .now
-        .as_millis()
-        .saturating_sub(record.renewed.as_millis());
+    // The log has the leader's time, by which a node whose clock is far ahead would renew without end.
+    let now_ms = facts.now.as_millis();
+    let renewed_ms = own.renewed_ms().filter(|at| *at <= now_ms);
+    let age_ms = now_ms.saturating_sub(renewed_ms.unwrap_or(record.renewed.as_millis()));
     let is_due = record.is_requested || age_ms >= MAX_AGE_MS || own.issuer() != wanted;
     is_due.then(|| Step::Renew(wanted.to_vec()))
 }

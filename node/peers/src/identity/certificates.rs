@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use godwit_proto::id::NodeId;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -21,6 +22,8 @@ pub struct Certificates {
     peer: Pair,
     /// What API clients are shown: the first certificate from each CA, because clients pin it.
     api: Vec<Pair>,
+    /// When the node last renewed its certificate, by its own clock, in milliseconds since 1970.
+    renewed_ms: Option<u64>,
 }
 
 /// A certificate, its CA's certificate and its key, in DER.
@@ -60,6 +63,7 @@ impl Certificates {
             trusted: vec![issuer.to_vec()],
             api: vec![pair.clone()],
             peer: pair,
+            renewed_ms: None,
         }
     }
 
@@ -102,6 +106,12 @@ impl Certificates {
         verify::generation_in(&self.peer.certificate.as_slice().into())
     }
 
+    /// When the node last renewed its certificate, by its own clock, in milliseconds since 1970.
+    #[must_use]
+    pub const fn renewed_ms(&self) -> Option<u64> {
+        self.renewed_ms
+    }
+
     /// The SHA-256 of the certificate that other nodes are shown.
     #[must_use]
     pub fn digest(&self) -> [u8; 32] {
@@ -134,8 +144,11 @@ impl Certificates {
         verify::roots_of(&trusted).map_err(|_| IdentityError::Issued)?;
         let mut api = self.api.clone();
         api.retain(|pair| trusted.contains(&pair.issuer));
-        let peer = self.peer.clone();
-        Ok(Self { trusted, peer, api })
+        Ok(Self {
+            trusted,
+            api,
+            ..self.clone()
+        })
     }
 
     /// The same with a `certificate` that a peer sent.
@@ -162,7 +175,14 @@ impl Certificates {
         if api.iter().all(|pair| pair.issuer != issuer) {
             api.push(peer.clone());
         }
-        Ok(Self { trusted, peer, api })
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let renewed_ms = u64::try_from(now.unwrap_or_default().as_millis()).ok();
+        Ok(Self {
+            trusted,
+            peer,
+            api,
+            renewed_ms,
+        })
     }
 
     /// The same with a new certificate of any `generation`. `ca` must be [`Certificates::issuer`].
