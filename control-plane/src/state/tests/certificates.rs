@@ -101,6 +101,24 @@ fn each_stage_of_a_ca_replacement_waits_for_every_node() {
 }
 
 #[test]
+fn a_replacement_can_finish_after_the_new_key_is_lost() {
+    let mut cluster = Teams::new();
+    cluster.certify(ReplaceCa).unwrap();
+    cluster.certify(AddCa(1, vec![1])).unwrap();
+    cluster
+        .report_certificate(1, |report| report.prepared = 1)
+        .unwrap();
+    cluster.certify(SwitchCa(1)).unwrap();
+    // What a node reports that has renewed, and that a recovery has made the only voter.
+    let without_key = |report: &mut CertificateReport| {
+        (report.generation, report.issuer, report.prepared) = (1, Some(1), 0);
+    };
+    cluster.report_certificate(1, without_key).unwrap();
+    cluster.certify(FinishCa).unwrap();
+    cluster.certify(ReplaceCa).unwrap();
+}
+
+#[test]
 fn certificate_commands_need_feature_level_3() {
     for command in [Rotate(node(1)), ReplaceCa] {
         let needed = requirement(&State::new("new"), &Command::Certificate(command));
