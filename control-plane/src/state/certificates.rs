@@ -23,7 +23,11 @@ impl State {
         };
         let is_behind = |node: &&Node| {
             let report = node.current_certificate().report;
-            report.prepared != new.number || (new.is_issuing && report.issuer != Some(new.number))
+            // Once the new CA issues, a lost key must not block the finish: only another replacement creates a key.
+            match new.is_issuing {
+                true => report.issuer != Some(new.number),
+                false => report.prepared != new.number,
+            }
         };
         let nodes = self.nodes().filter(is_behind).map(|node| &*node.meta.name);
         // A host that was admitted before the switch trusts only the old CA. A later one has the new CA.
