@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::process::Command;
 
 use godwit_peers::identity::Credentials;
 use godwit_peers::peers::Peers;
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use super::remote::{ask, client, serve_api};
 use super::sites::Site;
 use super::{Cluster, NAMES};
-use crate::support::{PATIENCE, free_address};
+use crate::support::{GODWIT, PATIENCE, Running, free_address};
 
 impl Cluster {
     fn credentials_of(&self, node: usize) -> Credentials {
@@ -67,6 +68,27 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
         connects(&old_client).then_some(())
     });
 
+    let lab = cluster.lab.dir().to_owned();
+    let create_token = |cluster: &Cluster, name: &str| {
+        let file = lab.join(name);
+        cluster.run(
+            0,
+            &format!(
+                "identity create {name} --role admin --out {}",
+                file.display()
+            ),
+        );
+    };
+    let accepts_token = |name: &str| {
+        let arguments = ["node", "list", "--api", &api, "--token-file", name];
+        let output = Command::new(GODWIT)
+            .current_dir(&lab)
+            .args(arguments)
+            .output();
+        output.unwrap().status.success()
+    };
+    create_token(&cluster, "before");
+
     let superseded = cluster.credentials_of(1);
     cluster.run(0, "node rotate-certificate b");
     cluster.await_ca("node b rotates", |ca| ca["nodes"][1]["generation"] == 1);
@@ -88,7 +110,25 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
     cluster.await_ca("all nodes use the new CA", |ca| ca["stage"] == "ready");
     let new_client = client(&dirs[0], "new");
     assert!(connects(&old_client) && connects(&new_client));
+    create_token(&cluster, "after");
+    cluster.until("both tokens work", |_| {
+        (accepts_token("before") && accepts_token("after")).then_some(())
+    });
+    let [old_watch, mut new_watch] = [&old_client, &new_client].map(|identity| {
+        let mut command = Command::new(GODWIT);
+        command.args(["event", "watch", "-o", "json", "--api", &api, "--identity"]);
+        let mut watch = Running::spawn(&lab, command.arg(identity));
+        watch.line("");
+        watch
+    });
     cluster.run(0, "cluster ca finish");
+    old_watch.end_within(PATIENCE);
+    assert!(!new_watch.is_over());
+    drop(new_watch);
+    cluster.until("the new token still works", |_| {
+        accepts_token("after").then_some(())
+    });
+    assert!(!accepts_token("before"));
     cluster.until("the old CA and its key are gone", |_| {
         let has_key = dirs
             .iter()

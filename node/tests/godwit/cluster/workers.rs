@@ -73,4 +73,12 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
         .collect();
     let contains = |text: &[u8]| stored.windows(text.len()).any(|window| window == text);
     assert!(contains(b"withheld") && !contains(b"godwit1_"));
+
+    cluster.run(0, "cluster ca replace");
+    cluster.until("the worker has a certificate from the new CA", |cluster| {
+        (cluster.run(0, "cluster ca status")["stage"] == "ready").then_some(())
+    });
+    let files = crate::support::names(&cluster.nodes[worker].dir.join("identity"));
+    let is_ca_key = |name: &String| name.starts_with("authority") && name.contains(".key");
+    assert!(!files.iter().any(is_ca_key), "{files:?}");
 }
