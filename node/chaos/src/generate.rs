@@ -10,7 +10,9 @@ use godwit_control_plane::workload::Random;
 use crate::scenario::{Action, FaultKind, NODE_NAMES, NodeRef, Stage, Step};
 
 /// Incremented whenever a seed stops producing the steps that it did before.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
+/// The version before certificate rotation. Its seeds still produce their original steps.
+const WITHOUT_ROTATION: u32 = 8;
 /// The version before projects. Its seeds still produce their original steps.
 const WITHOUT_PROJECTS: u32 = 7;
 /// The version before hot plug. Its seeds still produce their original steps.
@@ -99,6 +101,8 @@ pub(crate) struct Generator {
     copies: Option<Random>,
     /// Chooses the rounds that change hardware, and is separate for the same reason.
     hot_plug: Option<Random>,
+    /// Chooses the nodes that rotate their certificates, and is separate for the same reason.
+    rotations: Option<Random>,
     nodes: usize,
     has_replicas: bool,
     has_maintenance: bool,
@@ -145,6 +149,8 @@ impl Generator {
             hot_plug: seed
                 .has_hot_plug()
                 .then(|| Random::new(seed.number ^ 0x0407_b106)),
+            rotations: (seed.version > WITHOUT_ROTATION)
+                .then(|| Random::new(seed.number ^ 0x0ce7_0707)),
             nodes,
             has_replicas,
             has_maintenance: seed.version > WITHOUT_MAINTENANCE,
@@ -191,6 +197,13 @@ impl Generator {
         }
         let (index, vm, mode) = self.vm();
         self.copy(&vm, "finished");
+        // The node acts within a second, so the rotation often meets the faults.
+        if let Some(random) = &mut self.rotations
+            && random.one_in(3)
+        {
+            let node: &str = random.one_of(&NODE_NAMES[..self.nodes]);
+            self.push(&format!("rotate-certificate {node}"));
+        }
         self.copy(&vm, "started");
         let is_offline = self.disks[index] != "shared" && self.random.one_in(4);
         if self.has_maintenance && !is_offline && self.random.one_in(4) {
@@ -594,6 +607,16 @@ mod tests {
         let newer = text("7@8");
         assert!(newer.contains("migrate red/vm1") && newer.contains("migrate vm2"));
         assert_eq!(newer.replace("red/", ""), text("7@7"));
+    }
+
+    #[test]
+    fn version_9_only_adds_rotations_to_version_8() {
+        let faults = FaultKind::NAMES.map(|(_, kind)| kind);
+        let steps = |seed: &str| Generator::new(seed.parse().unwrap(), 3, 3, faults.into());
+        let is_rotation = |step: &Step| step.text.contains("rotate-certificate");
+        assert!(steps("7@9").take(1000).any(|step| is_rotation(&step)));
+        let others = steps("7@9").filter(|step| !is_rotation(step));
+        assert!(others.take(1000).eq(steps("7@8").take(1000)));
     }
 
     #[test]
