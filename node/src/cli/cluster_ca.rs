@@ -49,7 +49,7 @@ impl CaArgs {
                 let changed = session.change(session.client.finish_ca_replacement())?;
                 session.done(
                     &changed,
-                    "replaced the CA; clients need credentials that were created after the replacement began\nold API \
+                    "replaced the CA; clients need credentials that were created once all nodes used the new CA\nold API \
                      tokens stay valid until you revoke their identities\ntake a new `godwit cluster backup`: older \
                      ones restore the old CA",
                 )
