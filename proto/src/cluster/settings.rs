@@ -192,6 +192,7 @@ impl Settings {
             migrations_per_cluster: desired.migrations_per_cluster,
             lease: desired.lease,
             baseline: self.baseline,
+            ca: self.ca.clone(),
             replication: desired.replication.unwrap_or(self.replication),
             rebalance: desired.rebalance.unwrap_or(self.rebalance),
             boot: desired.boot.unwrap_or(self.boot),
