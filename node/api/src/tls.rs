@@ -159,7 +159,7 @@ impl Accept for TlsSocket {
             match Setup::new(&self.certificates.borrow_and_update()) {
                 Ok(setup) => self.setup = setup,
                 Err(error) => {
-                    tracing::error!(%error, "cannot use this node's new certificates for the API")
+                    tracing::error!(%error, "cannot use this node's new certificates for the API");
                 }
             }
         }

@@ -211,7 +211,7 @@ impl Provider {
                 Ok(info) => email = verified(info.email(), info.email_verified()),
                 // The subject may be enough.
                 Err(error) => {
-                    tracing::warn!(%error, "cannot get a user's email address from the provider")
+                    tracing::warn!(%error, "cannot get a user's email address from the provider");
                 }
             }
         }

@@ -241,7 +241,7 @@ pub(super) async fn requests(
     loop {
         match timeout(RECHECK_INTERVAL, connection.accept_bi()).await {
             Ok(Ok((send, receive))) if from.is_current() => {
-                begin(send, receive, Some(from.node), handler)
+                begin(send, receive, Some(from.node), handler);
             }
             Ok(Ok(stream)) => return reject(connection, stream, from.node).await,
             Ok(Err(_)) => return,
