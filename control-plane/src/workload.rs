@@ -113,6 +113,7 @@ impl Workload {
                 name: format!("net-{number}"),
                 bridge: format!("br{number}"),
                 subnet: None,
+                vlan: None,
             }));
         }
         for number in 0..size.nodes {

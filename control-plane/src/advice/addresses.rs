@@ -93,6 +93,7 @@ mod tests {
             name: "alias".into(),
             bridge: "br0".into(),
             subnet: None,
+            vlan: None,
         };
         workload.apply(Command::Resource(alias)).unwrap();
         let none: Vec<String> = Vec::new();

@@ -190,6 +190,7 @@ pub fn machine(state: &State, guest: &Guest) -> GuestMachine {
             mac: attachment.mac,
             filter: attachment.filter,
             subnet: network.subnet.clone(),
+            vlan: network.vlan,
         })
     });
     let promised = guest.baseline.and_then(|id| state.baseline(id));

@@ -75,6 +75,7 @@ mod tests {
             name: "nat".into(),
             bridge: Network::NAT_BRIDGE.into(),
             subnet: None,
+            vlan: None,
         };
         workload.apply(Command::Resource(nat)).unwrap();
         let create = |workload: &mut Workload, number| {

@@ -91,7 +91,8 @@ impl State {
                 name,
                 bridge,
                 subnet,
-            } => self.create_network(context, *id, name, bridge, subnet.as_deref()),
+                vlan,
+            } => self.create_network(context, *id, name, bridge, subnet.as_deref(), *vlan),
             ResourceCommand::DeleteNetwork { id } => self.delete_network(context, *id),
             ResourceCommand::CreateRule {
                 id,
@@ -283,12 +284,19 @@ impl State {
         name: &str,
         bridge: &str,
         subnet: Option<&str>,
+        vlan: Option<u16>,
     ) -> Result<ObjectRef, Refusal> {
         check::name("network name", name)?;
         // IFNAMSIZ (linux/if.h) is 16, including the terminating zero.
         check::filled("bridge", bridge)?;
         check::longest("bridge", bridge, 15)?;
         check::longest("subnet", subnet.unwrap_or_default(), 18)?;
+        if vlan.is_some_and(|vlan| !Network::VLANS.contains(&vlan)) {
+            return Err(Refusal::invalid("vlan", "must be from 1 to 4094"));
+        }
+        if vlan.is_some() && bridge == Network::NAT_BRIDGE {
+            return Err(Refusal::invalid("vlan", "is only for bridged networks"));
+        }
         let differs =
             |other: &&Network| other.bridge == bridge && other.subnet.as_deref() != subnet;
         if let Some(other) = self.networks().find(differs) {
@@ -300,6 +308,7 @@ impl State {
         }
         let network = Network {
             subnet: subnet.map(Into::into),
+            vlan,
             id,
             meta: new_meta(context, name),
             bridge: bridge.into(),

@@ -220,6 +220,11 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         tasks.spawn(node.volumes.clone().run(node.pools.clone()));
         tasks.spawn(node.peer_rpc.rbd.clone().run());
     }
+    tasks.spawn(processes::firewall::run(
+        guests.clone(),
+        agent.clone(),
+        replica.clone(),
+    ));
     tasks.spawn(agent.clone().act(node.log.clone(), node.volumes.clone()));
     tasks.spawn(node.reporter.clone().run());
     tasks.spawn(volume_gc::run(me, node.log.clone(), storage));

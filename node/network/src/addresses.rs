@@ -108,7 +108,8 @@ impl Range {
     }
 
     /// The guest, the node or the gateway with this address, by its IPv4 address; `None` if the address tells of none.
-    pub(crate) fn owner(self, address: IpAddr) -> Option<Ipv4Addr> {
+    #[must_use]
+    pub fn owner(self, address: IpAddr) -> Option<Ipv4Addr> {
         let owner = match address {
             IpAddr::V4(address) => address,
             IpAddr::V6(address) if address == self.gateway6() => self.gateway(),

@@ -110,6 +110,7 @@ pub struct Lease {
 pub trait Leases: Send + Sync + 'static {
     /// The lease of the guest whose card has this address; `None` if the network has no such guest.
     fn lease(&self, mac: [u8; 6]) -> Option<Lease>;
-    /// The addresses of the guest with this stored name, such as `web` or `red/web`; empty if there is none.
-    fn resolve(&self, name: &str) -> Vec<IpAddr>;
+    /// The addresses of the guest with this stored name, such as `web` or `red/web`; empty if there is none, or if the
+    /// guest at the address `asker` may not know of it.
+    fn resolve(&self, name: &str, asker: IpAddr) -> Vec<IpAddr>;
 }

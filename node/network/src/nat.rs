@@ -409,7 +409,7 @@ fn guarded(
 }
 
 /// What the hardware addresses of hosts begin with: administered locally.
-pub(crate) const HOST: [u8; 2] = [0x02, 0x67];
+pub(crate) const HOST: [u8; 2] = godwit_proto::cluster::Network::HOST_MAC_PREFIX;
 
 /// The hardware address that belongs to an address of a host. That of the gateway is the same on every node: a guest that
 /// has moved goes on with what it knows.

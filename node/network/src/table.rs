@@ -64,6 +64,12 @@ pub(crate) fn text(config: &Config, guarded: &[BTreeSet<String>; 2]) -> String {
         }
         None => (String::new(), "masquerade".into(), "masquerade".into()),
     };
+    // With br_netfilter, the frames that an uplink bridges among its ports pass the forward hook too.
+    let uplinks: BTreeSet<_> = guarded.iter().flatten().collect();
+    let bridged = uplinks.iter().map(|name| {
+        format!("iifname \"{name}\" oifname \"{name}\" meta iifkind \"bridge\" accept")
+    });
+    let bridged = bridged.collect::<Vec<_>>().join("\n        ");
     let mut text = format!(
         r#"add table inet {table}
 flush table inet {table}
@@ -107,6 +113,7 @@ table inet {table} {{
         ct state established,related accept
         ct status dnat accept
         oifname "{bridge}" drop
+        {bridged}
         meta nfproto ipv4 iifname @godwit_guarded4 drop
         meta nfproto ipv6 iifname @godwit_guarded6 drop
     }}

@@ -25,6 +25,9 @@ pub(super) enum Command {
         /// Subnet of the NAT network, which no node may use otherwise [default: 10.86.0.0/16]
         #[arg(long, value_name = "CIDR", conflicts_with = "bridge")]
         subnet: Option<Range>,
+        /// VLAN on the bridge, from 1 to 4094. Nodes add and remove its tag, which VMs never see
+        #[arg(long, value_name = "ID", conflicts_with = "nat")]
+        vlan: Option<u16>,
     },
 }
 
@@ -44,12 +47,14 @@ impl Managed for Network {
             name,
             bridge,
             subnet,
+            vlan,
             ..
         } = command;
         let request = CreateNetwork {
             name: name.clone(),
             bridge: bridge.clone().unwrap_or_else(|| BRIDGE.into()),
             subnet: subnet.map(|subnet| subnet.to_string()),
+            vlan: *vlan,
         };
         create(session, name, &request, || {
             await_nodes::<Network>(session, name, |network| network.nodes.len());
@@ -58,7 +63,7 @@ impl Managed for Network {
 }
 
 impl Listed for Network {
-    const COLUMNS: &[&str] = &["NAME", "BRIDGE", "NODES", "AGE", "SUBNET"];
+    const COLUMNS: &[&str] = &["NAME", "BRIDGE", "NODES", "AGE", "SUBNET", "VLAN"];
 
     fn row(&self) -> Vec<String> {
         vec![
@@ -67,6 +72,8 @@ impl Listed for Network {
             names(&self.nodes, ","),
             age(self.created),
             self.subnet.clone().unwrap_or_else(|| "-".into()),
+            self.vlan
+                .map_or_else(|| "-".into(), |vlan| vlan.to_string()),
         ]
     }
 }

@@ -3,6 +3,7 @@
 
 pub mod address;
 pub mod atomic_file;
+pub mod ebpf;
 pub mod encoding;
 pub mod firmware;
 pub mod interrupt;

@@ -194,6 +194,9 @@ pub struct CreateNetwork {
     /// networks, or 10.86.0.0/16. Any other subnet needs feature level 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subnet: Option<String>,
+    /// The VLAN of a bridged network, from 1 to 4094. Nodes add and remove its tag. Needs feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
 }
 
 /// A network, backed by a bridge on the nodes.
@@ -214,6 +217,9 @@ pub struct Network {
     /// The subnet, if this is a NAT network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subnet: Option<String>,
+    /// The VLAN, if this is a bridged network that has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
     /// The nodes that have the bridge.
     pub nodes: Vec<Named>,
 }

@@ -248,6 +248,9 @@ pub struct MachineNet {
     /// The network's [subnet](super::Network::subnet).
     #[rkyv(with = Required<{ field::name("tap.subnet") }, 3>)]
     pub subnet: Option<String>,
+    /// The network's [VLAN](super::Network::vlan).
+    #[rkyv(with = Required<{ field::name("tap.vlan") }, 3>)]
+    pub vlan: Option<u16>,
 }
 
 /// The ledger that a node keeps on its own disk: promises that it must keep even if its processes

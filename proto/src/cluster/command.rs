@@ -437,6 +437,9 @@ pub enum ResourceCommand {
         /// The subnet of a NAT network, in CIDR notation; `None` for the default one.
         #[rkyv(with = Required<{ field::name("create.subnet") }, 3>)]
         subnet: Option<String>,
+        /// The VLAN of a bridged network.
+        #[rkyv(with = Required<{ field::name("create.vlan") }, 3>)]
+        vlan: Option<u16>,
     },
     /// Remove a network from the cluster's state; no guest may be attached to it.
     DeleteNetwork {

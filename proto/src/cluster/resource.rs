@@ -94,10 +94,17 @@ pub struct Network {
     /// The subnet of a NAT network, in CIDR notation; `None` for the default one.
     #[rkyv(with = crate::field::Required<{ crate::field::name("network.subnet") }, 3>)]
     pub subnet: Option<String>,
+    /// The VLAN of a bridged network.
+    #[rkyv(with = crate::field::Required<{ crate::field::name("network.vlan") }, 3>)]
+    pub vlan: Option<u16>,
 }
 record!(Network, Kind::Network, version = 1);
 
 impl Network {
     /// The bridge of all NAT networks.
     pub const NAT_BRIDGE: &str = "godwit0";
+    /// The first bytes of the MAC addresses that the gateway and the nodes have on a NAT network.
+    pub const HOST_MAC_PREFIX: [u8; 2] = [0x02, 0x67];
+    /// The valid VLAN IDs (IEEE 802.1Q).
+    pub const VLANS: std::ops::RangeInclusive<u16> = 1..=4094;
 }

@@ -49,6 +49,7 @@ pub(super) fn entry(number: u64) -> Entry {
             name: format!("net-{number}"),
             bridge: format!("br{number}"),
             subnet: None,
+            vlan: None,
         }),
     }
 }

@@ -283,6 +283,10 @@ impl Author<'_> {
                 .is_some_and(|network| network.bridge == Network::NAT_BRIDGE);
             self.shared(!is_nat, "using a bridged network")?;
             self.shared(
+                nic.mac.starts_with(&Network::HOST_MAC_PREFIX),
+                "using the MAC address of a node",
+            )?;
+            self.shared(
                 nic.filter
                     != NicFilter {
                         anti_spoofing: true,

@@ -396,6 +396,7 @@ async fn create_network(
         let range = range.unwrap_or_else(|| Range::of(state.networks()));
         let create = ResourceCommand::CreateNetwork {
             subnet: range.to_stored().filter(|_| request.bridge == BRIDGE),
+            vlan: request.vlan,
             id,
             name: request.name.clone(),
             bridge: request.bridge.clone(),

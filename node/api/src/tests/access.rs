@@ -305,6 +305,10 @@ async fn a_member_gets_nothing_that_reaches_beyond_its_project() {
             json!({"networks": [{"network": "nat"}], "labels": port}),
             "publishing a port",
         ),
+        (
+            json!({"networks": [{"network": "nat", "mac": "02:67:0a:56:00:63"}]}),
+            "MAC address of a node",
+        ),
         (json!({"tuning": {"pinned": true}}), "pinning"),
         (json!({"tuning": {"cpu_weight": 200}}), "CPU weight"),
         (json!({"labels": {"a": "b"}}), "affinity rule"),

@@ -125,6 +125,7 @@ impl Fake {
             name: "lan".into(),
             bridge: "br0".into(),
             subnet: None,
+            vlan: None,
         };
         apply(&mut state, Command::Resource(network), None).unwrap();
         for (number, name) in (0..).zip(names) {

@@ -65,6 +65,7 @@ pub(in super::super) fn network(state: &State, network: &Network) -> api::Networ
         bridge: network.bridge.clone(),
         subnet: (network.bridge == godwit_network::BRIDGE)
             .then(|| godwit_network::Range::of([network]).to_string()),
+        vlan: network.vlan,
         nodes: nodes(state, |node| node.networks.contains(&network.id)),
     }
 }

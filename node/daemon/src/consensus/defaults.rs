@@ -30,6 +30,7 @@ pub(crate) fn missing(state: &State, range: Range) -> Result<Vec<Command>, Coded
             name: NAME.into(),
             bridge: BRIDGE.into(),
             subnet: range.to_stored(),
+            vlan: None,
         });
     }
     Ok(commands.into_iter().map(Command::Resource).collect())

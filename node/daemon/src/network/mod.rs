@@ -4,3 +4,4 @@ pub(crate) mod mesh;
 pub(crate) mod migration_address;
 pub(crate) mod nat;
 pub(crate) mod nat_activation;
+pub(crate) mod policies;

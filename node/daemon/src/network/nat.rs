@@ -15,13 +15,14 @@ use godwit_network::{
     BRIDGE, Config, FirewallWatch, Lease, Leases, NatNetwork, NetworkError, Publish, Range,
     Servers, address,
 };
-use godwit_proto::cluster::{Guest, Network, Owner};
+use godwit_proto::cluster::{Guest, Network, Owner, project_name};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{ClusterId, NodeId};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use crate::network::nat_activation::NatActivation;
+use crate::network::policies::{has_projects, project_of};
 use crate::vms::processes::net;
 
 /// How often to look whether the node needs the network.
@@ -366,12 +367,32 @@ impl Leases for GuestLeases {
         })
     }
 
-    fn resolve(&self, name: &str) -> Vec<IpAddr> {
+    fn resolve(&self, name: &str, asker: IpAddr) -> Vec<IpAddr> {
         self.0.with_state(|state| {
-            let guest = state.guest_named(name);
+            let guest = state
+                .guest_named(name)
+                .filter(|guest| project_at(state, asker) == Some(project_of(guest)));
             let cards = guest.map(|guest| addresses(state, guest));
             let cards = cards.unwrap_or_default().into_iter();
             cards.map(|(_, address)| address.into()).collect()
         })
     }
+}
+
+/// The project whose names the sender with this address may resolve.
+fn project_at(state: &State, sender: IpAddr) -> Option<&str> {
+    if matches!(sender, IpAddr::V6(address) if address.is_unicast_link_local()) {
+        // Any VM can have such an address.
+        return (!has_projects(state)).then_some(project_name::DEFAULT);
+    }
+    let owner = Range::of(state.networks()).owner(sender);
+    let mut projects = state
+        .guests()
+        .filter(|guest| project_of(guest) != project_name::DEFAULT);
+    let found = projects.find(|guest| {
+        addresses(state, guest)
+            .iter()
+            .any(|(_, address)| Some(*address) == owner)
+    });
+    Some(found.map_or(project_name::DEFAULT, project_of))
 }

@@ -159,6 +159,7 @@ mod tests {
             mac: [0x52, 0, 0, 0, 0, 2],
             filter: Default::default(),
             subnet: None,
+            vlan: None,
         }]
     }
 

@@ -202,6 +202,11 @@ impl AgentLoop {
         )
     }
 
+    /// The latest desired state that the agent has accepted.
+    pub(crate) fn desired_state(&self) -> Option<godwit_proto::cluster::DesiredState> {
+        self.agent().desired().cloned()
+    }
+
     /// Sends each guest process the time until which it may run its guest.
     fn prove(&self) {
         let agent = self.agent();

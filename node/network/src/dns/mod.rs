@@ -103,7 +103,7 @@ impl Resolver {
             let (resolver, socket) = (Arc::clone(&self), Arc::clone(&socket));
             let query = buffer[..length].to_vec();
             tokio::spawn(async move {
-                if let Some(answer) = resolver.answer(&query, Transport::Udp).await
+                if let Some(answer) = resolver.answer(&query, guest.ip(), Transport::Udp).await
                     && let Err(error) = socket.send_to(&answer, guest).await
                 {
                     tracing::debug!(%error, "cannot send a DNS answer to a guest");
@@ -129,19 +129,19 @@ impl Resolver {
             let resolver = Arc::clone(&self);
             tokio::spawn(async move {
                 // However the connection ends, the guest can begin another.
-                let _ = timeout(CONNECTION, resolver.converse(stream)).await;
+                let _ = timeout(CONNECTION, resolver.converse(stream, guest.ip())).await;
                 drop(permit);
             });
         }
     }
 
     /// Answers the queries of a connection, one after the other.
-    async fn converse(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn converse(&self, mut stream: TcpStream, asker: IpAddr) -> io::Result<()> {
         loop {
             let length = timeout(SILENCE, stream.read_u16()).await??;
             let mut query = vec![0; length.into()];
             timeout(SILENCE, stream.read_exact(&mut query)).await??;
-            let Some(answer) = self.answer(&query, Transport::Tcp).await else {
+            let Some(answer) = self.answer(&query, asker, Transport::Tcp).await else {
                 return Ok(());
             };
             let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
@@ -160,11 +160,11 @@ impl Resolver {
     }
 
     /// The answer to a query; `None` if it is none.
-    async fn answer(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn answer(&self, query: &[u8], asker: IpAddr, transport: Transport) -> Option<Vec<u8>> {
         let question = Question::parse(query)?;
         if let Some(guest) = question.guest() {
             let addresses = match guest.stored_name() {
-                Some(name) => self.leases.resolve(&name),
+                Some(name) => self.leases.resolve(&name, asker),
                 None => Vec::new(),
             };
             if !addresses.is_empty() || guest.name.is_empty() {

@@ -1,5 +1,15 @@
 //! Compiles a condition on a frame's bytes to classic BPF (`linux/filter.h`) for a direct-action tc filter.
 
+use std::collections::HashMap;
+
+use super::numbers::Numbers;
+
+const LOAD_CONSTANT: u16 = 0x00;
+const LOAD_SCRATCH: u16 = 0x60;
+const STORE_SCRATCH: u16 = 0x02;
+const A_TO_X: u16 = 0x07;
+const X_TO_A: u16 = 0x87;
+const SHIFT_LEFT_BY_X: u16 = 0x6c;
 const LOAD_LENGTH: u16 = 0x80;
 const LOAD_WORD: u16 = 0x20;
 const LOAD_HALF: u16 = 0x28;
@@ -8,16 +18,25 @@ const AND: u16 = 0x54;
 const JUMP: u16 = 0x05;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_AT_LEAST: u16 = 0x35;
+const JUMP_IF_ANY_BIT: u16 = 0x45;
 const RETURN: u16 = 0x06;
-/// `TC_ACT_UNSPEC`, which continues with any filter that the administrator adds, and `TC_ACT_SHOT`.
-const PASS: u32 = u32::MAX;
-const DROP: u32 = 2;
+/// `TC_ACT_UNSPEC`, which continues with the next filter, `TC_ACT_OK`, which skips the others, and `TC_ACT_SHOT`.
+pub(super) const CONTINUE: u32 = u32::MAX;
+pub(super) const ACCEPT: u32 = 0;
+pub(super) const DROP: u32 = 2;
+/// `BPF_MAXINSNS`.
+pub(super) const MAX_INSTRUCTIONS: usize = 4096;
+/// The scratch words for [`Field::Selected`] and for the search of a bitmap.
+const SELECTED: u32 = 0;
+const SEARCHED: u32 = 1;
+/// A set with more ranges is searched as a bitmap, whose size is bounded.
+const MAX_RANGES: usize = 256;
 
 /// `struct sock_filter`.
 pub(super) type Instruction = [u8; 8];
 
 /// A condition, evaluated from left to right. A frame that is too short for an evaluated field is dropped.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Condition {
     /// The frame has these bytes at this offset.
     Bytes(u32, Vec<u8>),
@@ -26,14 +45,31 @@ pub(super) enum Condition {
     Not(Box<Self>),
     All(Vec<Self>),
     Any(Vec<Self>),
+    Among(Field, Numbers),
+    /// One of the cases holds, and so does the last condition with the field of the first such case selected.
+    Select(Vec<(Self, Field)>, Box<Self>),
+}
+
+/// A number of 16 bits.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Field {
+    /// At this offset, with this mask.
+    At(u32, u16),
+    /// That of the enclosing [`Condition::Select`].
+    Selected,
 }
 
 /// A program that passes the frames that meet `condition`, and drops all others.
 pub(super) fn compile(condition: &Condition) -> Vec<Instruction> {
+    compile_with(condition, CONTINUE, DROP)
+}
+
+/// A program with the verdict `yes` for the frames that meet `condition`, and `no` for the others.
+pub(super) fn compile_with(condition: &Condition, yes: u32, no: u32) -> Vec<Instruction> {
     let mut program = Program::default();
     program.drop = program.emit(RETURN, [0; 2], DROP);
-    let pass = program.emit(RETURN, [0; 2], PASS);
-    let start = program.condition(condition, pass, program.drop);
+    let [yes, no] = [yes, no].map(|verdict| program.emit(RETURN, [0; 2], verdict));
+    let start = program.condition(condition, yes, no);
     program.jump(start);
     program.reversed.into_iter().rev().collect()
 }
@@ -46,6 +82,8 @@ type Label = usize;
 struct Program {
     reversed: Vec<Instruction>,
     drop: Label,
+    /// The nearest unconditional jump to each distant target.
+    detours: HashMap<Label, Label>,
 }
 
 impl Program {
@@ -60,9 +98,42 @@ impl Program {
                 .rfold(no, |next, part| self.condition(part, yes, next)),
             Condition::Clear(offset, mask) => {
                 self.branch(JUMP_IF_EQUAL, 0, yes, no);
-                self.emit(AND, [0; 2], u32::from(*mask));
-                let load = self.emit(LOAD_HALF, [0; 2], *offset);
-                self.require_length(offset + 2, load)
+                self.load(Field::At(*offset, *mask))
+            }
+            Condition::Among(field, numbers) => {
+                let is_bitmap = numbers.ranges().len() > MAX_RANGES;
+                let steps = if is_bitmap {
+                    numbers.words()
+                } else {
+                    numbers.steps()
+                };
+                let root = self.search(&steps, yes, no);
+                self.continue_at(root);
+                if is_bitmap {
+                    // X = 1 << (A % 32), and A stays.
+                    let code = [
+                        (STORE_SCRATCH, SEARCHED),
+                        (AND, 31),
+                        (A_TO_X, 0),
+                        (LOAD_CONSTANT, 1),
+                        (SHIFT_LEFT_BY_X, 0),
+                        (A_TO_X, 0),
+                        (LOAD_SCRATCH, SEARCHED),
+                    ];
+                    for (code, value) in code.into_iter().rev() {
+                        self.emit(code, [0; 2], value);
+                    }
+                }
+                self.load(*field)
+            }
+            Condition::Select(cases, inner) => {
+                let inner = self.condition(inner, yes, no);
+                cases.iter().rfold(no, |next, (case, field)| {
+                    self.continue_at(inner);
+                    self.emit(STORE_SCRATCH, [0; 2], SELECTED);
+                    let load = self.load(*field);
+                    self.condition(case, load, next)
+                })
             }
             Condition::Bytes(offset, bytes) => {
                 let (mut rest, mut next) = (bytes.as_slice(), yes);
@@ -83,6 +154,42 @@ impl Program {
         }
     }
 
+    /// A binary search for the step that contains A. Its word has a bit for each member.
+    fn search(&mut self, steps: &[(u32, u32)], yes: Label, no: Label) -> Label {
+        match steps {
+            [] | [(_, 0)] => no,
+            [(_, u32::MAX)] => yes,
+            [(_, word)] => {
+                self.branch(JUMP_IF_ANY_BIT, *word, yes, no);
+                self.emit(X_TO_A, [0; 2], 0)
+            }
+            _ => {
+                let (low, high) = steps.split_at(steps.len() / 2);
+                let [above, below] = [high, low].map(|half| self.search(half, yes, no));
+                self.branch(JUMP_IF_AT_LEAST, high[0].0, above, below);
+                self.reversed.len() - 1
+            }
+        }
+    }
+
+    /// Loads `field` into A, and continues with the instruction that was emitted last.
+    fn load(&mut self, field: Field) -> Label {
+        let Field::At(offset, mask) = field else {
+            return self.emit(LOAD_SCRATCH, [0; 2], SELECTED);
+        };
+        if mask != u16::MAX {
+            self.emit(AND, [0; 2], mask.into());
+        }
+        let load = self.emit(LOAD_HALF, [0; 2], offset);
+        self.require_length(offset + 2, load)
+    }
+
+    fn continue_at(&mut self, target: Label) {
+        if self.distance(target) > 0 {
+            self.jump(target);
+        }
+    }
+
     /// A load beyond the frame would end the program with 0, which tc takes as "accept".
     fn require_length(&mut self, length: u32, next: Label) -> Label {
         self.branch(JUMP_IF_AT_LEAST, length, next, self.drop);
@@ -91,9 +198,14 @@ impl Program {
 
     fn branch(&mut self, code: u16, value: u32, yes: Label, no: Label) {
         // A conditional jump has 8 bits for its distance, and the other target's detour can add one.
-        let near = [yes, no].map(|target| match self.distance(target) < u8::MAX.into() {
-            true => target,
-            false => self.jump(target),
+        let near = [yes, no].map(|target| {
+            let nearest = self.detours.get(&target).copied().unwrap_or(target);
+            if self.distance(nearest) < u8::MAX.into() {
+                return nearest;
+            }
+            let detour = self.jump(target);
+            self.detours.insert(target, detour);
+            detour
         });
         self.emit(code, near.map(|target| self.distance(target) as u8), value);
     }
@@ -111,5 +223,41 @@ impl Program {
         let ([low, high], [a, b, c, d]) = (code.to_ne_bytes(), value.to_ne_bytes());
         self.reversed.push([low, high, yes, no, a, b, c, d]);
         self.reversed.len() - 1
+    }
+}
+
+/// Runs a program as the kernel would, and returns its verdict.
+#[cfg(test)]
+pub(super) fn run(program: &[Instruction], frame: &[u8]) -> u32 {
+    let (mut a, mut x, mut scratch, mut next) = (0_u32, 0, [None; 2], 0);
+    loop {
+        let [low, high, yes, no, value @ ..] = program[next];
+        let k = u32::from_ne_bytes(value);
+        let load = |width| {
+            frame[k as usize..][..width]
+                .iter()
+                .fold(0, |sum, byte| sum << 8 | u32::from(*byte))
+        };
+        let skip = |holds| usize::from(if holds { yes } else { no });
+        next += 1;
+        match u16::from_ne_bytes([low, high]) {
+            LOAD_CONSTANT => a = k,
+            LOAD_SCRATCH => a = scratch[k as usize].unwrap(),
+            STORE_SCRATCH => scratch[k as usize] = Some(a),
+            A_TO_X => x = a,
+            X_TO_A => a = x,
+            SHIFT_LEFT_BY_X => a <<= x,
+            LOAD_LENGTH => a = frame.len() as u32,
+            LOAD_WORD => a = load(4),
+            LOAD_HALF => a = load(2),
+            LOAD_BYTE => a = load(1),
+            AND => a &= k,
+            JUMP => next += k as usize,
+            JUMP_IF_EQUAL => next += skip(a == k),
+            JUMP_IF_AT_LEAST => next += skip(a >= k),
+            JUMP_IF_ANY_BIT => next += skip(a & k != 0),
+            RETURN => return k,
+            code => panic!("unknown instruction {code:#x}"),
+        }
     }
 }

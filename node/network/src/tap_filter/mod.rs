@@ -1,16 +1,27 @@
-//! Filters on a VM's tap: anti-spoofing, and isolation from the host.
+//! Filters on a VM's tap: anti-spoofing, isolation from the host and from other projects, security groups and VLANs
+//! (`docs/spec/firewall.md`).
 //!
-//! Both are properties of the tap, set before the VM gets it and removed with it. No list of VMs has to be kept current,
-//! and anti-spoofing survives a firewall reload even while no daemon runs.
+//! All are properties of the tap, set before the VM gets it and removed with it. None tracks connections, so a VM that
+//! moves keeps them.
 
 mod bpf;
+mod groups;
 mod netlink;
+mod numbers;
+mod policy;
+mod projects;
 mod rules;
+#[cfg(test)]
+mod tests;
+mod vlan;
 
 use std::io;
 use std::net::Ipv4Addr;
 
-use netlink::Link;
+pub use groups::{Rules, Source};
+use netlink::{Link, Stage};
+pub use policy::{Isolation, Policy};
+pub use projects::Subnet;
 
 /// The interface group of the taps that the NAT network's firewall isolates from the host.
 pub(crate) const ISOLATED_GROUP: u32 = 0x6777;
@@ -21,10 +32,24 @@ pub(crate) const ISOLATED_GROUP: u32 = 0x6777;
 /// DHCP server or an IPv6 router.
 ///
 /// # Errors
-/// The tap is missing or already has a filter, the kernel lacks `sch_ingress` or `cls_bpf`, or this process lacks
+/// The tap is missing, the kernel lacks `sch_ingress` or `cls_bpf`, or this process lacks
 /// `CAP_NET_ADMIN`.
 pub fn prevent_spoofing(tap: &str, mac: [u8; 6], addresses: &[Ipv4Addr]) -> io::Result<()> {
-    Link::open(tap)?.filter_ingress(&bpf::compile(&rules::allowed(mac, addresses)))
+    let link = Link::open(tap)?;
+    link.add_qdisc()?;
+    link.set(
+        Stage::ANTI_SPOOFING,
+        &[bpf::compile(&rules::allowed(mac, addresses))],
+    )
+}
+
+/// Removes the anti-spoofing filter of an earlier build, which leaves no room for a [`Policy`]. Returns whether there was
+/// one; the caller must then call [`prevent_spoofing`].
+///
+/// # Errors
+/// The tap is missing, or this process lacks `CAP_NET_ADMIN`.
+pub fn remove_old_filter(tap: &str) -> io::Result<bool> {
+    Link::open(tap)?.delete_ingress_qdisc()
 }
 
 /// Deletes `tap`, if it exists, although a process may have it open.

@@ -1,37 +1,60 @@
-//! The three rtnetlink(7) requests for a tap's filters. Running `tc` instead would slow down every VM start, and make
+//! The rtnetlink(7) requests for a tap's filters. Running `tc` instead would slow down every VM start, and make
 //! bridged networks depend on iproute2.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
+use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
 };
 
-use super::bpf::Instruction;
+use super::bpf::{self, Condition, Instruction};
 
 // `linux/netlink.h`, `linux/rtnetlink.h`, `linux/if_link.h`, `linux/pkt_sched.h` and `linux/pkt_cls.h`.
 const HEADER_BYTES: usize = 16;
 const REQUEST_WITH_ACK: u16 = 0x1 | 0x4;
-const CREATE_EXCLUSIVELY: u16 = 0x400 | 0x200;
-const CREATE_OR_REPLACE: u16 = 0x400 | 0x100;
-/// A fixed handle, so that a new program replaces the old one at once.
-const FILTER_HANDLE: u32 = 1;
+const REPLACE: u16 = 0x100;
+const EXCLUSIVE: u16 = 0x200;
+const CREATE: u16 = 0x400;
 const RTM_DELLINK: u16 = 17;
 const RTM_SETLINK: u16 = 19;
 const RTM_NEWQDISC: u16 = 36;
+const RTM_DELQDISC: u16 = 37;
 const RTM_NEWTFILTER: u16 = 44;
+const RTM_DELTFILTER: u16 = 45;
 const IFLA_GROUP: u16 = 27;
 const TCA_KIND: u16 = 1;
 const TCA_OPTIONS: u16 = 2;
 const TCA_BPF_OPS_LEN: u16 = 4;
 const TCA_BPF_OPS: u16 = 5;
+const TCA_BPF_FD: u16 = 6;
 const TCA_BPF_FLAGS: u16 = 8;
 const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const TC_H_INGRESS: u32 = 0xffff_fff1;
 const INGRESS_HANDLE: u32 = 0xffff_0000;
 const ETH_P_ALL: u16 = 3;
+
+/// A hook and a priority, which has any number of programs. Lower priorities run first.
+///
+/// No priority is used in both hooks, because an `ingress` qdisc takes every request as one for its only hook.
+#[derive(Clone, Copy)]
+pub(super) struct Stage(u32, u16);
+
+impl Stage {
+    const FROM_VM: u32 = 0xffff_fff2;
+    const TO_VM: u32 = 0xffff_fff3;
+
+    pub(super) const ANTI_SPOOFING: Self = Self(Self::FROM_VM, 1);
+    pub(super) const DESTINATIONS: Self = Self(Self::FROM_VM, 2);
+    pub(super) const TAG: Self = Self(Self::FROM_VM, 3);
+    pub(super) const UNTAG: Self = Self(Self::TO_VM, 11);
+    pub(super) const SOURCES: Self = Self(Self::TO_VM, 12);
+    pub(super) const REPLIES: Self = Self(Self::TO_VM, 13);
+    pub(super) const RULES: Self = Self(Self::TO_VM, 14);
+    pub(super) const DENY: Self = Self(Self::TO_VM, 15);
+}
 
 /// A network interface in this thread's namespace.
 pub(super) struct Link {
@@ -60,32 +83,72 @@ impl Link {
         self.request(RTM_SETLINK, 0, &[0, self.index, 0, 0], &[group])
     }
 
-    pub(super) fn filter_ingress(&self, program: &[Instruction]) -> io::Result<()> {
-        let qdisc = [0, self.index, INGRESS_HANDLE, TC_H_INGRESS, 0];
-        let kind = attribute(TCA_KIND, b"ingress\0");
-        match self.request(RTM_NEWQDISC, CREATE_EXCLUSIVELY, &qdisc, &[kind]) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => created?,
+    /// Adds the qdisc that holds filters, unless the link has one.
+    pub(super) fn add_qdisc(&self) -> io::Result<()> {
+        match self.qdisc(RTM_NEWQDISC, CREATE | EXCLUSIVE, b"clsact\0") {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            created => created,
         }
+    }
 
-        let priority_and_protocol = 1 << 16 | u32::from(ETH_P_ALL.to_be());
-        let filter = [
-            0,
-            self.index,
-            FILTER_HANDLE,
-            INGRESS_HANDLE,
-            priority_and_protocol,
-        ];
-        let options = [
-            attribute(TCA_BPF_OPS_LEN, &(program.len() as u16).to_ne_bytes()),
-            attribute(TCA_BPF_OPS, program.as_flattened()),
-            attribute(TCA_BPF_FLAGS, &TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes()),
-        ];
-        let attributes = [
-            attribute(TCA_KIND, b"bpf\0"),
-            attribute(TCA_OPTIONS, &options.concat()),
-        ];
-        self.request(RTM_NEWTFILTER, CREATE_OR_REPLACE, &filter, &attributes)
+    /// Deletes an `ingress` qdisc with its filters, and returns whether there was one.
+    pub(super) fn delete_ingress_qdisc(&self) -> io::Result<bool> {
+        found(self.qdisc(RTM_DELQDISC, 0, b"ingress\0"))
+    }
+
+    fn qdisc(&self, request: u16, flags: u16, kind: &[u8]) -> io::Result<()> {
+        let qdisc = [0, self.index, INGRESS_HANDLE, TC_H_INGRESS, 0];
+        self.request(request, flags, &qdisc, &[attribute(TCA_KIND, kind)])
+    }
+
+    /// Makes `programs` those of `stage`. Each replaces its predecessor atomically, beginning with the last.
+    pub(super) fn set(&self, stage: Stage, programs: &[Vec<Instruction>]) -> io::Result<()> {
+        if programs.is_empty() {
+            return found(self.filter(RTM_DELTFILTER, 0, stage, 0, &[])).map(drop);
+        }
+        for (index, program) in programs.iter().enumerate().rev() {
+            self.put(stage, index as u32 + 1, CREATE | REPLACE, &classic(program))?;
+        }
+        // Disable the surplus programs to count them, then delete them from the end, so that a crash leaves no gap.
+        let idle = classic(&bpf::compile(&Condition::All(Vec::new())));
+        let first = programs.len() as u32 + 1;
+        let mut end = first;
+        while found(self.put(stage, end, REPLACE, &idle))? {
+            end += 1;
+        }
+        (first..end)
+            .rev()
+            .try_for_each(|handle| self.filter(RTM_DELTFILTER, 0, stage, handle, &[]))
+    }
+
+    /// Makes a loaded eBPF program the only one of `stage`.
+    pub(super) fn set_loaded(&self, stage: Stage, program: &OwnedFd) -> io::Result<()> {
+        let program = attribute(TCA_BPF_FD, &program.as_raw_fd().to_ne_bytes());
+        self.put(stage, 1, CREATE | REPLACE, &program)
+    }
+
+    fn put(&self, stage: Stage, handle: u32, flags: u16, program: &[u8]) -> io::Result<()> {
+        let direct = attribute(TCA_BPF_FLAGS, &TCA_BPF_FLAG_ACT_DIRECT.to_ne_bytes());
+        let options = attribute(TCA_OPTIONS, &[program, &direct].concat());
+        self.filter(RTM_NEWTFILTER, flags, stage, handle, &options)
+    }
+
+    fn filter(
+        &self,
+        request: u16,
+        flags: u16,
+        Stage(hook, priority): Stage,
+        handle: u32,
+        options: &[u8],
+    ) -> io::Result<()> {
+        let priority_and_protocol = u32::from(priority) << 16 | u32::from(ETH_P_ALL.to_be());
+        let filter = [0, self.index, handle, hook, priority_and_protocol];
+        self.request(
+            request,
+            flags,
+            &filter,
+            &[attribute(TCA_KIND, b"bpf\0"), options.into()],
+        )
     }
 
     /// `fields` is a `struct ifinfomsg` or a `struct tcmsg`.
@@ -113,6 +176,27 @@ impl Link {
             code => Err(io::Error::from_raw_os_error(-code)),
         }
     }
+}
+
+/// Whether the object of a request exists. The kernel says `EINVAL` if the qdisc is missing or of another kind, and
+/// `EOPNOTSUPP` if it has no filters at all.
+fn found(result: io::Result<()>) -> io::Result<bool> {
+    match result {
+        Err(error)
+            if matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::NOENT | Errno::INVAL | Errno::OPNOTSUPP)
+            ) =>
+        {
+            Ok(false)
+        }
+        other => other.map(|()| true),
+    }
+}
+
+fn classic(program: &[Instruction]) -> Vec<u8> {
+    let length = attribute(TCA_BPF_OPS_LEN, &(program.len() as u16).to_ne_bytes());
+    [length, attribute(TCA_BPF_OPS, program.as_flattened())].concat()
 }
 
 fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {

@@ -14,12 +14,11 @@ use crate::addresses::{self, link_local, prefix6};
 use crate::nat::HOST;
 
 /// The offset of the header that follows the Ethernet header.
-const L3: u32 = 14;
+pub(super) const L3: u32 = 14;
 /// The VMM announces a NIC with RARP after a migration.
-const RARP: EtherType = EtherType(0x8035);
+pub(super) const RARP: EtherType = EtherType(0x8035);
 
 pub(super) fn allowed(mac: [u8; 6], own: &[Ipv4Addr]) -> Condition {
-    let is = |kind: EtherType| at(12, kind.0.to_be_bytes());
     // RFC 826: the lengths of the addresses, then the sender's.
     let own_arp = All(vec![at(L3 + 4, [6, 4]), at(L3 + 8, mac)]);
     let content = match own {
@@ -101,14 +100,18 @@ fn own_ipv6(offset: u32, mac: [u8; 6], own: &[Ipv4Addr]) -> Condition {
     ])
 }
 
-fn at(offset: u32, bytes: impl Into<Vec<u8>>) -> Condition {
+pub(super) fn is(kind: EtherType) -> Condition {
+    at(12, kind.0.to_be_bytes())
+}
+
+pub(super) fn at(offset: u32, bytes: impl Into<Vec<u8>>) -> Condition {
     Condition::Bytes(offset, bytes.into())
 }
 
-fn not(condition: Condition) -> Condition {
+pub(super) fn not(condition: Condition) -> Condition {
     Condition::Not(Box::new(condition))
 }
 
-fn implies(premise: Condition, conclusion: Condition) -> Condition {
+pub(super) fn implies(premise: Condition, conclusion: Condition) -> Condition {
     Any(vec![not(premise), conclusion])
 }

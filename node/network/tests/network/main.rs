@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)] // clippy does not recognise helpers of tests as tests
 
 mod bridge;
+mod firewall;
 mod guests;
 mod isolation;
 mod world;

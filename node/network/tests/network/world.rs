@@ -19,6 +19,8 @@ pub(crate) const GUEST: u16 = 5;
 /// The addresses of the host with guests and of the server outside.
 pub(crate) const HOST: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 10);
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 2);
+/// A guest that may not know the names of others.
+pub(crate) const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 86, 0, 7);
 
 pub(crate) use godwit_testkit::say_skipped;
 
@@ -80,6 +82,29 @@ impl Namespace {
             output.stderr
         };
         (is_good, String::from_utf8(text).unwrap())
+    }
+}
+
+impl Namespace {
+    /// A guest with the addresses of `number` on the default subnet, behind the port `tapNUMBER` of a bridge here.
+    pub(crate) fn attach(&self, bridge: &str, number: u16) -> Self {
+        let guest = Self::new("attached");
+        self.sh(&format!(
+            "ip link add tap{number} mtu 1450 type veth peer name eth0 mtu 1450 address {} netns {}
+             ip link set tap{number} master {bridge} up",
+            mac(number).map(|byte| format!("{byte:02x}")).join(":"),
+            guest.name
+        ));
+        let address = address(Range::DEFAULT, mac(number)).unwrap();
+        guest.sh(&format!(
+            "echo 0 > /proc/sys/net/ipv6/conf/eth0/accept_dad
+             ip address add {address}/16 dev eth0
+             ip address add {}9/48 dev eth0 nodad
+             ip link set eth0 up
+             ip route add default via 10.86.0.1",
+            godwit_network::prefix6(address)
+        ));
+        guest
     }
 }
 
@@ -239,8 +264,8 @@ impl Leases for Known {
         })
     }
 
-    fn resolve(&self, name: &str) -> Vec<IpAddr> {
-        let mac = self.0.get(name).copied();
+    fn resolve(&self, name: &str, asker: IpAddr) -> Vec<IpAddr> {
+        let mac = self.0.get(name).copied().filter(|_| asker != STRANGER);
         let address = mac.and_then(|mac| address(Range::DEFAULT, mac));
         address.map(IpAddr::V4).into_iter().collect()
     }

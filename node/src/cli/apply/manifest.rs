@@ -65,6 +65,7 @@ pub(super) struct NetworkSpec {
     pub(super) bridge: Option<String>,
     pub(super) nat: Option<bool>,
     pub(super) subnet: Option<String>,
+    pub(super) vlan: Option<u16>,
 }
 
 #[derive(Deserialize)]

@@ -165,6 +165,7 @@ fn network<'a>(
         change.keep("nat", &spec.nat, &(existing.bridge == BRIDGE))?;
         change.keep("bridge", &spec.bridge, &existing.bridge)?;
         change.keep("subnet", &spec.subnet, &existing.subnet)?;
+        change.keep("vlan", &spec.vlan, &existing.vlan)?;
         return Ok(change);
     }
     let bridge = match (spec.bridge.as_deref(), spec.nat) {
@@ -184,10 +185,14 @@ fn network<'a>(
         }
         _ => {}
     }
+    if spec.vlan.is_some() && bridge == BRIDGE {
+        return Err(object.error("vlan", "only a bridged network has a VLAN", "remove it"));
+    }
     let request = CreateNetwork {
         name: object.name.clone(),
         bridge: bridge.into(),
         subnet: spec.subnet.clone(),
+        vlan: spec.vlan,
     };
     Ok(Change::creation(object, Step::CreateNetwork(request)))
 }

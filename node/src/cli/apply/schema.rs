@@ -80,6 +80,7 @@ pub(super) const NETWORK: Record = Record {
         ("bridge", Text),
         ("nat", Flag),
         ("subnet", Text),
+        ("vlan", Number(1, 4094)),
     ],
     ignored: &["nodes"],
 };

@@ -14,6 +14,7 @@ mod drains;
 mod everyday;
 mod failing;
 mod feature_level;
+mod firewall;
 mod firmware;
 mod first_boot;
 mod full_disks;

@@ -140,7 +140,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         cluster.until("only the current tap is left", |_| {
             (shell("ip -o link").matches(": gw").count() == 1).then_some(())
         });
-        assert_eq!(shell("tc qdisc").contains("ingress"), anti_spoofing);
+        assert_eq!(shell("tc qdisc").contains("clsact"), anti_spoofing);
         assert_eq!(shell("ip -o link").contains("group 26487"), isolation);
     };
     has_filters(true, true);

@@ -147,6 +147,7 @@ fn guest(number: u8, role: Role, cpu: MachineCpu) -> DesiredGuest {
                 mac: [0x52, 0x54, 0, 1, 2, 3],
                 filter: Default::default(),
                 subnet: None,
+                vlan: None,
             }],
             rng: true,
             firmware: None,

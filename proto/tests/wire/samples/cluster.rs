@@ -411,6 +411,7 @@ fn objects() -> Vec<Sample> {
                 meta: meta("lan"),
                 bridge: "br0".into(),
                 subnet: None,
+                vlan: None,
             },
         ),
         record(

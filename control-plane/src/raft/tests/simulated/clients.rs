@@ -91,6 +91,7 @@ fn command(place: usize, call: Call) -> Command {
             name: "place".into(),
             bridge: format!("br{value}"),
             subnet: None,
+            vlan: None,
         }),
         Call::Delete => Command::Resource(ResourceCommand::DeleteNetwork { id: network() }),
         Call::Put(value) => set(value, None),

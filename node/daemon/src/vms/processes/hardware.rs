@@ -15,6 +15,7 @@ use godwit_vmm::guest::open_disk_file;
 
 use super::control_group::Limits;
 use super::controls::Subject;
+use super::firewall::TapOwner;
 use super::{Guests, net, spec};
 use crate::storage::volumes::Volumes;
 
@@ -167,10 +168,15 @@ impl Guests {
             return plug(device, &[file]);
         }
         let _nat = self.nat_activation.wait_for(&machine.nets)?;
+        let owner = TapOwner {
+            firewall: &self.firewall,
+            guest: guest.id,
+            name: &guest.name,
+        };
         nics(subject)
             .filter(|(spec, _)| spec.id == id)
             .try_for_each(|(spec, net)| {
-                let queues = net::make_queues(&spec, net, &machine.nets)?;
+                let queues = net::make_queues(&spec, net, &machine.nets, owner)?;
                 let mtu = net::mtus(&machine.nets)[id];
                 plug(NewDevice::Nic { spec, mtu }, &queues)
             })

@@ -102,7 +102,7 @@ impl GuestSupervisor {
         if incoming.is_some_and(|incoming| incoming.is_paused) {
             client.control(Control::Hold(true)).map_err(refused)?;
         }
-        net::plug(&mut client, &spec.nets, &launch.machine.nets)?;
+        net::plug(&mut client, &spec.nets, launch, &self.firewall)?;
         if let Some(source_dir) = source_dir {
             in_place::share_memory(source_dir, &mut client)?;
         }

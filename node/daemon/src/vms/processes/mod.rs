@@ -5,6 +5,7 @@ mod adopt;
 mod control_group;
 pub(crate) mod controls;
 mod end;
+pub(crate) mod firewall;
 mod force_off;
 mod forecast;
 mod hardware;
@@ -73,6 +74,7 @@ pub(crate) struct Guests {
     pub(crate) address: IpAddr,
     storage: Arc<Storage>,
     nat_activation: Arc<NatActivation>,
+    firewall: Arc<firewall::Firewall>,
     processes: Mutex<BTreeMap<ProcessKey, Process>>,
     waiting: ForecastTargets,
     readings: Arc<Readings>,
@@ -130,6 +132,7 @@ impl Guests {
             address,
             storage,
             nat_activation,
+            firewall: Arc::default(),
             processes: Mutex::default(),
             waiting: ForecastTargets::new(data.forecasts()),
             readings: Arc::default(),
@@ -273,6 +276,7 @@ impl Guests {
             node: self.node,
             storage: self.storage.clone(),
             nat_activation: self.nat_activation.clone(),
+            firewall: self.firewall.clone(),
             groups: self.groups.clone(),
             readings: self.readings.clone(),
             changes: self.change_records(),

@@ -1,14 +1,16 @@
 //! The network cards of this node's guests. Each has a tap on the bridge of its network.
 //!
 //! The daemon creates the taps, because it has the privilege, and passes their queues to the guest's process before the
-//! guest starts. It keeps no list of taps and never removes one: a tap disappears with its process, even if that is
+//! guest starts. It never removes a tap: a tap disappears with its process, even if that is
 //! killed while no daemon runs. A bridge that is created again gets its taps back. Each epoch of a guest has its own
 //! taps, so that the source and the target of a migration can be on one host.
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::Read;
 
 use data_encoding::BASE32_NOPAD;
+use godwit_control_plane::agent::Launch;
 use godwit_network::{BRIDGE, Range, tap_filter};
 use godwit_proto::cluster::{GuestMachine, MachineNet};
 use godwit_proto::codes::{CodedError, ErrorCode};
@@ -18,7 +20,9 @@ use godwit_proto::process::NetOverride;
 use godwit_vmm::devices::virtio::net::{ETHERNET_MTU, NetConfig, make_tap, mtu_of};
 use godwit_vmm::guest::TapQueues;
 use ring::digest::{SHA256, digest};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::firewall::{Firewall, TapOwner};
 use godwit_guest::guest_process::client::Client;
 
 pub(crate) use godwit_vmm::devices::virtio::net::{has_bridge, may_make_taps, replug_tap};
@@ -27,6 +31,8 @@ pub(crate) use godwit_vmm::devices::virtio::net::{has_bridge, may_make_taps, rep
 const PREFIX: &str = "gw";
 /// Bytes of a hash that are 13 letters in base 32: with the prefix, the longest name of an interface.
 const HASH_BYTES: usize = 8;
+/// More frames than the queue of a tap holds.
+const QUEUE_FRAMES: usize = 1024;
 
 /// The specification of a guest's cards in this epoch, for its process.
 pub(super) fn specs(guest: GuestId, epoch: Epoch, machine: &GuestMachine) -> Vec<NetSpec> {
@@ -72,7 +78,7 @@ pub(super) fn overrides(specs: &[NetSpec]) -> Vec<NetOverride> {
     changes.collect()
 }
 
-/// Creates the taps of `specs`, each on the bridge of its card in `nets`, and passes them to the guest's process before
+/// Creates the taps of `specs`, each on the bridge of its card in `launch`, and passes them to the guest's process before
 /// the guest starts.
 ///
 /// # Errors
@@ -81,10 +87,16 @@ pub(super) fn overrides(specs: &[NetSpec]) -> Vec<NetOverride> {
 pub(super) fn plug(
     client: &mut Client,
     specs: &[NetSpec],
-    nets: &[MachineNet],
+    launch: &Launch,
+    firewall: &Firewall,
 ) -> Result<(), CodedError> {
+    let owner = TapOwner {
+        firewall,
+        guest: launch.guest,
+        name: &launch.name,
+    };
     // Hand over an empty list as well: then the process opens no tap, whatever the offer of a migration says.
-    let taps = make_taps(specs, nets)?;
+    let taps = make_taps(specs, &launch.machine.nets, owner)?;
     client.hand_taps(&taps).map_err(|error| error.coded())
 }
 
@@ -121,11 +133,15 @@ pub(crate) fn port_failed(error: &dyn std::error::Error) -> CodedError {
 }
 
 /// Creates the taps, and returns their queues by card.
-fn make_taps(specs: &[NetSpec], nets: &[MachineNet]) -> Result<TapQueues, CodedError> {
+fn make_taps(
+    specs: &[NetSpec],
+    nets: &[MachineNet],
+    owner: TapOwner<'_>,
+) -> Result<TapQueues, CodedError> {
     let taps = specs
         .iter()
         .zip(nets)
-        .map(|(spec, net)| Ok((spec.id.clone(), make_queues(spec, net, nets)?)));
+        .map(|(spec, net)| Ok((spec.id.clone(), make_queues(spec, net, nets, owner)?)));
     taps.collect()
 }
 
@@ -134,6 +150,7 @@ pub(super) fn make_queues(
     spec: &NetSpec,
     net: &MachineNet,
     all: &[MachineNet],
+    owner: TapOwner<'_>,
 ) -> Result<Vec<File>, CodedError> {
     let config = NetConfig {
         id: spec.id.clone(),
@@ -148,7 +165,27 @@ pub(super) fn make_queues(
         CodedError::new(ErrorCode::Tap, format!("NIC {}: {error}", spec.id))
     })?;
     filter(&spec.tap, net, all)?;
+    if owner.restrict(&spec.tap, net)? {
+        queues.iter().for_each(discard_frames);
+    }
     Ok(queues)
+}
+
+/// Discards what the bridge has flooded to a tap before it had its filters.
+fn discard_frames(mut queue: &File) {
+    for _ in 0..QUEUE_FRAMES {
+        let ready = poll(
+            &mut [PollFd::new(queue, PollFlags::IN)],
+            Some(&Timespec {
+                tv_sec: 0,
+                tv_nsec: 0,
+            }),
+        );
+        // A short read consumes the whole frame.
+        if ready != Ok(1) || !matches!(queue.read(&mut [0; 64]), Ok(1..)) {
+            return;
+        }
+    }
 }
 
 /// Applies a NIC's restrictions to its tap, in place of earlier ones.
@@ -204,6 +241,7 @@ mod tests {
             mac: [0x52, 0, 0, 0, 0, 1],
             filter: Default::default(),
             subnet: None,
+            vlan: None,
         }
     }
 
@@ -237,7 +275,12 @@ mod tests {
     fn a_bridge_that_is_missing_is_told_with_its_card_and_what_to_do() {
         let cards = [card("lan")];
         let specs = specs_of(GuestId::from_bytes([1; 16]), Epoch::new(1), &cards, false);
-        let error = make_taps(&specs, &cards).unwrap_err();
+        let owner = TapOwner {
+            firewall: &Firewall::default(),
+            guest: GuestId::from_bytes([1; 16]),
+            name: "web",
+        };
+        let error = make_taps(&specs, &cards, owner).unwrap_err();
         assert_eq!(error.code(), ErrorCode::Tap);
         let text = error.to_string();
         for part in ["NIC lan", "br-not-there", "ip link add"] {

@@ -275,6 +275,7 @@ mod tests {
                 mac: [0x52, 1, 2, 3, 4, 5],
                 filter: Default::default(),
                 subnet: None,
+                vlan: None,
             }],
             rng: true,
             firmware: None,

@@ -198,6 +198,7 @@ pub(super) struct GuestSupervisor {
     pub(super) node: NodeId,
     pub(super) storage: Arc<Storage>,
     pub(super) nat_activation: Arc<NatActivation>,
+    pub(super) firewall: Arc<super::firewall::Firewall>,
     pub(super) groups: Option<Arc<ControlGroups>>,
     pub(super) readings: Arc<Readings>,
     pub(super) changes: crate::jobs::changes::ChangeRecords,

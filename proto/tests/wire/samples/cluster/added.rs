@@ -117,6 +117,28 @@ pub(super) fn records() -> Vec<Sample> {
                 meta: meta("default"),
                 bridge: "godwit0".into(),
                 subnet: Some("172.29.0.0/16".into()),
+                vlan: None,
+            },
+        ),
+        record(
+            "network-with-vlan",
+            Network {
+                id: NETWORK,
+                meta: meta("lan"),
+                bridge: "br0".into(),
+                subnet: None,
+                vlan: Some(20),
+            },
+        ),
+        record("heartbeat-answer-with-vlan", answer_with_vlan()),
+        record(
+            "resource-command-create-network-with-vlan",
+            ResourceCommand::CreateNetwork {
+                id: NETWORK,
+                name: "lan".into(),
+                bridge: "br0".into(),
+                subnet: None,
+                vlan: Some(20),
             },
         ),
         record("heartbeat-answer-with-fields", heartbeat_answer()),
@@ -199,6 +221,12 @@ fn answer_with_nic_filter() -> HeartbeatAnswer {
     let nic = &mut answer.desired.as_mut().unwrap().guests[0].machine.nets[0];
     nic.filter.host_isolation = true;
     nic.subnet = Some("172.29.0.0/16".into());
+    answer
+}
+
+fn answer_with_vlan() -> HeartbeatAnswer {
+    let mut answer = heartbeat_answer();
+    answer.desired.as_mut().unwrap().guests[0].machine.nets[0].vlan = Some(20);
     answer
 }
 

@@ -271,6 +271,7 @@ fn resource_commands() -> impl Iterator<Item = (&'static str, ResourceCommand)> 
             name: "lan".into(),
             bridge: "br0".into(),
             subnet: None,
+            vlan: None,
         },
         ResourceCommand::DeleteNetwork { id: NETWORK },
         ResourceCommand::CreateRule {

@@ -1,0 +1,202 @@
+//! Keeps the filters of this node's taps current: project isolation, security groups and VLANs.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use godwit_control_plane::raft::Replica;
+use godwit_control_plane::state::{State, Watch};
+use godwit_network::tap_filter::{self, Policy};
+use godwit_proto::cluster::{DesiredState, MachineNet, ObjectRef};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, Revision};
+use rustix::io::Errno;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
+
+use super::{Guests, ProcessKey, net};
+use crate::network::policies::{Policies, has_projects};
+use crate::vms::agent::AgentLoop;
+
+/// The pause between two looks at a state that changes all the time.
+const PAUSE: Duration = Duration::from_millis(20);
+/// How often to retry if nothing changes.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The policies of this node's taps.
+#[derive(Default)]
+pub(super) struct Firewall {
+    replica: OnceLock<Replica>,
+    /// Locked from before the state is read until a policy is applied, so that none replaces a newer one.
+    taps: Mutex<Taps>,
+}
+
+#[derive(Default)]
+struct Taps {
+    /// `None` after a failure.
+    applied: HashMap<String, Option<Policy>>,
+    /// The revision that the replica must reach. After a restart, it is older than the filters that the taps have.
+    floor: Option<Revision>,
+    /// Whether the last refresh has covered every tap.
+    is_complete: bool,
+}
+
+/// The VM for which a tap is created.
+#[derive(Clone, Copy)]
+pub(super) struct TapOwner<'a> {
+    pub(super) firewall: &'a Firewall,
+    pub(super) guest: GuestId,
+    pub(super) name: &'a str,
+}
+
+impl TapOwner<'_> {
+    /// Applies the policy of `net` to its new tap, and returns whether that restricts anything.
+    pub(super) fn restrict(self, tap: &str, net: &MachineNet) -> Result<bool, CodedError> {
+        let mut taps = self.firewall.taps();
+        let policies = self.firewall.replica.get().map(|replica| {
+            replica
+                .with_state(|state| Policies::new(state, taps.trusts(state).then_some(self.guest)))
+        });
+        let policy = policies.unwrap_or_default().of(self.guest, self.name, net);
+        let is_restricted = policy != Policy::default();
+        taps.is_complete = false;
+        // A refresh may have found the tap already.
+        let old = taps
+            .applied
+            .insert(tap.into(), None)
+            .is_none()
+            .then(Policy::default);
+        policy.apply(tap, net.mac, old.as_ref()).map_err(|error| {
+            let text = format!("NIC {}: cannot apply its isolation, security groups or VLAN: {error}", net.id);
+            CodedError::new(ErrorCode::Tap, text).with_fix("load the kernel modules sch_ingress and cls_bpf on the node; a VLAN also needs the bpf system call")
+        })?;
+        taps.applied.insert(tap.into(), Some(policy));
+        Ok(is_restricted)
+    }
+}
+
+impl Firewall {
+    fn taps(&self) -> MutexGuard<'_, Taps> {
+        self.taps.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Taps {
+    fn trusts(&self, state: &State) -> bool {
+        self.floor.is_some_and(|floor| state.revision() >= floor)
+    }
+
+    /// Whether the changes after `seen` can affect a tap.
+    fn is_outdated(&self, state: &State, seen: Revision) -> bool {
+        if !self.is_complete {
+            return true;
+        }
+        let matters = |object| matches!(object, ObjectRef::Guest(_) | ObjectRef::SecurityGroup(_));
+        let has_changed = || match state.changes_since(seen, usize::MAX) {
+            Watch::Changes { changes, .. } => changes.iter().any(|change| matters(change.object)),
+            Watch::Resync { .. } => true,
+        };
+        let open = Some(Policy::default());
+        !self.applied.is_empty()
+            && has_changed()
+            && (self.applied.values().any(|policy| *policy != open)
+                || state.security_groups().next().is_some()
+                || has_projects(state))
+    }
+
+    fn update(&mut self, tap: &str, net: &MachineNet, all: &[MachineNet], policy: Policy) {
+        let known = self.applied.remove(tap);
+        let old = known.as_ref().and_then(Option::as_ref);
+        let open = Policy::default();
+        let apply = || -> io::Result<()> {
+            if policy != open
+                && old.is_none_or(|old| *old == open)
+                && tap_filter::remove_old_filter(tap)?
+            {
+                net::filter(tap, net, all).map_err(|error| io::Error::other(error.to_string()))?;
+            }
+            policy.apply(tap, net.mac, old)
+        };
+        match apply() {
+            Ok(()) => {
+                self.applied.insert(tap.into(), Some(policy));
+            }
+            // The tap is gone, or gets its policy when it is created.
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {}
+            Err(error) => {
+                if known != Some(None) {
+                    tracing::error!(%error, tap, "cannot update the isolation and security groups of a VM; retrying");
+                }
+                self.applied.insert(tap.into(), None);
+                self.is_complete = false;
+            }
+        }
+    }
+}
+
+/// Follows the state as long as the daemon runs. Taps keep their filters while no daemon runs.
+pub(crate) fn run(
+    guests: Arc<Guests>,
+    agent: Arc<AgentLoop>,
+    replica: Replica,
+) -> impl Future<Output = ()> {
+    guests.firewall.replica.get_or_init(|| replica.clone());
+    async move {
+        let mut changes = replica.changes();
+        let mut seen = Revision::default();
+        loop {
+            block_in_place(|| {
+                let taps = guests.firewall.taps();
+                let is_outdated = replica.with_state(|state| {
+                    taps.is_outdated(state, std::mem::replace(&mut seen, state.revision()))
+                });
+                drop(taps);
+                if is_outdated {
+                    guests.refresh_firewall(&agent, &replica);
+                }
+            });
+            sleep(PAUSE).await;
+            if let Ok(Err(_)) = timeout(RETRY, changes.changed()).await {
+                return;
+            }
+        }
+    }
+}
+
+impl Guests {
+    fn refresh_firewall(&self, agent: &AgentLoop, replica: &Replica) {
+        let mut taps = self.firewall.taps();
+        taps.is_complete = false;
+        // The NICs are taken from what the agent has acted on, because the replica can lag behind that.
+        let Some(DesiredState {
+            revision, guests, ..
+        }) = agent.desired_state()
+        else {
+            return;
+        };
+        taps.floor.get_or_insert(revision);
+        let guests: HashMap<_, _> = guests.iter().map(|guest| (guest.id, guest)).collect();
+        let found = replica.with_state(|state| {
+            taps.trusts(state)
+                .then(|| Policies::new(state, guests.keys().copied()))
+        });
+        let Some(mut policies) = found else {
+            return;
+        };
+        taps.is_complete = true;
+        let processes: Vec<_> = self.processes().keys().copied().collect();
+        let mut present = HashSet::new();
+        for ProcessKey(id, epoch) in processes {
+            let Some(guest) = guests.get(&id) else {
+                continue;
+            };
+            let nets = &guest.machine.nets;
+            for (spec, net) in net::specs(id, epoch, &guest.machine).into_iter().zip(nets) {
+                taps.update(&spec.tap, net, nets, policies.of(id, &guest.name, net));
+                present.insert(spec.tap);
+            }
+        }
+        taps.applied.retain(|tap, _| present.contains(tap));
+    }
+}

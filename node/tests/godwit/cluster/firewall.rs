@@ -1,0 +1,163 @@
+//! Project isolation, security groups and VLANs of real VMs (`docs/spec/firewall.md`).
+
+use std::net::UdpSocket;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use super::networks::{has_network, make_bridge, reach_at};
+use super::{Cluster, NAMES, SLOW_TICK};
+use crate::reach::{in_own_namespaces, shell};
+use crate::support::{PATIENCE, say_skipped};
+
+/// Whether the guest echoes a datagram within 300 ms. The test guest has no TCP.
+fn answers(socket: &UdpSocket, guest: &str) -> bool {
+    let start = Instant::now();
+    let text = format!("{start:?}");
+    socket
+        .set_read_timeout(Some(Duration::from_millis(300)))
+        .unwrap();
+    let _ = socket.send_to(text.as_bytes(), guest);
+    let mut answer = [0; 128];
+    while let Ok(length) = socket.recv(&mut answer) {
+        if answer[..length] == *text.as_bytes() {
+            return true;
+        }
+        assert!(start.elapsed() < PATIENCE);
+    }
+    false
+}
+
+/// The serial output of all VMs.
+fn output(cluster: &Cluster) -> String {
+    let dirs = cluster.nodes.iter().flat_map(|node| {
+        std::fs::read_dir(node.dir.join("guests"))
+            .unwrap()
+            .flatten()
+    });
+    dirs.filter_map(|dir| std::fs::read_to_string(dir.path().join("serial.log")).ok())
+        .collect()
+}
+
+#[test]
+fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
+    if !in_own_namespaces() {
+        return;
+    }
+    if Command::new("nft").arg("--version").output().is_err() {
+        return say_skipped("nftables is not installed");
+    }
+    shell("ip link set lo up");
+    let cluster = Cluster::of(2);
+    cluster.until("every node has the network", |cluster| {
+        (0..2)
+            .all(|node| has_network(cluster, node, "default"))
+            .then_some(())
+    });
+    let create = |name: &str, number: u8, net: &str| {
+        let nic = format!("default,ip=10.86.0.{number}");
+        let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=20 {SLOW_TICK}");
+        cluster.done(
+            0,
+            &[
+                "vm",
+                "create",
+                name,
+                "--memory",
+                "64M",
+                "--net",
+                &nic,
+                "--cmdline",
+                &cmdline,
+            ],
+        );
+    };
+    for project in ["red", "blue"] {
+        cluster.run(0, &format!("project create {project}"));
+    }
+    cluster.run(0, "security-group create red/web --allow udp:7,from=vms");
+    create("red/web", 2, "net=");
+    let at = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "red/web"));
+    let prints =
+        |text: &str| cluster.until(text, |cluster| output(cluster).contains(text).then_some(()));
+    prints("net ip=");
+    let migrate = |to: usize| cluster.run(0, &format!("vm migrate red/web --target {}", NAMES[to]));
+    migrate(1 - at);
+    let socket = UdpSocket::bind("10.86.0.1:0").unwrap();
+    assert!(!answers(&socket, "10.86.0.2:7"));
+
+    let sender = "net-bench=to:10.86.0.2,port:7,size:8,for:200,";
+    let has_received = |cluster: &Cluster| {
+        output(cluster)
+            .split(" udp=")
+            .skip(1)
+            .any(|rest| rest.starts_with(|first| matches!(first, '1'..='9')))
+    };
+    create("blue/client", 3, sender);
+    prints("reason=no-arp-reply");
+    assert!(!has_received(&cluster));
+    create("red/client", 4, sender);
+    cluster.until("a VM of the same project reaches it", |cluster| {
+        has_received(cluster).then_some(())
+    });
+
+    let becomes = |expected: bool| {
+        cluster.until("the filter changes", |_| {
+            (answers(&socket, "10.86.0.2:7") == expected).then_some(())
+        });
+    };
+    cluster.run(0, "security-group set red/web --allow udp:7,from=nodes");
+    becomes(true);
+    migrate(at);
+    becomes(true);
+    cluster.run(0, "security-group set red/web --remove udp:7,from=nodes");
+    becomes(false);
+}
+
+#[test]
+fn a_vm_on_a_vlan_keeps_it_through_a_migration() {
+    if !in_own_namespaces() {
+        return;
+    }
+    make_bridge();
+    let cluster = Cluster::of(2);
+    cluster.fails(0, "network create bad --bridge br0 --vlan 4095", "4094");
+    let created = cluster
+        .run(0, "network create lan --bridge br0 --vlan 20")
+        .to_string();
+    assert!(created.contains("\"vlan\":20"), "{created}");
+    cluster.until("every node has the network", |cluster| {
+        (0..2)
+            .all(|node| has_network(cluster, node, "lan"))
+            .then_some(())
+    });
+    // The host reaches the VLAN through a port of its own.
+    shell(
+        "ip link add port up master br0 type veth peer name station
+         ip addr add 10.67.0.1/24 dev station
+         ip link set station up",
+    );
+    let policy = godwit_network::tap_filter::Policy {
+        vlan: Some(20),
+        ..Default::default()
+    };
+    policy.apply("port", [0; 6], None).unwrap();
+    let cmdline = format!("net=ip:10.67.0.2/24 heartbeat=20 {SLOW_TICK}");
+    cluster.done(
+        0,
+        &[
+            "vm",
+            "create",
+            "web",
+            "--memory",
+            "64M",
+            "--net",
+            "lan",
+            "--cmdline",
+            &cmdline,
+        ],
+    );
+    let at = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    reach_at("10.67.0.1:0", "10.67.0.2:7", "where it started");
+    cluster.run(0, &format!("vm migrate web --target {}", NAMES[1 - at]));
+    reach_at("10.67.0.1:0", "10.67.0.2:7", "where it has moved");
+}
