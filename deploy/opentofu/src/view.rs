@@ -217,6 +217,33 @@ mod tests {
     }
 
     #[test]
+    fn a_pending_guest_agent_counts_as_applied() {
+        for is_on in [true, false] {
+            let pending = json!({"status": "needs-restart", "guest_agent": is_on});
+            let vm = json!({"guest_agent": !is_on, "pending": pending});
+            assert_eq!(state(Kind::Vm, &Value::Null, &vm)["guest_agent"], is_on);
+        }
+    }
+
+    #[test]
+    fn an_omitted_node_selector_is_that_of_the_vm() {
+        let planned = json!({"node_selector": crate::value::unknown()});
+        let vm = json!({"node_selector": {"rack": "1"}});
+        assert_eq!(
+            state(Kind::Vm, &planned, &vm)["node_selector"],
+            vm["node_selector"]
+        );
+    }
+
+    #[test]
+    fn a_reference_can_name_the_default_project() {
+        let vm = json!({"disks": [{"volume": {"id": "1", "name": "data"}}]});
+        for (volume, at) in [("default/data", Some(0)), ("red/data", None)] {
+            assert_eq!(pair("disks", &json!([{"volume": volume}]), &vm), [at]);
+        }
+    }
+
+    #[test]
     fn a_nic_with_an_address_is_paired_before_one_without() {
         let lan = json!({"id": "1", "name": "lan"});
         let vm = json!({"networks": [{"network": lan, "mac": "52:aa"}, {"network": lan, "mac": "52:bb"}]});

@@ -106,6 +106,7 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         ("project = \"default\"", "is in project red"),
         ("project = \"red\"\n token_file = \"stranger.token\"", "red"),
         ("token = \"hunter2\"", "GODWIT_TOKEN"),
+        ("token = \"\\n\"", "token is empty"),
     ] {
         site.configure(settings, &resources);
         assert!(!site.fails("plan -refresh-only", error).contains("hunter2"));
@@ -162,6 +163,15 @@ fn failures_and_namesakes_never_cost_data() {
     site.tofu(PLAN, 0);
     site.configure("", &resources.replace("absent0", "absent1"));
     site.fails(PLAN, "bridge cannot be changed");
+
+    // A mistake in a new device does not cost the VM its old one.
+    for reference in ["godwit_volume.data.id", "godwit_network.lan.name"] {
+        site.configure("", &resources.replace(reference, "\"typo\""));
+        site.fails(APPLY, "there is no");
+        let db = site.godwit("vm show db");
+        assert_eq!(db["disks"][0]["volume"]["id"], data);
+        assert_eq!(db["networks"][0]["network"]["name"], "lan");
+    }
 
     let resources = resources
         .replace("{ volume = godwit_volume.data.id }", "")
