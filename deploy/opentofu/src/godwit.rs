@@ -104,7 +104,7 @@ impl Godwit {
             return Err(Failure::new(message, "use only one of them"));
         }
         // The program ignores an empty variable, and on a socket would then have all rights.
-        if config["token"] == "" {
+        if is_set(&"token") && text(&config["token"]).trim().is_empty() {
             return Err(Failure::new("token is empty", "set it, or omit it"));
         }
         let option = |name: &str| format!("--{}={}", name.replace('_', "-"), text(&config[name]));
