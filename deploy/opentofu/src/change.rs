@@ -125,6 +125,7 @@ fn update(godwit: &Godwit, kind: Kind, state: &Value, config: &Value) -> Result<
     // A saved plan may be older than a label. Only those that it shows as removed are removed.
     current["labels"] = state["labels"].clone();
     if kind == Kind::Vm {
+        check_references(godwit, config, &current)?;
         if config["intent"] == "stopped" {
             stop(godwit, &current)?;
         }
@@ -138,6 +139,18 @@ fn update(godwit: &Godwit, kind: Kind, state: &Value, config: &Value) -> Result<
         )?;
     }
     Ok(())
+}
+
+/// The plan cannot check new devices. Their other fields may conflict with devices that are about to be removed.
+fn check_references(godwit: &Godwit, config: &Value, vm: &Value) -> Result<(), Failure> {
+    let mut references = json!({});
+    for (list, key) in [("disks", "volume"), ("networks", "network")] {
+        let devices = items(&config[list]).iter();
+        references[list] = devices.map(|device| json!({key: device[key]})).collect();
+    }
+    godwit
+        .validate(&manifest(Kind::Vm, &references, Some(vm)))
+        .map(drop)
 }
 
 /// Removes the devices that are in the state and not in the configuration, which are those that the plan has shown.

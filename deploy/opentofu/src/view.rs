@@ -127,10 +127,11 @@ fn devices(list: &str, written: &Value, vm: &Value) -> Value {
 fn spelled(written: &Value, now: &Value) -> Value {
     let (short, is_same) = match now["name"].as_str() {
         Some(name) => {
-            let short = split(name).1;
+            let (project, short) = split(name);
+            let full = format!("{project}/{short}");
             (
                 short.into(),
-                [text(&now["id"]), name, short].contains(&text(written)),
+                [text(&now["id"]), full.as_str(), short].contains(&text(written)),
             )
         }
         None => (
