@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::godwit::split;
 use crate::schema::{Attribute, Kind, Rule, conform};
-use crate::value::{items, text};
+use crate::value::{is_known, items, text};
 
 const UNITS: [&str; 5] = ["", "K", "M", "G", "T"];
 
@@ -54,10 +54,8 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
         "memory" => size(written, &pending.unwrap_or(object)["memory_bytes"]),
         "size" => size(written, &object["size_bytes"]),
         "guest_agent" => {
-            let changes = pending.map_or(&[][..], |pending| items(&pending["changes"]));
-            let has = |phrase: &str| changes.iter().any(|change| change == phrase);
-            let is_on = object[name] == true || has("turn on the guest agent");
-            (is_on && !has("turn off the guest agent")).into()
+            let wanted = pending.and_then(|pending| pending[name].as_bool());
+            wanted.unwrap_or(object[name] == true).into()
         }
         "delete_protection" => (object[name] == true).into(),
         "node" if kind == Kind::Volume || written.is_null() || object[name].is_null() => {
@@ -72,7 +70,7 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
             None => object[name].clone(),
         },
         // The daemon adds a label for firmware.
-        "node_selector" => match written.as_object() {
+        "node_selector" => match written.as_object().filter(|_| is_known(written)) {
             Some(labels) => labels
                 .keys()
                 .map(|key| (key.as_str(), object[name][key].clone()))
