@@ -6,7 +6,7 @@ import { spawnSync } from 'node:child_process';
 import { once } from 'node:events';
 import { existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
-import { dirname, join } from 'node:path';
+import { dirname, join, resolve } from 'node:path';
 
 import { browse, tools } from './browser.mjs';
 import { ask, cli, end, program, sharedPath, startFirstNode, until } from './cluster.mjs';
@@ -16,7 +16,7 @@ import { HOSTILE, audit, check, finish, go, heading, live, messages, press, show
 /** @typedef {import('playwright-core').Page} Page */
 
 const MEMORY = 2 ** 26;
-const PROVIDER = join(dirname(program), 'terraform-provider-godwit');
+const PROVIDER = resolve(dirname(program), 'terraform-provider-godwit');
 const hasTofu = existsSync(PROVIDER) && spawnSync('tofu', ['version']).status === 0;
 
 /** @type {(count: number) => Promise<number[]>} */
@@ -77,13 +77,13 @@ function tofu(configuration, ...args) {
   const cwd = sharedPath('tofu');
   mkdirSync(cwd, { recursive: true });
   writeFileSync(join(cwd, 'tofurc'), `provider_installation {\n  dev_overrides {\n    "godwit/godwit" = "${dirname(PROVIDER)}"\n  }\n}\n`);
-  writeFileSync(join(cwd, 'main.tf'), `terraform {\n  required_providers {\n    godwit = { source = "godwit/godwit" }\n  }\n}\n${configuration}`);
-  const env = { PATH: `${dirname(program)}:${process.env.PATH}`, HOME: cwd, TF_CLI_CONFIG_FILE: join(cwd, 'tofurc'), TF_CLI_ARGS: '-no-color', GODWIT_API: `https://${api}`, GODWIT_TOKEN: tokenOf('red/ci') };
+  writeFileSync(join(cwd, 'main.tf'), `terraform {\n  required_providers {\n    godwit = { source = "godwit/godwit" }\n  }\n}\nprovider "godwit" {\n  program = "${resolve(program)}"\n}\n${configuration}`);
+  const env = { PATH: process.env.PATH, HOME: cwd, TF_CLI_CONFIG_FILE: join(cwd, 'tofurc'), TF_CLI_ARGS: '-no-color', GODWIT_API: `https://${api}`, GODWIT_TOKEN: tokenOf('red/ci') };
   const { status, stdout, stderr } = spawnSync('tofu', args, { cwd, env, input: '', encoding: 'utf8', timeout: 90_000 });
   return { ok: status === 0, text: `${stdout} ${stderr}`.replace(/\s+/g, ' ') };
 }
 /** @type {(name: string) => string} */
-const resource = (name) => `resource "godwit_vm" "${name}" {\n  name = "${name}"\n  intent = "running"\n  memory = "64M"\n}\n`;
+const resource = (name) => `resource "godwit_vm" "${name}" {\n  name = "${name}"\n  intent = "running"\n  memory = "64M"\n  labels = { stop-grace = "1" }\n}\n`;
 
 /** @type {(page: Page) => Promise<void>} */
 async function createVms(page) {
