@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::godwit::split;
 use crate::schema::{Attribute, Kind, Rule, conform};
-use crate::value::{items, text};
+use crate::value::{is_known, items, text};
 
 const UNITS: [&str; 5] = ["", "K", "M", "G", "T"];
 
@@ -54,10 +54,8 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
         "memory" => size(written, &pending.unwrap_or(object)["memory_bytes"]),
         "size" => size(written, &object["size_bytes"]),
         "guest_agent" => {
-            let changes = pending.map_or(&[][..], |pending| items(&pending["changes"]));
-            let has = |phrase: &str| changes.iter().any(|change| change == phrase);
-            let is_on = object[name] == true || has("turn on the guest agent");
-            (is_on && !has("turn off the guest agent")).into()
+            let wanted = pending.and_then(|pending| pending[name].as_bool());
+            wanted.unwrap_or(object[name] == true).into()
         }
         "delete_protection" => (object[name] == true).into(),
         "node" if kind == Kind::Volume || written.is_null() || object[name].is_null() => {
@@ -72,7 +70,7 @@ fn attribute(kind: Kind, name: &str, written: &Value, object: &Value) -> Value {
             None => object[name].clone(),
         },
         // The daemon adds a label for firmware.
-        "node_selector" => match written.as_object() {
+        "node_selector" => match written.as_object().filter(|_| is_known(written)) {
             Some(labels) => labels
                 .keys()
                 .map(|key| (key.as_str(), object[name][key].clone()))
@@ -127,10 +125,11 @@ fn devices(list: &str, written: &Value, vm: &Value) -> Value {
 fn spelled(written: &Value, now: &Value) -> Value {
     let (short, is_same) = match now["name"].as_str() {
         Some(name) => {
-            let short = split(name).1;
+            let (project, short) = split(name);
+            let full = format!("{project}/{short}");
             (
                 short.into(),
-                [text(&now["id"]), name, short].contains(&text(written)),
+                [text(&now["id"]), full.as_str(), short].contains(&text(written)),
             )
         }
         None => (
@@ -213,6 +212,33 @@ mod tests {
         for (status, vcpus) in [("needs-restart", 4), ("failed", 1)] {
             let vm = json!({"vcpus": 1, "pending": {"status": status, "vcpus": 4}});
             assert_eq!(state(Kind::Vm, &Value::Null, &vm)["vcpus"], vcpus);
+        }
+    }
+
+    #[test]
+    fn a_pending_guest_agent_counts_as_applied() {
+        for is_on in [true, false] {
+            let pending = json!({"status": "needs-restart", "guest_agent": is_on});
+            let vm = json!({"guest_agent": !is_on, "pending": pending});
+            assert_eq!(state(Kind::Vm, &Value::Null, &vm)["guest_agent"], is_on);
+        }
+    }
+
+    #[test]
+    fn an_omitted_node_selector_is_that_of_the_vm() {
+        let planned = json!({"node_selector": crate::value::unknown()});
+        let vm = json!({"node_selector": {"rack": "1"}});
+        assert_eq!(
+            state(Kind::Vm, &planned, &vm)["node_selector"],
+            vm["node_selector"]
+        );
+    }
+
+    #[test]
+    fn a_reference_can_name_the_default_project() {
+        let vm = json!({"disks": [{"volume": {"id": "1", "name": "data"}}]});
+        for (volume, at) in [("default/data", Some(0)), ("red/data", None)] {
+            assert_eq!(pair("disks", &json!([{"volume": volume}]), &vm), [at]);
         }
     }
 
