@@ -12,7 +12,7 @@ use godwit_network::tap_filter::{
 use godwit_network::{BRIDGE, Range, address, mac, prefix6};
 use godwit_proto::cluster::Traffic;
 
-use crate::guests::{ask_udp, dhcp, dhcp_client, query};
+use crate::guests::{ask_udp, dhcp, dhcp_client, message, query, receive};
 use crate::world::{Namespace, OUTSIDE, STRANGER, World, say_skipped};
 
 /// How long to wait for a packet that must arrive, and for one that must not.
@@ -177,6 +177,24 @@ fn a_filtered_vm_gets_its_lease_and_dns_knows_who_asks() {
             & 0xf
     };
     assert_eq!([world.guest.run(ask), stranger.run(ask)], [0, 3]);
+}
+
+#[test]
+fn dhcp_does_not_tell_a_project_the_name_of_another_vm() {
+    let Some(world) = World::new() else { return };
+    let _network = world.open();
+    let number = STRANGER.octets()[3].into();
+    let stranger = world.host.attach(BRIDGE, number);
+    apply(&world.host, number, &project([number]));
+    let client = dhcp_client(&stranger, Ipv4Addr::UNSPECIFIED);
+    // DHCPDISCOVER and DHCPINFORM for the NIC of another VM, with the sender's address as `ciaddr`.
+    for kind in [1, 8] {
+        let mut request = message(mac(5), &[53, 1, kind]);
+        request[12..16].copy_from_slice(&STRANGER.octets());
+        let server = (Range::DEFAULT.gateway(), 67);
+        client.send_to(&request, server).unwrap();
+    }
+    assert_eq!(receive(&client), None);
 }
 
 #[test]

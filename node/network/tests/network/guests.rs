@@ -20,7 +20,7 @@ const ELSEWHERE: [u8; 4] = [198, 51, 100, 7];
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A client's DHCP message.
-fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
+pub(crate) fn message(card: [u8; 6], options: &[u8]) -> Vec<u8> {
     let mut message = vec![0; 240];
     message[..4].copy_from_slice(&[1, 1, 6, 0]);
     message[4..8].copy_from_slice(b"abcd");
