@@ -49,14 +49,19 @@ pub(crate) async fn serve(socket: UdpSocket, network: Network, leases: Arc<dyn L
         let Some(request) = Request::parse(&buffer[..length]) else {
             continue;
         };
-        let Some(answer) = network.answer(&request, leases.lease(request.mac)) else {
+        let lease = leases.lease(request.mac);
+        let has_address = lease
+            .as_ref()
+            .is_some_and(|lease| lease.address == request.client);
+        let Some(answer) = network.answer(&request, lease) else {
             continue;
         };
-        // A client without an address cannot answer the kernel's question for its hardware address.
-        let to = match request.client {
-            Ipv4Addr::UNSPECIFIED => Ipv4Addr::BROADCAST,
-            _ if answer.is_refusal() => Ipv4Addr::BROADCAST,
-            client => client,
+        // A client without an address cannot answer the kernel's question for its hardware address. The reply names
+        // the VM, so it goes to no other address either; the tap filters keep a broadcast from other projects.
+        let to = if has_address && !answer.is_refusal() {
+            request.client
+        } else {
+            Ipv4Addr::BROADCAST
         };
         let to = SocketAddrV4::new(to, CLIENT_PORT);
         if let Err(error) = send_with_checksum(&socket, &answer.to_bytes(&request), to) {
