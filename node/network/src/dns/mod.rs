@@ -180,3 +180,35 @@ impl Resolver {
         Some(forwarded.unwrap_or_else(|| question.answer(Code::Failed, &[])))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+    use crate::{Lease, prefix6};
+
+    struct Nobody;
+
+    impl Leases for Nobody {
+        fn lease(&self, _: [u8; 6]) -> Option<Lease> {
+            None
+        }
+
+        fn resolve(&self, _: &str, _: IpAddr) -> Vec<IpAddr> {
+            Vec::new()
+        }
+    }
+
+    #[test]
+    fn all_ipv6_addresses_of_a_vm_share_one_allowance() {
+        let resolver = Resolver::new(Arc::new(Nobody), PathBuf::new(), Vec::new());
+        let prefix = prefix6(Ipv4Addr::new(10, 86, 0, 5)).to_bits();
+        let held: Vec<_> = (0..1024)
+            .filter_map(|host| resolver.permit(Ipv6Addr::from_bits(prefix | host).into()))
+            .collect();
+        assert_eq!(held.len(), UNDER_WAY);
+        let neighbor = Ipv4Addr::new(10, 86, 0, 6);
+        assert!(resolver.permit(neighbor.into()).is_some());
+    }
+}
