@@ -153,7 +153,8 @@ impl Resolver {
     fn permit(&self, guest: IpAddr) -> Option<OwnedSemaphorePermit> {
         let last = match guest {
             IpAddr::V4(address) => address.octets()[3],
-            IpAddr::V6(address) => address.octets()[15],
+            // A VM chooses the second half freely. Its prefix ends like its IPv4 address.
+            IpAddr::V6(address) => address.octets()[7],
         };
         let allowance = &self.allowances[usize::from(last) % ALLOWANCES];
         Arc::clone(allowance).try_acquire_owned().ok()
