@@ -47,7 +47,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
         return say_skipped("nftables is not installed");
     }
     shell("ip link set lo up");
-    let cluster = Cluster::of(2);
+    let mut cluster = Cluster::of(2);
     cluster.until("every node has the network", |cluster| {
         (0..2)
             .all(|node| has_network(cluster, node, "default"))
@@ -55,7 +55,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
     });
     let create = |name: &str, number: u8, net: &str| {
         let nic = format!("default,ip=10.86.0.{number}");
-        let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=20 {SLOW_TICK}");
+        let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=500 {SLOW_TICK}");
         cluster.done(
             0,
             &[
@@ -80,8 +80,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
     let prints =
         |text: &str| cluster.until(text, |cluster| output(cluster).contains(text).then_some(()));
     prints("net ip=");
-    let migrate = |to: usize| cluster.run(0, &format!("vm migrate red/web --target {}", NAMES[to]));
-    migrate(1 - at);
+    cluster.run(0, &format!("vm migrate red/web --target {}", NAMES[1 - at]));
     let socket = UdpSocket::bind("10.86.0.1:0").unwrap();
     assert!(!answers(&socket, "10.86.0.2:7"));
 
@@ -96,9 +95,24 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
     prints("reason=no-arp-reply");
     assert!(!has_received(&cluster));
     create("red/client", 4, sender);
+    // A client tries once per boot, which may be too early or too slow. The first attempt is that of `blue`.
+    let mut attempts = 1;
     cluster.until("a VM of the same project reaches it", |cluster| {
-        has_received(cluster).then_some(())
+        if has_received(cluster) {
+            return Some(());
+        }
+        let text = output(cluster);
+        let ended = text.matches("no-arp-reply").count() + text.matches("net-bench size=").count();
+        if ended > attempts && cluster.ask(0, &["vm", "reset", "red/client"]).code == Some(0) {
+            attempts = ended;
+        }
+        None
     });
+
+    cluster.kill(1 - at);
+    assert!(!answers(&socket, "10.86.0.2:7"), "without a daemon");
+    cluster.start(1 - at);
+    assert!(!answers(&socket, "10.86.0.2:7"), "with a new daemon");
 
     let becomes = |expected: bool| {
         cluster.until("the filter changes", |_| {
@@ -107,7 +121,11 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
     };
     cluster.run(0, "security-group set red/web --allow udp:7,from=nodes");
     becomes(true);
-    migrate(at);
+    // After the restart, a node may not be ready yet.
+    cluster.until("the VM migrates back", |cluster| {
+        cluster.ask(0, &["vm", "migrate", "red/web", "--target", NAMES[at]]);
+        (cluster.runs_on(0, "red/web") == Some(at)).then_some(())
+    });
     becomes(true);
     cluster.run(0, "security-group set red/web --remove udp:7,from=nodes");
     becomes(false);
