@@ -153,7 +153,8 @@ impl Resolver {
     fn permit(&self, guest: IpAddr) -> Option<OwnedSemaphorePermit> {
         let last = match guest {
             IpAddr::V4(address) => address.octets()[3],
-            IpAddr::V6(address) => address.octets()[15],
+            // A VM chooses the second half freely. Its prefix ends like its IPv4 address.
+            IpAddr::V6(address) => address.octets()[7],
         };
         let allowance = &self.allowances[usize::from(last) % ALLOWANCES];
         Arc::clone(allowance).try_acquire_owned().ok()
@@ -178,5 +179,37 @@ impl Resolver {
         let servers = forward::servers(&self.resolvers, &self.own);
         let forwarded = forward::ask(&servers, query, &question, transport).await;
         Some(forwarded.unwrap_or_else(|| question.answer(Code::Failed, &[])))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+    use crate::{Lease, prefix6};
+
+    struct Nobody;
+
+    impl Leases for Nobody {
+        fn lease(&self, _: [u8; 6]) -> Option<Lease> {
+            None
+        }
+
+        fn resolve(&self, _: &str, _: IpAddr) -> Vec<IpAddr> {
+            Vec::new()
+        }
+    }
+
+    #[test]
+    fn all_ipv6_addresses_of_a_vm_share_one_allowance() {
+        let resolver = Resolver::new(Arc::new(Nobody), PathBuf::new(), Vec::new());
+        let prefix = prefix6(Ipv4Addr::new(10, 86, 0, 5)).to_bits();
+        let held: Vec<_> = (0..1024)
+            .filter_map(|host| resolver.permit(Ipv6Addr::from_bits(prefix | host).into()))
+            .collect();
+        assert_eq!(held.len(), UNDER_WAY);
+        let neighbor = Ipv4Addr::new(10, 86, 0, 6);
+        assert!(resolver.permit(neighbor.into()).is_some());
     }
 }
