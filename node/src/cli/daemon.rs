@@ -125,7 +125,7 @@ impl Daemon {
             });
             tokio::select! {
                 () = &mut stop => return Ok(()),
-                there = boot_wait::until_there(&self.data_dir, self.listen_api, socket) => there?,
+                there = boot_wait::until_there(&self.data_dir, self.listen_api, self.dashboard.listen(), socket) => there?,
             }
             let options = Options {
                 data: DataDir::existing(&self.data_dir)?,

@@ -51,6 +51,11 @@ impl Server for Dashboard {
 }
 
 impl DashboardArgs {
+    /// The address on the command line.
+    pub(super) const fn listen(&self) -> Option<SocketAddr> {
+        self.dashboard_listen
+    }
+
     /// Checks the options and their files. `None` if the node serves no dashboard.
     pub(super) fn server(&self, data: &DataDir) -> Result<Option<Arc<dyn Server>>, CodedError> {
         let config = NodeConfig::load(data)?;

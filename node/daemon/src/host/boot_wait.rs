@@ -18,14 +18,15 @@ use crate::host::systemd;
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Returns when the disk and the addresses of the node in `data_dir` are there. `listen_api` replaces the address in the
-/// node's configuration. Meanwhile, commands at `socket` report the reason for the wait.
+/// Returns when the disk and the addresses of the node in `data_dir` are there. `listen_api` and `listen_dashboard`
+/// replace the addresses in the node's configuration. Meanwhile, commands at `socket` report the reason for the wait.
 ///
 /// # Errors
 /// The disk or an address is not there in time.
 pub async fn until_there(
     data_dir: &Path,
     listen_api: Option<SocketAddr>,
+    listen_dashboard: Option<SocketAddr>,
     socket: &Path,
 ) -> Result<(), CodedError> {
     wait(socket, PATIENCE, || disk_of(data_dir)).await?;
@@ -38,7 +39,7 @@ pub async fn until_there(
         Some(config.listen),
         listen_api.or(config.listen_api),
         config.listen_metrics,
-        config.dashboard.listen,
+        listen_dashboard.or(config.dashboard.listen),
     ];
     wait(socket, PATIENCE, || {
         addresses.iter().flatten().find_map(|at| missing(*at))
@@ -80,8 +81,8 @@ pub fn missing(mut address: SocketAddr) -> Option<CodedError> {
     (error.kind() == io::ErrorKind::AddrNotAvailable).then(|| {
         let text = format!("address {} is not configured on this host yet", address.ip());
         CodedError::new(ErrorCode::Other, text).with_fix(
-            "check this host's network configuration; if its address has changed, update `listen`, `listen_api` or \
-             `listen_metrics` in the node's config.json",
+            "check this host's network configuration; if its address has changed, update `listen`, `listen_api`, \
+             `listen_metrics` or `dashboard.listen` in the node's config.json",
         )
     })
 }
