@@ -25,6 +25,8 @@ use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a VM without disks waits for the state. Then it starts, and its filters are updated later (FWL-01).
+const FILTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether the log has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often pools are read while the log does not change. Also the pause after a failure.
@@ -108,6 +110,10 @@ impl Volumes {
                 .collect();
             if !disks.is_empty() {
                 runtime.block_on(volumes.catch_up(revision))?;
+            } else if volumes.me.is_worker() && !launch.machine.nets.is_empty() {
+                // A worker only polls the log, and the taps would miss a security group that was created a moment ago.
+                let is_current = |state: &State| state.revision() >= revision;
+                runtime.block_on(volumes.log.learn(FILTER_CATCH_UP_TIMEOUT, is_current));
             }
             let (storage, log) = (&volumes.storage, &*volumes.log);
             let mut local = BTreeMap::new();
