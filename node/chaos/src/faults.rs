@@ -273,15 +273,16 @@ impl FaultyLab {
 }
 
 impl Target for FaultyLab {
-    /// Rotates over the nodes without a fault.
+    /// Rotates over the nodes without a fault, other than workers.
     fn api(&self) -> Client {
-        let count = self.lab.names().len();
+        let all = self.lab.api_nodes();
+        let count = all.len();
         let first = self.next_api.replace((self.next_api.get() + 1) % count);
-        let mut nodes = (0..count).map(|offset| (first + offset) % count);
+        let mut nodes = (0..count).map(|offset| all[(first + offset) % count]);
         let healthy = nodes.find(|node| {
             !self.is_rebooting(*node) && self.active.iter().all(|one| one.node != *node)
         });
-        self.lab.api(healthy.unwrap_or(first))
+        self.lab.api(healthy.unwrap_or(all[first]))
     }
 
     fn sleep(&mut self, time: Duration) -> Result<(), CodedError> {

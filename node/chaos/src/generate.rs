@@ -522,7 +522,12 @@ mod tests {
     fn drawn(seed: u64, faults: &[FaultKind]) -> String {
         let steps = Generator::new(Seed::new(seed), 3, 3, faults.to_vec());
         let steps = steps.take(3000).collect();
-        Scenario { nodes: 3, steps }.to_string()
+        Scenario {
+            nodes: 3,
+            workers: 0,
+            steps,
+        }
+        .to_string()
     }
 
     #[test]
@@ -602,7 +607,12 @@ mod tests {
             let faults = FaultKind::NAMES.map(|(_, kind)| kind).into();
             let steps = Generator::new(seed.parse().unwrap(), 3, 3, faults);
             let steps = steps.take(1000).collect();
-            Scenario { nodes: 3, steps }.to_string()
+            Scenario {
+                nodes: 3,
+                workers: 0,
+                steps,
+            }
+            .to_string()
         };
         let newer = text("7@8");
         assert!(newer.contains("migrate red/vm1") && newer.contains("migrate vm2"));

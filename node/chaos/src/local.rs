@@ -97,6 +97,10 @@ impl Plan {
 /// The run could not be set up. Later errors are in the report.
 pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedError> {
     let (nodes, vms) = plan.size();
+    let workers = match plan {
+        Plan::Scenario(scenario) => scenario.workers,
+        Plan::Random { .. } => 0,
+    };
     if plan.needs_ceph() {
         Ceph::check_host()?;
     }
@@ -109,6 +113,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
     let lab = Lab::new(godwit_lab::Options {
         daemon_options,
         place: Place::Below(options.dir.clone()),
+        workers,
         faults: true,
         interruptible: true,
         ..godwit_lab::Options::new(&options.program, "chaos", &NODE_NAMES[..nodes])
@@ -170,7 +175,14 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         report.logs = Some(run.target.lab.dir().display().to_string());
     }
     let steps = run.executed;
-    Ok((report, Scenario { nodes, steps }))
+    Ok((
+        report,
+        Scenario {
+            nodes,
+            workers,
+            steps,
+        },
+    ))
 }
 
 fn left_out(lab: &Lab, with_nics: bool) -> Vec<String> {
@@ -216,7 +228,9 @@ impl Run {
         for what in &self.left_out {
             self.workload.journal.note(&format!("not tested: {what}"));
         }
-        let sockets: Vec<_> = (0..lab.names().len())
+        let sockets: Vec<_> = lab
+            .api_nodes()
+            .into_iter()
             .map(|node| lab.socket(node))
             .collect();
         let clients = Clients::start(&sockets);

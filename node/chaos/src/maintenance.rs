@@ -109,7 +109,8 @@ impl Roll {
 
     /// Starts or resumes the roll through the next node, if that responds.
     fn start(&mut self, lab: &Lab) -> io::Result<Option<Child>> {
-        let node = self.attempts % lab.names().len();
+        let api_nodes = lab.api_nodes();
+        let node = api_nodes[self.attempts % api_nodes.len()];
         self.attempts += 1;
         let Ok(nodes) = lab.api(node).list::<Node>().wait() else {
             return Ok(None);

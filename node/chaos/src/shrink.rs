@@ -35,8 +35,11 @@ fn without(scenario: &Scenario, at: usize, count: usize) -> Option<Scenario> {
             optional: true,
             ..step.clone()
         });
-        let (nodes, steps) = (scenario.nodes, steps.collect());
-        let parsed = Scenario { nodes, steps }.to_string().parse::<Scenario>();
+        let shorter = Scenario {
+            steps: steps.collect(),
+            ..*scenario
+        };
+        let parsed = shorter.to_string().parse::<Scenario>();
         parsed
             .ok()
             .filter(|new| new.steps.len() < scenario.steps.len())

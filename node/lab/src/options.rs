@@ -24,6 +24,8 @@ pub struct Options {
     pub name: String,
     /// The names of the nodes. [`Lab::add_node`](crate::Lab::add_node) adds nodes on a network that the caller has set up.
     pub nodes: Vec<String>,
+    /// How many of the last nodes join as workers. The first node cannot be one.
+    pub workers: usize,
     /// Where the files are.
     pub place: Place,
     /// Whether leases last 3 s instead of 10 s.
@@ -43,6 +45,7 @@ impl Options {
             daemon_options: Vec::new(),
             name: name.into(),
             nodes: nodes.iter().map(|&name| name.into()).collect(),
+            workers: 0,
             place: Place::Below(std::env::temp_dir()),
             fast_leases: true,
             faults: false,

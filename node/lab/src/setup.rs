@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::io::Write;
+use std::ops::Range;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use godwit_proto::api::{ClusterStatus, CreatePool, Pool, PoolKind};
+use godwit_proto::cluster::FeatureLevel;
 use godwit_proto::codes::CodedError;
 use godwit_system::unix_path;
 
@@ -40,6 +42,21 @@ impl Lab {
         self.until_ready()
     }
 
+    /// The indexes of the workers.
+    fn workers(&self) -> Range<usize> {
+        let end = self.options.nodes.len();
+        end.saturating_sub(self.options.workers)..end
+    }
+
+    /// The indexes of the nodes that are not workers, and so serve the whole API.
+    #[must_use]
+    pub fn api_nodes(&self) -> Vec<usize> {
+        let nodes = 0..self.nodes.len();
+        nodes
+            .filter(|node| !self.workers().contains(node))
+            .collect()
+    }
+
     fn set_up(&mut self, index: usize) -> Result<(), CodedError> {
         self.create_node(index)?;
         self.start(index)?;
@@ -48,12 +65,13 @@ impl Lab {
 
     fn until_ready(&self) -> Result<ClusterStatus, CodedError> {
         let count = self.nodes.len();
+        let api_nodes = self.api_nodes();
         // The number of voters is always odd.
-        let voters = (count.min(MAX_VOTERS) - 1) | 1;
+        let voters = (api_nodes.len().min(MAX_VOTERS) - 1) | 1;
         self.until("all nodes are ready", |lab| {
             let mut last = None;
             // A node that does not know the voters yet could not elect a leader.
-            for index in 0..count {
+            for &index in &api_nodes {
                 let status = last.insert(lab.api(index).cluster_status().wait()?);
                 if status.voters.len() != voters
                     || status.voters_changing
@@ -136,13 +154,26 @@ impl Lab {
         Ok(self.run(0, &mut create, "")?.trim().into())
     }
 
+    fn worker_token(&self) -> Result<String, CodedError> {
+        self.until("the feature level allows workers", |lab| {
+            let level = lab.api(0).cluster_status().wait()?.feature_level;
+            Ok((level >= Some(FeatureLevel::COMMITTED.0)).then_some(()))
+        })?;
+        let mut create = self.command(0);
+        create.args(["cluster", "token", "--worker"]);
+        Ok(self.run(0, &mut create, "")?.trim().into())
+    }
+
     fn create_node(&self, index: usize) -> Result<(), CodedError> {
         let (mut command, mut token) = (self.command(index), String::new());
         if index == 0 {
             command.args(["cluster", "init", "--cluster-name", &self.options.name]);
             command.args(self.options.fast_leases.then_some("--fast-leases"));
         } else {
-            token = self.token()?;
+            token = match self.workers().contains(&index) {
+                true => self.worker_token()?,
+                false => self.token()?,
+            };
             command.args(["cluster", "join", "-"]);
         }
         let site = &self.nodes[index].site;

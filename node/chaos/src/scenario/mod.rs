@@ -21,13 +21,19 @@ pub const NODE_NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
 pub struct Scenario {
     /// The number of nodes.
     pub nodes: usize,
+    /// How many of the last nodes are workers.
+    pub workers: usize,
     /// The steps, in order.
     pub steps: Vec<Step>,
 }
 
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "version {VERSION}\nnodes {}\n", self.nodes)?;
+        writeln!(f, "version {VERSION}\nnodes {}", self.nodes)?;
+        if self.workers > 0 {
+            writeln!(f, "workers {}", self.workers)?;
+        }
+        writeln!(f)?;
         self.steps.iter().try_for_each(|step| writeln!(f, "{step}"))
     }
 }

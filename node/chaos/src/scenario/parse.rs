@@ -46,6 +46,7 @@ impl FromStr for Scenario {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let (mut nodes, mut steps, mut vms) = (3, Vec::new(), BTreeSet::new());
+        let mut workers = 0;
         // The open `repeat`: its line, its first step and its count.
         let mut repeat: Option<(usize, usize, usize)> = None;
         for (line, text) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
@@ -63,10 +64,18 @@ impl FromStr for Scenario {
                 ["nodes", ..] => {
                     let count = words[1..].join(" ").parse().ok();
                     let most = NODE_NAMES.len();
-                    let count = count.filter(|n| (2..=most).contains(n) && steps.is_empty());
-                    let rule =
-                        format!("`nodes` must be between 2 and {most} and must precede the steps");
+                    let is_first = steps.is_empty() && workers == 0;
+                    let count = count.filter(|n| (2..=most).contains(n) && is_first);
+                    let rule = format!(
+                        "`nodes` must be between 2 and {most} and must precede the steps and `workers`"
+                    );
                     nodes = count.ok_or(error(rule))?;
+                }
+                ["workers", ..] => {
+                    let count = words[1..].join(" ").parse::<usize>().ok();
+                    let count = count.filter(|n| *n < nodes && steps.is_empty());
+                    let rule = "`workers` must be less than `nodes` and must precede the steps";
+                    workers = count.ok_or(error(rule.into()))?;
                 }
                 ["repeat", ..] => {
                     let count = words[1..].join(" ").parse().ok();
@@ -110,7 +119,11 @@ impl FromStr for Scenario {
             let (line, message) = (1, "the scenario has no steps".into());
             return Err(ParseError { line, message });
         }
-        Ok(Self { nodes, steps })
+        Ok(Self {
+            nodes,
+            workers,
+            steps,
+        })
     }
 }
 
@@ -565,5 +578,19 @@ mod tests {
             assert!(error.message.contains(message), "{error}");
         }
         assert!("# nothing".parse::<Scenario>().is_err());
+    }
+
+    #[test]
+    fn workers_are_saved_with_a_scenario_and_leave_a_node_that_votes() {
+        let text = "version 1\nnodes 4\nworkers 1\n\ncheck\n";
+        assert_eq!(text.parse::<Scenario>().unwrap().to_string(), text);
+        for bad in [
+            "workers 3\ncheck",
+            "workers 2\nnodes 2\ncheck",
+            "check\nworkers 1",
+        ] {
+            let error = bad.parse::<Scenario>().unwrap_err();
+            assert!(error.message.contains("`workers`"), "{error}");
+        }
     }
 }

@@ -81,4 +81,8 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     let files = crate::support::names(&cluster.nodes[worker].dir.join("identity"));
     let is_ca_key = |name: &String| name.starts_with("authority") && name.contains(".key");
     assert!(!files.iter().any(is_ca_key), "{files:?}");
+
+    cluster.run(0, "node remove c");
+    cluster.fails(0, "node show c", "not found");
+    assert_eq!(cluster.runs_on(0, "web"), Some(0));
 }
