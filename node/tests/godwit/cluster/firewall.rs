@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use super::networks::{has_network, make_bridge, reach_at};
+use super::sites::Site;
 use super::{Cluster, NAMES, SLOW_TICK};
 use crate::reach::{in_own_namespaces, shell};
 use crate::support::{PATIENCE, say_skipped};
@@ -38,8 +39,35 @@ fn output(cluster: &Cluster) -> String {
         .collect()
 }
 
+/// The serial output on `node` of the VM that has booted with the address 10.86.0.`number`.
+fn output_of(cluster: &Cluster, node: usize, number: u8) -> Option<String> {
+    let sockets = cluster.sockets(node).into_iter();
+    sockets
+        .filter_map(|socket| std::fs::read_to_string(socket.with_file_name("serial.log")).ok())
+        .find(|text| text.contains(&format!("net ip=10.86.0.{number}")))
+}
+
+fn create(cluster: &Cluster, name: &str, number: u8, net: &str) {
+    let nic = format!("default,ip=10.86.0.{number}");
+    let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=500 {SLOW_TICK}");
+    cluster.done(
+        0,
+        &[
+            "vm",
+            "create",
+            name,
+            "--memory",
+            "64M",
+            "--net",
+            &nic,
+            "--cmdline",
+            &cmdline,
+        ],
+    );
+}
+
 #[test]
-fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
+fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover() {
     if !in_own_namespaces() {
         return;
     }
@@ -53,29 +81,11 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
             .all(|node| has_network(cluster, node, "default"))
             .then_some(())
     });
-    let create = |name: &str, number: u8, net: &str| {
-        let nic = format!("default,ip=10.86.0.{number}");
-        let cmdline = format!("{net}ip:10.86.0.{number}/16 heartbeat=500 {SLOW_TICK}");
-        cluster.done(
-            0,
-            &[
-                "vm",
-                "create",
-                name,
-                "--memory",
-                "64M",
-                "--net",
-                &nic,
-                "--cmdline",
-                &cmdline,
-            ],
-        );
-    };
     for project in ["red", "blue"] {
         cluster.run(0, &format!("project create {project}"));
     }
     cluster.run(0, "security-group create red/web --allow udp:7,from=vms");
-    create("red/web", 2, "net=");
+    create(&cluster, "red/web", 2, "net=");
     let at = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "red/web"));
     let prints =
         |text: &str| cluster.until(text, |cluster| output(cluster).contains(text).then_some(()));
@@ -91,10 +101,10 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
             .skip(1)
             .any(|rest| rest.starts_with(|first| matches!(first, '1'..='9')))
     };
-    create("blue/client", 3, sender);
+    create(&cluster, "blue/client", 3, sender);
     prints("reason=no-arp-reply");
     assert!(!has_received(&cluster));
-    create("red/client", 4, sender);
+    create(&cluster, "red/client", 4, sender);
     // A client tries once per boot, which may be too early or too slow. The first attempt is that of `blue`.
     let mut attempts = 1;
     cluster.until("a VM of the same project reaches it", |cluster| {
@@ -129,6 +139,35 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration() {
     becomes(true);
     cluster.run(0, "security-group set red/web --remove udp:7,from=nodes");
     becomes(false);
+
+    // A failover needs a majority without the VM's node.
+    let third = cluster.add(Site::shared());
+    cluster.lab.join(third).unwrap();
+    cluster.run(0, "vm set red/web --failover restart");
+    cluster.lab.kill_node(at);
+    cluster.until("the VM boots on another node", |cluster| {
+        output_of(
+            cluster,
+            cluster
+                .runs_on(third, "red/web")
+                .filter(|node| *node != at)?,
+            2,
+        )
+    });
+    cluster.start(at);
+    cluster.until("the node is back", |cluster| cluster.runs_on(at, "red/web"));
+    assert!(!answers(&socket, "10.86.0.2:7"), "after a failover");
+    // ARP passes every security group, so only the isolation stops it.
+    create(&cluster, "blue/late", 5, sender);
+    cluster.until("another project gets no ARP reply", |cluster| {
+        (0..3)
+            .filter_map(|node| output_of(cluster, node, 5))
+            .find(|text| text.contains("reason=no-arp-reply"))
+    });
+    cluster.run(0, "security-group set red/web --allow udp:7,from=nodes");
+    cluster.until("the VM answers what its group allows", |_| {
+        answers(&socket, "10.86.0.2:7").then_some(())
+    });
 }
 
 #[test]
