@@ -327,6 +327,13 @@ impl World {
     }
 
     fn wish(&mut self) -> Option<Command> {
+        // WRK-08 is about stopped VMs in shared pools, which are rare without a bias.
+        if self.setup.has_workers && self.setup.has_jobs && self.random.one_in(16) {
+            return Some(Command::Guest(GuestCommand::Stop {
+                guest: self.truth.guest_named("g2")?.id,
+                expected: None,
+            }));
+        }
         if self.setup.has_jobs && self.random.one_in(2) {
             let id = self.id();
             return self.job_wish(id);
@@ -508,6 +515,7 @@ impl Setup {
             voters: if nodes >= 5 && random.one_in(2) { 5 } else { 3 },
             broken: super::Broken::Nothing,
             has_jobs: false,
+            has_workers: false,
             trace: false,
         }
     }

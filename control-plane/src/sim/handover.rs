@@ -323,6 +323,13 @@ impl World {
         self.count("handovers");
         if from_host == host {
             self.count("handovers in place");
+        } else {
+            if self.setup.is_worker(from_host) {
+                self.count("handovers from workers");
+            }
+            if self.setup.is_worker(host) {
+                self.count("handovers to workers");
+            }
         }
         self.note(|| format!("host {host}: {} at {} is handed over", key.0, key.1));
         self.tell(host, key, RunEvent::HandedOver);

@@ -361,6 +361,9 @@ impl World {
             self.fail(format!("{violation}, after {:?}", entry.command));
         }
         self.check_entry(&entry.command);
+        if self.setup.has_workers {
+            self.check_workers(&before, &entry.command);
+        }
         self.check_hardware();
         self.check_project();
         self.count_control(&entry.command);
@@ -399,8 +402,11 @@ impl World {
     pub(super) fn pinged(&mut self, host: usize, from: usize, term: u64, began: Duration) {
         let is_voter = host < self.setup.voters;
         if term < self.promised(host) {
-            let term = self.promised(host);
-            self.send(host, from, Message::Higher { term });
+            // A worker is outside the Raft group, so it cannot depose a leader.
+            if !self.setup.is_worker(host) {
+                let term = self.promised(host);
+                self.send(host, from, Message::Higher { term });
+            }
             return;
         }
         self.see_term(host, term);

@@ -118,11 +118,17 @@ struct Setup {
     broken: Broken,
     /// Whether users also ask for snapshots, rollbacks and backups.
     has_jobs: bool,
+    /// Whether the nodes that do not vote are workers. They are honest: the leader does not screen their proposals here.
+    has_workers: bool,
     /// Whether to record a trace.
     trace: bool,
 }
 
 impl Setup {
+    const fn is_worker(&self, host: usize) -> bool {
+        self.has_workers && host >= self.voters
+    }
+
     /// The largest clock drift, in millionths.
     const fn drift_ppm(&self) -> u32 {
         match self.broken {

@@ -68,7 +68,15 @@ impl World {
         }
         let report = workload.node(0);
         let ids: Vec<NodeId> = (0..setup.nodes)
-            .map(|number| NodeId::from_bytes([number as u8 + 1; 16]))
+            .map(|number| {
+                let mut bytes = [number as u8 + 1; 16];
+                if !setup.is_worker(number) {
+                    return NodeId::from_bytes(bytes);
+                }
+                // Workers sort first, so that taking the first node that fits would favor them.
+                bytes[0] = 0;
+                NodeId::from_bytes(bytes).for_worker()
+            })
             .collect();
         for (number, node) in ids.iter().copied().enumerate() {
             let mut report = report.clone();
@@ -228,12 +236,16 @@ fn run_or_trace(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
 }
 
 fn seeds(first: u64, count: u64, has_jobs: bool) -> BTreeMap<&'static str, u64> {
+    seeds_with(first, count, |seed| Setup {
+        has_jobs,
+        ..Setup::of_seed(seed)
+    })
+}
+
+fn seeds_with(first: u64, count: u64, setup: impl Fn(u64) -> Setup) -> BTreeMap<&'static str, u64> {
     let mut seen = BTreeMap::new();
     for seed in first..first + count {
-        match run_or_trace(Setup {
-            has_jobs,
-            ..Setup::of_seed(seed)
-        }) {
+        match run_or_trace(setup(seed)) {
             Ok(found) => {
                 for (what, count) in found {
                     *seen.entry(what).or_insert(0) += count;
@@ -330,6 +342,33 @@ fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
             "{what}: {:?}",
             seen.get(what)
         );
+    }
+}
+
+#[test]
+fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
+    let usual = SEEDS / 8;
+    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(usual);
+    let seen = seeds_with(first, count, |seed| Setup {
+        nodes: 6,
+        voters: 3,
+        has_jobs: seed % 2 == 1,
+        has_workers: true,
+        ..Setup::of_seed(seed)
+    });
+    println!("{count} seeds: {seen:#?}");
+    for what in [
+        "handovers from workers",
+        "handovers to workers",
+        "failovers from workers",
+        "failovers to workers",
+        "jobs that workers finished",
+        "snapshots of stopped VMs",
+        "rollbacks of stopped VMs",
+    ] {
+        let times = seen.get(what).copied().unwrap_or(0);
+        assert!(count < usual || times >= 2, "{what}: {times} times");
     }
 }
 

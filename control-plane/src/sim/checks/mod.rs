@@ -12,6 +12,7 @@ mod one_runner;
 mod pages_kept;
 mod within_project;
 mod within_template;
+mod workers_last;
 
 use std::collections::BTreeMap;
 
