@@ -205,7 +205,11 @@ impl Leaving {
                     );
                     self.membership.record(MembershipRecord::Member)
                 }
-                Stage::InUse => self.drain().await.inspect(|()| has_begun = true),
+                Stage::InUse => match self.drain().await {
+                    // A worker's copy of the state lags, and would look uncordoned.
+                    Ok(()) => self.log.linearize().await.inspect(|()| has_begun = true),
+                    Err(error) => Err(error),
+                },
                 Stage::Draining(why) => {
                     has_begun = true;
                     self.membership.hold_up(why);

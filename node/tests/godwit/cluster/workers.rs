@@ -82,7 +82,10 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     let is_ca_key = |name: &String| name.starts_with("authority") && name.contains(".key");
     assert!(!files.iter().any(is_ca_key), "{files:?}");
 
-    cluster.run(0, "node remove c");
+    cluster.run(0, "node uncordon c");
+    // The read brings the worker's state up to date, so that leaving begins with a drain.
+    cluster.run(worker, "node show c");
+    cluster.run(worker, "cluster leave");
     cluster.fails(0, "node show c", "not found");
     assert_eq!(cluster.runs_on(0, "web"), Some(0));
 }
