@@ -159,7 +159,11 @@ fn it_says_who_it_is_beats_and_powers_off() {
         assert_eq!(value(beat, "seq"), seq);
     }
     let times: Vec<_> = beats.iter().map(|beat| value(beat, "time_ns")).collect();
-    assert!(times.is_sorted_by(|a, b| b - a > 10_000_000), "{times:?}");
+    assert!(times.is_sorted_by(|a, b| a < b), "{times:?}");
+    // A late beat can come just before a punctual one, but none comes before its turn.
+    for (periods, &time) in (0..).zip(&times) {
+        assert!(time >= periods * 50_000_000, "{times:?}");
+    }
     assert_eq!(lines.last().unwrap(), "end how=poweroff");
 }
 
