@@ -25,7 +25,7 @@ use crate::storage::pools::Pools;
 
 /// How long this node's replica may take to reach the revision of a desired state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a VM without disks waits for the state. Then it starts, and its filters are updated later (FWL-01).
+/// How long a new tap waits for the state. Then it is created, and its filters are updated later (FWL-01).
 const FILTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to check whether the log has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -110,10 +110,8 @@ impl Volumes {
                 .collect();
             if !disks.is_empty() {
                 runtime.block_on(volumes.catch_up(revision))?;
-            } else if volumes.me.is_worker() && !launch.machine.nets.is_empty() {
-                // A worker only polls the log, and the taps would miss a security group that was created a moment ago.
-                let is_current = |state: &State| state.revision() >= revision;
-                runtime.block_on(volumes.log.learn(FILTER_CATCH_UP_TIMEOUT, is_current));
+            } else if !launch.machine.nets.is_empty() {
+                runtime.block_on(volumes.catch_up_for_filters(revision));
             }
             let (storage, log) = (&volumes.storage, &*volumes.log);
             let mut local = BTreeMap::new();
@@ -282,6 +280,14 @@ impl Volumes {
         self.storage
             .prepare_boot(&*self.log, volume, epoch)
             .map(|()| has_replicas)
+    }
+
+    /// Call this before creating a tap. A worker only polls the log, and would miss a security group that was created a moment ago.
+    pub(crate) async fn catch_up_for_filters(&self, revision: Revision) {
+        let is_current = |state: &State| state.revision() >= revision;
+        if self.me.is_worker() {
+            self.log.learn(FILTER_CATCH_UP_TIMEOUT, is_current).await;
+        }
     }
 
     /// Waits until this node's replica is as new as the desired state, which comes from the leader.

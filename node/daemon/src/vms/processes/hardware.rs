@@ -12,6 +12,7 @@ use godwit_proto::guest::NetSpec;
 use godwit_proto::process::{Control, HardwareStatus, NewDevice};
 use godwit_storage::LocalCopy;
 use godwit_vmm::guest::open_disk_file;
+use tokio::runtime::Handle;
 
 use super::control_group::Limits;
 use super::controls::Subject;
@@ -167,6 +168,7 @@ impl Guests {
             let (device, file) = self.open_disk(subject, volumes, disk)?;
             return plug(device, &[file]);
         }
+        Handle::current().block_on(volumes.catch_up_for_filters(subject.revision));
         let _nat = self.nat_activation.wait_for(&machine.nets)?;
         let owner = TapOwner {
             firewall: &self.firewall,
