@@ -190,10 +190,15 @@ async function neitherReaches() {
   await Promise.all(['within', 'echo'].map(stop));
 }
 
-/** @type {(page: Page) => Promise<void>} */
-async function viewer(page) {
+/** @type {(page: Page, issuer: string) => Promise<void>} */
+async function viewer(page, issuer) {
+  // As with two realms of one server, the issuers differ only in their path.
+  for (const [claim, value] of [['subject', 'stranger'], ['email', 'stranger@example.org']]) {
+    cli('identity', 'create', `same-${claim}`, '--role', 'viewer:blue', '--oidc-issuer', `${issuer}/other`, `--oidc-${claim}`, value);
+  }
   await signOn(page, 'stranger');
-  await shows(page, '.failure', /no identity exists for .*stranger/i);
+  await shows(page, '.failure', /no identity exists for .*stranger@example\.org/i);
+  check('a user does not get the identity of the same subject or email address at another issuer', true);
   await logIn(page, HOSTILE);
   await shows(page, 'form .failure', /token/i);
   check('the login page explains an unknown user and a wrong token', await page.locator('img').count() === 0);
@@ -261,7 +266,7 @@ try {
   await neitherSees(bob);
   await bob.context().close();
   const other = await visit(browser);
-  await viewer(other);
+  await viewer(other, provider.issuer);
   await go(other, '#/');
   await neitherReaches();
   await severalProjects(other);
