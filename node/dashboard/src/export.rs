@@ -37,9 +37,9 @@ const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 const RESERVE_BYTES: u64 = 1 << 30;
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The complete images that no browser has asked for yet.
+/// The complete images that no browser has asked for yet, each with the time at which its ticket expires.
 #[derive(Default)]
-pub(crate) struct Downloads(Mutex<Vec<Download>>);
+pub(crate) struct Downloads(Mutex<Vec<(Download, Instant)>>);
 
 struct Download {
     ticket: Secret,
@@ -48,14 +48,24 @@ struct Download {
 }
 
 impl Downloads {
-    fn all(&self) -> MutexGuard<'_, Vec<Download>> {
+    fn all(&self) -> MutexGuard<'_, Vec<(Download, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self, ticket: &str) -> Option<Download> {
-        self.all()
-            .extract_if(.., |download| download.ticket.is(ticket))
-            .next()
+    /// Returns the ticket.
+    fn offer(&self, download: Download, now: Instant) -> String {
+        let ticket = download.ticket.text.clone();
+        self.all().push((download, now + TICKET_LIFETIME));
+        ticket
+    }
+
+    /// Removes the download even if it has expired.
+    fn take(&self, ticket: &str, now: Instant) -> Option<Download> {
+        let (download, expires) = self
+            .all()
+            .extract_if(.., |(download, _)| download.ticket.is(ticket))
+            .next()?;
+        (now < expires).then_some(download)
     }
 }
 
@@ -109,12 +119,12 @@ async fn carry(
         Ok(download) => download,
         Err(error) => return fail(socket, StatusCode::CONFLICT, &(&error).into()).await,
     };
-    let ticket = download.ticket.text.clone();
-    app.downloads.all().push(download);
+    let ticket = app.downloads.offer(download, Instant::now());
     let ready = json!({"type": "ready", "path": format!("/ui/download/{ticket}")});
+    // Frees the file's space if no browser asks for it.
     tokio::spawn(async move {
         tokio::time::sleep(TICKET_LIFETIME).await;
-        app.downloads.take(&ticket);
+        app.downloads.take(&ticket, Instant::now());
     });
     send(&mut socket, &ready).await?;
     socket.close(None).await
@@ -190,7 +200,8 @@ pub(crate) async fn download(
     Of(app): Of<App>,
     Path(ticket): Path<String>,
 ) -> Result<Response, ApiError> {
-    let Download { name, file, .. } = app.downloads.take(&ticket).ok_or_else(|| {
+    let download = app.downloads.take(&ticket, Instant::now());
+    let Download { name, file, .. } = download.ok_or_else(|| {
         CodedError::new(ErrorCode::NotFound, "this download has expired or was used")
             .with_fix("export the volume again")
     })?;
