@@ -231,3 +231,26 @@ pub(crate) async fn download(
     ];
     Ok((headers, Body::from_stream(chunks)).into_response())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_download_ticket_expires_after_60_seconds() {
+        let (downloads, now) = (Downloads::default(), Instant::now());
+        let [early, late] = ["early", "late"].map(|name| {
+            let download = Download {
+                ticket: Secret::draw().unwrap(),
+                name: name.into(),
+                file: tempfile::tempfile().unwrap(),
+            };
+            downloads.offer(download, now)
+        });
+        let expiry = now + Duration::from_secs(60);
+        assert!(downloads.take(&late, expiry).is_none());
+        let download = downloads.take(&early, expiry - Duration::from_millis(1));
+        assert_eq!(download.unwrap().name, "early");
+        assert!(downloads.all().is_empty(), "an expired file stays open");
+    }
+}

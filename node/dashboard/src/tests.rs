@@ -30,7 +30,7 @@ use crate::files::FILES;
 /// Longer than any step of these tests takes.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A node that has the guests `web` and `red/web`, whose consoles repeat what they get.
+/// A node that has the guests `web` and `red/web`, whose consoles repeat what they get, and the empty volume `data`.
 fn node() -> Router {
     let console = |mut request: Request| async move {
         let upgrade = hyper::upgrade::on(&mut request);
@@ -41,6 +41,27 @@ fn node() -> Router {
             while let Ok(length @ 1..) = console.read(&mut typed).await {
                 console.write_all(&typed[..length]).await.unwrap();
             }
+        });
+        let headers = [
+            (header::CONNECTION, "upgrade"),
+            (header::UPGRADE, CONSOLE_PROTOCOL),
+        ];
+        (StatusCode::SWITCHING_PROTOCOLS, headers)
+    };
+    let volume = || async {
+        let volume = json!({
+            "id": "1", "name": "data", "revision": 1, "created": "2026-01-01T00:00:00.000Z",
+            "pool": {"id": "2", "name": "local"}, "size_bytes": 512, "deleting": false,
+        });
+        volume.to_string()
+    };
+    let export = |mut request: Request| async move {
+        let upgrade = hyper::upgrade::on(&mut request);
+        tokio::spawn(async move {
+            let mut export = TokioIo::new(upgrade.await.unwrap());
+            // Only the last part, with the size: data would need 1 GiB of free space.
+            export.write_u64_le(512).await.unwrap();
+            export.write_u32_le(0).await.unwrap();
         });
         let headers = [
             (header::CONNECTION, "upgrade"),
@@ -72,6 +93,8 @@ fn node() -> Router {
         .route("/v1/events", get(events))
         .route("/v1/guests/web/console", get(console))
         .route("/v1/guests/red%2Fweb/console", get(console))
+        .route("/v1/volumes/data", get(volume))
+        .route("/v1/volumes/1/export", get(export))
         .fallback(missing)
 }
 
@@ -341,4 +364,24 @@ async fn an_export_needs_the_secret_and_a_download_needs_a_ticket() {
     assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
     let failure = line(&mut served.websocket("/ui/export/v/raw", &secret).await).await;
     assert_eq!(failure["failure"]["name"], "NotFound");
+}
+
+#[tokio::test]
+async fn a_download_ticket_works_once() {
+    let served = Served::start().await;
+    let secret = served.exchange().await;
+    let ready = line(&mut served.websocket("/ui/export/data/raw", &secret).await).await;
+    assert_eq!(ready["type"], "ready", "{ready}");
+    let request = format!("GET {}", ready["path"].as_str().unwrap());
+    // A wrong ticket neither gets the file nor uses up the right one.
+    let wrong = served.ask(&format!("{request}0"), "", "").await;
+    assert!(wrong.starts_with("HTTP/1.1 404"), "{wrong}");
+
+    let first = served.ask(&request, "", "").await;
+    assert!(first.starts_with("HTTP/1.1 200"), "{first}");
+    let (head, body) = first.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains("data.raw"), "{head}");
+    assert_eq!(body.as_bytes(), [0_u8; 512]);
+    let second = served.ask(&request, "", "").await;
+    assert!(second.starts_with("HTTP/1.1 404"), "{second}");
 }
