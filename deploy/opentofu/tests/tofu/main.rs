@@ -112,11 +112,31 @@ fn a_project_member_creates_changes_imports_and_destroys() {
         assert!(!site.fails("plan -refresh-only", error).contains("hunter2"));
     }
 
-    site.configure(MEMBER, &resources.replace("node = \"a\"", ""));
+    let resources = resources.replace("node = \"a\"", "");
+    site.configure(MEMBER, &resources);
     site.tofu("state rm godwit_vm.web", 0);
     site.fails(APPLY, "tofu import godwit_vm.NAME web");
     site.tofu("import godwit_vm.web web", 0);
     site.tofu(PLAN, 0);
+
+    let image = site.godwit("image show red/base");
+    site.configure(MEMBER, &resources.replace("source = \"base.raw\"", ""));
+    site.tofu("state rm godwit_image.base", 0);
+    site.tofu("import godwit_image.base base", 0);
+    site.tofu(PLAN, 0);
+    // The cluster does not record a source, so an apply only stores it in the state, and uploads nothing.
+    site.write("base.raw", &"y".repeat(1 << 20));
+    site.configure(MEMBER, &resources);
+    assert!(
+        site.tofu(APPLY, 0)
+            .contains("0 added, 1 changed, 0 destroyed")
+    );
+    site.tofu(PLAN, 0);
+    let imported = site.godwit("image show red/base");
+    assert_eq!(
+        (&imported["id"], &imported["sha256"]),
+        (&image["id"], &image["sha256"])
+    );
 
     site.tofu(DESTROY, 0);
     for kind in ["vm", "volume", "image"] {
