@@ -171,6 +171,58 @@ async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificat
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_certificate_is_rejected_once_its_ca_is_replaced() {
+    let [old, new] = [(); 2].map(|()| Authority::generate().unwrap());
+    let cas = [&old, &new].map(|ca| ca.certificate().to_vec());
+    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    // All trust both CAs, so that only node 2 has a reason to reject a peer.
+    let prepared = |number| {
+        let mut credentials = Credentials::first(id(number), &old).unwrap();
+        credentials.certificates = credentials.certificates.trusting(cas.to_vec()).unwrap();
+        credentials
+    };
+    let renewed = |credentials: &Credentials| {
+        let (node, key) = (credentials.node, KeyPair::generate().unwrap());
+        let certificate = new.renew(node, key.public(), 1).unwrap();
+        let own = &credentials.certificates;
+        own.renewed(node, new.certificate(), &certificate, &key)
+            .unwrap()
+    };
+    let (first, second) = (prepared(1), prepared(2));
+    let one = node_at(any, &first, same(&old));
+    let two = node_at(any, &second, same(&old));
+    let switched = renewed(&second);
+    two.peers.set_certificates(&switched).unwrap();
+    let wake = PeerRequest::Wake;
+    let accepted = one.peers.call(&two.here, &wake, LONG).await;
+    assert_eq!(accepted.unwrap(), PeerResponse::Done);
+    two.peers.call_there(&one.here, &wake, LONG).await.unwrap();
+
+    let finished = switched.trusting(cas[1..].to_vec()).unwrap();
+    two.peers.set_certificates(&finished).unwrap();
+    let on_old_connection = one.peers.call(&two.here, &wake, LONG).await.unwrap();
+    let PeerResponse::Error(error) = on_old_connection else {
+        panic!("{on_old_connection:?}");
+    };
+    assert_eq!(error.code(), ErrorCode::CertificateInvalid);
+    let restarted = Peers::bind(any, &first).unwrap();
+    for rejected in [
+        restarted.call(&two.here, &wake, LONG).await,
+        two.peers.call_there(&one.here, &wake, LONG).await,
+    ] {
+        let error = rejected.unwrap_err().to_string();
+        assert!(error.contains("certificate"), "{error}");
+    }
+    for node in [&one, &two] {
+        assert_eq!(node.echo.asked.lock().unwrap().len(), 1);
+    }
+
+    one.peers.set_certificates(&renewed(&first)).unwrap();
+    let accepted = one.peers.call(&two.here, &wake, LONG).await;
+    assert_eq!(accepted.unwrap(), PeerResponse::Done);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_called_is_asked_on_its_own_connection() {
     let authority = Authority::generate().unwrap();
     let (one, two) = (node(1, same(&authority)), node(2, authority));
