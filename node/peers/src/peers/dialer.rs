@@ -185,6 +185,11 @@ impl Peers {
         self.trust.set_generations(generations);
     }
 
+    #[cfg(test)]
+    pub(super) fn set_recheck_interval(&self, interval: Duration) {
+        self.trust.set_recheck_interval(interval);
+    }
+
     /// Also looks for nodes at their new addresses.
     #[must_use]
     pub fn with_renumbering(self, renumbering: Renumbering) -> Self {

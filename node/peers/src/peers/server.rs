@@ -48,8 +48,6 @@ const MAX_HANDSHAKES: usize = 1024;
 /// With this many handshakes, a client has to prove that it owns its address.
 const MANY_HANDSHAKES: usize = 256;
 
-/// How often a quiet connection's certificate is checked. Its streams outlive a superseded one by one to two intervals.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1800);
 /// How long a peer has to read why its certificate is rejected.
 const REJECTION_TIME: Duration = Duration::from_secs(2);
 
@@ -239,7 +237,7 @@ pub(super) async fn requests(
 ) {
     let mut was_current = true;
     loop {
-        match timeout(RECHECK_INTERVAL, connection.accept_bi()).await {
+        match timeout(from.recheck_interval(), connection.accept_bi()).await {
             Ok(Ok((send, receive))) if from.is_current() => {
                 begin(send, receive, Some(from.node), handler);
             }

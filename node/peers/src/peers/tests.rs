@@ -8,6 +8,7 @@ use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerRequest, PeerResponse};
 use godwit_proto::process::ConsoleKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::trust::RECHECK_INTERVAL;
 use super::{BoxFuture, Handler, PeerServer, Peers, Reply, join};
 use crate::identity::{Authority, ClientIdentity, Credentials, IssuedTokens, JoinToken, KeyPair};
 
@@ -40,8 +41,9 @@ impl Handler for Echo {
                     let (here, mut there) = tokio::io::duplex(64);
                     tokio::spawn(async move {
                         let mut bytes = [0; 5];
-                        there.read_exact(&mut bytes).await.unwrap();
-                        there.write_all(&bytes).await.unwrap();
+                        if there.read_exact(&mut bytes).await.is_ok() {
+                            there.write_all(&bytes).await.unwrap();
+                        }
                     });
                     Reply::Stream(Box::new(here))
                 }
@@ -220,6 +222,38 @@ async fn a_node_certificate_is_rejected_once_its_ca_is_replaced() {
     one.peers.set_certificates(&renewed(&first)).unwrap();
     let accepted = one.peers.call(&two.here, &wake, LONG).await;
     assert_eq!(accepted.unwrap(), PeerResponse::Done);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_with_a_superseded_certificate_ends_within_an_hour() {
+    // It ends at the second check.
+    assert!(RECHECK_INTERVAL * 2 <= Duration::from_secs(3600));
+    let interval = Duration::from_millis(50);
+    let authority = Authority::generate().unwrap();
+    let two = node(2, same(&authority));
+    two.peers.set_recheck_interval(interval);
+    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let console = PeerRequest::Console {
+        guest: godwit_proto::id::GuestId::from_bytes([1; 16]),
+        which: ConsoleKind::Serial,
+    };
+    // A new member can open a stream before this node has heard of it.
+    for caller in [id(1), UNKNOWN] {
+        let credentials = Credentials::first(caller, &authority).unwrap();
+        let peers = Peers::bind(any, &credentials).unwrap();
+        let mut stream = peers.stream(&two.here, &console, LONG).await.unwrap();
+        let mut byte = [0];
+        let early = tokio::time::timeout(interval * 5, stream.read(&mut byte)).await;
+        assert!(early.is_err(), "{caller} is still current: {early:?}");
+
+        two.peers.set_generations([(caller, (1, [0; 32]))].into());
+        let ended = tokio::time::timeout(LONG, stream.read(&mut byte)).await;
+        let ended = format!("{ended:?}");
+        assert!(
+            ended.contains("superseded certificate"),
+            "{caller}: {ended}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,11 +2,15 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use godwit_proto::id::NodeId;
 use rustls::pki_types::CertificateDer;
 
 use crate::identity::{sha256, verify};
+
+/// How often a quiet connection's certificate is checked. Its streams outlive a superseded one by one to two intervals.
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1800);
 
 /// The generation and the SHA-256 of the latest certificate of each node that has renewed its own.
 pub type Generations = HashMap<NodeId, (u32, [u8; 32])>;
@@ -19,6 +23,8 @@ pub(super) struct Trust(Arc<RwLock<Accepted>>);
 struct Accepted {
     authorities: Vec<Vec<u8>>,
     generations: Generations,
+    /// Replaces [`RECHECK_INTERVAL`] in tests.
+    recheck_interval: Option<Duration>,
 }
 
 /// The certificate that a node has presented on a connection.
@@ -43,6 +49,11 @@ impl Trust {
         accepted.generations = generations;
     }
 
+    #[cfg(test)]
+    pub(super) fn set_recheck_interval(&self, interval: Duration) {
+        self.0.write().unwrap().recheck_interval = Some(interval);
+    }
+
     /// Returns `None` if the peer has presented no certificate.
     pub(super) fn presented(&self, connection: &quinn::Connection) -> Option<Presented> {
         let shown = connection.peer_identity()?;
@@ -61,6 +72,11 @@ impl Trust {
 }
 
 impl Presented {
+    pub(super) fn recheck_interval(&self) -> Duration {
+        let accepted = self.trust.0.read().unwrap_or_else(PoisonError::into_inner);
+        accepted.recheck_interval.unwrap_or(RECHECK_INTERVAL)
+    }
+
     /// A higher generation counts, because a node uses its certificate before the log has it, and this node may lag.
     pub(super) fn is_current(&self) -> bool {
         let accepted = self.trust.0.read().unwrap_or_else(PoisonError::into_inner);
