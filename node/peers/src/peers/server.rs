@@ -218,10 +218,12 @@ impl Hall {
                 }
                 // The semaphore is never closed.
                 let _place = self.requests.acquire().await;
-                tell(
-                    Some(peer),
-                    answer(send, receive, Some(peer), self.handler.clone()).await,
-                );
+                // The handler may find that the peer is a member after all, and grant it a stream.
+                let answering = answer(send, receive, Some(peer), self.handler.clone());
+                tokio::select! {
+                    answered = answering => tell(Some(peer), answered),
+                    () = close_when_superseded(connection, presented) => return,
+                }
             }
         }
         widen(connection);
@@ -247,6 +249,15 @@ pub(super) async fn requests(
             Err(_) => return connection.close(0_u32.into(), b"superseded certificate"),
         }
     }
+}
+
+/// Closes `connection` one to two intervals after the peer's certificate is superseded, as [`requests`] does.
+async fn close_when_superseded(connection: &Connection, from: &Presented) {
+    while from.is_current() {
+        tokio::time::sleep(from.recheck_interval()).await;
+    }
+    tokio::time::sleep(from.recheck_interval()).await;
+    connection.close(0_u32.into(), b"superseded certificate");
 }
 
 /// Responds before it closes the connection: a restore from an old backup must learn that this node is alive.
