@@ -20,7 +20,7 @@ use crate::copies::Copies;
 use crate::hot_plug::{self, Spare};
 use crate::journal::{Journal, Kind};
 use crate::scenario::{DiskKind, Migrate, NodeRef, Operation, Stage, Step};
-use crate::{echo, host, maintenance, project, replicas};
+use crate::{ca, echo, host, maintenance, project, replicas};
 
 /// The label of canaries.
 pub(crate) const CANARY_LABEL: &str = "chaos-canary";
@@ -317,6 +317,8 @@ impl Workload {
                 target.api().rotate_certificate(&name).wait()?;
                 Ok(String::new())
             }
+            Operation::ReplaceCa(until) => ca::replace(target, *until, self.timeout),
+            Operation::FinishCa => ca::finish(target, self.timeout),
             Operation::Restore(node) => {
                 let (name, terms) = (self.resolve(target, node)?, self.terms());
                 target

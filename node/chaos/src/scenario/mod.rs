@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use godwit_proto::api::ReplicationState;
+use godwit_proto::api::{CaStage, ReplicationState};
 use godwit_proto::migrate::{Mode, Transport};
 
 pub use parse::{ParseError, parse_duration};
@@ -89,6 +89,9 @@ pub(crate) enum Operation {
     Drain(NodeRef, Transfer),
     Restore(NodeRef),
     RotateCertificate(NodeRef),
+    /// The step returns when the replacement has come this far.
+    ReplaceCa(CaStage),
+    FinishCa,
     SetReplicas {
         vm: String,
         count: u8,

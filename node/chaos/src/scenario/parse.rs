@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use godwit_lab::links::Link;
-use godwit_proto::api::ReplicationState;
+use godwit_proto::api::{CaStage, ReplicationState};
 use godwit_proto::cluster::{Replication, project_name};
 use godwit_proto::migrate::{Mode, Transport};
 use godwit_system::size::Size;
@@ -17,7 +17,7 @@ use super::{
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
-    resync-rate, upgrade, restart-daemon, rotate-certificate, rebalance, roll, \
+    resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
     snapshot, rollback, backup, template, boot-test, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
@@ -351,6 +351,16 @@ impl Known<'_> {
             "rotate-certificate" => {
                 Operation::RotateCertificate(self.node(args.subject("a node")?)?)
             }
+            "replace-ca" => {
+                let stages = [
+                    ("distributing", CaStage::Distributing),
+                    ("renewing", CaStage::Renewing),
+                    ("ready", CaStage::Ready),
+                ];
+                let until = args.option("until", |name| choice("stage", name, &stages))?;
+                Operation::ReplaceCa(until.unwrap_or(CaStage::Ready))
+            }
+            "finish-ca" => Operation::FinishCa,
             "set-replicas" => Operation::SetReplicas {
                 vm: self.vm(args.subject("a VM")?)?,
                 count: (args.option("count", |text| self.replicas(text, 1))?)
@@ -553,6 +563,7 @@ mod tests {
             ("loss a percent=101", "from 1 to 100"),
             ("migrate web until=lunch", "unknown step \"lunch\""),
             ("migrate web transport=udp", "use one of quic, tcp"),
+            ("replace-ca until=idle", "unknown stage \"idle\""),
             ("drain a urgent=1", "use one of yes, no"),
             ("wait -1s", "invalid duration"),
             ("wait 1e30h", "invalid duration"),
