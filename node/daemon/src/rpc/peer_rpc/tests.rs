@@ -1,5 +1,6 @@
 //! Tests a node's answers, by request and by peer.
 
+mod migration_tokens;
 mod senders;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,6 +151,20 @@ impl TestNode {
 
     fn member(&self) -> Member {
         crate::rpc::peer::member(&self.here)
+    }
+
+    /// Starts node 1 as the only voter. The leader's tasks do not run, so only the test changes the state.
+    async fn alone(authority: &Authority) -> Self {
+        let one = Self::start(1, authority, Vec::new()).await;
+        one.node.replica.initialize(one.member()).await.unwrap();
+        eventually(async || one.node.log.linearize().await.ok()).await;
+        one
+    }
+
+    async fn commit(&self, command: Command) {
+        let Entry { header, .. } = join(1, "");
+        let committed = self.node.replica.propose(Entry { header, command }).await;
+        committed.unwrap().response.into_result().unwrap();
     }
 
     fn has_the_key(&self) -> bool {
