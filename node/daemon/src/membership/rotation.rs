@@ -133,7 +133,8 @@ impl Rotation {
             .with_state(|state| rotation_step::next(state, &facts))
     }
 
-    async fn advance(self: &Arc<Self>) -> Result<(), CodedError> {
+    /// Performs the steps that are due, up to the first that fails.
+    pub(crate) async fn advance(self: &Arc<Self>) -> Result<(), CodedError> {
         for _ in 0..MAX_STEPS {
             if self.next_step().is_none() {
                 break;

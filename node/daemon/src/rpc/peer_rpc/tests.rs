@@ -1,5 +1,6 @@
 //! Tests a node's answers, by request and by peer.
 
+mod certificates;
 mod migration_tokens;
 mod senders;
 
@@ -119,6 +120,7 @@ impl TestNode {
         );
         let guests = guests.unwrap();
         let agent = AgentLoop::new(id(number), LedgerFile::new(data.ledger()), guests.clone());
+        credentials.save(dir.path(), None).unwrap();
         let key = (number == 1).then(|| same(authority));
         let node = Node::new(Opened {
             config,
