@@ -48,8 +48,6 @@ const MAX_HANDSHAKES: usize = 1024;
 /// With this many handshakes, a client has to prove that it owns its address.
 const MANY_HANDSHAKES: usize = 256;
 
-/// How often a quiet connection's certificate is checked. Its streams outlive a superseded one by one to two intervals.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1800);
 /// How long a peer has to read why its certificate is rejected.
 const REJECTION_TIME: Duration = Duration::from_secs(2);
 
@@ -220,10 +218,12 @@ impl Hall {
                 }
                 // The semaphore is never closed.
                 let _place = self.requests.acquire().await;
-                tell(
-                    Some(peer),
-                    answer(send, receive, Some(peer), self.handler.clone()).await,
-                );
+                // The handler may find that the peer is a member after all, and grant it a stream.
+                let answering = answer(send, receive, Some(peer), self.handler.clone());
+                tokio::select! {
+                    answered = answering => tell(Some(peer), answered),
+                    () = close_when_superseded(connection, presented) => return,
+                }
             }
         }
         widen(connection);
@@ -239,7 +239,7 @@ pub(super) async fn requests(
 ) {
     let mut was_current = true;
     loop {
-        match timeout(RECHECK_INTERVAL, connection.accept_bi()).await {
+        match timeout(from.recheck_interval(), connection.accept_bi()).await {
             Ok(Ok((send, receive))) if from.is_current() => {
                 begin(send, receive, Some(from.node), handler);
             }
@@ -249,6 +249,15 @@ pub(super) async fn requests(
             Err(_) => return connection.close(0_u32.into(), b"superseded certificate"),
         }
     }
+}
+
+/// Closes `connection` one to two intervals after the peer's certificate is superseded, as [`requests`] does.
+async fn close_when_superseded(connection: &Connection, from: &Presented) {
+    while from.is_current() {
+        tokio::time::sleep(from.recheck_interval()).await;
+    }
+    tokio::time::sleep(from.recheck_interval()).await;
+    connection.close(0_u32.into(), b"superseded certificate");
 }
 
 /// Responds before it closes the connection: a restore from an old backup must learn that this node is alive.

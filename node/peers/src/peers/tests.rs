@@ -8,6 +8,7 @@ use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerRequest, PeerResponse};
 use godwit_proto::process::ConsoleKind;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use super::trust::RECHECK_INTERVAL;
 use super::{BoxFuture, Handler, PeerServer, Peers, Reply, join};
 use crate::identity::{Authority, ClientIdentity, Credentials, IssuedTokens, JoinToken, KeyPair};
 
@@ -40,8 +41,9 @@ impl Handler for Echo {
                     let (here, mut there) = tokio::io::duplex(64);
                     tokio::spawn(async move {
                         let mut bytes = [0; 5];
-                        there.read_exact(&mut bytes).await.unwrap();
-                        there.write_all(&bytes).await.unwrap();
+                        if there.read_exact(&mut bytes).await.is_ok() {
+                            there.write_all(&bytes).await.unwrap();
+                        }
                     });
                     Reply::Stream(Box::new(here))
                 }
@@ -168,6 +170,90 @@ async fn a_rotation_keeps_open_streams_and_ends_requests_with_the_old_certificat
     stream.write_all(b"hello").await.unwrap();
     stream.read_exact(&mut echoed).await.unwrap();
     assert_eq!(&echoed, b"hello");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_certificate_is_rejected_once_its_ca_is_replaced() {
+    let [old, new] = [(); 2].map(|()| Authority::generate().unwrap());
+    let cas = [&old, &new].map(|ca| ca.certificate().to_vec());
+    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    // All trust both CAs, so that only node 2 has a reason to reject a peer.
+    let prepared = |number| {
+        let mut credentials = Credentials::first(id(number), &old).unwrap();
+        credentials.certificates = credentials.certificates.trusting(cas.to_vec()).unwrap();
+        credentials
+    };
+    let renewed = |credentials: &Credentials| {
+        let (node, key) = (credentials.node, KeyPair::generate().unwrap());
+        let certificate = new.renew(node, key.public(), 1).unwrap();
+        let own = &credentials.certificates;
+        own.renewed(node, new.certificate(), &certificate, &key)
+            .unwrap()
+    };
+    let (first, second) = (prepared(1), prepared(2));
+    let one = node_at(any, &first, same(&old));
+    let two = node_at(any, &second, same(&old));
+    let switched = renewed(&second);
+    two.peers.set_certificates(&switched).unwrap();
+    let wake = PeerRequest::Wake;
+    let accepted = one.peers.call(&two.here, &wake, LONG).await;
+    assert_eq!(accepted.unwrap(), PeerResponse::Done);
+    two.peers.call_there(&one.here, &wake, LONG).await.unwrap();
+
+    let finished = switched.trusting(cas[1..].to_vec()).unwrap();
+    two.peers.set_certificates(&finished).unwrap();
+    let on_old_connection = one.peers.call(&two.here, &wake, LONG).await.unwrap();
+    let PeerResponse::Error(error) = on_old_connection else {
+        panic!("{on_old_connection:?}");
+    };
+    assert_eq!(error.code(), ErrorCode::CertificateInvalid);
+    let restarted = Peers::bind(any, &first).unwrap();
+    for rejected in [
+        restarted.call(&two.here, &wake, LONG).await,
+        two.peers.call_there(&one.here, &wake, LONG).await,
+    ] {
+        let error = rejected.unwrap_err().to_string();
+        assert!(error.contains("certificate"), "{error}");
+    }
+    for node in [&one, &two] {
+        assert_eq!(node.echo.asked.lock().unwrap().len(), 1);
+    }
+
+    one.peers.set_certificates(&renewed(&first)).unwrap();
+    let accepted = one.peers.call(&two.here, &wake, LONG).await;
+    assert_eq!(accepted.unwrap(), PeerResponse::Done);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_with_a_superseded_certificate_ends_within_an_hour() {
+    // It ends at the second check.
+    assert!(RECHECK_INTERVAL * 2 <= Duration::from_secs(3600));
+    let interval = Duration::from_millis(50);
+    let authority = Authority::generate().unwrap();
+    let two = node(2, same(&authority));
+    two.peers.set_recheck_interval(interval);
+    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let console = PeerRequest::Console {
+        guest: godwit_proto::id::GuestId::from_bytes([1; 16]),
+        which: ConsoleKind::Serial,
+    };
+    // A new member can open a stream before this node has heard of it.
+    for caller in [id(1), UNKNOWN] {
+        let credentials = Credentials::first(caller, &authority).unwrap();
+        let peers = Peers::bind(any, &credentials).unwrap();
+        let mut stream = peers.stream(&two.here, &console, LONG).await.unwrap();
+        let mut byte = [0];
+        let early = tokio::time::timeout(interval * 5, stream.read(&mut byte)).await;
+        assert!(early.is_err(), "{caller} is still current: {early:?}");
+
+        two.peers.set_generations([(caller, (1, [0; 32]))].into());
+        let ended = tokio::time::timeout(LONG, stream.read(&mut byte)).await;
+        let ended = format!("{ended:?}");
+        assert!(
+            ended.contains("superseded certificate"),
+            "{caller}: {ended}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
