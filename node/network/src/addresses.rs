@@ -187,7 +187,8 @@ impl Range {
         GATEWAY as u16 + 1..=self.last() - self.last() / OF_NODES
     }
 
-    /// The numbers of nodes: the last sixteenth, if there are as many. Guests of earlier builds can have them too.
+    /// The numbers of nodes: the last sixteenth, if there are as many. VMs created by a version without node addresses
+    /// can have them too.
     #[must_use]
     pub fn nodes(self) -> RangeInclusive<u16> {
         *self.guests().end() + 1..=self.last()

@@ -43,8 +43,8 @@ pub fn prevent_spoofing(tap: &str, mac: [u8; 6], addresses: &[Ipv4Addr]) -> io::
     )
 }
 
-/// Removes the anti-spoofing filter of an earlier build, which leaves no room for a [`Policy`]. Returns whether there was
-/// one; the caller must then call [`prevent_spoofing`].
+/// Removes the anti-spoofing filter of a version without security groups, whose qdisc cannot hold a [`Policy`]. Returns
+/// whether there was one; the caller must then call [`prevent_spoofing`].
 ///
 /// # Errors
 /// The tap is missing, or this process lacks `CAP_NET_ADMIN`.

@@ -31,7 +31,7 @@ pub(super) enum End {
 }
 
 impl Subnet {
-    /// `taken` are the numbers of VMs. Those of earlier builds can be among the numbers for nodes.
+    /// `taken` are the numbers of VMs. A version without node addresses may have given a VM a number that is now for nodes.
     #[must_use]
     pub fn new(range: Range, taken: &BTreeSet<u16>) -> Self {
         let nodes = range.nodes().filter(|number| !taken.contains(number));

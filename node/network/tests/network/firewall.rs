@@ -242,7 +242,7 @@ fn a_security_group_admits_only_its_rules_and_keeps_established_connections() {
 }
 
 #[test]
-fn the_kernel_takes_the_largest_security_groups_on_the_tap_of_an_earlier_build() {
+fn the_kernel_takes_the_largest_security_groups_on_a_tap_from_a_version_without_them() {
     let Some(world) = World::new() else { return };
     let _network = world.open();
     let host = &world.host;
