@@ -48,6 +48,8 @@ pub(super) enum Condition {
     Among(Field, Numbers),
     /// One of the cases holds, and so does the last condition with the field of the first such case selected.
     Select(Vec<(Self, Field)>, Box<Self>),
+    /// The 32 bits at this offset, with this mask, equal one of the ascending keys, and the condition of that key holds.
+    Lookup(u32, u32, Vec<(u32, Self)>),
 }
 
 /// A number of 16 bits.
@@ -135,6 +137,15 @@ impl Program {
                     self.condition(case, load, next)
                 })
             }
+            Condition::Lookup(offset, mask, cases) => {
+                let root = self.lookup(cases, yes, no);
+                self.continue_at(root);
+                if *mask != u32::MAX {
+                    self.emit(AND, [0; 2], *mask);
+                }
+                let load = self.emit(LOAD_WORD, [0; 2], *offset);
+                self.require_length(offset + 4, load)
+            }
             Condition::Bytes(offset, bytes) => {
                 let (mut rest, mut next) = (bytes.as_slice(), yes);
                 while !rest.is_empty() {
@@ -170,6 +181,23 @@ impl Program {
                 self.reversed.len() - 1
             }
         }
+    }
+
+    /// A binary search for the case whose key is A, followed by its condition.
+    fn lookup(&mut self, cases: &[(u32, Condition)], yes: Label, no: Label) -> Label {
+        match cases {
+            [] => return no,
+            [(key, inner)] => {
+                let inner = self.condition(inner, yes, no);
+                self.branch(JUMP_IF_EQUAL, *key, inner, no);
+            }
+            _ => {
+                let (low, high) = cases.split_at(cases.len() / 2);
+                let [above, below] = [high, low].map(|half| self.lookup(half, yes, no));
+                self.branch(JUMP_IF_AT_LEAST, high[0].0, above, below);
+            }
+        }
+        self.reversed.len() - 1
     }
 
     /// Loads `field` into A, and continues with the instruction that was emitted last.
@@ -226,9 +254,10 @@ impl Program {
     }
 }
 
-/// Runs a program as the kernel would, and returns its verdict.
+/// Runs a program as the kernel would, and returns its verdict and the number of instructions executed.
 #[cfg(test)]
-pub(super) fn run(program: &[Instruction], frame: &[u8]) -> u32 {
+pub(super) fn run(program: &[Instruction], frame: &[u8]) -> (u32, usize) {
+    let mut executed = 0;
     let (mut a, mut x, mut scratch, mut next) = (0_u32, 0, [None; 2], 0);
     loop {
         let [low, high, yes, no, value @ ..] = program[next];
@@ -240,6 +269,7 @@ pub(super) fn run(program: &[Instruction], frame: &[u8]) -> u32 {
         };
         let skip = |holds| usize::from(if holds { yes } else { no });
         next += 1;
+        executed += 1;
         match u16::from_ne_bytes([low, high]) {
             LOAD_CONSTANT => a = k,
             LOAD_SCRATCH => a = scratch[k as usize].unwrap(),
@@ -256,7 +286,7 @@ pub(super) fn run(program: &[Instruction], frame: &[u8]) -> u32 {
             JUMP_IF_EQUAL => next += skip(a == k),
             JUMP_IF_AT_LEAST => next += skip(a >= k),
             JUMP_IF_ANY_BIT => next += skip(a & k != 0),
-            RETURN => return k,
+            RETURN => return (k, executed),
             code => panic!("unknown instruction {code:#x}"),
         }
     }

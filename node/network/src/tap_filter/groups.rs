@@ -1,15 +1,16 @@
 //! Security groups: the frames that a VM accepts.
 //!
-//! One short program accepts what cannot open a connection, which is nearly all traffic. Only the rest meets the rules.
+//! One short program accepts what cannot open a connection, which is nearly all traffic. Only the rest meets the rules,
+//! among which a program finds those for the source address by binary search.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use etherparse::{EtherType, IpNumber};
 use godwit_proto::cluster::Traffic;
 
-use super::bpf::Condition::{self, All, Among, Any, Clear, Select};
+use super::bpf::Condition::{self, All, Among, Any, Clear, Lookup, Select};
 use super::bpf::{self, ACCEPT, CONTINUE, Field, Instruction};
 use super::numbers::Numbers;
 use super::projects::{End, Subnet};
@@ -40,6 +41,22 @@ pub enum Source {
     Block(IpAddr, u8),
     /// The NICs with these MAC addresses, in ascending order.
     Nics(Arc<[[u8; 6]]>),
+}
+
+/// A condition on the selected port, and the senders for which it applies.
+struct Rule<'a> {
+    source: &'a Source,
+    ports: Condition,
+    /// One of the [`senders`] of `source`.
+    sender: Condition,
+}
+
+/// A block of addresses, with the condition for packets from it.
+struct Prefix {
+    /// Starts at the highest bit.
+    bits: u128,
+    length: u8,
+    condition: Condition,
 }
 
 /// The program that accepts what needs no rule.
@@ -108,16 +125,22 @@ pub(super) fn programs(rules: &Rules) -> impl Iterator<Item = Vec<Instruction>> 
         Traffic::Any,
     ];
     classes.into_iter().flat_map(move |class| {
-        let conditions = rules.iter().flat_map(move |(source, traffic)| {
+        let all = rules.iter().flat_map(move |(source, traffic)| {
             let ports = ports(class, traffic).into_iter();
             ports.flat_map(move |ports| {
-                senders(source)
-                    .into_iter()
-                    .map(move |sender| All(vec![ports.clone(), sender]))
+                senders(source).into_iter().map(move |sender| Rule {
+                    source,
+                    ports: ports.clone(),
+                    sender,
+                })
             })
         });
-        let mut sized = conditions
-            .map(|condition| (bpf::compile(&condition).len(), condition))
+        // A rule takes no more instructions in a search than in a program of its own.
+        let mut sized = all
+            .map(|rule| {
+                let alone = All(vec![rule.ports.clone(), rule.sender.clone()]);
+                (bpf::compile(&alone).len(), rule)
+            })
             .peekable();
         std::iter::from_fn(move || {
             let (mut used, first) = sized.next()?;
@@ -127,12 +150,72 @@ pub(super) fn programs(rules: &Rules) -> impl Iterator<Item = Vec<Instruction>> 
                 batch.push(next);
             }
             Some(bpf::compile_with(
-                &of_class(class, Any(batch)),
+                &of_class(class, any_of(batch)),
                 ACCEPT,
                 CONTINUE,
             ))
         })
     })
+}
+
+/// One of `rules` allows the packet.
+fn any_of(rules: Vec<Rule<'_>>) -> Condition {
+    let (mut ipv4, mut ipv6, mut parts) = (Vec::new(), Vec::new(), Vec::new());
+    for rule in rules {
+        match *rule.source {
+            Source::Block(IpAddr::V4(address), length) => ipv4.push(Prefix {
+                bits: u128::from(address.to_bits()) << 96,
+                length: length.min(32),
+                condition: rule.ports,
+            }),
+            Source::Block(IpAddr::V6(address), length) => ipv6.push(Prefix {
+                bits: address.to_bits(),
+                length: length.min(128),
+                condition: rule.ports,
+            }),
+            _ => parts.push(All(vec![rule.ports, rule.sender])),
+        }
+    }
+    for (kind, version, prefixes) in [
+        (EtherType::IPV4, IpAddr::V4(Ipv4Addr::UNSPECIFIED), ipv4),
+        (EtherType::IPV6, IpAddr::V6(Ipv6Addr::UNSPECIFIED), ipv6),
+    ] {
+        if !prefixes.is_empty() {
+            let search = by_address(End::Source.ip(version), prefixes);
+            parts.push(All(vec![is(kind), search]));
+        }
+    }
+    Any(parts)
+}
+
+/// The address at `offset` has one of `prefixes`, whose condition holds.
+///
+/// Each word of the address is searched once for each mask, because only prefixes of one length cannot overlap.
+fn by_address(offset: u32, prefixes: Vec<Prefix>) -> Condition {
+    let mut parts = Vec::new();
+    let mut by_mask: BTreeMap<u32, BTreeMap<u32, Vec<Prefix>>> = BTreeMap::new();
+    for prefix in prefixes {
+        if prefix.length == 0 {
+            parts.push(prefix.condition);
+            continue;
+        }
+        let mask = u32::MAX << 32_u8.saturating_sub(prefix.length);
+        let key = (prefix.bits >> 96) as u32 & mask;
+        let rest = Prefix {
+            bits: prefix.bits << 32,
+            length: prefix.length.saturating_sub(32),
+            condition: prefix.condition,
+        };
+        let by_key = by_mask.entry(mask).or_default();
+        by_key.entry(key).or_default().push(rest);
+    }
+    for (mask, by_key) in by_mask {
+        let cases = by_key
+            .into_iter()
+            .map(|(key, rest)| (key, by_address(offset + 4, rest)));
+        parts.push(Lookup(offset, mask, cases.collect()));
+    }
+    Any(parts)
 }
 
 /// The packet has the protocol of `class` and meets `inner`, for which its destination port is selected.

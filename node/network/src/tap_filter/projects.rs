@@ -72,7 +72,7 @@ impl End {
         }
     }
 
-    const fn ip(self, version: IpAddr) -> u32 {
+    pub(super) const fn ip(self, version: IpAddr) -> u32 {
         L3 + match (version, self) {
             (IpAddr::V4(_), Self::Source) => 12,
             (IpAddr::V4(_), Self::Destination) => 16,

@@ -117,7 +117,7 @@ fn verdict(programs: &[Vec<Instruction>], frame: &[u8]) -> u32 {
             .iter()
             .all(|program| program.len() <= bpf::MAX_INSTRUCTIONS)
     );
-    let mut verdicts = programs.iter().map(|program| bpf::run(program, frame));
+    let mut verdicts = programs.iter().map(|program| bpf::run(program, frame).0);
     verdicts
         .find(|verdict| *verdict != CONTINUE)
         .unwrap_or(CONTINUE)
@@ -163,8 +163,8 @@ fn rules() -> impl Strategy<Value = Rules> {
     let source = prop_oneof![
         1 => Just(Source::Any),
         1 => Just(Source::Nodes(Subnet::new(Range::DEFAULT, &BTreeSet::new()))),
-        4 => (0..600_u16, 22..=32_u8).prop_map(|(number, length)| Source::Block(ip(Range::DEFAULT, number).into(), length)),
-        4 => (0..600_u16, 54..=66_u8).prop_map(|(number, length)| Source::Block(prefix6(ip(Range::DEFAULT, number)).into(), length)),
+        4 => (0..600_u16, prop_oneof![20 => 22..=32_u8, 1 => 0..22_u8]).prop_map(|(number, length)| Source::Block(ip(Range::DEFAULT, number).into(), length)),
+        4 => (0..600_u16, prop_oneof![3 => 54..=66_u8, 1 => 0..=128_u8]).prop_map(|(number, length)| Source::Block(prefix6(ip(Range::DEFAULT, number)).into(), length)),
         2 => btree_set(2..600_u16, 0..250).prop_map(|numbers| Source::Nics(numbers.into_iter().map(mac).collect())),
     ];
     let traffic = prop_oneof![
@@ -215,6 +215,42 @@ proptest! {
             prop_assert_eq!(passes(gateway, ip(range, number)), expected);
         }
         prop_assert_eq!(passes(gateway, Ipv4Addr::new(192, 0, 2, 1)), [true; 2]);
+    }
+}
+
+#[test]
+fn a_packet_is_not_compared_with_every_source_address() {
+    let range = Range::DEFAULT;
+    for is_v6 in [false, true] {
+        // The most instructions that a packet from any of `count` sources takes. Each has a different port.
+        let cost = |count: u16| {
+            let numbers = (1..=count).map(|index| 100 + 3 * index);
+            let rules = Rules::from_iter(numbers.clone().map(|number| {
+                let source = match is_v6 {
+                    true => Source::Block(prefix6(ip(range, number)).into(), 64),
+                    false => Source::Block(ip(range, number).into(), 32),
+                };
+                (source, BTreeSet::from([Traffic::Udp(number, number)]))
+            }));
+            let program = groups::programs(&rules).next().unwrap();
+            let costs = numbers.map(|number| {
+                let packet = Packet {
+                    macs: [mac(number), mac(5)],
+                    addresses: [ip(range, number), ip(range, 5)],
+                    is_v6,
+                    layout: Layout::Plain,
+                    protocol: 17,
+                    port: number,
+                    flags: 0,
+                };
+                let (verdict, executed) = bpf::run(&program, &packet.frame());
+                assert_eq!(verdict, ACCEPT, "{packet:?}");
+                executed
+            });
+            costs.max().unwrap()
+        };
+        let [one, hundred] = [1, 100].map(cost);
+        assert!(hundred < one + 20, "{one} and {hundred} instructions");
     }
 }
 
