@@ -366,10 +366,9 @@ fn throughput_with_100_rules() {
     let mut buffer = vec![0; 1 << 15];
     for (name, size) in [("TCP", 1 << 15), ("TCP", 1400), ("UDP", 1400)] {
         let buffer = &mut buffer[..size];
-        let mut rate = |policy| {
-            apply(host, 10, policy);
+        let mut transfer = |count: usize| {
             let start = Instant::now();
-            for _ in 0..2000 {
+            for _ in 0..count {
                 if name == "TCP" {
                     stream.write_all(buffer).unwrap();
                     accepted.read_exact(buffer).unwrap();
@@ -378,14 +377,29 @@ fn throughput_with_100_rules() {
                     sink.recv(buffer).unwrap();
                 }
             }
-            (2000 * size * 8) as f64 / start.elapsed().as_secs_f64() / 1e9
+            (count * size * 8) as f64 / start.elapsed().as_secs_f64() / 1e9
         };
-        let mut pairs = Vec::from_iter((0..61).map(|_| policies.each_ref().map(&mut rate)));
-        pairs.sort_by(|one, other| (one[1] / one[0]).total_cmp(&(other[1] / other[0])));
-        let [none, rules] = pairs[pairs.len() / 2];
+        let mut pairs = [[0.0_f64; 2]; 61];
+        for (round, pair) in pairs.iter_mut().enumerate() {
+            // The order alternates, so that a drift of the machine's speed favors neither.
+            for index in [round % 2, 1 - round % 2] {
+                apply(host, 10, &policies[index]);
+                // Compiling and loading the filters has emptied the CPU's caches.
+                transfer(200);
+                pair[index] = transfer(2000);
+            }
+        }
+        let [none, rules, ratio] = [
+            pairs.map(|[none, _]| none),
+            pairs.map(|[_, rules]| rules),
+            pairs.map(|[none, rules]| rules / none),
+        ]
+        .map(|mut values| {
+            values.sort_by(f64::total_cmp);
+            values[values.len() / 2]
+        });
         println!(
-            "{name}, {size} bytes: {none:.2} Gbit/s without rules, {rules:.2} with 100: {:.3}x",
-            rules / none
+            "{name}, {size} bytes, medians: {none:.2} Gbit/s without rules, {rules:.2} with 100, ratio {ratio:.3}x"
         );
     }
 }
