@@ -1,14 +1,22 @@
 //! Project isolation, security groups and VLANs of real VMs (`docs/spec/firewall.md`).
 
-use std::net::UdpSocket;
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::process::Command;
 use std::time::{Duration, Instant};
+
+use rustix::net::{
+    AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sendto, socket_with,
+};
 
 use super::networks::{has_network, make_bridge, reach_at};
 use super::sites::Site;
 use super::{Cluster, NAMES, SLOW_TICK};
 use crate::reach::{in_own_namespaces, shell};
-use crate::support::{PATIENCE, say_skipped};
+use crate::support::{PATIENCE, field, say_skipped};
+
+/// TCP flags (RFC 9293).
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
 
 /// Whether the guest echoes a datagram within 300 ms. The test guest has no TCP.
 fn answers(socket: &UdpSocket, guest: &str) -> bool {
@@ -170,20 +178,77 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     });
 }
 
+/// Sends TCP headers to the VM at 10.67.0.2. Nothing on their way verifies the checksum.
+fn send_segments(port: u16, flags: u8, count: u64) {
+    let socket = socket_with(
+        AddressFamily::INET,
+        SocketType::RAW,
+        SocketFlags::CLOEXEC,
+        Some(ipproto::TCP),
+    )
+    .unwrap();
+    let mut header = [0_u8; 20];
+    header[..2].copy_from_slice(&5000_u16.to_be_bytes());
+    header[2..4].copy_from_slice(&port.to_be_bytes());
+    // The header's length in words.
+    header[12] = 5 << 4;
+    header[13] = flags;
+    let to = SocketAddrV4::new(Ipv4Addr::new(10, 67, 0, 2), 0);
+    for _ in 0..count {
+        sendto(&socket, &header, SendFlags::empty(), &to).unwrap();
+    }
+}
+
+/// How many frames other than ARP, ping and UDP the guest on `node` has received since it booted.
+fn other_frames(cluster: &Cluster, node: usize) -> Option<u64> {
+    let log = cluster.sockets(node).pop()?.with_file_name("serial.log");
+    let text = std::fs::read_to_string(log).ok()?;
+    let line = text
+        .lines()
+        .rfind(|line| line.starts_with("net received=") && line.contains(" time_ns="))?;
+    let known = ["arp", "ping", "udp", "datagrams"].map(|name| field(line, name));
+    Some(field(line, "received") - known.iter().sum::<u64>())
+}
+
+/// Checks which TCP segments the guest on `node` receives, if its group allows only port 80. The guest has no TCP, so
+/// it only counts them. `allowed` counts those that were sent to it and may pass.
+fn check_segments(cluster: &Cluster, node: usize, allowed: &mut u64) {
+    // More than the host's own IPv6 multicast, which the guest counts too.
+    const BATCH: u64 = 50;
+    for (what, port, flags) in [
+        ("an established connection that no rule covers", 40000, ACK),
+        ("an established connection to an allowed port", 80, ACK),
+        ("a new connection to that port", 80, SYN),
+    ] {
+        let expected = *allowed + BATCH;
+        let received = cluster.until(what, |cluster| {
+            // First, so that any that pass are counted before the awaited ones.
+            send_segments(40000, SYN, 4 * BATCH);
+            send_segments(port, flags, BATCH);
+            *allowed += BATCH;
+            other_frames(cluster, node).filter(|count| *count >= expected)
+        });
+        assert!(
+            received < *allowed + BATCH,
+            "a SYN to a forbidden port has passed: {received} segments, of which {allowed} were allowed"
+        );
+    }
+}
+
 #[test]
-fn a_vm_on_a_vlan_keeps_it_through_a_migration() {
+fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
     if !in_own_namespaces() {
         return;
     }
     make_bridge();
-    let cluster = Cluster::of(2);
+    let mut cluster = Cluster::of(3);
     cluster.fails(0, "network create bad --bridge br0 --vlan 4095", "4094");
     let created = cluster
         .run(0, "network create lan --bridge br0 --vlan 20")
         .to_string();
     assert!(created.contains("\"vlan\":20"), "{created}");
     cluster.until("every node has the network", |cluster| {
-        (0..2)
+        (0..3)
             .all(|node| has_network(cluster, node, "lan"))
             .then_some(())
     });
@@ -193,12 +258,16 @@ fn a_vm_on_a_vlan_keeps_it_through_a_migration() {
          ip addr add 10.67.0.1/24 dev station
          ip link set station up",
     );
-    let policy = godwit_network::tap_filter::Policy {
-        vlan: Some(20),
-        ..Default::default()
+    let join_vlan = |vlan: Option<u16>| {
+        let policy = godwit_network::tap_filter::Policy {
+            vlan,
+            ..Default::default()
+        };
+        policy.apply("port", [0; 6], None).unwrap();
     };
-    policy.apply("port", [0; 6], None).unwrap();
-    let cmdline = format!("net=ip:10.67.0.2/24 heartbeat=20 {SLOW_TICK}");
+    join_vlan(Some(20));
+    cluster.run(0, "security-group create web --allow udp:7 --allow tcp:80");
+    let cmdline = format!("net=ip:10.67.0.2/24 every=100 heartbeat=500 {SLOW_TICK}");
     cluster.done(
         0,
         &[
@@ -215,6 +284,22 @@ fn a_vm_on_a_vlan_keeps_it_through_a_migration() {
     );
     let at = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
     reach_at("10.67.0.1:0", "10.67.0.2:7", "where it started");
-    cluster.run(0, &format!("vm migrate web --target {}", NAMES[1 - at]));
+    let mut allowed = 0;
+    check_segments(&cluster, at, &mut allowed);
+    let target = (at + 1) % 3;
+    cluster.run(0, &format!("vm migrate web --target {}", NAMES[target]));
     reach_at("10.67.0.1:0", "10.67.0.2:7", "where it has moved");
+    check_segments(&cluster, target, &mut allowed);
+
+    cluster.run(0, "vm set web --failover restart");
+    cluster.lab.kill_node(target);
+    cluster.until("the VM runs on another node", |cluster| {
+        cluster.runs_on(at, "web").filter(|node| *node != target)
+    });
+    reach_at("10.67.0.1:0", "10.67.0.2:7", "after a failover");
+    let socket = UdpSocket::bind("10.67.0.1:0").unwrap();
+    for vlan in [None, Some(21)] {
+        join_vlan(vlan);
+        assert!(!answers(&socket, "10.67.0.2:7"), "from VLAN {vlan:?}");
+    }
 }
