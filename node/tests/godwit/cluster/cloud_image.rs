@@ -114,6 +114,8 @@ fn lives_through_everything(options: &[&str]) {
     cluster.reached_by("shared", 3);
     let image = image.to_str().unwrap();
     cluster.done(0, &["image", "import", image, "--name", "debian"]);
+    // The SSH session has a rule and the download has none. Both must survive the migrations.
+    cluster.run(0, "security-group create ssh --allow tcp:22");
     let create = [
         "vm",
         "create",
