@@ -201,13 +201,15 @@ fn send_segments(port: u16, flags: u8, count: u64) {
 
 /// How many frames other than ARP, ping and UDP the guest on `node` has received since it booted.
 fn other_frames(cluster: &Cluster, node: usize) -> Option<u64> {
-    let log = cluster.sockets(node).pop()?.with_file_name("serial.log");
-    let text = std::fs::read_to_string(log).ok()?;
-    let line = text
-        .lines()
-        .rfind(|line| line.starts_with("net received=") && line.contains(" time_ns="))?;
-    let known = ["arp", "ping", "udp", "datagrams"].map(|name| field(line, name));
-    Some(field(line, "received") - known.iter().sum::<u64>())
+    let counts = cluster.sockets(node).into_iter().filter_map(|socket| {
+        let text = std::fs::read_to_string(socket.with_file_name("serial.log")).ok()?;
+        let line = text
+            .lines()
+            .rfind(|line| line.starts_with("net received=") && line.contains(" time_ns="))?;
+        let known = ["arp", "ping", "udp", "datagrams"].map(|name| field(line, name));
+        Some(field(line, "received") - known.iter().sum::<u64>())
+    });
+    counts.max()
 }
 
 /// Checks which TCP segments the guest on `node` receives, if its group allows only port 80. The guest has no TCP, so
