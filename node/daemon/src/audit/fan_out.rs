@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt};
 use godwit_control_plane::raft::Replica;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::{AuditPage, AuditQuery, AuditRecord};
@@ -31,7 +31,7 @@ pub(crate) async fn read_all(
             nodes.push((node.meta.name.clone(), Some(Peer { id, address })));
         }
     });
-    let mut responses = FuturesUnordered::new();
+    let responses = FuturesUnordered::new();
     for (name, peer) in nodes {
         responses.push(async move {
             let records = match peer {
@@ -43,6 +43,14 @@ pub(crate) async fn read_all(
             (name, records)
         });
     }
+    merge(responses, query).await
+}
+
+/// Combines the responses of the nodes, each of which comes with the name of the node that was asked.
+pub(super) async fn merge(
+    mut responses: impl Stream<Item = (String, Result<Vec<AuditRecord>, CodedError>)> + Unpin,
+    query: &AuditQuery,
+) -> AuditPage {
     let mut page = AuditPage::default();
     while let Some((name, records)) = responses.next().await {
         match records {

@@ -83,6 +83,21 @@ async fn failed_requests_evict_no_changes_unless_they_have_made_one() {
 }
 
 #[tokio::test]
+async fn a_node_cannot_answer_with_the_audit_records_of_another() {
+    let of_a = |millis| AuditRecord {
+        node: "a".into(),
+        ..record(millis, Succeeded)
+    };
+    let responses = futures_util::stream::iter([
+        ("worker".to_owned(), Ok(vec![of_a(2)])),
+        ("a".to_owned(), Ok(vec![of_a(1)])),
+    ]);
+    let page = fan_out::merge(responses, &AuditQuery::default()).await;
+    let nodes = Vec::from_iter(page.items.iter().map(|record| record.node.as_str()));
+    assert_eq!(nodes, ["a", "worker"]);
+}
+
+#[tokio::test]
 async fn logins_evict_no_changes() {
     let dir = tempfile::tempdir().unwrap();
     let log = AuditLog::with_segment_size(dir.path(), "a", 1).unwrap();
