@@ -48,6 +48,20 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
         cluster.fails(worker, command, "is a worker");
     }
     assert_eq!(cluster.runs_on(worker, "web"), Some(0));
+    let audit = cluster.answered(worker, &["audit"]);
+    assert!(
+        audit.code == Some(0)
+            && audit.stderr.contains("is a worker")
+            && !audit.stderr.contains("did not respond"),
+        "{}",
+        audit.stderr
+    );
+    let export = cluster.ask(worker, &["audit", "--export"]);
+    assert!(
+        export.code != Some(0) && export.stderr.contains("is a worker"),
+        "{}",
+        export.stderr
+    );
 
     cluster.run(0, "vm migrate web --to c");
     wait_for(worker);
