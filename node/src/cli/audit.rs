@@ -9,7 +9,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use godwit_backup::calendar::TimeZone;
 use godwit_proto::api::{AuditOutcome, AuditPage, AuditQuery, AuditRecord, Time};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::Timestamp;
+use godwit_proto::id::{NodeId, Timestamp};
 use jiff::civil::{Date, DateTime};
 
 use super::backup::local_time;
@@ -71,15 +71,13 @@ impl Audit {
             |query: &AuditQuery| session.client.audit(query).wait().map_err(CodedError::from);
         if self.export {
             query.limit = Some(AuditQuery::MAX_RECORDS);
-            return export(query, fetch, |record| {
-                print(&Format::Json.one_of_many(record))
-            });
+            let write = |record: &AuditRecord| print(&Format::Json.one_of_many(record));
+            return export(query, fetch, write, || worker_name(session));
         }
         let page = fetch(&query)?;
-        for node in &page.unreachable {
-            session.warn(&[format!(
-                "node {node} did not respond, so its records are missing"
-            )]);
+        if !page.unreachable.is_empty() {
+            let (text, ..) = explain_missing(&page.unreachable, worker_name(session).as_deref());
+            session.warn(&[text]);
         }
         if page.items.len() >= usize::from(self.limit) && session.output.is_for_people() {
             session
@@ -90,11 +88,39 @@ impl Audit {
     }
 }
 
+/// The name of the responding node, if it is a worker.
+fn worker_name(session: &Session) -> Option<String> {
+    let node = session.fetch(session.client.cluster_status()).ok()?.node;
+    let id: NodeId = node.id.parse().ok()?;
+    id.is_worker().then_some(node.name)
+}
+
+/// Why the records of `nodes` are missing, with an error code and a fix. The API does not give the cause, but all other
+/// nodes refuse a `worker` (WRK-03).
+fn explain_missing(nodes: &[String], worker: Option<&str>) -> (String, ErrorCode, &'static str) {
+    let (cause, code, fix) = match worker {
+        Some(own) if nodes.iter().any(|node| node != own) => (
+            format!("node {own} is a worker, and may read only its own"),
+            ErrorCode::Denied,
+            "run the command on a node that is not a worker",
+        ),
+        _ => (
+            "they did not respond, or cannot provide them".to_owned(),
+            ErrorCode::NodeNotReady,
+            "export again when they are up",
+        ),
+    };
+    let nodes = nodes.join(", ");
+    let text = format!("the records of these nodes are missing: {nodes}; {cause}");
+    (text, code, fix)
+}
+
 /// Passes every record to `write` once, in pages of the query's limit.
 fn export(
     mut query: AuditQuery,
     mut fetch: impl FnMut(&AuditQuery) -> Result<AuditPage, CodedError>,
     mut write: impl FnMut(&AuditRecord) -> Result<(), CodedError>,
+    worker: impl FnOnce() -> Option<String>,
 ) -> Result<(), CodedError> {
     // Without a start, the API returns the latest records.
     query.since = query.since.or(Some(Time(Timestamp::from_millis(0))));
@@ -124,9 +150,8 @@ fn export(
     if unreachable.is_empty() {
         return Ok(());
     }
-    let nodes = Vec::from_iter(unreachable).join(", ");
-    let text = format!("the export lacks the records of nodes that did not respond: {nodes}");
-    Err(CodedError::new(ErrorCode::NodeNotReady, text).with_fix("export again when they are up"))
+    let (text, code, fix) = explain_missing(&Vec::from_iter(unreachable), worker().as_deref());
+    Err(CodedError::new(code, text).with_fix(fix))
 }
 
 /// Callers choose much of this text; [`Table`] removes its control characters.
@@ -219,10 +244,11 @@ mod tests {
             Ok(AuditPage { items, unreachable })
         };
         let mut written = Vec::new();
-        let result = export(query, fetch, |record| {
+        let write = |record: &AuditRecord| {
             written.push(record.clone());
             Ok(())
-        });
+        };
+        let result = export(query, fetch, write, || None);
         (written == all, result.err().map(|error| error.code()))
     }
 
