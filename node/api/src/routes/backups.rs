@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_backup::Id;
 use godwit_control_plane::scheduler::Purpose;
-use godwit_control_plane::state::NO_BACKUP_LABEL;
+use godwit_control_plane::state::{NO_BACKUP_LABEL, State};
 use godwit_proto::api::{
     Backup, BackupId, BackupList, BootBackup, ClusterDump, CreateBackup, CreateGuest, Failover,
     RestoreBackup, VerifyBackups, VmDefinition,
@@ -368,6 +368,17 @@ fn restoring_node(
     let mut preview = state.preview(new);
     preview.template.volumes.clear();
     let best = placing::node(state, &preview, Purpose::Start, None).ok();
+    able_node(state, disks, best).ok_or_else(|| {
+        CodedError::new(
+            Unschedulable,
+            "no node that is up has the pools of all disks",
+        )
+        .with_fix("choose another pool with --pool")
+    })
+}
+
+/// The node that is best able to restore `disks`. The VM would start on `best`.
+fn able_node(state: &State, disks: &[PlannedVolume], best: Option<NodeId>) -> Option<NodeId> {
     let is_able = |node: &&Node| {
         state.holds_lease(node.id) && disks.iter().all(|disk| node.pools.contains(&disk.pool))
     };
@@ -377,13 +388,7 @@ fn restoring_node(
             node.scheduling != Scheduling::Enabled,
         )
     });
-    found.map(|node| node.id).ok_or_else(|| {
-        CodedError::new(
-            Unschedulable,
-            "no node that is up has the pools of all disks",
-        )
-        .with_fix("choose another pool with --pool")
-    })
+    found.map(|node| node.id)
 }
 
 async fn dump(api: Api, _: NoQuery) -> Result<Response, ApiError> {
@@ -410,4 +415,51 @@ async fn dump(api: Api, _: NoQuery) -> Result<Response, ApiError> {
                 .collect(),
         },
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_control_plane::workload::{Size, Workload};
+    use godwit_proto::cluster::{Command, NodeCommand};
+
+    use super::*;
+
+    #[test]
+    fn a_restore_avoids_a_worker_without_backup_keys() {
+        let size = Size {
+            nodes: 1,
+            guests: 0,
+            services: 0,
+        };
+        let mut workload = Workload::new(size, 1);
+        let host = workload.state.nodes().next().unwrap().id;
+        let node = NodeId::from_bytes([0; 16]).for_worker();
+        let mut report = Box::new(workload.node(1));
+        report.id = node;
+        // All generated nodes have the first pool.
+        let disks = [PlannedVolume {
+            pool: report.pools[0],
+            size_bytes: 1 << 30,
+            data_bytes: 0,
+            replicas: 1,
+        }];
+        let join = NodeCommand::Join {
+            report,
+            lower_baseline: true,
+        };
+        for command in [join, NodeCommand::GrantLease { node }] {
+            workload.apply(Command::Node(command)).unwrap();
+        }
+        for best in [None, Some(node)] {
+            assert_eq!(able_node(&workload.state, &disks, best), Some(host));
+        }
+
+        let allow = NodeCommand::SetLabels {
+            node,
+            labels: [("backup-keys", "allow")].into_iter().collect(),
+            expected: None,
+        };
+        workload.apply(Command::Node(allow)).unwrap();
+        assert_eq!(able_node(&workload.state, &disks, Some(node)), Some(node));
+    }
 }
