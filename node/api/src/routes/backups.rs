@@ -384,6 +384,8 @@ fn able_node(state: &State, disks: &[PlannedVolume], best: Option<NodeId>) -> Op
     };
     let found = state.hosts().filter(is_able).min_by_key(|node| {
         (
+            // An honest worker would fail, and another could report a success without having read the backup.
+            !node.may_have_backup_keys(),
             Some(node.id) != best,
             node.scheduling != Scheduling::Enabled,
         )
