@@ -79,6 +79,27 @@ fn replicas_grow_with_their_content_also_on_a_node_that_was_down() {
         let copies = cluster.copies(node, &volume);
         assert_eq!(copies.len(), 2, "a replica was replaced: {copies:?}");
     }
+
+    // A resize that loses a race for the quota leaves a larger file, which a project must not get to use.
+    cluster.run(0, "project create red --disk 2M");
+    let blank = cluster.run(0, "volume create red/data --size 1M --node a");
+    cluster.run(0, "volume resize red/data --size 2M");
+    let file = cluster.default_pool(0).join(blank["id"].as_str().unwrap());
+    open(&file).set_len(3 << 20).unwrap();
+    cluster.run(
+        0,
+        "vm create red/web --memory 64M --disk red/data --no-start",
+    );
+    // A volume that has had a second replica boots by other rules.
+    for count in [2, 1] {
+        cluster.run(0, &format!("volume set red/data --replicas {count}"));
+        cluster.until("the number of replicas has changed", |cluster| {
+            let volume = cluster.run(0, "volume show red/data");
+            (volume["replication"]["replicas"].as_array()?.len() == count).then_some(())
+        });
+    }
+    cluster.fails(0, "vm start red/web", "godwit volume resize red/data");
+    cluster.fails(0, "volume resize red/data --size 3M", "quota");
 }
 
 #[test]
