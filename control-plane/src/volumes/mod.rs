@@ -29,7 +29,7 @@ pub use growth::before_growth;
 pub use handover::{
     Handover, amend, deciding_volumes, doubt, is_independent_of_files, may_need_amending,
 };
-pub use prepare::{VolumeError, before_arrival, before_boot, before_departure};
+pub use prepare::{VolumeError, before_arrival, before_boot, before_departure, check_length};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
 pub use replica_files::{ReplicaAction, check_replica};
 pub use tracking::BackupPoint;

@@ -99,18 +99,32 @@ pub fn before_boot(
     if found_bytes < volume.size_bytes && !may_be_created_blank(volume, epoch) {
         return Err(VolumeError::Missing);
     }
-    // The file grows before the commit, which a quota may reject. Files in `default` may have been enlarged by hand.
-    if found_bytes > volume.size_bytes
-        && project_name::project(&volume.meta.name) != project_name::DEFAULT
-    {
-        return Err(VolumeError::Larger(found_bytes));
-    }
+    check_length(volume, found_bytes, 0)?;
     // An operator may have given a blank volume a smaller image.
     let create = (found_bytes < volume.size_bytes).then(|| FileOp::Create {
         name: volume.id.to_string(),
         size_bytes: volume.size_bytes,
     });
     Ok(create.into_iter().collect())
+}
+
+/// Checks that a VM would not get more space from a file of `found_bytes` than its project's quota has counted.
+/// `committed_bytes` is a size that the node knows to be committed, which may be newer than `volume`, or 0.
+///
+/// # Errors
+/// The file is larger than the volume.
+pub fn check_length(
+    volume: &Volume,
+    found_bytes: u64,
+    committed_bytes: u64,
+) -> Result<(), VolumeError> {
+    // The file grows before the commit, which a quota may reject. Files in `default` may have been enlarged by hand.
+    if found_bytes > volume.size_bytes.max(committed_bytes)
+        && project_name::project(&volume.meta.name) != project_name::DEFAULT
+    {
+        return Err(VolumeError::Larger(found_bytes));
+    }
+    Ok(())
 }
 
 /// Clears the way for the copy that `migration` brings to `me`, and creates its file. Afterwards it is this node's only

@@ -216,6 +216,22 @@ fn a_partly_restored_file_is_not_filled_with_zeros() {
 }
 
 #[test]
+fn a_file_that_is_larger_than_its_volume_boots_only_in_the_default_project() {
+    let world = World::with_volume();
+    let mut volume = world.workload.state.volume(VOLUME).unwrap().clone();
+    let mut files = world.files(0, &[(&VOLUME.to_string(), 1)]);
+    files.main.as_mut().unwrap().size_bytes = 2 * SIZE;
+    let booted = before_boot(&volume, world.nodes[0], Epoch::new(2), &files);
+    assert_eq!(booted, Ok(Vec::new()));
+
+    volume.meta.name = "red/data".into();
+    let booted = before_boot(&volume, world.nodes[0], Epoch::new(2), &files);
+    assert_eq!(booted, Err(VolumeError::Larger(2 * SIZE)));
+    // The node has applied a growth that this state does not have yet.
+    assert_eq!(check_length(&volume, 2 * SIZE, 2 * SIZE), Ok(()));
+}
+
+#[test]
 fn the_kept_image_of_a_deleted_volume_outlives_a_cancelled_migration() {
     let mut world = World::with_volume();
     world.begin(1);

@@ -53,12 +53,20 @@ impl Storage {
             .filter(|primary| primary.node == self.node)
         {
             let checked = self.check_replica_in(&pool, &volume, primary).map(drop);
-            return checked.map_err(|problem| {
+            checked.map_err(|problem| {
                 CodedError::new(
                     ErrorCode::Disk,
                     format!("cannot use volume {}: {}", volume.meta.name, problem.reason),
                 )
-            });
+            })?;
+            // A replica's metadata and its extensions have only committed sizes.
+            let header = replicas::read_header(&pool, id)
+                .map_err(|error| unusable(&volume, &pool, &error))?;
+            let recorded_bytes = header.map_or(0, |header| header.size_bytes);
+            let committed_bytes = recorded_bytes.max(self.extensions.size(id));
+            let found_bytes = files.main.map_or(0, |main| main.size_bytes);
+            return rules::check_length(&volume, found_bytes, committed_bytes)
+                .map_err(|error| error.coded(&volume, &pool.path().to_string_lossy()));
         }
         let ops = rules::before_boot(&volume, self.node, epoch, &files);
         change(&volume, &pool, ops)
