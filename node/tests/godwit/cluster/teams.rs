@@ -17,6 +17,7 @@ use crate::run_image;
 use crate::support::{GODWIT, Running, free_address};
 
 const NOT_FOUND: i32 = 60;
+const IN_USE: i32 = 66;
 const UNAUTHENTICATED: i32 = 81;
 const DENIED: i32 = 82;
 const QUOTA_EXCEEDED: i32 = 83;
@@ -269,6 +270,12 @@ fn concurrent_creates_stay_within_the_quota_and_contexts_keep_credentials_to_the
     let project = red.run("project show red");
     assert_eq!(project["quota"], json!({"vms": 2, "memory_bytes": 1 << 30}));
     assert_eq!(project["used"]["vms"], 2);
+    admin.fails("project delete red", IN_USE);
+    admin.run("project create green");
+    let deleted = admin.output("project delete green");
+    assert!(deleted.status.success(), "{deleted:?}");
+    admin.fails("project show green", NOT_FOUND);
+    assert_eq!(admin.column("identity list", "name"), json!(["red/ci"]));
 
     let (user, socket) = (cluster.user_with(String::new()), cluster.socket(0));
     let socket = socket.display();
