@@ -37,11 +37,16 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
     let earlier = bench.baseline.as_deref().map(Node::start).transpose()?;
     let mut callers = vec![
         current.on_socket()?,
-        current.with_certificate()?,
+        current.with_certificate("first")?,
         current.with_token()?,
     ];
     if let Some(earlier) = &earlier {
-        callers.extend([earlier.on_socket()?, earlier.with_certificate()?]);
+        // It has no tokens, but must get as many writes: its history of events affects how long a request takes.
+        callers.extend([
+            earlier.on_socket()?,
+            earlier.with_certificate("first")?,
+            earlier.with_certificate("second")?,
+        ]);
     }
     let (count, mut number) = (callers.len(), 0);
     for round in 0..bench.repeats(10, 60) {
@@ -51,11 +56,10 @@ pub(super) fn measure(bench: &Bench) -> Result<Vec<Row>, BenchError> {
         }
     }
     let mut rows = Vec::new();
-    // The baseline has no tokens, so they are compared with its certificate.
     for (name, ours, theirs) in [
         ("on the socket", 0, 3),
         ("over TLS, certificate", 1, 4),
-        ("over TLS, token of a member", 2, 4),
+        ("over TLS, token of a member", 2, 5),
     ] {
         for (index, kind) in KINDS.into_iter().enumerate() {
             let baseline = callers.get(theirs).map(|it| it.samples[index].clone());
@@ -105,9 +109,9 @@ impl Node {
         Ok(Caller::new(Box::new(stream), String::new()))
     }
 
-    fn with_certificate(&self) -> Result<Caller, BenchError> {
-        let file = self.lab.dir().join("bench.pem");
-        let mut command = self.godwit("cluster client bench --data-dir");
+    fn with_certificate(&self, name: &str) -> Result<Caller, BenchError> {
+        let file = self.lab.dir().join(format!("{name}.pem"));
+        let mut command = self.godwit(&format!("cluster client {name} --data-dir"));
         command
             .arg(&self.lab.data_dirs()[0])
             .arg("--out")
