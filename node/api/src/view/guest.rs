@@ -15,16 +15,21 @@ use super::placed::Placements;
 use super::{named_network, named_node, named_volume};
 
 pub(in super::super) fn guest(state: &State, guest: &Guest) -> api::Guest {
-    guests(state)(guest)
+    viewer(state, Some(guest.id))(guest)
 }
 
 /// Shows any number of guests, for which it looks at the events only once.
 pub(in super::super) fn guests(state: &State) -> impl Fn(&Guest) -> api::Guest {
-    let placements = Placements::of(state);
+    viewer(state, None)
+}
+
+fn viewer(state: &State, only: Option<GuestId>) -> impl Fn(&Guest) -> api::Guest {
+    let placements = LazyCell::new(move || Placements::of(state, only));
     let stalls = LazyCell::new(|| stall::recorded(state));
     let losses = RefCell::new(Protection::new(state));
     move |guest| {
-        let placed = placements.placed(guest);
+        let runs = guest.ownership.runners().next().is_some();
+        let placed = runs.then(|| placements.placed(guest)).flatten();
         let stall = match guest.observed.state {
             ObservedState::Paused => (*stalls).get(&guest.id).cloned(),
             _ => None,

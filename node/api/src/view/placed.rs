@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use godwit_control_plane::state::State;
 use godwit_proto::api::Placed;
 use godwit_proto::cluster::{
-    EventKind, Guest, Migration, MigrationPhase, MigrationReason, ObjectRef, limits,
+    Event, EventKind, Guest, Migration, MigrationPhase, MigrationReason, ObjectRef, limits,
 };
 use godwit_proto::id::{GuestId, Timestamp};
 
@@ -14,12 +14,13 @@ use super::named_node;
 /// What put guests where they are.
 pub(super) struct Placements<'a> {
     state: &'a State,
-    starts: BTreeMap<GuestId, Placed>,
+    starts: BTreeMap<GuestId, &'a Event>,
     moves: BTreeMap<GuestId, &'a Migration>,
 }
 
 impl<'a> Placements<'a> {
-    pub(super) fn of(state: &'a State) -> Self {
+    /// With `only`, reads the events no further back than that guest's last start.
+    pub(super) fn of(state: &'a State, only: Option<GuestId>) -> Self {
         let mut moves: BTreeMap<GuestId, &Migration> = BTreeMap::new();
         let mut oldest = Timestamp::from_millis(u64::MAX);
         for migration in state.migrations() {
@@ -40,19 +41,17 @@ impl<'a> Placements<'a> {
             false => Timestamp::from_millis(0),
         };
         let mut starts = BTreeMap::new();
-        for event in state.events().filter(|event| event.at >= known_since) {
-            let reason = match event.kind {
-                EventKind::Started => "started on this node",
-                EventKind::FailedOver => "restarted on this node after its previous node failed",
-                _ => continue,
+        for event in state.events().rev().filter(|event| event.at >= known_since) {
+            let (EventKind::Started | EventKind::FailedOver, ObjectRef::Guest(guest)) =
+                (event.kind, event.object)
+            else {
+                continue;
             };
-            if let ObjectRef::Guest(guest) = event.object {
-                let placed = Placed {
-                    at: event.at.into(),
-                    actor: event.actor.clone(),
-                    reasons: vec![reason.into()],
-                };
-                starts.insert(guest, placed);
+            if only.is_none_or(|only| only == guest) {
+                starts.entry(guest).or_insert(event);
+            }
+            if only == Some(guest) {
+                break;
             }
         }
         Self {
@@ -68,7 +67,16 @@ impl<'a> Placements<'a> {
         let moved = self.moves.get(&guest.id);
         let moved = moved.filter(|migration| migration.successor == epoch);
         let Some(migration) = moved else {
-            return self.starts.get(&guest.id).cloned();
+            let event = self.starts.get(&guest.id)?;
+            let reason = match event.kind {
+                EventKind::FailedOver => "restarted on this node after its previous node failed",
+                _ => "started on this node",
+            };
+            return Some(Placed {
+                at: event.at.into(),
+                actor: event.actor.clone(),
+                reasons: vec![reason.into()],
+            });
         };
         let MigrationPhase::Completed { at } = migration.phase else {
             return None;
