@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::support::{GODWIT, say_skipped};
+use crate::support::{GODWIT, Running, say_skipped};
 
 const KINDS: [&str; 5] = ["project", "network", "rule", "volume", "vm"];
 
@@ -232,6 +232,11 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
         ]),
         json!([web["id"], "running", "b", 2, "logs"])
     );
+    // A restart would have replaced this reason.
+    assert_eq!(
+        changed["placed"]["reasons"],
+        json!(["migrated from node a"])
+    );
     assert_eq!(
         cluster.run(0, "vm disk list web")["items"][0]["size_bytes"],
         4 << 20
@@ -252,6 +257,45 @@ fn a_file_creates_resizes_and_migrates_vms_and_applies_again_without_writes() {
         );
     }
     assert_eq!(versions(&cluster), updated);
+
+    a_killed_apply_is_completed_by_the_next(&cluster);
+}
+
+fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
+    const COUNT: usize = 40;
+    let line =
+        |n| format!("- {{name: many{n}, memory: 64M, intent: stopped, labels: {{many: x}}}}\n");
+    let text: String = (0..COUNT).map(line).collect();
+    let file = cluster.lab.dir().join("many.yaml");
+    fs::write(&file, &text).unwrap();
+    let ids = || -> Vec<Value> {
+        let list = cluster.run(0, "vm list");
+        let vms = list["items"].as_array().unwrap().iter();
+        vms.filter(|vm| vm["labels"]["many"] == "x")
+            .map(|vm| vm["id"].clone())
+            .collect()
+    };
+    let mut command = Command::new(GODWIT);
+    command
+        .args(["apply", "--socket"])
+        .arg(cluster.socket(0))
+        .arg("-f")
+        .arg(&file);
+    let mut first = Running::spawn(cluster.lab.dir(), &mut command);
+    first.line("+ VM many");
+    drop(first);
+    // The daemon may still commit the request that was under way, so the second apply can meet a conflict.
+    let begun = ids();
+    cluster.until("an apply succeeds", |cluster| {
+        godwit(cluster, "apply -f -", text.as_bytes())
+            .status
+            .success()
+            .then_some(())
+    });
+    let all = ids();
+    assert_eq!(all.len(), COUNT);
+    assert!(!begun.is_empty() && begun.iter().all(|id| all.contains(id)));
+    assert!(apply(cluster, &text).is_empty());
 }
 
 #[test]

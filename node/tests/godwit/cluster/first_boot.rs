@@ -3,6 +3,8 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
@@ -192,4 +194,44 @@ fn the_image_determines_seed_and_ssh_user_and_ssh_waits_for_the_guest() {
     assert!(lines.any(|line| line.contains("version booted")));
     drop(server.join().unwrap());
     waiting.wait().unwrap();
+
+    ansible_reaches(&cluster, dir.path(), address);
+}
+
+/// Checks that Ansible's ssh, set up by the inventory, arrives at port 22 of the VM `web`, which has `address`.
+fn ansible_reaches(cluster: &Cluster, dir: &Path, address: &str) {
+    let script = dir.join("godwit.sh");
+    fs::write(&script, "#!/bin/sh\nexec \"$BINARY\" inventory \"$@\"\n").unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let server = TcpListener::bind((address, 22)).unwrap();
+    server.set_nonblocking(true).unwrap();
+    let ansible = Command::new("ansible")
+        .args(["web", "-m", "raw", "-a", "true", "--timeout", "60", "-i"])
+        .arg(&script)
+        .current_dir(dir)
+        .env("HOME", dir)
+        .env("ANSIBLE_HOME", dir)
+        // Without a shared connection, whose process would outlive the test.
+        .env("ANSIBLE_SSH_ARGS", "-F none")
+        .env("LC_ALL", "C.UTF-8")
+        .env("BINARY", GODWIT)
+        .env("GODWIT_SOCKET", cluster.socket(0))
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    let Ok(mut ansible) = ansible else {
+        return say_skipped("ansible is not installed");
+    };
+    let accepted = cluster.until("Ansible connects or ends", |_| {
+        let accepted = server.accept().ok();
+        (accepted.is_some() || ansible.try_wait().unwrap().is_some()).then_some(accepted)
+    });
+    let mut greeting = String::new();
+    if let Some((connection, _)) = accepted {
+        BufReader::new(connection).read_line(&mut greeting).unwrap();
+    }
+    drop(server);
+    let output = ansible.wait_with_output().unwrap();
+    assert!(greeting.starts_with("SSH-2.0-"), "{output:?}");
 }

@@ -258,18 +258,23 @@ fn concurrent_creates_stay_within_the_quota_and_contexts_keep_credentials_to_the
     let (admin, red) = (cluster.local_user(0), cluster.team(&api, "red"));
     admin.run("project set red --vms 2 --vcpus 1 --memory 1G");
     admin.run("project set red --vcpus unlimited");
-    let mut codes = thread::scope(|scope| {
-        let creates = ["a", "b", "c", "d"].map(|name| {
-            let mut create = red.command(&format!("vm create {name} --memory 64M --no-start"));
-            scope.spawn(move || create.output().unwrap().status.code().unwrap())
+    let two_of_four_succeed = |line: &str| {
+        let mut codes = thread::scope(|scope| {
+            let creates = ["a", "b", "c", "d"].map(|name| {
+                let mut create = red.command(&format!("{line} {name}"));
+                scope.spawn(move || create.output().unwrap().status.code().unwrap())
+            });
+            creates.map(|create| create.join().unwrap())
         });
-        creates.map(|create| create.join().unwrap())
-    });
-    codes.sort_unstable();
-    assert_eq!(codes, [0, 0, QUOTA_EXCEEDED, QUOTA_EXCEEDED]);
+        codes.sort_unstable();
+        assert_eq!(codes, [0, 0, QUOTA_EXCEEDED, QUOTA_EXCEEDED], "{line}");
+    };
+    two_of_four_succeed("vm create --memory 64M --no-start");
     let project = red.run("project show red");
     assert_eq!(project["quota"], json!({"vms": 2, "memory_bytes": 1 << 30}));
     assert_eq!(project["used"]["vms"], 2);
+    admin.run("project set red --disk 5M");
+    two_of_four_succeed("volume create --size 2M");
     admin.fails("project delete red", IN_USE);
     admin.run("project create green");
     let deleted = admin.output("project delete green");
