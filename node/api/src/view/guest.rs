@@ -9,6 +9,7 @@ use godwit_network::Range;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
 use godwit_proto::cluster::{Guest, ObservedState, Owner, VolumeAttachment, Window};
+use godwit_proto::id::GuestId;
 
 use super::hardware::{hardware, pending};
 use super::placed::Placements;
