@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
-use godwit_proto::cluster::{Applied, Change, DoneRequest, Event, ObjectRef, limits};
-use godwit_proto::id::{RequestId, Revision};
+use godwit_proto::cluster::{Applied, Change, DoneRequest, Event, EventKind, ObjectRef, limits};
+use godwit_proto::id::{GuestId, RequestId, Revision};
 
 use super::refusal::Refusal;
 
@@ -30,6 +30,8 @@ pub enum Watch {
 #[derive(Clone, Debug)]
 pub(super) struct Journal {
     events: VecDeque<Event>,
+    /// The last start of each guest in `events`. Every API response with a guest needs it, and a scan took longer than the rest.
+    starts: BTreeMap<GuestId, Event>,
     changes: VecDeque<Change>,
     /// `changes` contains every change after this revision.
     oldest: Revision,
@@ -41,6 +43,7 @@ impl Journal {
     pub(super) const fn new(oldest: Revision) -> Self {
         Self {
             events: VecDeque::new(),
+            starts: BTreeMap::new(),
             changes: VecDeque::new(),
             oldest,
             requests: BTreeMap::new(),
@@ -49,8 +52,17 @@ impl Journal {
     }
 
     pub(super) fn happened(&mut self, event: Event) {
-        if self.events.len() == limits::MAX_EVENTS {
-            self.events.pop_front();
+        if self.events.len() == limits::MAX_EVENTS
+            && let Some(lost) = self.events.pop_front()
+            && let ObjectRef::Guest(guest) = lost.object
+            && self.starts.get(&guest) == Some(&lost)
+        {
+            self.starts.remove(&guest);
+        }
+        if let (EventKind::Started | EventKind::FailedOver, ObjectRef::Guest(guest)) =
+            (event.kind, event.object)
+        {
+            self.starts.insert(guest, event.clone());
         }
         self.events.push_back(event);
     }
@@ -137,6 +149,10 @@ impl Journal {
         self.events.iter()
     }
 
+    pub(super) fn last_start(&self, guest: GuestId) -> Option<&Event> {
+        self.starts.get(&guest)
+    }
+
     pub(super) fn all_changes(&self) -> impl ExactSizeIterator<Item = &Change> {
         self.changes.iter()
     }
@@ -154,7 +170,7 @@ impl Journal {
 
 #[cfg(test)]
 mod tests {
-    use godwit_proto::id::NodeId;
+    use godwit_proto::id::{NodeId, Timestamp};
 
     use super::*;
 
@@ -206,6 +222,32 @@ mod tests {
         assert_eq!(journal.since(revision(3), now, 9), resync);
         assert_ne!(journal.since(revision(4), now, 9), resync);
         assert_eq!(journal.all_changes().len(), limits::MAX_CHANGES);
+    }
+
+    #[test]
+    fn the_last_start_of_a_guest_is_forgotten_with_its_event() {
+        let mut journal = Journal::new(revision(0));
+        let guest = GuestId::from_bytes([1; 16]);
+        let event = |at, kind| Event {
+            revision: revision(at),
+            at: Timestamp::from_millis(at),
+            object: ObjectRef::Guest(guest),
+            kind,
+            actor: String::new(),
+            message: String::new(),
+        };
+        journal.happened(event(1, EventKind::Started));
+        journal.happened(event(2, EventKind::FailedOver));
+        let last = 2 + limits::MAX_EVENTS as u64;
+        for at in 3..last {
+            journal.happened(event(at, EventKind::Created));
+        }
+        assert_eq!(
+            journal.last_start(guest),
+            Some(&event(2, EventKind::FailedOver))
+        );
+        journal.happened(event(last, EventKind::Created));
+        assert_eq!(journal.last_start(guest), None);
     }
 
     #[test]

@@ -403,6 +403,12 @@ impl State {
         self.journal.events()
     }
 
+    /// The event of a guest's last start or failover, unless it is forgotten.
+    #[must_use]
+    pub fn last_start(&self, guest: GuestId) -> Option<&Event> {
+        self.journal.last_start(guest)
+    }
+
     /// About `max` changes after revision `since`, and the revision for the next request.
     #[must_use]
     pub fn changes_since(&self, since: Revision, max: usize) -> Watch {

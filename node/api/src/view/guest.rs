@@ -9,28 +9,22 @@ use godwit_network::Range;
 use godwit_proto::api;
 use godwit_proto::api::label_map;
 use godwit_proto::cluster::{Guest, ObservedState, Owner, VolumeAttachment, Window};
-use godwit_proto::id::GuestId;
 
 use super::hardware::{hardware, pending};
 use super::placed::Placements;
 use super::{named_network, named_node, named_volume};
 
 pub(in super::super) fn guest(state: &State, guest: &Guest) -> api::Guest {
-    viewer(state, Some(guest.id))(guest)
+    guests(state)(guest)
 }
 
-/// Shows any number of guests, for which it looks at the events only once.
+/// Shows any number of guests, for which it looks at the migrations only once.
 pub(in super::super) fn guests(state: &State) -> impl Fn(&Guest) -> api::Guest {
-    viewer(state, None)
-}
-
-fn viewer(state: &State, only: Option<GuestId>) -> impl Fn(&Guest) -> api::Guest {
-    let placements = LazyCell::new(move || Placements::of(state, only));
+    let placements = Placements::of(state);
     let stalls = LazyCell::new(|| stall::recorded(state));
     let losses = RefCell::new(Protection::new(state));
     move |guest| {
-        let runs = guest.ownership.runners().next().is_some();
-        let placed = runs.then(|| placements.placed(guest)).flatten();
+        let placed = placements.placed(guest);
         let stall = match guest.observed.state {
             ObservedState::Paused => (*stalls).get(&guest.id).cloned(),
             _ => None,

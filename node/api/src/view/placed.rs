@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use godwit_control_plane::state::State;
 use godwit_proto::api::Placed;
-use godwit_proto::cluster::{
-    Event, EventKind, Guest, Migration, MigrationPhase, MigrationReason, ObjectRef, limits,
-};
+use godwit_proto::cluster::{EventKind, Guest, Migration, MigrationPhase, MigrationReason, limits};
 use godwit_proto::id::{GuestId, Timestamp};
 
 use super::named_node;
@@ -14,13 +12,13 @@ use super::named_node;
 /// What put guests where they are.
 pub(super) struct Placements<'a> {
     state: &'a State,
-    starts: BTreeMap<GuestId, &'a Event>,
+    /// A guest that was started earlier may have been moved since.
+    known_since: Timestamp,
     moves: BTreeMap<GuestId, &'a Migration>,
 }
 
 impl<'a> Placements<'a> {
-    /// With `only`, reads the events no further back than that guest's last start.
-    pub(super) fn of(state: &'a State, only: Option<GuestId>) -> Self {
+    pub(super) fn of(state: &'a State) -> Self {
         let mut moves: BTreeMap<GuestId, &Migration> = BTreeMap::new();
         let mut oldest = Timestamp::from_millis(u64::MAX);
         for migration in state.migrations() {
@@ -33,30 +31,16 @@ impl<'a> Placements<'a> {
                 *last = migration;
             }
         }
-        // Moves from before the oldest one are forgotten: a guest that was started earlier may have been moved since.
+        // Moves from before the oldest one are forgotten.
         let finished = state.migrations().filter(|one| one.phase.is_finished());
         let forgot_some = finished.count() >= limits::MAX_FINISHED_MIGRATIONS;
         let known_since = match forgot_some {
             true => oldest,
             false => Timestamp::from_millis(0),
         };
-        let mut starts = BTreeMap::new();
-        for event in state.events().rev().filter(|event| event.at >= known_since) {
-            let (EventKind::Started | EventKind::FailedOver, ObjectRef::Guest(guest)) =
-                (event.kind, event.object)
-            else {
-                continue;
-            };
-            if only.is_none_or(|only| only == guest) {
-                starts.entry(guest).or_insert(event);
-            }
-            if only == Some(guest) {
-                break;
-            }
-        }
         Self {
             state,
-            starts,
+            known_since,
             moves,
         }
     }
@@ -67,7 +51,8 @@ impl<'a> Placements<'a> {
         let moved = self.moves.get(&guest.id);
         let moved = moved.filter(|migration| migration.successor == epoch);
         let Some(migration) = moved else {
-            let event = self.starts.get(&guest.id)?;
+            let start = self.state.last_start(guest.id);
+            let event = start.filter(|event| event.at >= self.known_since)?;
             let reason = match event.kind {
                 EventKind::FailedOver => "restarted on this node after its previous node failed",
                 _ => "started on this node",
