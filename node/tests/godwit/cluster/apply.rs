@@ -284,7 +284,7 @@ fn a_killed_apply_is_completed_by_the_next(cluster: &Cluster) {
     let mut first = Running::spawn(cluster.lab.dir(), &mut command);
     first.line("+ VM many");
     drop(first);
-    // The daemon may still commit the request that was under way, so the second apply can meet a conflict.
+    // The daemon may still commit the request that was in progress, so the second apply can meet a conflict.
     let begun = ids();
     cluster.until("an apply succeeds", |cluster| {
         godwit(cluster, "apply -f -", text.as_bytes())
