@@ -43,7 +43,8 @@ impl VolumeError {
             Self::Larger(length) => (
                 format!("the file of volume {name} already has {length} bytes, more than the requested size: {path}"),
                 format!(
-                    "it was enlarged by hand or by an interrupted resize; run `godwit volume resize {name} --size {}`",
+                    "it was enlarged by hand or by an interrupted resize; run `godwit volume resize {name} --size {}`, \
+                     which must fit in the project's quota",
                     length.next_multiple_of(512)
                 ),
             ),

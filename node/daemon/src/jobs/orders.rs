@@ -194,7 +194,16 @@ impl Jobs {
         workspace: &mut Workspace,
     ) -> Result<Disks, JobError> {
         if let (Some(guest), Some(source)) = (job.task.guest(), &job.source) {
-            return self.disks_of_guest(guest, source, workspace).await;
+            let disks = self.disks_of_guest(guest, source, workspace).await?;
+            // A backup takes no quota, and may be what rescues the data.
+            let uses_quota = matches!(
+                job.task,
+                Task::Snapshot { .. } | Task::Clone { .. } | Task::Template { .. }
+            );
+            if uses_quota && !source.is_running {
+                self.check_lengths(source, &disks).await?;
+            }
+            return Ok(disks);
         }
         let snapshot = self
             .log
@@ -208,6 +217,20 @@ impl Jobs {
         Ok(self
             .disks(disks.collect(), JobAccess::Read, workspace)
             .await?)
+    }
+
+    /// A copy gets the length of the file, which a resize that the quota has rejected may have enlarged.
+    async fn check_lengths(&self, source: &JobSource, disks: &Disks) -> Result<(), CodedError> {
+        for (disk, (_, file)) in source.template.volumes.iter().zip(&disks.files) {
+            let volume = self
+                .log
+                .with_state(|state| state.volume(disk.volume).cloned());
+            let (volume, file) = (volume.ok_or_else(vanished)?, file.clone());
+            spawn_blocking(move || file.check_length(&volume))
+                .await
+                .map_err(other_error)??;
+        }
+        Ok(())
     }
 
     pub(super) async fn disks_of_guest(

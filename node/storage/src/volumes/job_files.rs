@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use godwit_control_plane::volumes as rules;
 use godwit_proto::cluster::{Pool, PoolKind, Volume};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::Revision;
@@ -64,6 +65,19 @@ impl VolumeFile {
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
         }
         Ok(file)
+    }
+
+    /// Checks that a copy of the file would not take more space than the quota has counted for `volume`.
+    ///
+    /// # Errors
+    /// The file is larger than the volume. Other problems are left to its reader.
+    pub fn check_length(&self, volume: &Volume) -> Result<(), CodedError> {
+        let found = self.open(false).and_then(|file| file.metadata());
+        let (Ok(found), Some(dir), false) = (found, self.path.parent(), self.is_rbd) else {
+            return Ok(());
+        };
+        rules::check_length(volume, found.len(), 0)
+            .map_err(|error| error.coded(volume, &dir.to_string_lossy()))
     }
 }
 
