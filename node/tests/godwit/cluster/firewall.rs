@@ -151,7 +151,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     // A failover needs a majority without the VM's node.
     let third = cluster.add(Site::shared());
     cluster.lab.join(third).unwrap();
-    cluster.run(0, "vm set red/web --failover restart");
+    enable_failover(&cluster, "red/web");
     cluster.lab.kill_node(at);
     cluster.until("the VM boots on another node", |cluster| {
         output_of(
@@ -197,6 +197,15 @@ fn send_segments(port: u16, flags: u8, count: u64) {
     for _ in 0..count {
         sendto(&socket, &header, SendFlags::empty(), &to).unwrap();
     }
+}
+
+/// Waits until the VM's node has confirmed the change. If it dies before that, the VM is not restarted.
+fn enable_failover(cluster: &Cluster, vm: &str) {
+    cluster.run(0, &format!("vm set {vm} --failover restart"));
+    cluster.until("the VM would survive the loss of its node", |cluster| {
+        let shown = cluster.run(0, &format!("vm show {vm}"));
+        (shown["protection"]["survives_node_loss"] == true).then_some(())
+    });
 }
 
 /// How many frames other than ARP, ping and UDP the guest on `node` has received since it booted.
@@ -293,7 +302,7 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
     reach_at("10.67.0.1:0", "10.67.0.2:7", "where it has moved");
     check_segments(&cluster, target, &mut allowed);
 
-    cluster.run(0, "vm set web --failover restart");
+    enable_failover(&cluster, "web");
     cluster.lab.kill_node(target);
     cluster.until("the VM runs on another node", |cluster| {
         cluster.runs_on(at, "web").filter(|node| *node != target)
