@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use godwit_proto::cluster::{
-    AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestOptions,
+    AbortCause, Command, FailoverPolicy, Guest, GuestCommand, GuestControl, GuestOptions, Labels,
     MigrationCommand, MigrationReason, MoveOutcome, MoveReason, NodeCommand, Owner,
     RebalanceCommand, RebalanceMove, RunIntent, Scheduling,
 };
@@ -40,7 +40,7 @@ pub(super) enum Fault {
     LoseLess,
     /// Ends all faults for good.
     Heal,
-    /// Uncordons nodes and resumes VMs, as an operator would.
+    /// Uncordons nodes, resumes VMs and unblocks drains, as an operator would.
     Tidy,
 }
 
@@ -137,7 +137,37 @@ impl World {
         for guest in Vec::from_iter(paused.map(|guest| guest.id)) {
             self.user(super::hot_plug::command(guest, GuestControl::Resume));
         }
+        if let Some(command) = self.unpublish_blocking_port() {
+            self.user(command);
+        }
         self.after(Duration::from_secs(3), Event::Fault(Fault::Tidy));
+    }
+
+    /// All VMs publish the same port. Once it is in use on every node, a drain correctly waits for the operator.
+    fn unpublish_blocking_port(&self) -> Option<Command> {
+        let state = &self.truth;
+        let publishes = |guest: &&Guest| guest.published_ports().next().is_some();
+        let is_in_use = |id: NodeId| {
+            state.guests().filter(publishes).any(
+                |guest| matches!(guest.ownership.owner, Owner::Node { node, .. } if node == id),
+            )
+        };
+        if !state.nodes().all(|node| is_in_use(node.id)) {
+            return None;
+        }
+        let guest = state
+            .operations()
+            .filter(|operation| !operation.state.is_finished())
+            .flat_map(|operation| &operation.blockers)
+            .filter_map(|blocker| state.guest(blocker.guest))
+            .find(publishes)?;
+        Some(Command::Guest(GuestCommand::SetPolicy {
+            guest: guest.id,
+            labels: Labels::none(),
+            failover: guest.failover,
+            expected: None,
+            options: GuestOptions::default(),
+        }))
     }
 
     fn a_host(&mut self) -> usize {
