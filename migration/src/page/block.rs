@@ -135,17 +135,29 @@ mod tests {
     proptest! {
         #[test]
         fn a_damaged_frame_is_refused_or_fills_the_block(
-            cut in 0usize..3000, flips in proptest::collection::vec((0usize..3000, any::<u8>()), 0..8),
+            pages in 1usize..=3,
+            cut in proptest::option::of(0usize..3000),
+            flips in proptest::collection::vec((0usize..3000, any::<u8>()), 0..4),
         ) {
-            let block = populations::generate(Population::Heap, 2, 3);
-            let mut frame = BlockCompressor::new().compress(&block, 1).unwrap().to_vec();
+            // zstd rejects most damage itself, but not a valid frame that is too short for the block.
+            let content = populations::generate(Population::Text, 3, 3);
+            let content = &content[..pages * PAGE_BYTES];
+            let intact = BlockCompressor::new().compress(content, 1).unwrap().to_vec();
+            let mut frame = intact.clone();
             for (at, flip) in flips {
-                let at = at % frame.len();
-                frame[at] ^= flip;
+                frame[at % intact.len()] ^= flip;
             }
-            frame.truncate(cut);
-            let mut again = vec![0; block.len()];
-            let _ = BlockDecompressor::new().decompress(&frame, &mut again);
+            frame.truncate(cut.unwrap_or(intact.len()));
+            // A byte that was not written differs between the two blocks.
+            let [over_zeros, over_ones] = [0u8, 0xff].map(|stale| {
+                let mut block = vec![stale; 2 * PAGE_BYTES];
+                let result = BlockDecompressor::new().decompress(&frame, &mut block);
+                result.is_ok().then_some(block)
+            });
+            prop_assert!(over_zeros == over_ones, "an accepted frame left stale bytes");
+            if frame == intact {
+                prop_assert_eq!(over_zeros.as_deref(), (pages == 2).then_some(content));
+            }
         }
     }
 }
