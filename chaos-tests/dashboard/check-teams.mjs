@@ -103,7 +103,7 @@ async function createVms(page) {
     const { ok, text } = tofu(resource('ledger'), 'apply', '-auto-approve');
     check('red creates a VM with OpenTofu', ok, ok ? '' : text);
   } else {
-    console.log('SKIPPED: OpenTofu, which needs `tofu` and terraform-provider-godwit; red uses the API instead');
+    console.log('SKIPPED check-teams: OpenTofu, which needs `tofu` and terraform-provider-godwit; red uses the API instead');
     await askAs('red', 'POST', '/v1/guests', { name: 'ledger', memory_bytes: MEMORY });
   }
   await isRunning('red/ledger');
@@ -162,7 +162,7 @@ async function neitherSees(page) {
 
 /** @returns {Promise<void>} */
 async function neitherReaches() {
-  if (!process.env.GODWIT_OWN_NETWORK || spawnSync('nft', ['--version']).status !== 0) return console.log('SKIPPED: network isolation, which needs root, a network namespace and nftables');
+  if (!process.env.GODWIT_OWN_NETWORK || spawnSync('nft', ['--version']).status !== 0) return console.log('SKIPPED check-teams: network isolation, which needs root, a network namespace and nftables');
   const network = await until('the node has the NAT network', async () => (await ask('GET', '/v1/networks')).items.find(({ nodes }) => nodes.length));
   const address = (host) => network.subnet.replace(/\d+\/\d+$/, host);
   const boot = (team, name, host, workload, items = '') => askAs(team, 'POST', '/v1/guests', {
@@ -240,7 +240,7 @@ async function severalProjects(page) {
     await heading(page, 'red/imaged');
     const volumes = (await guest('red/imaged')).disks.map(({ volume }) => volume.name).join();
     check('a member of several projects selects one, and creates a VM from its image', volumes === 'red/imaged,red/imaged-seed', volumes);
-  } else console.log('SKIPPED: a VM from an image, which needs SeaBIOS');
+  } else console.log('SKIPPED check-teams: a VM from an image, which needs SeaBIOS');
   await press(page, 'Log out');
   await heading(page, 'Log in');
   check('a logout returns to the login page', !await page.locator('.note').count());

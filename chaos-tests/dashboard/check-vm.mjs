@@ -215,7 +215,7 @@ async function screenInput(context, address) {
 
 /** @type {Check} */
 async function firmwareScreen(context, address) {
-  if (!existsSync('/usr/share/OVMF/OVMF_CODE_4M.fd')) return console.log('SKIPPED: a real screen in the dashboard; ovmf is not installed');
+  if (!existsSync('/usr/share/OVMF/OVMF_CODE_4M.fd')) return console.log('SKIPPED check-vm: a real screen in the dashboard; ovmf is not installed');
   await ask('POST', '/v1/guests', { name: 'uefi', memory_bytes: 2 * MEMORY, firmware: 'auto', node: 'alpha' });
   const page = await open(context, address, '#/guests/uefi/screen');
   await hasPicture(page);

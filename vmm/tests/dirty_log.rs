@@ -122,6 +122,7 @@ fn what_devices_write_is_in_the_log() {
     disk.as_file().set_len(16 << 20).unwrap();
     for tracking in [DirtyTracking::Bitmap, DirtyTracking::Ring] {
         if tracking == DirtyTracking::Ring && !has_rings() {
+            skipped!("this KVM has no dirty ring");
             continue;
         }
         let mut spec = spec("every=20 check=4M,rate:1000 blk=size:2M");

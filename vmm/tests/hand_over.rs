@@ -82,9 +82,10 @@ fn a_guest_keeps_its_cpuid_over_a_reset_on_a_host_that_would_give_it_another() {
 
 #[test]
 fn every_vcpu_keeps_the_capabilities_of_its_baseline_and_write_back_memory_over_a_reset() {
-    let Ok(kvm) = Hypervisor::open(ProcessorChoice::Kvm) else {
-        return godwit_testkit::skipped!("needs KVM");
-    };
+    if !godwit_testkit::has_kvm_or_skip() {
+        return;
+    }
+    let kvm = Hypervisor::open(ProcessorChoice::Kvm).unwrap();
     let host = kvm.host_cpu().unwrap();
     // RSBA and RRSBA without any guarantee: valid on every host, and the default of none.
     let value = host
@@ -123,9 +124,10 @@ fn a_snapshot_is_restored_only_on_a_host_with_its_address_bits() {
     fn copy<R: Record>(from: &mut RecordReader<'_>, to: &mut RecordWriter) {
         to.push(&from.one::<R>().unwrap()).unwrap();
     }
-    let Ok(kvm) = Hypervisor::open(ProcessorChoice::Kvm) else {
-        return godwit_testkit::skipped!("needs KVM");
-    };
+    if !godwit_testkit::has_kvm_or_skip() {
+        return;
+    }
+    let kvm = Hypervisor::open(ProcessorChoice::Kvm).unwrap();
     let place = tempfile::tempdir().unwrap();
     let dir = place.path().join("snapshot");
     Running::build(&spec("")).guest.snapshot(&dir).unwrap();
@@ -204,10 +206,10 @@ fn a_guest_runs_while_its_memory_follows_and_is_not_reset_before_it_is_there() {
     let (sender, faults) = std::sync::mpsc::channel();
     let tell = move |arrival| sender.send(arrival).unwrap();
     target.guest.give_up_memory([(0, pages)]).unwrap();
-    let memory = match target.guest.await_memory([(0, pages)], tell) {
-        Ok(memory) => memory,
-        Err(error) => return godwit_testkit::skipped!("{error}"),
-    };
+    if let Err(error) = godwit_vmm::memory::post_copy::check() {
+        return godwit_testkit::skipped!("no userfaultfd: {error}");
+    }
+    let memory = target.guest.await_memory([(0, pages)], tell).unwrap();
     let server = std::thread::spawn({
         let memory = memory.clone();
         move || {

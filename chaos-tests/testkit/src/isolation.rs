@@ -47,7 +47,10 @@ pub fn in_own_process_under(wrapper: &[&str]) -> bool {
         stdout.contains(" 1 passed"),
         "no test is named {test:?}: {stdout}"
     );
-    let skips = stderr.lines().filter(|line| line.starts_with(SKIPPED));
+    // Other output may have left a line unfinished.
+    let skips = stderr
+        .lines()
+        .filter_map(|line| line.find(SKIPPED).map(|start| &line[start..]));
     skips.for_each(report);
     false
 }

@@ -5,6 +5,7 @@
 mod budget;
 mod isolation;
 
+use std::fs::File;
 use std::io::Write;
 
 pub use budget::{Load, claim};
@@ -15,6 +16,8 @@ const SKIPPED: &str = "SKIPPED";
 
 /// Reports that the calling test, or a part of it, cannot run on this host.
 pub fn say_skipped(why: &str) {
+    // `.ci/allowed-skips` is matched against single lines.
+    let why = why.trim_end().replace('\n', " ");
     report(&format!("{SKIPPED} {}: {why}", test_name()));
 }
 
@@ -24,6 +27,19 @@ macro_rules! skipped {
     ($($why:tt)*) => {
         $crate::say_skipped(&format!($($why)*))
     };
+}
+
+/// Whether this user can open `/dev/kvm`. If not, reports a skip.
+///
+/// Independent of the product's own probe, so that a bug in that probe fails a test instead of skipping it.
+#[must_use]
+pub fn has_kvm_or_skip() -> bool {
+    File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/kvm")
+        .inspect_err(|error| say_skipped(&format!("needs /dev/kvm: {error}")))
+        .is_ok()
 }
 
 /// The test runner names each test's thread after the test.

@@ -10,7 +10,7 @@
 //! how fast they come. It is for changes to `vmm/src/kvm`, and it [fails now and then](godwit_chaos_tests::nested::host).
 //!
 //! - `GODWIT_NESTED_HOST=emulated`: in the emulated host.
-//! - `GODWIT_NESTED_TESTS=WORDS`: run the tests of `godwit` whose names contain one of the words in the emulated host.
+//! - `GODWIT_NESTED_TESTS=WORDS`, with `--ignored`: run the tests of `godwit` whose names contain one of the words in the emulated host.
 //!   Its time passes with the instructions that it executes, so leases and elections hold however slow it is.
 //! - `GODWIT_NESTED_ONLY`: run the steps whose name contains this, as in `2 CPUs moves`, or `CPUs` for every
 //!   step with one and with two processors. The usual run has each step once.
@@ -87,7 +87,7 @@ fn a_stock_debian_guest_of_two_cpus_runs_reboots_moves_and_survives_a_snapshot()
 fn run_guests_with(cpus: u32) {
     let steps = chosen_steps(cpus);
     if steps.is_empty() {
-        return;
+        return godwit_testkit::skipped!("GODWIT_NESTED_ONLY selects none of its steps");
     }
     let place = place();
     if place == Place::Here && !may_have_namespaces() {
@@ -268,7 +268,7 @@ fn has_clocks_that_go_on_together(host: &Host, vmm: Vmm, _cpus: u32) -> StepResu
         return Ok(());
     }
     let said = host.check(&format!("{VMM_TESTS} --nocapture kvm::tsc"), STEP)?;
-    let done = said.contains("test result: ok") && !said.contains("SKIPPED");
+    let done = all_passed(&said);
     ensure(done, || format!("not all of them ran: {said}"))
 }
 
@@ -281,8 +281,15 @@ fn passes_vhost_tests(host: &Host, vmm: Vmm, _cpus: u32) -> StepResult {
         &format!("PATH=/usr/sbin:$PATH {VMM_TESTS} --nocapture vhost"),
         STEP,
     )?;
-    let done = output.contains("test result: ok") && !output.contains("SKIPPED");
+    let done = all_passed(&output);
     ensure(done, || format!("not all of them ran: {output}"))
+}
+
+/// A test binary also succeeds if its filter matches nothing, or if tests skip themselves.
+fn all_passed(output: &str) -> bool {
+    output.contains("test result: ok")
+        && !output.contains(" 0 passed")
+        && !output.contains("SKIPPED")
 }
 
 fn does_io(host: &Host, vmm: Vmm, cpus: u32) -> StepResult {

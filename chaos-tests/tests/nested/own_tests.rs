@@ -19,13 +19,13 @@ const TESTS: &str = "/opt/godwit/tests";
 /// What a test may take, on the host's own clock.
 const LIMIT: Duration = Duration::from_secs(180);
 const LIST: Duration = Duration::from_secs(30);
+/// Runs unless `GODWIT_NESTED_TESTS` is set. A migration covers KVM's dirty log and the vCPU state.
+const DEFAULT_TESTS: &str = "migrate::a_moved_guest_goes_on_and_finds_its_memory_right";
 
 #[test]
+#[ignore = "boots an emulated host, which is slow"]
 fn tests_that_are_named_pass_in_the_emulated_host() {
-    // They run on this machine too, with or without KVM, and faster.
-    let Ok(asked) = std::env::var("GODWIT_NESTED_TESTS") else {
-        return;
-    };
+    let asked = std::env::var("GODWIT_NESTED_TESTS").unwrap_or_else(|_| DEFAULT_TESTS.to_owned());
     let assets = match Assets::fetch() {
         Ok(assets) => assets,
         Err(AssetsError::Unavailable(reason)) => return skipped(&reason),
@@ -97,9 +97,9 @@ fn passes(host: &Host, godwit: &Path, name: &str) -> StepResult {
         ),
         LIMIT,
     )?;
-    // The first is in the product's notice, the second in a test's reason for skipping.
-    let without_kvm = said.contains("the emulator") || said.contains("software processor");
-    let ran = said.contains("1 passed") && !without_kvm;
+    // The product announces a fallback to the emulator, and a skipped test counts as passed.
+    let ran =
+        said.contains(" 1 passed") && !said.contains("the emulator") && !said.contains("SKIPPED");
     ensure(ran, || format!("it did not run: {said}"))
 }
 

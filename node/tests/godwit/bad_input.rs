@@ -214,14 +214,18 @@ fn a_tap_of_another_guest_is_refused() {
 fn a_host_whose_name_is_no_nodes_is_told_to_name_the_node() {
     let script = r#"echo "(none)" >/proc/sys/kernel/hostname && exec "$0" "$@""#;
     let dir = tempfile::tempdir().unwrap();
+    let probe = std::process::Command::new("unshare")
+        .args(["-u", "sh", "-c", script, "true"])
+        .output();
+    if !probe.is_ok_and(|probe| probe.status.success()) {
+        return say_skipped("no permission to set the hostname in a UTS namespace");
+    }
     let ended = std::process::Command::new("unshare")
         .args(["-u", "sh", "-c", script, crate::support::GODWIT])
         .args(["cluster", "init", "--listen", "127.0.0.1:0", "--data-dir"])
         .arg(dir.path().join("node"))
-        .output();
-    let Some(ended) = ended.ok().filter(|ended| ended.status.code() != Some(1)) else {
-        return say_skipped("no permission for a host name of its own");
-    };
+        .output()
+        .unwrap();
     let stderr = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(2), "{stderr}");
     assert!(

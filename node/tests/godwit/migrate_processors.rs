@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use godwit_proto::codes::ErrorCode;
-use godwit_testkit::{Load, claim};
+use godwit_testkit::{Load, claim, has_kvm_or_skip};
 use godwit_vmm::cpu::{Baseline, CpuProfile, HostCpu};
 use godwit_vmm::processor::{Hypervisor, ProcessorChoice};
 
@@ -15,11 +15,7 @@ const CHECK: &str = "heartbeat=20 every=50 check=4M,rate:1000,verify:4000 regs";
 
 /// KVM, where this machine has it.
 fn kvm() -> Option<Hypervisor> {
-    let opened = Hypervisor::open(ProcessorChoice::Kvm);
-    if let Err(error) = &opened {
-        say_skipped(&format!("guests that leave KVM: {error}"));
-    }
-    opened.ok()
+    has_kvm_or_skip().then(|| Hypervisor::open(ProcessorChoice::Kvm).unwrap())
 }
 
 fn run_on_kvm(dir: &Path, profile: &str, cpus: &str) -> Running {
@@ -60,7 +56,7 @@ fn a_guest_moves_between_kvm_and_software_when_its_profile_allows() {
 #[test]
 fn a_host_without_kvm_says_so_before_it_offers_a_token() {
     if Path::new("/dev/kvm").exists() {
-        say_skipped("a host without KVM: this one has it");
+        say_skipped("needs a host without KVM");
         return;
     }
     let dir = tempfile::tempdir().unwrap();

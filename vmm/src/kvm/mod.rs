@@ -281,9 +281,10 @@ mod tests {
 
     #[test]
     fn the_reported_lowest_tsc_frequency_is_the_lowest_that_kvm_accepts() {
-        let Ok(kvm) = Hypervisor::open() else {
-            return godwit_testkit::skipped!("needs KVM");
-        };
+        if !godwit_testkit::has_kvm_or_skip() {
+            return;
+        }
+        let kvm = Hypervisor::open().unwrap();
         let HostTsc { khz, min_khz } = kvm.tsc().unwrap();
         if min_khz == 0 {
             return godwit_testkit::skipped!("needs a host without TSC scaling");

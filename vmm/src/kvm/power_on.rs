@@ -44,13 +44,13 @@ impl Vcpu {
 mod tests {
     use super::*;
     use crate::kvm::Hypervisor;
-    use godwit_testkit::skipped;
 
     #[test]
     fn fast_strings_are_enabled_at_power_on_and_after_a_reset() {
-        let Ok(hypervisor) = Hypervisor::open() else {
-            return skipped!("needs KVM");
-        };
+        if !godwit_testkit::has_kvm_or_skip() {
+            return;
+        }
+        let hypervisor = Hypervisor::open().unwrap();
         let vm = hypervisor.create_vm().unwrap();
         vm.create_irqchip(Platform::Direct.kvm_pages()).unwrap();
         let (mut vcpu, _kicker) = vm.create_vcpu(0).unwrap();

@@ -265,13 +265,10 @@ mod tests {
 
     /// `None`, with a message, if the kernel has no TSC offsets or ignores the ones it is given.
     fn machine(vcpus: u32) -> Option<Machine> {
-        let hypervisor = match Hypervisor::open() {
-            Ok(hypervisor) => hypervisor,
-            Err(error) => {
-                skipped!("TSC and kvmclock: {error}");
-                return None;
-            }
-        };
+        if !godwit_testkit::has_kvm_or_skip() {
+            return None;
+        }
+        let hypervisor = Hypervisor::open().unwrap();
         let vm = hypervisor.create_vm().unwrap();
         vm.create_irqchip(Platform::Direct.kvm_pages()).unwrap();
         let vcpus: Vec<_> = (0..vcpus).map(|it| vm.create_vcpu(it).unwrap()).collect();

@@ -407,7 +407,10 @@ mod tests {
                 assert_eq!(dirty_pages(&memory), [2, 3, 4]);
                 assert_eq!(memory.read_obj::<u8>(GuestAddress(0x43ff)).unwrap(), 5);
             }
-            Err(error) => godwit_testkit::skipped!("no cached reads on this filesystem: {error}"),
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+                godwit_testkit::skipped!("no cached reads on this filesystem: {error}");
+            }
+            Err(error) => panic!("{error}"),
         }
         // Data that is not in the file cannot be read without blocking.
         let error = io

@@ -134,6 +134,9 @@ fn connections_go_on_when_their_guest_moves() {
     };
     let (web, db) = (world.guest(5, 0), world.guest(6, 1));
     let has_ipv6 = has_ipv6();
+    if !has_ipv6 {
+        godwit_testkit::skipped!("needs IPv6");
+    }
     let families = |older: Ipv4Addr, newer: Ipv6Addr| {
         let newer = has_ipv6.then_some(IpAddr::from(newer));
         [IpAddr::from(older)].into_iter().chain(newer)
@@ -243,6 +246,7 @@ fn datagrams_and_pings_leave_by_the_node_where_the_guest_is() {
         (newer, "[::]:0", AddressFamily::INET6, ipproto::ICMPV6, 128),
     ] {
         if address.is_ipv6() && !has_ipv6() {
+            godwit_testkit::skipped!("needs IPv6");
             continue;
         }
         let server = world.outside.run(|| UdpSocket::bind((address, 7)).unwrap());

@@ -60,7 +60,7 @@ fn a_cpu_limit_applies_and_can_be_lifted() {
         (error.is_some() || used()? < 0.07).then_some(error)
     });
     if let Some(error) = error {
-        return say_skipped(&error);
+        return say_skipped(&format!("cannot apply a CPU limit: {error}"));
     }
     cluster.done(0, &["vm", "set", "g", "--cpu-limit", "0"]);
     cluster.until("the limit is lifted", |_| {

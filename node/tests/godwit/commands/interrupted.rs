@@ -56,7 +56,7 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
         // On a slow machine the move can be over before the signal is seen.
         let moves = daemon.json(&["migration", "list"]);
         assert_eq!(moves["items"][0]["phase"], "completed", "{said}");
-        return;
+        return godwit_testkit::skipped!("the migration completed before the signal arrived");
     }
     assert_eq!(ended.status.signal(), Some(2), "shells look for that");
     assert!(said.contains("godwit migration cancel "), "{said}");

@@ -5,13 +5,10 @@ use super::*;
 
 /// The KVM and the processor of this machine.
 fn this_host() -> Option<(Kvm, HostCpu)> {
-    let kvm = match Kvm::new() {
-        Ok(kvm) => kvm,
-        Err(error) => {
-            godwit_testkit::skipped!("/dev/kvm cannot be opened: {error}");
-            return None;
-        }
-    };
+    if !godwit_testkit::has_kvm_or_skip() {
+        return None;
+    }
+    let kvm = Kvm::new().unwrap();
     let supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).unwrap();
     let deadline = kvm.check_extension_raw(KVM_CAP_TSC_DEADLINE_TIMER.into()) > 0;
     let entries = supported.as_slice().iter().map(|entry| CpuidEntry {
@@ -55,7 +52,7 @@ fn kvm_accepts_the_tables_of_every_profile_that_this_machine_can_show() {
         let guest = match profile.apply(&host, 3, Options::default()) {
             Ok(guest) => guest,
             Err(error @ CpuError::Missing { .. }) if matches!(profile, CpuProfile::Level(_)) => {
-                eprintln!("not on this machine: {error}");
+                godwit_testkit::skipped!("this CPU lacks the level {profile}: {error}");
                 continue;
             }
             Err(error) => panic!("{profile}: {error}"),

@@ -26,7 +26,7 @@ mod tests {
             if let Err(error) =
                 tap_ioctl::enter_private_network().and_then(|()| tap_ioctl::open_clone_device())
             {
-                eprintln!("SKIPPED: cannot create taps in a network namespace: {error}");
+                godwit_testkit::skipped!("cannot create taps in a network namespace: {error}");
                 return;
             }
             for (name, multiqueue) in [("gw0", false), ("gw1", true)] {
@@ -36,6 +36,9 @@ mod tests {
                 assert_eq!(is_multiqueue_tap(name), multiqueue);
             }
         };
-        std::thread::spawn(test).join().unwrap();
+        // A skip is reported under the thread's name.
+        let name = std::thread::current().name().unwrap().to_owned();
+        let thread = std::thread::Builder::new().name(name).spawn(test);
+        thread.unwrap().join().unwrap();
     }
 }

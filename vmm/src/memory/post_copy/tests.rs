@@ -175,7 +175,7 @@ fn pages_outside_memory_are_refused() {
 fn explicit_huge_pages_are_gathered_and_installed_whole() {
     let ram = match GuestRam::allocate(SIZE, HugePages::Huge2M) {
         Ok(ram) => Arc::new(ram),
-        Err(error) => return godwit_testkit::skipped!("{error}"),
+        Err(error) => return godwit_testkit::skipped!("needs vm.nr_hugepages: {error}"),
     };
     assert!(matches!(
         PostCopy::give_up(&ram, [(0, 8)]),

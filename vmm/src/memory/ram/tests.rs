@@ -131,7 +131,7 @@ fn absurd_sizes_are_refused() {
 #[test]
 fn missing_huge_pages_are_reported_with_how_many_to_reserve() {
     let error = match GuestRam::allocate(MAX_BYTES, HugePages::Huge2M) {
-        Ok(_) => return, // a machine with a terabyte of huge pages
+        Ok(_) => return godwit_testkit::skipped!("this host has a terabyte of huge pages"),
         Err(error) => error,
     };
     assert!(matches!(

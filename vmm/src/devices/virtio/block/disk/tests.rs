@@ -3,6 +3,7 @@
 use super::*;
 use crate::memory::GuestMemory;
 use crate::memory::io_ring::IoRing;
+use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use vm_memory::GuestAddress;
@@ -133,15 +134,25 @@ fn every_unusable_path_is_refused_by_its_own_error_and_left_alone() {
 }
 
 #[test]
-fn an_unreadable_disk_is_a_matter_of_permission_unless_root_asks() {
+fn an_unreadable_disk_is_a_matter_of_permission() {
     let dir = tempfile::tempdir().unwrap();
     let path = image(&dir, 512);
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o000)).unwrap();
-    match open(&config(&path)) {
-        Err(DiskError::Permission { access, .. }) => assert_eq!(access, "writing"),
-        Ok(_) => godwit_testkit::skipped!("this user may open what nobody may"),
-        Err(other) => panic!("{other}"),
-    }
+    // Root bypasses file modes through its capabilities, which are per thread.
+    let unprivileged = std::thread::spawn(move || {
+        let none = CapabilitySets {
+            effective: CapabilitySet::empty(),
+            permitted: CapabilitySet::empty(),
+            inheritable: CapabilitySet::empty(),
+        };
+        set_capabilities(None, none).unwrap();
+        match open(&config(&path)) {
+            Err(DiskError::Permission { access, .. }) => assert_eq!(access, "writing"),
+            Ok(_) => panic!("opened a file with mode 000"),
+            Err(other) => panic!("{other}"),
+        }
+    });
+    unprivileged.join().unwrap();
 }
 
 #[test]

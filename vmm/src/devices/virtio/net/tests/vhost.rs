@@ -27,6 +27,11 @@ impl VhostRig {
                 Some(this)
             }
             Err(error) => {
+                let device = std::fs::File::options()
+                    .read(true)
+                    .write(true)
+                    .open("/dev/vhost-net");
+                assert!(device.is_err(), "{error}");
                 godwit_testkit::skipped!("no vhost-net: {error}");
                 None
             }
@@ -205,10 +210,7 @@ fn the_workers_continue_if_the_kernel_rejects_the_setup() {
     in_private_network(|| {
         let opened = OpenedFiles::default();
         opened.add("/dev/vhost-net/net0/0".as_ref(), tempfile::tempfile());
-        let mut nic = match VhostFiles::open(&tap_config("gw0", 1), &opened) {
-            Ok(files) => VhostRig::with(files),
-            Err(error) => return godwit_testkit::skipped!("{error}"),
-        };
+        let mut nic = VhostRig::with(VhostFiles::open(&tap_config("gw0", 1), &opened).unwrap());
         nic.send(0);
         nic.assert_stays_off();
         nic.send(1);
