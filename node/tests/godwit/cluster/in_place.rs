@@ -10,8 +10,9 @@ use godwit_proto::api::Migration;
 use serde_json::{Value, json};
 
 use super::sites::Site;
+use super::upgrade::released_binary;
 use super::volume_safety::WRITES;
-use super::{CHECKS_MEMORY, Cluster};
+use super::{CHECKS_MEMORY, Cluster, NAMES};
 use crate::support::{GODWIT, field};
 
 /// Replaces `path` as a package manager does.
@@ -30,15 +31,30 @@ fn install(from: &str, path: &Path) {
 }
 
 impl Cluster {
-    /// Nodes that run a copy of the binary in `dir`, and the path of that copy.
-    fn installed(count: usize, dir: &Path) -> (Self, PathBuf) {
+    /// Nodes that run a copy of `binary` in `dir`, and the path of that copy.
+    fn installed(binary: &str, count: usize, dir: &Path) -> (Self, PathBuf) {
         let program = dir.join("godwit");
-        install(GODWIT, &program);
+        install(binary, &program);
         let mut cluster = Self::unformed(false, (0..count).map(|_| Site::shared()).collect());
         (0..count).for_each(|node| cluster.lab.set_command(node, vec![program.clone().into()]));
         cluster.lab.form().unwrap();
         cluster.reached_by("default", count);
         (cluster, program)
+    }
+
+    /// Waits until all daemons, VM processes and replica servers run the file that is now at `program`.
+    fn await_all_running(&self, program: &Path) {
+        let inode = fs::metadata(program).unwrap().ino();
+        self.until("every process runs the new binary", |cluster| {
+            let mut processes =
+                (0..cluster.nodes.len()).flat_map(|node| cluster.lab.processes(node));
+            processes
+                .all(|one| {
+                    fs::metadata(format!("/proc/{}/exe", one.pid))
+                        .is_ok_and(|file| file.ino() == inode)
+                })
+                .then_some(())
+        });
     }
 
     fn durable_writes(&self, node: usize) -> Option<u64> {
@@ -56,7 +72,7 @@ fn names(list: &Value) -> Vec<&str> {
 #[test]
 fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
     let dir = tempfile::tempdir().unwrap();
-    let (cluster, program) = Cluster::installed(3, dir.path());
+    let (cluster, program) = Cluster::installed(GODWIT, 3, dir.path());
     cluster.import_volume();
     cluster.run_with_volume(WRITES);
     cluster.done(0, &["volume", "set", "v", "--replicas", "2"]);
@@ -97,15 +113,7 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
         plan(),
         json!({"nodes": [], "guests": [], "unreachable": []})
     );
-    let inode = fs::metadata(&program).unwrap().ino();
-    cluster.until("every process runs the new binary", |cluster| {
-        let mut processes = (0..3).flat_map(|node| cluster.lab.processes(node));
-        processes
-            .all(|one| {
-                fs::metadata(format!("/proc/{}/exe", one.pid)).is_ok_and(|file| file.ino() == inode)
-            })
-            .then_some(())
-    });
+    cluster.await_all_running(&program);
     cluster.until("the VMs go on", |cluster| {
         cluster.last_line(2, "check ")?;
         cluster
@@ -125,9 +133,84 @@ fn an_upgrade_replaces_every_process_and_restarts_no_vm() {
 }
 
 #[test]
+#[ignore = "needs a released binary in GODWIT_RELEASED"]
+fn a_released_cluster_is_upgraded_in_place_and_then_migrates_and_fails_over_long_form() {
+    let Some(released) = released_binary() else {
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let (mut cluster, program) = Cluster::installed(released.to_str().unwrap(), 3, dir.path());
+    cluster.import_volume();
+    let cmdline = format!("{WRITES} check=8M,rate:2000,verify:5000");
+    cluster.create_with(
+        0,
+        "db",
+        "restart",
+        &cmdline,
+        &["--disk", "v", "--node", "a"],
+    );
+    let replica = cluster.await_in_sync(0, 2)[1];
+    // `await_flush` needs `db` to be the only VM on its node.
+    let third = 3 - replica;
+    cluster.create_with(
+        0,
+        "web",
+        "restart",
+        CHECKS_MEMORY,
+        &["--node", NAMES[third]],
+    );
+    cluster.until("the VM has booted", |cluster| {
+        cluster.last_line(third, "check ")
+    });
+    cluster.await_flush(0);
+    let vms = ["db", "web"];
+    let epochs = || {
+        vms.map(|vm| {
+            cluster.done(0, &["vm", "show", vm])["epoch"]
+                .as_u64()
+                .unwrap()
+        })
+    };
+    let before = epochs();
+
+    install(GODWIT, &program);
+    let plan = cluster.run(0, "cluster upgrade --plan");
+    assert_eq!(names(&plan["nodes"]), ["a", "b", "c"], "{plan}");
+    assert_eq!(names(&plan["guests"]), vms, "{plan}");
+    cluster.run(0, "cluster upgrade --yes");
+    assert_eq!(
+        cluster.run(0, "cluster upgrade --plan"),
+        json!({"nodes": [], "guests": [], "unreachable": []})
+    );
+    cluster.await_all_running(&program);
+    assert!(cluster.has_current_level(0));
+    // The new process takes one epoch. A restart before it would take another, and leave no trace in the new serial log.
+    assert_eq!(epochs(), before.map(|epoch| epoch + 1));
+    for (vm, node) in [("db", 0), ("web", third)] {
+        assert_eq!(cluster.runs_on(0, vm), Some(node));
+        cluster.is_unharmed(0, vm);
+    }
+    cluster.await_flush(0);
+    cluster.await_in_sync(0, 2);
+
+    cluster.done(0, &["vm", "migrate", "db", "--to", NAMES[replica]]);
+    cluster.is_unharmed(0, "db");
+    cluster.await_in_sync(0, 2);
+    let flushed = cluster.await_flush(replica);
+    let report = cluster.last_line(replica, "blk ").unwrap();
+    assert_eq!(field(&report, "run"), 1, "the VM has rebooted");
+
+    cluster.lab.kill_node(replica);
+    assert!(cluster.found_after_boot(0) >= flushed);
+    cluster.await_flush(0);
+    cluster.run(0, "vm migrate web --to a");
+    cluster.is_unharmed(0, "web");
+}
+
+#[test]
 fn a_broken_binary_is_rejected_and_everything_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
-    let (cluster, program) = Cluster::installed(1, dir.path());
+    let (cluster, program) = Cluster::installed(GODWIT, 1, dir.path());
     cluster.create(0, "g", "never");
     let pids = || {
         let processes = cluster.lab.processes(0).into_iter();

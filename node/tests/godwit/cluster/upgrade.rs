@@ -1,4 +1,6 @@
-//! A cluster of another build that is upgraded one node at a time. `GODWIT_RELEASED` names the program of that build.
+//! Rolling upgrades from the released binary that `GODWIT_RELEASED` names.
+//!
+//! Tests named `from_a_lower_level_*` need a release below this version's feature level.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,6 +14,15 @@ use crate::reach::{in_own_namespaces, shell};
 use crate::support::{field, say_skipped};
 
 const NODES: usize = 3;
+
+/// The binary to upgrade from. Reports the test as skipped if there is none.
+pub(super) fn released_binary() -> Option<PathBuf> {
+    let path = std::env::var_os("GODWIT_RELEASED").map(PathBuf::from);
+    if path.is_none() {
+        say_skipped("GODWIT_RELEASED is not set");
+    }
+    path
+}
 
 impl Cluster {
     /// Starts the daemon of a node again, as the build that is tested here.
@@ -27,15 +38,15 @@ impl Cluster {
         });
     }
 
-    /// Checks that the guest runs on, in the life that it began with, and finds its memory as it left it.
-    fn is_unharmed(&self, ask: usize, name: &str) {
+    /// Checks that a VM that has moved to a new process runs there without a reboot, and that its memory is intact.
+    pub(super) fn is_unharmed(&self, ask: usize, name: &str) {
         let guest = self.done(ask, &["vm", "show", name]);
         assert_eq!(guest["state"], "running", "{guest:#}");
         let found = self.until("the guest has checked its memory", |cluster| {
             let log = cluster.serial_log(&guest)?;
-            assert!(!log.contains("godwit-payload version"), "it began anew");
+            assert!(!log.contains("godwit-payload version"), "it has rebooted");
             log.lines()
-                .rfind(|line| line.starts_with("check id="))
+                .rfind(|line| line.starts_with("check id=") && line.contains(" wrong="))
                 .map(str::to_owned)
         });
         assert_eq!(field(&found, "wrong"), 0, "{found}");
@@ -43,18 +54,21 @@ impl Cluster {
 }
 
 #[test]
-#[ignore = "needs the program of another build"]
+#[ignore = "needs a released binary in GODWIT_RELEASED"]
 fn a_cluster_is_upgraded_node_by_node_while_guests_move_long_form() {
-    let Some(released) = std::env::var_os("GODWIT_RELEASED").map(PathBuf::from) else {
-        return say_skipped("the program of another build, in GODWIT_RELEASED");
+    let Some(released) = released_binary() else {
+        return;
     };
     let sites = (0..NODES).map(|_| Site::of_build(released.clone()));
     let mut cluster = Cluster::at(sites.collect());
     cluster.create(0, "web", "restart");
+    let was_current = cluster.has_current_level(0);
     for (upgraded, its_name) in NAMES.iter().enumerate().take(NODES) {
         cluster.upgrade(upgraded);
         let is_mixed = upgraded + 1 < NODES;
-        assert!(!(is_mixed && cluster.has_current_level(upgraded)));
+        if is_mixed && !was_current {
+            assert!(!cluster.has_current_level(upgraded));
+        }
         // To the new build, and to each of the others.
         for step in [0, 1, 2, 0] {
             let to = (upgraded + step) % NODES;
@@ -71,17 +85,23 @@ fn a_cluster_is_upgraded_node_by_node_while_guests_move_long_form() {
         cluster.done(0, &["vm", "stop", "--force", &name]);
         cluster.done(1, &["vm", "delete", &name]);
     }
+    cluster.until("the cluster has the current level", |cluster| {
+        cluster.has_current_level(0).then_some(())
+    });
     cluster.is_unharmed(0, "web");
 }
 
 #[test]
-#[ignore = "needs the program of another build"]
-fn the_level_waits_for_a_node_that_is_down_and_then_keeps_older_versions_out_long_form() {
-    let Some(released) = std::env::var_os("GODWIT_RELEASED").map(PathBuf::from) else {
-        return say_skipped("the program of another build, in GODWIT_RELEASED");
+#[ignore = "needs a binary with a lower feature level in GODWIT_RELEASED"]
+fn from_a_lower_level_the_level_waits_for_a_down_node_and_then_keeps_old_versions_out_long_form() {
+    let Some(released) = released_binary() else {
+        return;
     };
     let old = || Site::of_build(released.clone());
     let mut cluster = Cluster::at((0..NODES).map(|_| old()).collect());
+    if cluster.has_current_level(0) {
+        return say_skipped("GODWIT_RELEASED already has this version's feature level");
+    }
     let join = |cluster: &Cluster, site: &Site, dir: &Path| {
         let mut join = site.godwit();
         join.args([
@@ -150,10 +170,10 @@ fn the_level_waits_for_a_node_that_is_down_and_then_keeps_older_versions_out_lon
 }
 
 #[test]
-#[ignore = "needs the program of another build"]
+#[ignore = "needs a released binary in GODWIT_RELEASED"]
 fn an_image_is_imported_in_a_mixed_cluster_only_if_every_node_can_read_it_long_form() {
-    let Some(released) = std::env::var_os("GODWIT_RELEASED").map(PathBuf::from) else {
-        return say_skipped("the program of another build, in GODWIT_RELEASED");
+    let Some(released) = released_binary() else {
+        return;
     };
     let help = Command::new(&released).args(["image", "--help"]).output();
     let has_images = help.unwrap().status.success();
@@ -184,11 +204,11 @@ fn an_image_is_imported_in_a_mixed_cluster_only_if_every_node_can_read_it_long_f
 }
 
 #[test]
-#[ignore = "needs the program of another build"]
+#[ignore = "needs a released binary in GODWIT_RELEASED"]
 fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the_upgrade_long_form()
 {
-    let Some(released) = std::env::var_os("GODWIT_RELEASED").map(PathBuf::from) else {
-        return say_skipped("the program of another build, in GODWIT_RELEASED");
+    let Some(released) = released_binary() else {
+        return;
     };
     let help = Command::new(&released).args(["image", "--help"]).output();
     if !help.unwrap().status.success() {
