@@ -4,7 +4,7 @@
 #
 #   cloud-image.sh OUTPUT.raw [SUITE]
 #
-# Needs root, and mmdebstrap, e2fsprogs, dosfstools, mtools, fdisk (sfdisk); qemu-utils for a qcow2.
+# Needs root, and mmdebstrap, e2fsprogs, dosfstools, mtools, fdisk (sfdisk); qemu-utils for a qcow2 copy, which QCOW2=no omits.
 set -eu
 
 out=$1
@@ -100,7 +100,7 @@ dd if="$esp" of="$out" bs=1M seek=1 conv=notrunc,sparse status=none
 dd if="$work/root.ext4" of="$out" bs=1M seek="$((1 + esp_mib))" conv=notrunc,sparse status=none
 step "raw image: $(du -m "$out" | cut -f1) MiB on disk of $(du -m --apparent-size "$out" | cut -f1)"
 
-if command -v qemu-img >/dev/null; then
+if [ "${QCOW2:-yes}" != no ] && command -v qemu-img >/dev/null; then
     qemu-img convert -c -O qcow2 "$out" "${out%.raw}.qcow2"
     step "qcow2, compressed: $(du -m "${out%.raw}.qcow2" | cut -f1) MiB"
 fi

@@ -1,0 +1,186 @@
+# shellcheck shell=bash
+# The steps of `.ci/run long`, which sources this file. Most need root. Each step builds what it needs and caches it under
+# target/, so it also runs alone.
+#   GODWIT_RELEASED=FILE          upgrade from this binary instead of a build of $released_commit
+#   GODWIT_CLOUD_PROCESSOR=NAME   run Debian guests on this accelerator
+#   GODWIT_CLOUDHV=FILE           add a step for Cloud Hypervisor's firmware, which Debian does not package
+
+released_commit=2aef8829adc00d947b1531118e80a8733d882633
+
+long_steps=(
+    rolling_upgrade in_place_upgrade
+    debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_database
+    backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model
+)
+[[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
+
+# A command under which run_ignored runs the tests. A step may override it with a local array.
+test_wrapper=()
+
+# run_ignored TIMEOUT TARGETS FILTER [OPTION...]: runs ignored tests. The timeout excludes the build.
+run_ignored() {
+    # With --workspace, features are the same as for the other tests, so nothing is compiled again.
+    local limit=$1 command=(cargo test --workspace --locked "$2" -- --ignored "${@:3}") listed
+    listed=$("${command[@]}" --list)
+    # Cargo succeeds if nothing matches, which would hide a renamed test.
+    if ! grep -q ': test$' <<<"$listed"; then
+        echo "no ignored test matches: ${*:3}" >&2
+        return 1
+    fi
+    timeout --verbose --kill-after=30 "$limit" "${test_wrapper[@]}" "${command[@]}"
+}
+
+# build_once FILE FUNCTION: unless FILE exists, calls FUNCTION with a path to write it to. An interrupted build leaves no
+# FILE, and concurrent steps wait for the same build.
+build_once() (
+    local partial=${1%/*}/partial-${1##*/}
+    mkdir -p "${1%/*}"
+    exec 9>"$1.lock"
+    flock 9
+    if [[ ! -e $1 ]]; then
+        note "building $1"
+        "$2" "$partial" 9>&-
+        mv "$partial" "$1"
+    fi
+)
+
+build_released() {
+    local tree=target/released/$released_commit
+    if ! git cat-file -e "$released_commit"; then
+        echo "commit $released_commit is missing: run 'git fetch --unshallow', or set GODWIT_RELEASED" >&2
+        return 1
+    fi
+    mkdir -p "$tree"
+    git archive "$released_commit" | tar -x -C "$tree"
+    (cd "$tree" && timeout --verbose 40m cargo build --locked --target-dir target --bin godwit)
+    mv "$tree/target/debug/godwit" "$1"
+    rm -rf "$tree"
+}
+
+# run_upgrade_tests FILTER [OPTION...]
+run_upgrade_tests() {
+    local binary=${GODWIT_RELEASED:-target/released/godwit-${released_commit:0:8}}
+    [[ -n ${GODWIT_RELEASED:-} ]] || build_once "$binary" build_released
+    # Tests run in their crate's directory.
+    binary=$(realpath -e "$binary")
+    GODWIT_RELEASED=$binary run_ignored 15m --test=godwit "$@"
+}
+
+# Remove --skip while the feature level is higher than that of $released_commit.
+rolling_upgrade() {
+    apt_install iproute2 nftables
+    run_upgrade_tests cluster::upgrade:: --skip from_a_lower_level
+}
+
+in_place_upgrade() { run_upgrade_tests cluster::in_place::; }
+
+# A KVM without hardware virtualization, such as PVM, cannot boot stock Linux.
+debian_processor=${GODWIT_CLOUD_PROCESSOR:-$(grep -qwE 'vmx|svm' /proc/cpuinfo && echo auto || echo software)}
+cloud_image=$PWD/target/images/debian.raw
+mbr_image=$PWD/target/images/debian-mbr.raw
+
+build_cloud_image() {
+    apt_install mmdebstrap e2fsprogs dosfstools mtools fdisk
+    QCOW2=no timeout --verbose 20m sh chaos-tests/nested/cloud-image.sh "$1" bookworm
+}
+
+build_mbr_image() {
+    build_once "$cloud_image" build_cloud_image
+    apt_install grub-pc-bin mtools fdisk
+    timeout --verbose 5m sh chaos-tests/nested/mbr-image.sh "$cloud_image" "$1"
+}
+
+# run_debian_test TARGETS FILTER
+run_debian_test() {
+    apt_install openssh-client iproute2 nftables
+    build_once "$cloud_image" build_cloud_image
+    GODWIT_CLOUD_IMAGE=$cloud_image GODWIT_MBR_IMAGE=$mbr_image GODWIT_CLOUD_PROCESSOR=$debian_processor run_ignored 40m "$@"
+}
+
+debian_kernel() { run_debian_test --test=godwit a_cloud_image_lives_through_everything; }
+
+debian_uefi() {
+    apt_install ovmf
+    run_debian_test --test=godwit a_cloud_image_with_firmware
+}
+
+debian_cloudhv() {
+    GODWIT_CLOUDHV=$(realpath "$GODWIT_CLOUDHV") run_debian_test --test=godwit a_cloud_image_with_cloudhv_firmware
+}
+
+debian_bios() {
+    # This test uses KVM whenever it can, so hide the device in a private mount namespace.
+    if [[ $debian_processor == software && -e /dev/kvm ]]; then
+        local test_wrapper=(unshare --mount sh -c 'mount --bind /dev/null /dev/kvm && exec "$@"' sh)
+    fi
+    apt_install seabios
+    build_once "$mbr_image" build_mbr_image
+    run_debian_test --tests debian_boots_from_a_disk_with_an_mbr_and_shuts_down
+}
+
+debian_guest() { run_debian_test --test=godwit a_running_debian_vm_is_backed_up; }
+
+debian_hot_plug() {
+    apt_install seabios virtinst e2fsprogs fdisk
+    build_once "$mbr_image" build_mbr_image
+    run_debian_test --test=godwit an_imported_debian_vm_is_changed
+}
+
+debian_database() {
+    apt_install e2fsprogs
+    run_debian_test --test=godwit sqlite_keeps_every_commit
+}
+
+backup_schedule() {
+    apt_install tzdata
+    run_ignored 10m --test=godwit a_schedule_runs_once_per_time
+}
+
+rbd_outages() {
+    apt_install ceph-mon ceph-osd ceph-common
+    run_ignored 20m --test=godwit cluster::rbd::
+}
+
+large_drain() {
+    if [[ -r /dev/kvm && -w /dev/kvm ]]; then
+        run_ignored 15m --test=godwit a_drain_of_twenty_busy_guests
+    else
+        echo "SKIPPED large_drain: no /dev/kvm, and twenty busy VMs overload the emulator"
+    fi
+}
+
+migration_modes() { run_ignored 45m --test=godwit a_guest_is_moved_in_every_mode_long_form; }
+migration_faults() { run_ignored 45m --test=godwit long_form_of_every_fault_at_every_step; }
+ownership_model() { run_ignored 30m --tests one_copy_runs_whatever_writes_to_the_disk_do_with_any_clocks; }
+handover_model() { run_ignored 60m --tests one_copy_runs_whatever_two_faults_come_at_a_handover; }
+
+# replay_scenario STEP FILE: leaves the summary and the timeline in target/chaos.
+replay_scenario() {
+    local report=target/chaos/$1 status=0
+    apt_install iproute2 nftables e2fsprogs
+    if grep -q disk=rbd "$2"; then
+        apt_install ceph-mon ceph-osd ceph-common
+    fi
+    # Builds target/debug/godwit with the features that the tests use.
+    cargo test --workspace --locked --test godwit --no-run
+    mkdir -p target/chaos
+    # After SIGINT, the run removes its cluster.
+    timeout --verbose --signal=INT --kill-after=60 45m \
+        target/debug/godwit chaos replay --shrink 0s --report "$report.html" "$2" >"$report.txt" || status=$?
+    cat "$report.txt"
+    # A replay omits the faults that the host does not support, and still succeeds.
+    sed -n "s/^ *Not tested:* */SKIPPED $1: /p" "$report.txt"
+    return "$status"
+}
+
+# One step per scenario: tcp-faults.chaos becomes chaos_tcp_faults.
+define_chaos_steps() {
+    local file name
+    for file in chaos-tests/scenarios/long/*.chaos; do
+        name=$(basename "$file" .chaos)
+        name=chaos_${name//[^a-zA-Z0-9]/_}
+        eval "$name() { replay_scenario $name ${file@Q}; }"
+        long_steps+=("$name")
+    done
+}
+define_chaos_steps
