@@ -14,9 +14,25 @@ need() {
     done
 }
 
-# The version of Cargo.toml.
-workspace_version() {
-    sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml
+# binary_version PROGRAM: RELEASE or RELEASE+COMMIT. The checkout may have moved to another commit since the build.
+binary_version() {
+    local printed
+    printed=$("$1" --version) && [[ $printed == "godwit "* ]] || fail "$1 does not report a Godwit version"
+    echo "${printed#godwit }"
+}
+
+# debian_version VERSION: turns RELEASE+COMMIT into RELEASE+gitTIME.COUNT.COMMIT, because hashes have no order. The time comes
+# first, as shallow clones and source archives cannot count commits. The count orders commits of the same second, which a
+# rebase creates.
+debian_version() {
+    local commit=${1#*+} time count
+    if [[ $1 != *+* ]]; then
+        echo "$1"
+        return
+    fi
+    time=$(git log -1 --no-show-signature --format=%ct "$commit" -- 2>/dev/null) || time=$SOURCE_DATE_EPOCH
+    count=$(git rev-list --count "$commit" -- 2>/dev/null) || count=0
+    echo "${1%%+*}+git$(date -u -d "@$time" +%Y%m%d%H%M%S).$count.$commit"
 }
 
 if [[ -z ${SOURCE_DATE_EPOCH:-} ]]; then

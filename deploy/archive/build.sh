@@ -3,7 +3,7 @@
 # on x86-64, with its licences, completions, manual pages and the systemd unit. The same commit gives the same bytes on
 # the same system.
 #   deploy/archive/build.sh [PROGRAM [VERSION]]
-# Builds the program unless one is given. VERSION is that of Cargo.toml unless given.
+# Builds the program unless one is given. VERSION is that of the binary unless given.
 set -euo pipefail
 umask 022
 export LC_ALL=C TZ=UTC
@@ -12,8 +12,7 @@ program=${1:+$(realpath -m "$1")}
 cd "$(dirname "$0")/../.."
 . deploy/release.sh
 need strip:binutils readelf:binutils
-version=${2:-$(workspace_version)}
-[[ $version =~ ^[0-9A-Za-z.~+-]+$ ]] || fail "$version is not a valid version"
+[[ ${2:-} =~ ^[0-9A-Za-z.~+-]*$ ]] || fail "$2 is not a valid version"
 
 if [[ -z $program ]]; then
     target=x86_64-unknown-linux-gnu
@@ -26,6 +25,7 @@ if [[ -z $program ]]; then
     program=${CARGO_TARGET_DIR:-target}/$target/dist/godwit
 fi
 [[ -x $program ]] || fail "$program is not an executable"
+version=${2:-$(binary_version "$program")}
 is_static=1
 if readelf --program-headers --wide "$program" | grep -q INTERP; then
     is_static=

@@ -2,7 +2,7 @@
 # Makes target/debian/godwit_VERSION_amd64.deb from a built program, and prints its path. The same program and commit give
 # the same bytes.
 #   deploy/debian/build.sh [PROGRAM [VERSION]]
-# PROGRAM is target/release/godwit unless given, VERSION that of Cargo.toml. DEBFULLNAME and DEBEMAIL name the maintainer.
+# PROGRAM is target/release/godwit unless given, VERSION derived from it. DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
 umask 022
 export LC_ALL=C TZ=UTC
@@ -12,7 +12,8 @@ cd "$(dirname "$0")/../.."
 . deploy/release.sh
 [[ -x $program ]] || fail "$program is not an executable: build it with \`cargo build --release\`, or specify another binary"
 need dpkg-deb:dpkg dpkg-shlibdeps:dpkg-dev strip:binutils
-version=${2:-$(workspace_version)}
+built=$(binary_version "$program")
+version=${2:-$(debian_version "$built")}
 dpkg --validate-version "$version" || fail "$version is not a valid package version"
 maintainer=${DEBFULLNAME:-The Godwit authors}
 

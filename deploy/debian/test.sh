@@ -28,6 +28,19 @@ work=$(mktemp -d "$PWD/target/debian/test.XXXXXX")
 mkdir "$work/mount"
 trap 'rm -rf --one-file-system "$work" target/debian/godwit_0.0.[12]~test_amd64.deb' EXIT
 
+# A later commit is an upgrade even if its hash is lower. These hashes are not in the repository.
+(
+    SOURCE_DATE_EPOCH=1800000000
+    . deploy/release.sh
+    previous=0.1.0
+    for built in 0.2.0 0.2.0+ffffffff 0.2.0+00000001 0.2.1; do
+        SOURCE_DATE_EPOCH=$((SOURCE_DATE_EPOCH + 1))
+        version=$(debian_version "$built")
+        dpkg --compare-versions "$previous" lt "$version" || fail "apt does not upgrade from $previous to $version"
+        previous=$version
+    done
+)
+
 export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
 # Versions that no package has.
 package() {

@@ -9,5 +9,6 @@ mod host_names;
 
 fn main() -> ExitCode {
     host_names::use_no_services_of_the_host();
+    godwit_system::version::set_commit(godwit_commit::commit!());
     godwit_node::cli::main()
 }

@@ -65,6 +65,7 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
         "node/chaos",
         Some(&["proto", "control-plane", "system", "client", "guest", "lab"]),
     ),
+    ("node/commit", Some(&[])),
     ("node", None),
     ("deploy/opentofu", Some(&[])),
     ("chaos-tests", None),

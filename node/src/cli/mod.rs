@@ -116,7 +116,7 @@ fn exit_codes() -> String {
 
 /// Run virtual machines and live-migrate them between hosts
 #[derive(Debug, Parser)]
-#[command(name = "godwit", version, after_help = exit_codes())]
+#[command(name = "godwit", version = godwit_system::version::current(), after_help = exit_codes())]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]

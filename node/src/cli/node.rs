@@ -236,6 +236,7 @@ impl Listed for Node {
         "ADDRESS",
         "AGE",
         "ACCEL",
+        "VERSION",
     ];
 
     fn row(&self) -> Vec<String> {
@@ -256,6 +257,27 @@ impl Listed for Node {
             },
         ]
     }
+
+    fn rows(nodes: &[Self], session: &Session) -> Vec<Vec<String>> {
+        // Versions are not in the cluster state, and a stale read must not wait for other nodes.
+        let usage = (!session.stale)
+            .then(|| session.client.usage().wait().ok())
+            .flatten();
+        let row = |node: &Self| {
+            let reported = usage.as_ref().and_then(|usage| usage.nodes.get(&node.id));
+            let mut row = node.row();
+            row.push(version(reported));
+            row
+        };
+        nodes.iter().map(row).collect()
+    }
+}
+
+/// The daemon's version, or an empty string if the node did not report it.
+fn version(usage: Option<&NodeUsage>) -> String {
+    usage
+        .and_then(|usage| usage.version.clone())
+        .unwrap_or_default()
 }
 
 fn memory(node: &Node) -> String {
@@ -315,6 +337,7 @@ fn facts(node: &Node, drain: Option<&Operation>) -> String {
         .add("placement", placement(node))
         .add("blocked", held_up_by(drain).collect::<Vec<_>>().join("\n"))
         .add("address", &node.address)
+        .add("version", version(node.usage.as_ref()))
         .add("certificate", &node.certificate);
     if node.witness {
         return facts

@@ -18,4 +18,5 @@ pub mod signals;
 pub mod size;
 pub mod socket;
 pub mod unix_path;
+pub mod version;
 pub mod wait;

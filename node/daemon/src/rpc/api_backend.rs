@@ -82,7 +82,7 @@ impl Cluster for ApiBackend {
         ClusterStatus {
             node: self.0.id,
             name: self.0.name.clone(),
-            version: env!("CARGO_PKG_VERSION").into(),
+            version: godwit_system::version::current().into(),
             data_dir: self.0.storage.data_dir().display().to_string(),
             leader: role.leader.as_ref().map(|leader| leader.id),
             term: role.term,

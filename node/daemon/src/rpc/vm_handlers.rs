@@ -221,7 +221,7 @@ impl VmHandlers {
                 jail_lacks: self.guests.jail_lacks(),
                 pools: self.pools.capacities(),
                 unexplained_files: self.pools.unexplained(),
-                version: Some(env!("CARGO_PKG_VERSION").into()),
+                version: Some(godwit_system::version::current().into()),
                 feature_level: Some(godwit_proto::cluster::FeatureLevel::SUPPORTED.0),
                 clock: Some(now_millis().into()),
                 outdated: Some(self.restarter.is_outdated()),

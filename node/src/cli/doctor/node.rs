@@ -62,7 +62,7 @@ impl Setup {
     ) -> Vec<Finding> {
         let silence = match status {
             Ok(status) => {
-                let mut findings = running(status, env!("CARGO_PKG_VERSION"));
+                let mut findings = running(status, godwit_system::version::current());
                 findings.extend(self.listening(host, &status.node.name));
                 return findings;
             }

@@ -146,6 +146,15 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
         let asked = ask(&api, &eve, &["node", "list"]);
         asked.status.success().then_some(())
     });
+    let printed = std::process::Command::new(crate::support::GODWIT)
+        .arg("--version")
+        .output()
+        .unwrap();
+    let status = cluster.done(0, &["cluster", "status"]);
+    assert_eq!(
+        String::from_utf8_lossy(&printed.stdout),
+        format!("godwit {}\n", status["version"].as_str().unwrap())
+    );
     // It writes so much that its move takes as long as this test.
     let busy = "heartbeat=20 dirty=32M,rate:100000,entropy:100";
     cluster.create_with(0, "busy", "never", busy, &["--node", "a"]);

@@ -19,6 +19,26 @@ fn vm_list_and_show_have_the_addresses_of_nics() {
 }
 
 #[test]
+fn node_list_and_show_have_the_version_that_the_node_reports() {
+    let daemon = Daemon::start();
+    let last_column = |args: &[&str]| -> Vec<String> {
+        let table = daemon.ok(args);
+        let cells = table.lines().filter_map(|line| line.rsplit(' ').next());
+        cells.map(str::to_owned).collect()
+    };
+    assert_eq!(
+        last_column(&["node", "list"]),
+        ["VERSION", "0.1.0", "0.1.0"]
+    );
+    assert_eq!(
+        last_column(&["node", "list", "--stale"]),
+        ["VERSION", "-", "-"]
+    );
+    let shown = daemon.ok(&["node", "show", "a"]);
+    assert!(shown.contains(" 0.1.0\n"), "{shown}");
+}
+
+#[test]
 fn pool_list_has_the_used_and_free_space() {
     let table = Daemon::start().ok(&["pool", "list"]);
     assert!(table.contains("56 GiB  8 GiB"), "{table}");

@@ -17,7 +17,7 @@ pub(super) fn host(host: &Host) -> Vec<Finding> {
     };
     let text = format!(
         "Godwit {}, Linux {}, {}, microcode {}",
-        env!("CARGO_PKG_VERSION"),
+        godwit_system::version::current(),
         kernel.trim(),
         value("model name"),
         value("microcode")
