@@ -48,8 +48,11 @@ pub fn of_stop(state: &State, id: GuestId) -> Duration {
     };
     let own = of_label(guest.labels().value(LABEL));
     if guest.intent != RunIntent::Stopped {
-        // This replica has not applied the request yet, which may allow more time.
-        return own.max(DEFAULT);
+        return match guest.controls.is_rebooting {
+            true => own,
+            // This replica has not applied the request yet, which may allow more time.
+            false => own.max(DEFAULT),
+        };
     }
     let events = state.events().rev();
     events

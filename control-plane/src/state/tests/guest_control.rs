@@ -9,9 +9,9 @@ use godwit_proto::id::OperationId;
 use super::changing::{GIB, assert_rejected};
 use super::replicated::{Cluster, VM, node};
 use super::restored;
-use crate::plan;
 use crate::scheduler::Space;
 use crate::state::Refusal;
+use crate::{grace, plan};
 
 type End = fn(&mut Cluster) -> Result<(), Refusal>;
 
@@ -31,6 +31,22 @@ fn a_reboot_stops_the_process_and_starts_another_on_the_same_node_even_if_that_i
         (RunIntent::Running, epoch.next())
     );
     assert!(cluster.is_on(1) && !cluster.vm().controls.is_busy());
+}
+
+#[test]
+fn a_reboot_uses_a_grace_period_that_is_shorter_than_the_default() {
+    let mut cluster = Cluster::with_local_disks();
+    let set_policy = GuestCommand::SetPolicy {
+        guest: VM,
+        labels: [(grace::LABEL, "1")].into_iter().collect(),
+        failover: cluster.vm().failover,
+        expected: None,
+        options: Default::default(),
+    };
+    cluster.apply(Command::Guest(set_policy)).unwrap();
+    assert_eq!(grace::of_stop(cluster.state(), VM), grace::DEFAULT);
+    cluster.control(GuestControl::Reboot).unwrap();
+    assert_eq!(grace::of_stop(cluster.state(), VM).as_secs(), 1);
 }
 
 #[test]
