@@ -14,6 +14,7 @@ use hyper::{Method, Request, StatusCode, header};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_json::value::RawValue;
 use tokio::time::{sleep, timeout};
 
 use crate::error::SendError;
@@ -21,7 +22,7 @@ use crate::transport::{Pool, collect};
 use crate::{Client, Document, Error, Outcome, Readiness, is_transient, parse};
 
 /// How long to resend a write whose response was lost. A daemon restarts in less time.
-const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
+const RESEND_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 2 } else { 10 });
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PAGE_SIZE: usize = 1000;
 /// 200,000 VMs are 200 pages.
@@ -30,13 +31,14 @@ const MAX_PAGES: usize = 1000;
 /// A request whose response is a `T`. Send it with `.await` or [`wait`](Self::wait).
 #[must_use = "a call does nothing until it is awaited or `wait` is called"]
 pub struct Call<T> {
-    pub(crate) client: Client,
     spec: Spec,
     response: PhantomData<fn() -> T>,
 }
 
+/// A call without its response type, so that the code that sends it is compiled once.
 #[derive(Clone)]
 struct Spec {
+    client: Client,
     method: Method,
     path: String,
     query: Vec<(&'static str, String)>,
@@ -70,8 +72,8 @@ impl<T> Call<T> {
             false => Key::None,
         };
         Self {
-            client: client.clone(),
             spec: Spec {
+                client: client.clone(),
                 method,
                 path,
                 query: Vec::new(),
@@ -117,7 +119,6 @@ impl<T> Call<T> {
     /// Returns the response as another type.
     pub fn parse_as<U>(self) -> Call<U> {
         Call {
-            client: self.client,
             spec: self.spec,
             response: PhantomData,
         }
@@ -136,9 +137,8 @@ impl<T> Call<T> {
 
     /// Sets or removes a query parameter.
     pub(crate) fn param(mut self, name: &'static str, value: Option<impl Display>) -> Self {
-        let query = &mut self.spec.query;
-        query.retain(|(other, _)| *other != name);
-        query.extend(value.map(|value| (name, value.to_string())));
+        self.spec
+            .set_param(name, value.map(|value| value.to_string()));
         self
     }
 
@@ -148,22 +148,60 @@ impl<T> Call<T> {
 
     /// Builds the HTTP request, with a new idempotency key if it takes a random one.
     pub(crate) fn request(&self) -> Result<Request<Full<Bytes>>, Error> {
-        let spec = &self.spec;
-        let mut uri = spec.path.clone();
-        for (index, (name, value)) in spec.query.iter().enumerate() {
+        self.spec.request()
+    }
+
+    pub(crate) const fn client(&self) -> &Client {
+        &self.spec.client
+    }
+}
+
+impl Spec {
+    fn set_param(&mut self, name: &'static str, value: Option<String>) {
+        self.query.retain(|(other, _)| *other != name);
+        self.query.extend(value.map(|value| (name, value)));
+    }
+
+    fn wait(&self) -> Result<Bytes, Error> {
+        self.client
+            .block_on(self.send(&self.client.shared.blocking_pool))
+    }
+
+    /// Boxed, because the body of an `async fn` is compiled in each crate that awaits it.
+    fn into_future(self) -> Pin<Box<dyn Future<Output = Result<Bytes, Error>> + Send>> {
+        Box::pin(async move { self.send(&self.client.shared.pool).await })
+    }
+
+    /// Returns the response as JSON.
+    async fn send(&self, pool: &Pool) -> Result<Bytes, Error> {
+        match self.format {
+            Format::Json | Format::Readiness => self.exchange(pool).await,
+            Format::Text => {
+                let body = self.exchange(pool).await?;
+                Ok(Value::from(String::from_utf8_lossy(&body))
+                    .to_string()
+                    .into())
+            }
+            Format::Pages => self.all_pages(pool).await,
+        }
+    }
+
+    fn request(&self) -> Result<Request<Full<Bytes>>, Error> {
+        let mut uri = self.path.clone();
+        for (index, (name, value)) in self.query.iter().enumerate() {
             let separator = if index == 0 { '?' } else { '&' };
             uri += &format!("{separator}{name}={}", escape(value));
         }
-        let mut request = Request::builder().method(&spec.method).uri(uri);
-        if spec.body.is_some() {
+        let mut request = Request::builder().method(&self.method).uri(uri);
+        if self.body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        let request = match &spec.key {
+        let request = match &self.key {
             Key::Random => request.header(IDEMPOTENCY_KEY, random_key()?),
             Key::Given(key) => request.header(IDEMPOTENCY_KEY, key),
             Key::None => request,
         };
-        let request = request.body(Full::new(spec.body.clone().unwrap_or_default()));
+        let request = request.body(Full::new(self.body.clone().unwrap_or_default()));
         let mut request = request.map_err(SendError::Request)?;
         self.client.identify(request.headers_mut())?;
         Ok(request)
@@ -174,7 +212,7 @@ impl<T> Call<T> {
     async fn exchange(&self, pool: &Pool) -> Result<Bytes, Error> {
         let request = self.request()?;
         let has_key = request.headers().contains_key(IDEMPOTENCY_KEY);
-        let is_repeatable = has_key || self.spec.method == Method::GET;
+        let is_repeatable = has_key || self.method == Method::GET;
         let retry_for = self.client.retry_for.filter(|_| is_repeatable);
         let mut deadline = Instant::now() + retry_for.unwrap_or_default();
         let (mut was_lost, mut may_have_applied) = (false, false);
@@ -231,24 +269,24 @@ impl<T> Call<T> {
 
     fn is_success(&self, status: StatusCode, body: &[u8]) -> bool {
         status.is_success()
-            || self.spec.format == Format::Readiness
-                && serde_json::from_slice::<Readiness>(body).is_ok()
+            || self.format == Format::Readiness && serde_json::from_slice::<Readiness>(body).is_ok()
     }
 
     /// Returns the last page, with the items of all pages.
-    async fn all_pages(&self, pool: &Pool) -> Result<Value, Error> {
-        let mut call = self.clone().param("limit", Some(PAGE_SIZE));
+    async fn all_pages(&self, pool: &Pool) -> Result<Bytes, Error> {
+        let mut call = self.clone();
+        call.set_param("limit", Some(PAGE_SIZE.to_string()));
         let mut items = Vec::new();
         for _ in 0..MAX_PAGES {
-            let mut page: Page<Value> = decode(&call.exchange(pool).await?)?;
+            let mut page: Page<Box<RawValue>> = decode(&call.exchange(pool).await?)?;
             items.append(&mut page.items);
             if page.next.is_none() {
-                let merged = serde_json::to_value(Page { items, ..page });
-                return Ok(merged.map_err(SendError::Parse)?);
+                let merged = serde_json::to_vec(&Page { items, ..page });
+                return Ok(merged.map_err(SendError::Parse)?.into());
             }
-            call = call.param("after", page.next);
+            call.set_param("after", page.next);
         }
-        let path = &self.spec.path;
+        let path = &self.path;
         let message = format!("the daemon returned more than {MAX_PAGES} pages for {path}");
         Err(Error::unknown(CodedError::new(
             ErrorCode::PeerProtocol,
@@ -277,19 +315,7 @@ impl<T: DeserializeOwned> Call<T> {
     /// # Panics
     /// In async code; use `.await` there.
     pub fn wait(&self) -> Result<T, Error> {
-        self.client
-            .block_on(self.send(&self.client.shared.blocking_pool))
-    }
-
-    async fn send(&self, pool: &Pool) -> Result<T, Error> {
-        match self.spec.format {
-            Format::Json | Format::Readiness => decode(&self.exchange(pool).await?),
-            Format::Text => {
-                let body = self.exchange(pool).await?;
-                parse(Value::String(String::from_utf8_lossy(&body).into_owned()))
-            }
-            Format::Pages => parse(self.all_pages(pool).await?),
-        }
+        decode(&self.spec.wait()?)
     }
 }
 
@@ -298,14 +324,13 @@ impl<T: DeserializeOwned + Send + 'static> IntoFuture for Call<T> {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.send(&self.client.shared.pool).await })
+        Box::pin(async move { decode(&self.spec.into_future().await?) })
     }
 }
 
 impl<T> Clone for Call<T> {
     fn clone(&self) -> Self {
         Self {
-            client: self.client.clone(),
             spec: self.spec.clone(),
             response: PhantomData,
         }

@@ -72,6 +72,8 @@ fn add_missing(raw: &mut Value, known: &Value) {
 ///
 /// # Errors
 /// The response does not match `T`.
+#[expect(clippy::needless_pass_by_value, reason = "a released signature")]
 pub fn parse<T: DeserializeOwned>(raw: Value) -> Result<T, Error> {
-    Ok(serde_json::from_value(raw).map_err(crate::error::SendError::Parse)?)
+    // By reference, like a `Document`, so that both share the code for `T`.
+    Ok(T::deserialize(&raw).map_err(crate::error::SendError::Parse)?)
 }

@@ -86,7 +86,7 @@ impl<T: DeserializeOwned> Watch<T> {
     /// # Errors
     /// The request is rejected, or the stream is interrupted.
     pub fn next_within(&mut self, limit: Duration) -> Result<Option<T>, Error> {
-        let client = self.call.client.clone();
+        let client = self.call.client().clone();
         client.block_on(async { timeout(limit, self.next_line()).await.unwrap_or(Ok(None)) })
     }
 
@@ -126,7 +126,11 @@ impl<T: DeserializeOwned> Watch<T> {
 }
 
 async fn open(call: &Call<()>) -> Result<Incoming, Error> {
-    let response = timeout(call.client.timeout, call.client.send_once(call.request()?)).await;
+    let response = timeout(
+        call.client().timeout,
+        call.client().send_once(call.request()?),
+    )
+    .await;
     let response = response.map_err(|_| SendError::TimedOut)??;
     match response.status().is_success() {
         true => Ok(response.into_body()),
@@ -138,7 +142,7 @@ impl<T: DeserializeOwned> Iterator for Watch<T> {
     type Item = Result<T, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let client = self.call.client.clone();
+        let client = self.call.client().clone();
         client.block_on(self.next_line()).transpose()
     }
 }
