@@ -213,7 +213,17 @@ impl Api {
         &self,
         asked: &ChangeRequest,
         step: u8,
-        decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError>,
+        decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
+    ) -> Result<Applied, CodedError> {
+        self.commit_dyn(asked, step, &decide).await
+    }
+
+    /// Not generic, so that it is compiled once instead of for each route.
+    async fn commit_dyn(
+        &self,
+        asked: &ChangeRequest,
+        step: u8,
+        decide: &(dyn Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync),
     ) -> Result<Applied, CodedError> {
         let mut decisions = 0;
         loop {
@@ -222,7 +232,7 @@ impl Api {
                 return Ok(applied);
             }
             self.access.check_current()?;
-            let Decision { command, again } = self.look(&decide)?;
+            let Decision { command, again } = self.look(decide)?;
             decisions += 1;
             let id = asked.id(step);
             // The state checks this again. Here it keeps denied commands out of the log.

@@ -15,7 +15,8 @@ mod reports;
 mod request;
 mod schemas;
 
-use std::sync::LazyLock;
+use std::pin::Pin;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::handler::Handler;
@@ -46,15 +47,29 @@ struct Operation {
     about: About,
 }
 
+type Responding = Pin<Box<dyn Future<Output = Response> + Send>>;
+
+/// A handler without its type, so that axum's services are compiled once instead of for each route.
+#[derive(Clone)]
+struct AnyHandler(Arc<dyn Fn(axum::extract::Request, Api) -> Responding + Send + Sync>);
+
+impl Handler<(), Api> for AnyHandler {
+    type Future = Responding;
+
+    fn call(self, request: axum::extract::Request, api: Api) -> Responding {
+        (self.0)(request, api)
+    }
+}
+
 macro_rules! methods {
     ($($method:ident)*) => {
         $(
             /// Adds a route with this method.
             pub(super) fn $method<H, T, A>(self, path: &str, route: H, about: About) -> Self
             where
-                H: Handler<T, Api> + Takes<A>,
-                T: 'static,
+                H: Handler<T, Api, Future = Responding> + Takes<A>,
             {
+                let route = AnyHandler(Arc::new(move |request, api| route.clone().call(request, api)));
                 self.add(stringify!($method), path, $method(route), H::takes, about)
             }
         )*

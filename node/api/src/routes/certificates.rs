@@ -113,7 +113,7 @@ async fn rotate(
 async fn change(
     api: &Api,
     requester: &Requester,
-    command: impl Fn(&Scoped<'_>) -> Result<CertificateCommand, CodedError>,
+    command: impl Fn(&Scoped<'_>) -> Result<CertificateCommand, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| Ok(Decision::again(Command::Certificate(command(state)?)));
     let applied = api.commit(&requester.request(&()), 0, decide).await?;

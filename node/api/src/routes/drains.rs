@@ -199,7 +199,7 @@ async fn change_operation(
     name: &str,
     requester: &Requester,
     verb: &str,
-    change: impl Fn(OperationId) -> ClusterCommand,
+    change: impl Fn(OperationId) -> ClusterCommand + Sync,
 ) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| {
         let operation = state.resolve::<Operation>(name)?;

@@ -122,7 +122,7 @@ async fn commit(
     api: &Api,
     asked: &ChangeRequest,
     force: ForceQuery,
-    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError>,
+    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, |state| {
         let Decision { command, again } = decide(state)?;

@@ -200,7 +200,7 @@ async fn change(
     api: &Api,
     asked: &ChangeRequest,
     name: &str,
-    command: impl Fn(IdentityId) -> AccessCommand,
+    command: impl Fn(IdentityId) -> AccessCommand + Sync,
 ) -> Result<Response, ApiError> {
     let decide = |state: &Scoped<'_>| {
         Ok(Decision::again(Command::Access(command(

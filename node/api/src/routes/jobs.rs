@@ -87,7 +87,7 @@ pub(super) fn queues(id: &str, summary: &'static str) -> About {
 pub(super) async fn queue(
     api: &Api,
     asked: &ChangeRequest,
-    decide: impl Fn(&Scoped<'_>) -> Result<Task, CodedError>,
+    decide: impl Fn(&Scoped<'_>) -> Result<Task, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
     let id = JobId::from_bytes(random::id()?);
     let create = |state: &Scoped<'_>| {

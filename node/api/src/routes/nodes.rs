@@ -129,7 +129,7 @@ pub(in super::super) async fn replace_labels(
 async fn change(
     api: &Api,
     asked: &ChangeRequest,
-    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError>,
+    decide: impl Fn(&Scoped<'_>) -> Result<Decision, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, decide).await?;
     Ok(api.written_object::<Node>(StatusCode::OK, applied).await)

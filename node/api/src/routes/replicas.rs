@@ -218,7 +218,7 @@ async fn change(
     api: &Api,
     asked: &ChangeRequest,
     name: &str,
-    decide: impl Fn(&Scoped<'_>, &Volume) -> Result<ReplicaChange, CodedError>,
+    decide: impl Fn(&Scoped<'_>, &Volume) -> Result<ReplicaChange, CodedError> + Sync,
 ) -> Result<Response, ApiError> {
     let applied = api.commit(asked, 0, |state| {
         let volume = state.resolve::<Volume>(name)?;
