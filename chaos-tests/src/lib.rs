@@ -1,4 +1,3 @@
-//! End-to-end tests, fault injection and benchmarks. Nothing here ships to users.
+//! The harness for tests with stock Linux guests. Nothing here ships to users.
 
-pub mod bench;
 pub mod nested;

@@ -1,5 +1,5 @@
-//! The control plane: the cluster's state, the placement of guests, their ownership, and the
-//! consensus between nodes. It never touches a guest directly.
+//! The control plane: the cluster's state, the placement of VMs, and their ownership.
+//! It never touches a guest directly.
 //!
 //! | module | holds |
 //! |---|---|
@@ -17,12 +17,9 @@
 //! | [`invariants`] | the invariants of every state, one file each |
 //! | [`workload`] | generated clusters for tests and benchmarks |
 //! | [`history`] | a check that the calls of clients are linearizable, for tests |
-//! | [`raft`] | replicas of the state, with a log that a majority agrees on |
-//! | [`store`] | a replica's log, vote and snapshot on disk |
 //!
-//! All modules except the last two are pure: they use no sockets, disks, clocks or randomness, and
-//! never wait. [`raft`] and [`store`] have tasks, timers, a thread and files, but open no sockets
-//! either: the caller provides the transport between replicas.
+//! All modules are pure: they use no sockets, disks, clocks or randomness, and never wait. `godwit-raft` replicates
+//! the state, and `godwit-simulation` tests whole clusters.
 //!
 //! The daemon and the guest processes, which carry out the decisions, are in `node`; see
 //! `docs/ARCHITECTURE.md`.
@@ -39,13 +36,9 @@ pub mod invariants;
 pub mod lease;
 pub mod ownership;
 pub mod plan;
-pub mod raft;
 pub mod scheduler;
-#[cfg(test)]
-mod sim;
 pub mod stall;
 pub mod state;
-pub mod store;
 pub mod volumes;
 pub mod voters;
 pub mod workload;

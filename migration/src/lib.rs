@@ -21,7 +21,6 @@ pub mod driver;
 pub mod fault;
 pub mod forecast;
 pub mod options;
-pub mod page;
 pub mod policy;
 pub mod ports;
 pub mod report;
@@ -33,4 +32,5 @@ pub mod transport;
 #[cfg(test)]
 mod sim;
 
+pub use godwit_page_codec as page;
 pub use godwit_proto::PageSet;

@@ -49,6 +49,7 @@ fn every_rule_that_code_cites_is_in_the_specification_and_none_is_there_twice() 
     assert!(rules.is_sorted());
     let mut files = Vec::new();
     sources(&root.join("src"), &mut files);
+    sources(&root.join("page-codec"), &mut files);
     let mut cited = 0;
     for file in files {
         for number in numbers(&fs::read_to_string(&file).unwrap()) {

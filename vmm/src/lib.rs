@@ -9,18 +9,17 @@
 //! collects them (`tracing`) has to limit the rate of each.
 
 mod boot;
-mod bus;
 mod config;
-pub mod cpu;
 pub mod devices;
-mod fence;
 pub mod guest;
-mod interrupt;
 pub mod jail;
 pub mod kvm;
 pub mod memory;
 pub mod opened;
 pub mod payload;
 pub mod processor;
-pub mod software;
 pub mod vcpu;
+
+pub use godwit_cpuid as cpu;
+pub use godwit_emulator as software;
+use godwit_vcpu_interface::{bus, fence, interrupt};

@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used)] // clippy does not recognise helpers of tests as tests
 
+#[path = "vmm/support/mod.rs"]
 mod support;
 
 use std::fmt::Debug;

@@ -13,13 +13,27 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
     ("proto", Some(&[])),
     ("chaos-tests/testkit", Some(&[])),
     ("vmm/boot-files", Some(&[])),
-    ("vmm", Some(&["proto", "boot-files"])),
-    ("migration", Some(&["proto"])),
+    ("vmm/cpuid", Some(&["proto"])),
+    ("vmm/memory", Some(&["proto"])),
+    ("vmm/vcpu-interface", Some(&["proto"])),
+    (
+        "vmm/emulator",
+        Some(&["proto", "cpuid", "memory", "vcpu-interface"]),
+    ),
+    ("vmm", None),
+    ("migration/page-codec", Some(&["proto"])),
+    ("migration", Some(&["proto", "page-codec"])),
     ("control-plane", Some(&["proto"])),
+    ("control-plane/raft", Some(&["proto", "control-plane"])),
+    (
+        "control-plane/simulation",
+        Some(&["proto", "control-plane"]),
+    ),
     ("node/system", Some(&["proto"])),
     ("node/client", Some(&["proto", "system"])),
     ("node/rbd", Some(&["proto"])),
-    ("node/backup", Some(&[])),
+    ("node/backup-crypto", Some(&[])),
+    ("node/backup", Some(&["backup-crypto"])),
     ("node/import", Some(&[])),
     ("node/image", Some(&["proto", "boot-files", "system"])),
     (
@@ -65,10 +79,12 @@ const ARROWS: &[(&str, Option<&[&str]>)] = &[
         "node/chaos",
         Some(&["proto", "control-plane", "system", "client", "guest", "lab"]),
     ),
+    // After the libraries: a crate that uses it is rebuilt at every commit.
     ("node/commit", Some(&[])),
     ("node", None),
     ("deploy/opentofu", Some(&[])),
     ("chaos-tests", None),
+    ("chaos-tests/bench", None),
 ];
 
 /// What never becomes part of a crate, by whatever way.
@@ -79,10 +95,10 @@ const WITHOUT: [(&str, &[&str]); 4] = [
     ("vmm", &["tokio", "quinn", "openraft"]),
     // Knows neither KVM nor Raft.
     ("migration", &["kvm-ioctls", "kvm-bindings", "openraft"]),
-    // Never touches a guest.
+    // Never touches a guest, and never waits.
     (
         "control-plane",
-        &["kvm-ioctls", "kvm-bindings", "vm-memory"],
+        &["kvm-ioctls", "kvm-bindings", "vm-memory", "tokio"],
     ),
 ];
 
@@ -239,7 +255,7 @@ fn no_source_goes_against_the_arrows() {
 fn check_raft(path: &str, text: &str) -> Violations {
     let code = code_only(text);
     let names_it = words(&code).any(|(_, word)| word == "openraft");
-    let is_outside = !path.starts_with("control-plane/src/raft/");
+    let is_outside = !path.starts_with("control-plane/raft/src/") || path.contains("/store/");
     let found = (names_it && is_outside).then(|| format!("{path}: names openraft"));
     found.into_iter().collect()
 }
@@ -253,7 +269,7 @@ fn one_module_knows_the_raft_library() {
     assert_none(&violations.collect::<Violations>());
     let text = "use openraft::Raft;";
     assert_eq!(check_raft("node/daemon/src/lib.rs", text).len(), 1);
-    assert_none(&check_raft("control-plane/src/raft/log.rs", text));
+    assert_none(&check_raft("control-plane/raft/src/log.rs", text));
 }
 
 #[test]
@@ -328,7 +344,7 @@ fn a_crate_without_a_place_and_a_missing_crate_are_found() {
         check_manifests(&workspace(&bad)),
         [
             "crate godwit-utils is not in the list of crates",
-            "crate godwit-chaos-tests is missing"
+            "crate godwit-bench is missing"
         ]
     );
 }

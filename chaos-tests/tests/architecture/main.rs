@@ -9,6 +9,7 @@
 mod arrows;
 mod code;
 mod documents;
+mod features;
 mod fields;
 mod layout;
 mod licences;

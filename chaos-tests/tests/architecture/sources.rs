@@ -9,7 +9,7 @@ use crate::{Violations, assert_none, tree};
 
 /// Where `unsafe` may be: system calls, guest memory, the kernel's names, and a guest that is on
 /// its own on a machine.
-const UNSAFE: [&str; 14] = [
+const UNSAFE: [&str; 15] = [
     "chaos-tests/src/bin/misbehaving.rs",
     "node/lab/src/kernel.rs",
     "node/rbd/src/helper/ffi.rs",
@@ -20,7 +20,8 @@ const UNSAFE: [&str; 14] = [
     "vmm/src/jail/processes.rs",
     "vmm/src/kvm/",
     "vmm/src/memory/",
-    "vmm/src/software/",
+    "vmm/memory/src/",
+    "vmm/emulator/src/",
     "vmm/src/processor/vm.rs",
     "vmm/payload/src/",
     "vmm/userfaultfd-sys/src/",
@@ -141,6 +142,7 @@ fn test_files(sources: &[Source]) -> BTreeSet<String> {
     }
     let is_test = |path: &str| {
         path.contains("/tests/")
+            || path.starts_with("control-plane/simulation/")
             || path.contains("/fuzz_targets/")
             || declared
                 .iter()

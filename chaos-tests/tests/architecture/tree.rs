@@ -80,15 +80,21 @@ pub(crate) fn read(path: &str) -> String {
 
 /// What cargo says about the workspace and all it builds with on Linux.
 pub(crate) fn cargo_metadata() -> Value {
+    // Without a platform, cargo wants the packages of every platform at hand.
+    let output = cargo("metadata --format-version 1 --filter-platform x86_64-unknown-linux-gnu");
+    serde_json::from_str(&output).unwrap()
+}
+
+/// The output of a cargo command that changes nothing.
+pub(crate) fn cargo(arguments: &str) -> String {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
         .current_dir(root())
-        .args(["metadata", "--offline", "--locked", "--format-version", "1"])
-        // Without it cargo wants the packages of every platform at hand.
-        .args(["--filter-platform", "x86_64-unknown-linux-gnu"])
+        .args(arguments.split(' '))
+        .arg("--frozen")
         .output()
         .unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "cargo metadata: {errors}");
-    serde_json::from_slice(&output.stdout).unwrap()
+    assert!(output.status.success(), "cargo {arguments}: {errors}");
+    String::from_utf8(output.stdout).unwrap()
 }

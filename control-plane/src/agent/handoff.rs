@@ -12,7 +12,7 @@
 //!
 //! The model has no time: when a lease lapses, it has already run out at its node. [Another
 //! model](crate::ownership) checks that this holds. It also has no sequences of migrations and no
-//! crashing daemons: the [simulation](crate::sim) covers both, but not exhaustively.
+//! crashing daemons: `godwit-simulation` covers both, but not exhaustively.
 
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -15,7 +15,6 @@
 #![forbid(unsafe_code)]
 
 pub mod calendar;
-mod crypto;
 mod error;
 mod id;
 mod index;
@@ -33,8 +32,8 @@ mod tree;
 mod verify;
 mod writer;
 
-pub use crypto::MasterKey;
 pub use error::Error;
+pub use godwit_backup_crypto::MasterKey;
 pub use id::Id;
 pub use prune::Pruned;
 pub use reader::Reader;

@@ -52,7 +52,9 @@ impl Blob {
     }
 
     pub(crate) fn plain_bytes(&self) -> u64 {
-        let stored = self.length.saturating_sub(crate::crypto::OVERHEAD as u32);
+        let stored = self
+            .length
+            .saturating_sub(godwit_backup_crypto::OVERHEAD as u32);
         self.uncompressed_length.unwrap_or(stored).into()
     }
 

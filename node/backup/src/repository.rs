@@ -4,10 +4,10 @@ use std::fmt;
 use std::io::Read;
 use std::sync::Arc;
 
+use godwit_backup_crypto::{KeyFile, random};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::{KeyFile, random};
 use crate::store::{Folder, Store};
 use crate::{Error, Id, Location, MasterKey};
 

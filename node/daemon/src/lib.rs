@@ -29,13 +29,14 @@ pub mod vms;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::raft::{InitializeError, Limits, Member, Replica, ReplicaConfig, Timing};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::PeerRequest;
+use godwit_raft::{InitializeError, Limits, Member, Replica, ReplicaConfig, Timing};
 use godwit_storage::Storage;
 use tokio::task::JoinSet;
 
@@ -99,7 +100,30 @@ pub struct Options {
 /// # Errors
 /// The daemon cannot start: there is no identity, a file is damaged, an address is in use, a guest process
 /// cannot be taken over, or another daemon is running. Or its store had failed and can be opened again.
-pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(), CodedError> {
+pub fn run<'a>(
+    options: Options,
+    stop: Pin<&'a mut dyn Future<Output = ()>>,
+) -> Pin<Box<dyn Future<Output = Result<(), CodedError>> + 'a>> {
+    // Boxed and not generic, or the whole daemon would be compiled again with each change of the caller's crate.
+    Box::pin(serve(options, stop))
+}
+
+/// The daemon's tasks.
+#[derive(Default)]
+struct Tasks(JoinSet<()>);
+
+impl Tasks {
+    /// Boxes the task, so that Tokio's code for it is compiled once.
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
+        self.0.spawn(task);
+    }
+}
+
+async fn serve(
+    options: Options,
+    mut stop: Pin<&mut dyn Future<Output = ()>>,
+) -> Result<(), CodedError> {
     let data = &options.data;
     let _lock = lock(data)?;
     membership::lockout::check(data)?;
@@ -176,7 +200,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     let (stopping, stopped) = tokio::sync::watch::channel(false);
     let backend = Arc::new(ApiBackend::new(node.clone()));
     let router = godwit_api::router(backend.clone(), godwit_api::Options::default());
-    let mut tasks = JoinSet::new();
+    let mut tasks = Tasks::default();
     tasks.spawn(godwit_api::rebalance_when_leading(backend));
     tasks.spawn(node.history.clone().run(guests.clone(), replica.clone()));
     tasks.spawn(guests.clone().enforce_limits());
@@ -286,7 +310,6 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
     tracing::info!(node = %me, %address, socket = %socket.display(), "ready");
     let store = data.replica();
     let mut restarts = false;
-    let mut stop = std::pin::pin!(stop);
     let ended = tokio::select! {
         () = &mut stop => Ok(()),
         () = restarter.requested.notified() => {
@@ -297,7 +320,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         why = membership::lockout::watch(me, data, (&replica, &node.log), &peers, &guests) => Err(why),
         why = broken_store::until_writable(replica.clone(), &store) => Err(why),
         // The tasks end only when they are told to, except when this node has left its cluster.
-        Some(ended) = tasks.join_next() => {
+        Some(ended) = tasks.0.join_next() => {
             if let Err(error) = ended {
                 tracing::error!(%error, "a daemon task crashed; shutting down");
             }
@@ -318,7 +341,7 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<(),
         tokio::time::sleep(Duration::from_millis(50)).await;
     })
     .await;
-    tasks.shutdown().await;
+    tasks.0.shutdown().await;
     drop(server);
     peers.close().await;
     drop(node);

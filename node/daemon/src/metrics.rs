@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use godwit_control_plane::raft::Replica;
 use godwit_proto::api::{GuestMemory, GuestUsage, StallReason};
 use godwit_proto::id::PoolId;
+use godwit_raft::Replica;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use godwit_control_plane::raft::Replica;
 use godwit_network::mesh::Mesh;
 use godwit_proto::id::NodeId;
+use godwit_raft::Replica;
 use godwit_storage::Storage;
 
 use crate::audit::AuditLog;

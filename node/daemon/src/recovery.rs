@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use data_encoding::BASE64;
-use godwit_control_plane::raft::recovery;
 use godwit_control_plane::state::{State, not_found};
 use godwit_peers::identity::{Certificates, Credentials, IdentityError};
 use godwit_peers::peers::Peers;
@@ -19,6 +18,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 use godwit_proto::peer::{DataRequest, PeerRequest, PeerResponse};
 use godwit_proto::raft::{Member, StoreIdentity};
+use godwit_raft::recovery;
 use godwit_storage::Storage;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};

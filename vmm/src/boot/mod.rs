@@ -48,8 +48,9 @@ pub(crate) mod smbios;
 mod tests;
 
 pub(crate) use cmdline::Cmdline;
-pub(crate) use entry::{BootRegisters, DescriptorTable, Entry};
+pub(crate) use entry::Entry;
 pub(crate) use error::{BootError, Part};
+pub(crate) use godwit_vcpu_interface::boot::BootRegisters;
 pub(crate) use image::{KernelSource, open_file, open_firmware, open_initrd, open_kernel};
 pub(crate) use memory_map::memory_map;
 pub(crate) use on_disk::{detect as detect_on_disk, find as find_on_disk};

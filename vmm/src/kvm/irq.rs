@@ -160,10 +160,12 @@ impl IrqLine for Line {
 }
 
 /// Devices use the router through an `Arc`, because each vector keeps it alive.
-impl MsiController for Arc<IrqRouter> {
+pub(crate) struct MsiRouter(pub(crate) Arc<IrqRouter>);
+
+impl MsiController for MsiRouter {
     fn allocate(&self) -> Result<Arc<dyn MsiVector>, InterruptError> {
         let event = eventfd()?;
-        let mut routes = self.lock();
+        let mut routes = self.0.lock();
         let slot = match routes.messages.iter().position(Option::is_none) {
             Some(slot) => slot,
             None if routes.messages.len() + (IOAPIC_PINS as usize) < MAX_GSIS => {
@@ -175,7 +177,7 @@ impl MsiController for Arc<IrqRouter> {
         // An all-zero message is a placeholder; it is never delivered while the irqfd is absent.
         routes.messages[slot] = Some(MsiMessage::default());
         Ok(Arc::new(Message {
-            router: self.clone(),
+            router: self.0.clone(),
             slot,
             event,
             attached: Mutex::new(false),

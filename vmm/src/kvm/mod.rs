@@ -33,11 +33,11 @@ use crate::cpu::HostCpu;
 
 pub(crate) use dirty::{DirtyRing, RING_MAX_ENTRIES};
 pub use error::KvmError;
-pub(crate) use irq::IrqRouter;
+pub(crate) use irq::{IrqRouter, MsiRouter};
 pub(crate) use kick::{KICK_SIGNAL, Kicker, install_kick_handler};
 pub(crate) use tsc::TscAnchor;
 pub(crate) use vcpu::{Registers, Vcpu};
-pub(crate) use vm::{MemorySlot, Vm};
+pub(crate) use vm::Vm;
 
 /// Capabilities without which no guest is started, and why each is needed.
 pub(crate) const REQUIRED: &[(Cap, &str)] = &[

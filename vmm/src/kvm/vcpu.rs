@@ -519,7 +519,7 @@ const _: () = {
 };
 
 /// A vCPU's registers, formatted for people.
-pub struct Registers {
+pub(crate) struct Registers {
     index: u32,
     regs: kvm_regs,
     sregs: kvm_sregs,

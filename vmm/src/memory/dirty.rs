@@ -17,10 +17,10 @@ use std::time::Duration;
 use godwit_proto::PageSet;
 use vm_memory::GuestMemoryBackend;
 
-use super::GuestRam;
 use super::layout::PAGE_SIZE;
 use super::untracked::{Suspension, SuspensionSlot};
-use crate::kvm::{DirtyRing, KvmError, MemorySlot};
+use super::{GuestRam, MemorySlot};
+use crate::kvm::{DirtyRing, KvmError};
 use crate::processor::{ProcessorError, Vm};
 
 /// Pages that are cleared with one system call. The kernel holds a lock meanwhile for which a vCPU waits when it touches a
@@ -85,7 +85,7 @@ impl DirtyLog {
                 .take_device_log(slot, || region.get_mmap().bitmap().take());
         }
         self.rings().written.fill(0);
-        self.ram.set_logging(&self.vm, true)
+        self.vm.attach(&self.ram, true)
     }
 
     /// Stops logging; the guest runs at full speed again.
@@ -94,7 +94,7 @@ impl DirtyLog {
     /// [`ProcessorError::Kvm`].
     pub fn stop(&self) -> Result<(), ProcessorError> {
         self.suspension.end();
-        self.ram.set_logging(&self.vm, false)
+        self.vm.attach(&self.ram, false)
     }
 
     /// Adds every page to `into` that was written since it was last armed.
@@ -248,6 +248,8 @@ fn arm_slot(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::HugePages;
+    use crate::processor::{DirtyTracking, Hypervisor, ProcessorChoice};
 
     #[test]
     fn rings_are_reset_until_all_of_them_is_although_signals_come_between() {
@@ -265,5 +267,21 @@ mod tests {
             format!("{error:?}").contains("9 dirty ring pages"),
             "{error:?}"
         );
+    }
+
+    #[test]
+    fn vhost_is_suspended_while_writes_are_logged() {
+        let ram = Arc::new(GuestRam::allocate(16 << 20, HugePages::None).unwrap());
+        let writers = ram.untracked_writers();
+        let hypervisor = Hypervisor::open(ProcessorChoice::default()).unwrap();
+        let vm = hypervisor.create_vm(1, &ram, DirtyTracking::default());
+        let log = DirtyLog::new(Arc::new(vm.unwrap()), ram.clone(), Vec::new());
+        assert!(writers.are_allowed());
+        let early = log.prepare();
+        log.start().unwrap();
+        drop(early);
+        assert!(!writers.are_allowed());
+        log.stop().unwrap();
+        assert!(writers.are_allowed());
     }
 }

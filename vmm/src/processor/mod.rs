@@ -153,7 +153,7 @@ impl Hypervisor {
                 let vm = Vm::Kvm(vm, kvm.msr_indices()?);
                 // Add memory before the interrupt controllers. They replace in-kernel devices, and adding a memory
                 // slot waits some milliseconds for the kernel to free the old list of these.
-                ram.attach(&vm)?;
+                vm.attach(ram, false)?;
                 vm.create_irqchip(ram.platform())?;
                 Ok(vm)
             }

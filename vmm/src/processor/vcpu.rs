@@ -196,7 +196,10 @@ impl Vcpu {
     pub(crate) fn registers(&self) -> Result<Registers, ProcessorError> {
         match self {
             Self::Kvm(vcpu) => Ok(vcpu.registers()?),
-            Self::Software(vcpu) => Ok(vcpu.registers()),
+            Self::Software(vcpu) => {
+                let (regs, sregs) = vcpu.registers();
+                Ok(Registers::new(vcpu.index(), regs, sregs))
+            }
         }
     }
 }

@@ -7,9 +7,9 @@ use godwit_proto::state::irqchip::IrqchipState;
 
 use super::{Kicker, ProcessorError, Vcpu};
 use crate::interrupt::{Doorbells, InterruptError, IrqLine, MsiController};
-use crate::kvm::{self, MemorySlot, RING_MAX_ENTRIES};
-use crate::memory::BitmapParts;
+use crate::kvm::{self, RING_MAX_ENTRIES};
 use crate::memory::layout::Platform;
+use crate::memory::{BitmapParts, GuestRam, MemorySlot};
 use crate::software;
 
 /// How written pages are reported to a migration.
@@ -98,7 +98,7 @@ impl Vm {
             Self::Kvm(vm, _) => {
                 let router = vm.irq_router()?;
                 Interrupts {
-                    messages: Arc::new(router.clone()),
+                    messages: Arc::new(kvm::MsiRouter(router.clone())),
                     doorbells: router.clone(),
                     ports: Ports::Kvm(router),
                 }
@@ -122,27 +122,21 @@ impl Vm {
         }
     }
 
-    /// Maps `slot` into the guest, or changes whether writes to it are logged.
-    ///
-    /// # Safety
-    /// As for [`kvm::Vm::set_memory`].
+    /// Maps `ram` into the guest, or changes whether writes to it are logged.
     ///
     /// # Errors
     /// [`ProcessorError::Kvm`].
     #[allow(unsafe_code)]
-    pub(crate) unsafe fn set_memory(
-        &self,
-        slot: &MemorySlot,
-        log_writes: bool,
-    ) -> Result<(), ProcessorError> {
-        match self {
-            // SAFETY: the caller promises what [`kvm::Vm::set_memory`] requires.
-            Self::Kvm(vm, _) => Ok(unsafe { vm.set_memory(slot, log_writes) }?),
-            Self::Software(vm) => {
-                vm.set_logging(log_writes);
-                Ok(())
+    pub(crate) fn attach(&self, ram: &GuestRam, log_writes: bool) -> Result<(), ProcessorError> {
+        for slot in ram.slots() {
+            match self {
+                // SAFETY: the mapping is owned by `ram`, which the guest keeps until its `Vm` is gone;
+                // all access goes through vm-memory's volatile slices, never a reference.
+                Self::Kvm(vm, _) => unsafe { vm.set_memory(slot, log_writes) }?,
+                Self::Software(vm) => vm.set_logging(log_writes),
             }
         }
+        Ok(())
     }
 
     /// Entries of each vCPU's dirty ring; 0 when a bitmap is in use.

@@ -18,7 +18,9 @@ pub(crate) mod exit;
 mod thread;
 mod throttle;
 
-pub use exit::{Crash, CrashCause};
-pub(crate) use exit::{Exit, Outside, VcpuEvent};
+pub use exit::Crash;
+pub(crate) use exit::VcpuEvent;
+pub use godwit_vcpu_interface::CrashCause;
+pub(crate) use godwit_vcpu_interface::{Exit, Outside};
 pub(crate) use thread::{Restoring, VcpuError, VcpuHandle, VcpuShared};
 pub(crate) use throttle::Throttle;

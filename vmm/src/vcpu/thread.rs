@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use godwit_proto::state::vcpu::VcpuState;
 use vmm_sys_util::signal::{Killable, SIGRTMIN};
 
-use super::exit::{Crash, CrashCause, Exit, Outside, VcpuEvent};
+use super::{Crash, CrashCause, Exit, Outside, VcpuEvent};
 use crate::boot::BootRegisters;
 use crate::fence;
 use crate::jail::calls::{Part, confine_thread};

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
-use godwit_control_plane::raft::Replica;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::{AuditPage, AuditQuery, AuditRecord};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{DataRequest, Peer, PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 use tokio::time::timeout;
 
 use super::{AuditLog, TIMEOUT, failed};

@@ -9,8 +9,8 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_raft::Replica;
 
 /// How often to test whether the store can be written again.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -4,7 +4,6 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::{ProposeError, ReadError, Replica, SLOW_DISK};
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
     Applied, Command, Entry, EntryHeader, FeatureLevel, Heartbeat, HeartbeatAnswer, LeaseAnswer,
@@ -14,6 +13,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{IdentityId, NodeId, RequestId};
 use godwit_proto::peer::{LeaderRequest, PeerResponse};
 use godwit_proto::record::{Record, RecordReader, RecordWriter};
+use godwit_raft::{ProposeError, ReadError, Replica, SLOW_DISK};
 use tokio::time::{Instant, timeout};
 
 use crate::consensus::ha_reserve::RoomCheck;

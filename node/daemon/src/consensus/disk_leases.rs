@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use godwit_control_plane::controller::LeaseReading;
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_guest::guest_process::disk_lease;
 use godwit_peers::peers::Peers;
 use godwit_proto::cluster::{Pool, PoolKind};
 use godwit_proto::id::{Epoch, GuestId, NodeId};
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;

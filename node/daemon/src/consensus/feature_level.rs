@@ -7,7 +7,6 @@ use std::time::Duration;
 use godwit_control_plane::feature_level::{
     LOCAL_VOLUMES, Reports, Requirement, check_new_node, list, requirement,
 };
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_peers::peers::Peers;
 use godwit_proto::api::NodeUsage;
@@ -15,6 +14,7 @@ use godwit_proto::cluster::{Command, Entry, EntryHeader, FeatureLevel, NodeComma
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 use tokio::sync::{RwLock, RwLockReadGuard};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

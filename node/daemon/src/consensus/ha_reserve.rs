@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use godwit_control_plane::plan::check_room;
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::Entry;
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_raft::Replica;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::timeout;
 

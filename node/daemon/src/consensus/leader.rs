@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use godwit_control_plane::controller::{Controller, LeaseReading};
 use godwit_control_plane::feature_level::Reports;
 use godwit_control_plane::lease::ClockBound;
-use godwit_control_plane::raft::{Committed, ProposeError, Replica, Role};
 use godwit_control_plane::scheduler::Space;
 use godwit_control_plane::state::State;
 use godwit_network::NatNetwork;
@@ -16,6 +15,7 @@ use godwit_proto::cluster::{
     LeaseProfile, Response,
 };
 use godwit_proto::id::{GuestId, NodeId, Revision};
+use godwit_raft::{Committed, ProposeError, Replica, Role};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};

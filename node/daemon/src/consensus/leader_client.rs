@@ -5,10 +5,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::{FusedFuture, FutureExt};
-use godwit_control_plane::raft::{Member, Replica};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{LeaderRequest, Peer, PeerRequest, PeerResponse, Relayed};
+use godwit_raft::{Member, Replica};
 use tokio::time::Instant;
 
 use crate::rpc::peer::{member, peer};

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::raft::{Replica, Role};
 use godwit_proto::id::NodeId;
+use godwit_raft::{Replica, Role};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use godwit_control_plane::raft::{ChangeError, Member, Replica, Role};
 use godwit_control_plane::state::State;
 use godwit_control_plane::voters::{self, MAX_VOTERS, Situation, Step};
 use godwit_proto::cluster::Scheduling;
 use godwit_proto::id::NodeId;
+use godwit_raft::{ChangeError, Member, Replica, Role};
 
 use crate::host::poll::next_poll;
 

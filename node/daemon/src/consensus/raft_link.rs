@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use godwit_control_plane::raft::{BoxFuture, LinkError, Member, PeerLink};
 use godwit_peers::peers::{PeerError, Peers};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_raft::{BoxFuture, LinkError, Member, PeerLink};
 
 use crate::rpc::peer::peer;
 

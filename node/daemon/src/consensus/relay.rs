@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_peers::peers::Peers;
 use godwit_proto::peer::{PeerRequest, PeerResponse, Relayed};
+use godwit_raft::Replica;
 
 use crate::rpc::peer::peer;
 

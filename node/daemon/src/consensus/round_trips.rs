@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use godwit_control_plane::raft::{FAST_ROUND_TRIP, Replica, adapt_to_round_trip};
 use godwit_peers::peers::Peers;
 use godwit_proto::id::NodeId;
+use godwit_raft::{FAST_ROUND_TRIP, Replica, adapt_to_round_trip};
 
 use crate::rpc::peer::peer;
 

@@ -27,13 +27,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::{JobPlace, State};
 use godwit_peers::peers::Peers;
 use godwit_proto::api::JobProgress;
 use godwit_proto::cluster::{BackupCommand, Command, Job, JobPhase};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{JobId, NodeId, Timestamp};
+use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::feature_level::{check_new_node, check_new_role};
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{AdmittedMachine, Entry, EntryHeader, FeatureLevel, limits};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 use godwit_proto::peer::{JoinRequest, Joined, Peer, PeerResponse};
+use godwit_raft::Replica;
 
 use crate::config::NodeConfig;
 use crate::consensus::cluster_log::ClusterLog;

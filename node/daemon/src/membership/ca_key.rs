@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 use tokio::time::Instant;
 
 use crate::host::poll::next_poll;

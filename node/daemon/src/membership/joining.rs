@@ -7,9 +7,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::{JOIN_ANEW, Refusal};
 use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_raft::Replica;
 
 use crate::membership::record::MembershipRecord;
 use crate::membership::report::Reporter;

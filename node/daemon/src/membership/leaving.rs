@@ -13,11 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use godwit_control_plane::plan::check_room_to_drain;
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{Command, NodeCommand, Scheduling};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, OperationId};
+use godwit_raft::Replica;
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::host::poll::next_poll;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::{JOIN_ANEW, State};
 use godwit_peers::peers::Peers;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 
 use crate::config::DataDir;
 use crate::consensus::cluster_log::ClusterLog;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::BASE64;
-use godwit_control_plane::raft::Replica;
 use godwit_peers::identity::{Authority, Certificates, IdentityError, KeyPair};
 use godwit_peers::peers::Peers;
 use godwit_proto::cluster::{CertificateCommand, Command, FeatureLevel, Node};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 use tokio::sync::watch;
 
 use super::ca_key::CaKey;

@@ -8,7 +8,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_network::mesh::{Mesh, Port};
 use godwit_network::{
@@ -18,6 +17,7 @@ use godwit_network::{
 use godwit_proto::cluster::{Guest, Network, Owner, project_name};
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{ClusterId, NodeId};
+use godwit_raft::Replica;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 

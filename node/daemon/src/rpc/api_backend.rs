@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::raft::Role;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{
     AuditPage, AuditQuery, AuditRecord, CephAccess, GuestUsage, History, HostUsage, SerialLog,
@@ -14,6 +13,7 @@ use godwit_proto::id::{
     Epoch, GuestId, IdentityId, MigrationId, NodeId, PoolId, RequestId, Revision,
 };
 use godwit_proto::process::ConsoleKind;
+use godwit_raft::Role;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use godwit_control_plane::raft::Member;
 use godwit_control_plane::state::State;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
+use godwit_raft::Member;
 
 use godwit_peers::peers::Peers;
 

@@ -8,7 +8,6 @@ mod tests;
 
 use std::sync::Arc;
 
-use godwit_control_plane::raft::{HandleError, Replica, Role};
 use godwit_control_plane::state::State;
 use godwit_network::mesh::Mesh;
 use godwit_proto::cluster::{Command, Entry, Heartbeat, NodeCommand};
@@ -16,6 +15,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::{PeerRequest, PeerResponse, Relayed};
 use godwit_proto::record::RecordReader;
+use godwit_raft::{HandleError, Replica, Role};
 
 use crate::consensus::cluster_log::ClusterLog;
 use crate::consensus::disk_leases::DiskLeases;

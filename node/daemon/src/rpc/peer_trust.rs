@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use godwit_control_plane::raft::{Replica, Role};
 use godwit_control_plane::state::State;
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
+use godwit_raft::{Replica, Role};
 use tokio::sync::Semaphore;
 
 use crate::consensus::cluster_log::ClusterLog;

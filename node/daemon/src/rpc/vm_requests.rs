@@ -13,7 +13,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{GuestUsage, History, HostUsage, SerialLog};
 use godwit_proto::cluster::{LeaseState, Owner};
@@ -21,6 +20,7 @@ use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{Epoch, GuestId, MigrationId, NodeId};
 use godwit_proto::peer::{Peer, PeerRequest, PeerResponse};
 use godwit_proto::process::ConsoleKind;
+use godwit_raft::Replica;
 use serde::de::DeserializeOwned;
 
 use crate::rpc::peer::{ask, peer_of, wrong_answer};

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::State;
 use godwit_proto::api::{HostSpace, PoolRoom};
 use godwit_proto::cluster::{Pool, PoolKind};
 use godwit_proto::id::{NodeId, PoolId};
+use godwit_raft::Replica;
 use godwit_storage::Storage;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;

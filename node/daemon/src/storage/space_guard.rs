@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use godwit_control_plane::controller::needs_space;
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::scheduler::{Space, has_local_volumes};
 use godwit_control_plane::state::State;
 use godwit_proto::cluster::{
@@ -17,6 +16,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::id::{MigrationId, NodeId};
+use godwit_raft::Replica;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

@@ -4,9 +4,9 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
-use godwit_control_plane::raft::MAX_ROUND_TRIP;
 use godwit_proto::api::{Node, NodeState, NodeUsage, SlowLink, Usage};
 use godwit_proto::codes::ErrorCode;
+use godwit_raft::MAX_ROUND_TRIP;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 
 use super::super::cluster_status::slow_links;

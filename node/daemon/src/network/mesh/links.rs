@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_network::mesh::{Carrier, MAX_FRAME_BYTES, Mesh};
 use godwit_peers::peers::{Duplex, Peers};
 use godwit_proto::id::NodeId;
 use godwit_proto::peer::PeerRequest;
+use godwit_raft::Replica;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, duplex};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::{State, Watch};
 use godwit_network::mesh::Mesh;
 use godwit_network::{Config, NatNetwork};
 use godwit_proto::cluster::ObjectRef;
 use godwit_proto::id::{ClusterId, NodeId, Revision, Timestamp};
+use godwit_raft::Replica;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 

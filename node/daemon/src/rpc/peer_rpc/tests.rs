@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use godwit_control_plane::raft::{Limits, Member, Replica, ReplicaConfig, Timing};
 use godwit_control_plane::state::TIME_TO_JOIN;
 use godwit_control_plane::workload::{Size, Workload};
 use godwit_proto::cluster::{AdmittedMachine, EntryHeader, NodeReport, limits};
@@ -23,6 +22,7 @@ use godwit_proto::raft::{
     TransferRequest, Vote, VoteRequest,
 };
 use godwit_proto::record::{Record, RecordWriter};
+use godwit_raft::{Limits, Member, Replica, ReplicaConfig, Timing};
 
 use self::senders::{ALL, Who, outcome};
 use super::*;

@@ -21,12 +21,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use godwit_control_plane::raft::Replica;
 use godwit_peers::peers::{Peers, Reply};
 use godwit_proto::cluster::{Image, Pool};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{ImageId, NodeId, VolumeId};
 use godwit_proto::peer::{PeerRequest, PeerResponse};
+use godwit_raft::Replica;
 use godwit_storage::Storage;
 
 use crate::consensus::cluster_log::ClusterLog;

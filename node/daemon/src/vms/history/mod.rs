@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_proto::api::{History, HostLoad, LoadSample};
 use godwit_proto::id::GuestId;
+use godwit_raft::Replica;
 
 use self::series::{Sample, Series};
 use crate::host::clock::{boot_time, now_millis};

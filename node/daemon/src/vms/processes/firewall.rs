@@ -5,12 +5,12 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use godwit_control_plane::raft::Replica;
 use godwit_control_plane::state::{State, Watch};
 use godwit_network::tap_filter::{self, Policy};
 use godwit_proto::cluster::{DesiredState, MachineNet, ObjectRef};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, Revision};
+use godwit_raft::Replica;
 use rustix::io::Errno;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};

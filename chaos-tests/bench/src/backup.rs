@@ -1,0 +1,382 @@
+//! Subject `backup`: snapshots and backups of VMs on two nodes, beside restic on the same file.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use godwit_chaos_tests::nested::external;
+use godwit_lab::{Lab, Options, Place, S3Server};
+use serde_json::Value;
+
+use super::hosts::failed;
+use super::images::{disk, timed};
+use super::nodes::LONG;
+use super::program::number;
+use super::{Aim, Bench, BenchError, Document, Row, Samples, godwit};
+
+const IDLE: &str = "heartbeat=1000 tick=100000";
+const SLOW_TARGET_BYTES_PER_SECOND: f64 = 1e6;
+
+type Part = (&'static str, fn(&Bench) -> Result<Vec<Row>, BenchError>);
+
+const PARTS: [Part; 5] = [
+    ("pause", pause),
+    ("full", full),
+    ("incremental", incremental),
+    ("slow target", slow_target),
+    ("memory", memory),
+];
+
+pub(super) fn parts() -> Vec<&'static str> {
+    PARTS.map(|(name, _)| name).to_vec()
+}
+
+pub(super) fn measure(bench: &Bench, document: &mut Document) {
+    for (name, part) in PARTS {
+        document.add(bench, name, part);
+    }
+}
+
+/// A cluster with the stopped VM `vm`, whose volume `v` is on the first node.
+struct Setup {
+    lab: Lab,
+    file: PathBuf,
+}
+
+impl Setup {
+    /// The first `data_mib` of the volume compress to about half.
+    fn new(bench: &Bench, data_mib: usize, size: &str, cmdline: &str) -> Result<Self, BenchError> {
+        let mut lab = Lab::new(Options {
+            daemon_options: vec!["--processor".into(), "auto".into()],
+            place: Place::Below(bench.folder.path().into()),
+            fast_leases: false,
+            ..Options::new(godwit::program()?, "bench", &["a", "b"])
+        })?;
+        lab.form()?;
+        let mut setup = Self {
+            file: lab.dir().join("disk.raw"),
+            lab,
+        };
+        fs::write(setup.lab.dir().join("password"), "bench")
+            .map_err(failed("write the password"))?;
+        disk(&setup.file, data_mib)?;
+        let volume = setup.lab.until("the pool is ready", |_| {
+            Ok(setup
+                .run(&format!("volume create v --from disk.raw --size {size}"))
+                .ok())
+        })?;
+        fs::remove_file(&setup.file).map_err(failed("remove the image"))?;
+        setup.file = setup.lab.data_dirs()[0]
+            .join("guest-volumes")
+            .join(volume["id"].as_str().unwrap_or_default());
+        external::run(
+            setup
+                .command("vm create vm --memory 64M --disk v --no-start --cmdline")
+                .arg(cmdline),
+            LONG,
+        )?;
+        Ok(setup)
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self.lab.operator_command(0);
+        command
+            .args(line.split(' '))
+            .envs(S3Server::CREDENTIALS)
+            .current_dir(self.lab.dir());
+        command
+    }
+
+    fn run(&self, line: &str) -> Result<Value, BenchError> {
+        let said = external::run(self.command(line).args(["-o", "json"]), LONG)?;
+        serde_json::from_str(&said).map_err(|error| failed("read a response")(error.into()))
+    }
+
+    fn seconds(&self, line: &str) -> Result<f64, BenchError> {
+        Ok(timed(&mut self.command(line))?.as_secs_f64())
+    }
+
+    /// Replaces the target with an empty one.
+    fn new_target(&self) -> Result<(), BenchError> {
+        if fs::remove_dir_all(self.lab.dir().join("target")).is_ok() {
+            self.run("backup target delete target")?;
+        }
+        self.run("backup target create target target --password-file password")
+            .map(drop)
+    }
+
+    fn restic(&self, arguments: &[&str]) -> Result<f64, BenchError> {
+        let mut command = Command::new("restic");
+        command
+            .args(["--no-cache", "--password-file", "password", "-r", "restic"])
+            .args(arguments)
+            .current_dir(self.lab.dir());
+        Ok(timed(&mut command)?.as_secs_f64())
+    }
+
+    /// Waits for a line of the VM on the first node.
+    fn line(&self, begin: &str) -> Result<String, BenchError> {
+        let find = || {
+            let dir = fs::read_dir(self.lab.data_dirs()[0].join("guests"))
+                .ok()?
+                .flatten()
+                .last()?;
+            let log = fs::read_to_string(dir.path().join("serial.log")).ok()?;
+            log.split_inclusive('\n')
+                .find(|line| line.starts_with(begin) && line.ends_with('\n'))
+                .map(|line| line.trim().to_owned())
+        };
+        Ok(self.lab.until("the VM reports", |_| Ok(find()))?)
+    }
+}
+
+fn data_mib(bench: &Bench) -> usize {
+    bench.repeats(1600, 4000)
+}
+
+fn pause(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let measure = |(size, name): (&str, &str)| {
+        let setup = Setup::new(bench, 64, size, &format!("{IDLE} blk=rate:1000,flush:16"))?;
+        setup.run("vm start vm")?;
+        setup.line("blk ")?;
+        let mut pauses = Samples::new();
+        for _ in 0..bench.repeats(5, 20) {
+            pauses.extend(
+                setup.run("vm snapshot vm s")?["result"]["pause_us"]
+                    .as_f64()
+                    .map(|pause| pause / 1e3),
+            );
+            setup.run("vm snapshot vm s --delete")?;
+        }
+        Ok(Row::new(
+            format!("pause for a disk snapshot, {name}"),
+            "ms",
+            &pauses,
+            Aim::AtMost(10.0),
+        ))
+    };
+    [("10G", "10 GiB"), ("1T", "1 TiB")]
+        .into_iter()
+        .map(measure)
+        .collect()
+}
+
+fn full(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let mib = data_mib(bench);
+    let setup = Setup::new(bench, mib, &format!("{mib}M"), IDLE)?;
+    setup.run("vm start vm")?;
+    let mut rates = [(); 4].map(|()| Samples::new());
+    for _ in 0..bench.repeats(1, 3) {
+        setup.new_target()?;
+        setup.restic(&["init"])?;
+        let seconds = [
+            setup.seconds("backup create vm")?,
+            setup.restic(&["backup", &setup.file.to_string_lossy()])?,
+            setup.seconds("backup restore vm --name restored")?,
+            // Godwit's restore is durable when it returns.
+            setup.restic(&["restore", "latest", "--target", "restored"])?
+                + timed(Command::new("sync").arg("-f").arg(setup.lab.dir()))?.as_secs_f64(),
+        ];
+        rates
+            .iter_mut()
+            .zip(seconds)
+            .for_each(|(rates, seconds)| rates.push(mib as f64 / seconds));
+        setup.run("vm delete restored --volumes")?;
+        ["restic", "restored"]
+            .iter()
+            .try_for_each(|name| fs::remove_dir_all(setup.lab.dir().join(name)))
+            .map_err(failed("remove restic's files"))?;
+    }
+    Ok(vec![
+        Row::new(
+            format!("full backup of {mib} MiB"),
+            "MiB/s",
+            &rates[0],
+            Aim::AtLeastOfPeer(1.5),
+        )
+        .beside("restic backup", &rates[1]),
+        Row::new("restore", "MiB/s", &rates[2], Aim::AtLeastOfPeer(1.0))
+            .beside("restic restore, then sync", &rates[3]),
+    ])
+}
+
+/// The VM keeps rewriting a block in each of 1% of its disk's MiBs.
+fn incremental(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let mib = data_mib(bench);
+    let setup = Setup::new(
+        bench,
+        mib,
+        &format!("{mib}M"),
+        &format!(
+            "heartbeat=1000 tick=10000 blk=rate:100,stride:1M,size:{}M",
+            mib / 100
+        ),
+    )?;
+    setup.run("vm start vm")?;
+    let cases: [(&str, &[&str]); 3] = [
+        ("", &[]),
+        (", and a restart", &["vm stop vm --force", "vm start vm"]),
+        (", and a migration", &["vm migrate vm"]),
+    ];
+    let (mut full, mut times) = (Samples::new(), cases.map(|_| Samples::new()));
+    for _ in 0..bench.repeats(1, 3) {
+        setup.new_target()?;
+        full.push(setup.seconds("backup create vm")?);
+        for ((_, commands), times) in cases.iter().zip(&mut times) {
+            commands
+                .iter()
+                .try_for_each(|command| setup.run(command).map(drop))?;
+            thread::sleep(Duration::from_secs(3));
+            times.push(setup.seconds("backup create vm")?);
+        }
+    }
+    let rows = cases.iter().zip(&times).map(|((case, _), times)| {
+        Row::new(
+            format!("backup after 1% changed{case}"),
+            "s",
+            times,
+            Aim::AtMostOfPeer(0.05),
+        )
+        .beside("a full backup", &full)
+    });
+    Ok(rows.collect())
+}
+
+fn slow_target(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let measure = |(pattern, name): (&str, &str)| {
+        let setup = Setup::new(
+            bench,
+            1024,
+            "1G",
+            &format!("{IDLE} blk-bench={pattern},depth:8,warm-up:1500,for:10000"),
+        )?;
+        let server = S3Server::start(&setup.lab.dir().join("s3"))?;
+        let proxy = throttle(server.address()).map_err(failed("start the proxy"))?;
+        setup.run(&format!("backup target create slow s3://{}/vms --endpoint http://{proxy} --password-file password", S3Server::BUCKET))?;
+        let mut rates = [Samples::new(), Samples::new()];
+        for round in 0..2 * bench.repeats(1, 5) {
+            // The guest writes one pattern, which a backup would deduplicate instead of waiting for its target.
+            disk(&setup.file, 1024)?;
+            setup.run("vm start vm")?;
+            let job = (round % 2 == 1)
+                .then(|| setup.run("backup create vm --full --detach"))
+                .transpose()?;
+            rates[round % 2].push(number(&setup.line("blk-bench ")?, "mb_s")?);
+            // This fails if the backup has ended, and so did not last for the measurement.
+            job.map(|_| setup.run("job cancel backup-vm")).transpose()?;
+            setup.run("vm stop vm --force")?;
+            thread::sleep(Duration::from_secs(if round % 2 == 1 { 11 } else { 0 }));
+        }
+        Ok(Row::new(
+            format!("{name} during a backup at 1 MB/s"),
+            "MB/s",
+            &rates[1],
+            Aim::AtLeastOfPeer(0.7),
+        )
+        .beside("without a backup", &rates[0]))
+    };
+    [
+        ("op:randwrite,block:4096", "random 4 KiB writes"),
+        ("op:write,block:262144", "sequential 256 KiB writes"),
+    ]
+    .into_iter()
+    .map(measure)
+    .collect()
+}
+
+/// Forwards connections to `server`. All of them together send at the slow target's rate.
+fn throttle(server: SocketAddr) -> io::Result<SocketAddr> {
+    let (listener, turn) = (TcpListener::bind("127.0.0.1:0")?, Arc::new(Mutex::new(())));
+    let address = listener.local_addr()?;
+    let forward = move |mut client: TcpStream, turn: Arc<Mutex<()>>| -> io::Result<()> {
+        let (mut server, mut buffer) = (TcpStream::connect(server)?, vec![0; 16 << 10]);
+        let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
+        thread::spawn(move || io::copy(&mut from, &mut to));
+        while let Ok(length @ 1..) = client.read(&mut buffer) {
+            let _turn = turn.lock();
+            thread::sleep(Duration::from_secs_f64(
+                length as f64 / SLOW_TARGET_BYTES_PER_SECOND,
+            ));
+            server.write_all(&buffer[..length])?;
+        }
+        server.shutdown(Shutdown::Both)
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let turn = turn.clone();
+            thread::spawn(move || forward(client, turn));
+        }
+    });
+    Ok(address)
+}
+
+fn memory(bench: &Bench) -> Result<Vec<Row>, BenchError> {
+    let setup = Setup::new(
+        bench,
+        data_mib(bench),
+        "1T",
+        &format!("{IDLE} blk=rate:100"),
+    )?;
+    setup.run("vm start vm")?;
+    setup.new_target()?;
+    let daemon = setup
+        .lab
+        .daemon(0)
+        .map_or(0, |pid| pid.as_raw_nonzero().get());
+    let measure = |name: &str| {
+        let (mut peak, mut samples, deadline) = (0.0, Samples::new(), Instant::now() + LONG);
+        thread::scope(|scope| {
+            let mut command = setup.command("backup create vm");
+            let backup = scope.spawn(move || timed(&mut command));
+            while !backup.is_finished() && Instant::now() < deadline {
+                peak = worker_peak_mib(daemon).unwrap_or(0.0_f64).max(peak);
+                thread::sleep(Duration::from_millis(5));
+            }
+            backup.join().expect("waiting does not panic")
+        })?;
+        samples.push(peak);
+        Ok(Row::new(
+            format!(
+                "memory of {name} backup, 1 TiB disk with {} MiB of data",
+                data_mib(bench)
+            ),
+            "MiB",
+            &samples,
+            Aim::AtMost(256.0),
+        ))
+    };
+    ["a full", "an incremental"]
+        .into_iter()
+        .map(measure)
+        .collect()
+}
+
+/// The most memory that a worker of the daemon has had resident.
+fn worker_peak_mib(daemon: i32) -> Option<f64> {
+    let is_worker = |dir: &Path| {
+        fs::read(dir.join("cmdline")).is_ok_and(|line| line.ends_with(b"job-worker\0"))
+    };
+    let mut workers = fs::read_dir("/proc")
+        .ok()?
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|dir| is_worker(dir));
+    let status = workers.find_map(|dir| {
+        fs::read_to_string(dir.join("status"))
+            .ok()
+            .filter(|status| status.contains(&format!("PPid:\t{daemon}\n")))
+    })?;
+    let kib: f64 = status
+        .split_once("VmHWM:")?
+        .1
+        .split_whitespace()
+        .next()?
+        .parse()
+        .ok()?;
+    Some(kib / 1024.0)
+}

@@ -1,0 +1,41 @@
+//! What a process takes, as the kernel counts.
+
+use std::io;
+use std::time::Duration;
+
+use rustix::process::Pid;
+
+use super::system;
+use crate::BenchError;
+
+/// How long a process has been on processors.
+pub(crate) fn busy(process: Pid) -> Result<Duration, BenchError> {
+    let path = format!("/proc/{}/schedstat", process.as_raw_nonzero());
+    // Of all its threads: `schedstat` of the process is that of its first.
+    let tasks = format!("/proc/{}/task", process.as_raw_nonzero());
+    let mut total = Duration::ZERO;
+    for task in std::fs::read_dir(tasks).map_err(system(&format!("read {path}")))? {
+        let file = task
+            .map_err(system("read a thread"))?
+            .path()
+            .join("schedstat");
+        // A thread may end at any moment.
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        let ns = text.split(' ').next().and_then(|ns| ns.parse().ok());
+        total += Duration::from_nanos(ns.unwrap_or(0));
+    }
+    Ok(total)
+}
+
+/// What a process has in memory.
+pub(crate) fn resident_mib(process: Pid) -> Result<f64, BenchError> {
+    let path = format!("/proc/{}/status", process.as_raw_nonzero());
+    let status = std::fs::read_to_string(&path).map_err(system("read the daemon's memory"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
+    kib.map(|kib| kib / 1024.0)
+        .ok_or_else(|| BenchError::System {
+            doing: "find VmRSS".into(),
+            source: io::ErrorKind::NotFound.into(),
+        })
+}

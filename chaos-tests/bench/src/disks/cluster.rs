@@ -1,0 +1,233 @@
+//! Godwit's side: volumes and VMs on a cluster of two nodes, operated through the CLI.
+
+use std::fs;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_chaos_tests::nested::external;
+use serde_json::Value;
+
+use super::super::nodes::{Cluster, LONG, SHORT};
+use super::super::{Bench, BenchError};
+use super::{IDLE, MEMORY_MIB, fill};
+
+/// Each poll starts a process, which competes with a resync.
+const POLL: Duration = Duration::from_millis(150);
+
+/// Nodes `a` and `b`, without a limit on resyncs.
+pub(super) struct Nodes(pub(super) Cluster);
+
+impl Nodes {
+    pub(super) fn new(bench: &Bench) -> Result<Self, BenchError> {
+        let nodes = Self(Cluster::on(bench, "auto")?);
+        nodes.until("both nodes have the default pool", || {
+            let pools = nodes.run("pool list").ok()?;
+            (pools["items"][0]["nodes"].as_array()?.len() == 2).then_some(())
+        })?;
+        nodes.run("cluster settings --resync-rate 0")?;
+        Ok(nodes)
+    }
+
+    pub(super) fn run(&self, line: &str) -> Result<Value, BenchError> {
+        self.0.godwit(&line.split(' ').collect::<Vec<_>>(), LONG)
+    }
+
+    /// Limits each direction to 1 Gb/s, including Ethernet headers.
+    pub(super) fn limit_link(&self) -> Result<(), BenchError> {
+        for host in &self.0.nodes {
+            let shape = "qdisc add dev wan root tbf rate 1gbit burst 256kb latency 10ms";
+            external::run(host.command("tc").args(shape.split(' ')), SHORT)?;
+        }
+        Ok(())
+    }
+
+    /// Creates a volume that is full of data, with its primary on `a`. Returns the primary's file.
+    pub(super) fn create_volume(
+        &self,
+        name: &str,
+        mib: u64,
+        replicas: usize,
+    ) -> Result<PathBuf, BenchError> {
+        let created = self.run(&format!("volume create {name} --node a --size {mib}M"))?;
+        // The first boot creates the file.
+        let vm = self.start("filler", Some(name), IDLE)?;
+        vm.last_line("godwit-payload")?;
+        vm.delete()?;
+        let pool = self.0.directory.join("a/guest-volumes");
+        let file = pool.join(text(&created, "/id")?);
+        fill(&file, mib)?;
+        if replicas > 1 {
+            self.run(&format!("volume set {name} --replicas {replicas}"))?;
+        }
+        self.until_in_sync(name, replicas).map(|_| file)
+    }
+
+    /// Waits until a volume has exactly `replicas`, all in sync. Returns their description.
+    pub(super) fn until_in_sync(&self, volume: &str, replicas: usize) -> Result<Value, BenchError> {
+        self.until("the replicas are in sync", || {
+            let found = self.replication(volume).ok()?;
+            (found["state"] == "in-sync" && found["replicas"].as_array()?.len() == replicas)
+                .then_some(found)
+        })
+    }
+
+    pub(super) fn replication(&self, volume: &str) -> Result<Value, BenchError> {
+        Ok(self.run(&format!("volume show {volume}"))?["replication"].take())
+    }
+
+    /// Starts a VM on the node of its volume's primary, or on `a`.
+    pub(super) fn start(
+        &self,
+        name: &str,
+        volume: Option<&str>,
+        cmdline: &str,
+    ) -> Result<Vm<'_>, BenchError> {
+        let (node, disk) = match volume {
+            Some(volume) => {
+                let shown = self.run(&format!("volume show {volume}"))?;
+                (text(&shown, "/node/name")?, format!(" --disk {volume}"))
+            }
+            None => ("a".into(), String::new()),
+        };
+        let line = format!("vm create {name} --memory {MEMORY_MIB}M --node {node}{disk} --cmdline");
+        let words: Vec<_> = line.split(' ').chain([cmdline]).collect();
+        let id = text(&self.0.godwit(&words, SHORT)?, "/id")?;
+        Ok(Vm {
+            nodes: self,
+            id,
+            node,
+        })
+    }
+
+    /// Runs a `blk-bench` workload, and returns its report.
+    pub(super) fn benchmark(
+        &self,
+        volume: &str,
+        replicas: usize,
+        cmdline: &str,
+    ) -> Result<String, BenchError> {
+        let membership = |found: &Value| -> Vec<_> {
+            let replicas = found["replicas"].as_array().into_iter().flatten();
+            replicas
+                .map(|one| (one["state"].clone(), one["since"].clone()))
+                .collect()
+        };
+        let before = self.until_in_sync(volume, replicas)?;
+        let vm = self.start("bench", Some(volume), cmdline)?;
+        let line = vm.last_line("blk-bench")?;
+        // Dropping a replica would make Godwit look faster.
+        let after = self.replication(volume)?;
+        if membership(&after) != membership(&before) {
+            let (line, key) = (after.to_string(), "continuously in-sync replica".into());
+            return Err(BenchError::Report { line, key });
+        }
+        vm.delete()?;
+        self.settle();
+        Ok(line)
+    }
+
+    /// Waits for writeback, and for the resync that follows a forced stop, so that neither slows the next turn.
+    pub(super) fn settle(&self) {
+        let cpu_ticks = || -> u64 {
+            let processes = (0..2).flat_map(|node| self.0.lab.processes(node));
+            let stats = processes
+                .filter_map(|one| fs::read_to_string(format!("/proc/{}/stat", one.pid)).ok());
+            // utime and stime (proc(5)).
+            let ticks = |stat: String| {
+                stat.split(' ')
+                    .skip(13)
+                    .take(2)
+                    .flat_map(str::parse::<u64>)
+                    .sum::<u64>()
+            };
+            stats.map(ticks).sum()
+        };
+        let deadline = Instant::now() + SHORT;
+        loop {
+            let before = cpu_ticks();
+            sleep(POLL * 2);
+            if cpu_ticks().abs_diff(before) <= 3 || Instant::now() > deadline {
+                break;
+            }
+        }
+        let _ = fs::File::open(&self.0.directory).map(rustix::fs::syncfs);
+    }
+
+    pub(super) fn until<T>(
+        &self,
+        what: &str,
+        mut poll: impl FnMut() -> Option<T>,
+    ) -> Result<T, BenchError> {
+        Ok(self.0.lab.until(what, |_| {
+            let found = poll();
+            if found.is_none() {
+                sleep(POLL);
+            }
+            Ok(found)
+        })?)
+    }
+}
+
+/// A running VM.
+pub(super) struct Vm<'a> {
+    nodes: &'a Nodes,
+    id: String,
+    node: String,
+}
+
+impl Vm<'_> {
+    /// The latest complete line of its serial port that begins with `keyword`. Waits for the first.
+    pub(super) fn last_line(&self, keyword: &str) -> Result<String, BenchError> {
+        let processes = self.nodes.0.directory.join(&self.node).join("guests");
+        let id = self.id.replace('-', "");
+        self.nodes
+            .until(&format!("the guest prints `{keyword}`"), || {
+                let mut entries = fs::read_dir(&processes).ok()?.flatten();
+                let process =
+                    entries.find(|entry| entry.file_name().to_string_lossy().starts_with(&id))?;
+                let log = fs::read_to_string(process.path().join("serial.log")).ok()?;
+                let line = log
+                    .rsplit_once('\n')?
+                    .0
+                    .lines()
+                    .rfind(|line| line.starts_with(keyword))?;
+                Some(line.trim_end().into())
+            })
+    }
+
+    /// Migrates it to the other node. Returns the time of the whole command.
+    pub(super) fn migrate(&mut self) -> Result<Duration, BenchError> {
+        self.node = if self.node == "a" { "b" } else { "a" }.into();
+        let started = Instant::now();
+        self.nodes
+            .run(&format!("vm migrate {} --target {}", self.id, self.node))?;
+        Ok(started.elapsed())
+    }
+
+    /// The downtime of its latest migration.
+    pub(super) fn downtime_ms(&self) -> Result<f64, BenchError> {
+        self.nodes.until("the migration has a downtime", || {
+            let list = self.nodes.run("migration list").ok()?;
+            let own = list["items"]
+                .as_array()?
+                .iter()
+                .filter(|one| one["guest"]["id"] == self.id);
+            own.max_by_key(|one| one["created"].as_str())?["blackout_ms"].as_f64()
+        })
+    }
+
+    /// Deletes it, and keeps its volume.
+    pub(super) fn delete(self) -> Result<(), BenchError> {
+        self.nodes.run(&format!("vm stop --force {}", self.id))?;
+        self.nodes.run(&format!("vm delete {}", self.id)).map(drop)
+    }
+}
+
+fn text(document: &Value, pointer: &str) -> Result<String, BenchError> {
+    let found = document.pointer(pointer).and_then(Value::as_str);
+    found.map(Into::into).ok_or_else(|| BenchError::Report {
+        line: document.to_string(),
+        key: pointer.into(),
+    })
+}

@@ -1,0 +1,83 @@
+//! Network namespaces that stand for hosts. Each belongs to a sleeping process and goes with it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use godwit_chaos_tests::nested::external;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use super::{BenchError, Program};
+
+const SETUP: Duration = Duration::from_secs(10);
+/// Longer than any part that uses them takes.
+const NAMESPACE_SECONDS: &str = "3600";
+
+/// A host without any interface but loopback.
+#[derive(Debug)]
+pub(super) struct Host(Program);
+
+impl Host {
+    pub(super) fn new() -> Result<Self, BenchError> {
+        let mut sleep = Command::new("unshare");
+        // It says something as soon as it is in its namespace.
+        let script = format!("ip link set lo up; echo; exec sleep {NAMESPACE_SECONDS}");
+        sleep.args(["--net", "sh", "-c", &script]);
+        let mut owner = Program::start("unshare", &mut sleep)?;
+        owner.first_byte(SETUP)?;
+        Ok(Self(owner))
+    }
+
+    /// Joins an interface here with one of another host.
+    pub(super) fn wire(&self, name: &str, other: &Self, peer: &str) -> Result<(), BenchError> {
+        let (here, there) = (self.0.pid(), other.0.pid());
+        let pair = format!("link add {name} netns {here} type veth peer name {peer} netns {there}");
+        external::run(Command::new("ip").args(pair.split(' ')), SETUP)?;
+        Ok(())
+    }
+
+    /// Runs `ip` with each of these commands.
+    pub(super) fn ip(&self, commands: &[&str]) -> Result<(), BenchError> {
+        for command in commands {
+            external::run(self.command("ip").args(command.split(' ')), SETUP)?;
+        }
+        Ok(())
+    }
+
+    /// A program, to be run here.
+    pub(super) fn command(&self, program: impl AsRef<std::ffi::OsStr>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net={}", self.path()));
+        command.arg("--").arg(program);
+        command
+    }
+
+    /// Runs `act` in a thread here. Sockets and programs that it starts stay here.
+    pub(super) fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> Result<T, BenchError> {
+        let namespace = File::open(self.path()).map_err(failed("open a namespace"))?;
+        let done = thread::scope(|scope| {
+            let thread = scope.spawn(|| {
+                move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
+                Ok(act())
+            });
+            thread.join().expect("it does not panic")
+        });
+        done.map_err(|error: rustix::io::Errno| failed("enter a namespace")(error.into()))
+    }
+
+    fn path(&self) -> String {
+        format!("/proc/{}/ns/net", self.0.pid())
+    }
+}
+
+/// The error of something that was tried.
+pub(super) fn failed(doing: &str) -> impl Fn(io::Error) -> BenchError {
+    let doing = doing.to_owned();
+    move |source| BenchError::System {
+        doing: doing.clone(),
+        source,
+    }
+}

@@ -1,0 +1,125 @@
+//! A cluster of two nodes in network namespaces, which reach each other over a bridge of the host outside.
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use godwit_chaos_tests::nested::external;
+use godwit_lab::{Lab, Options, Place};
+use serde_json::Value;
+
+use super::hosts::{Host, failed};
+use super::{Bench, BenchError, godwit};
+
+pub(super) const SHORT: Duration = Duration::from_secs(30);
+/// An import, a boot, or a move, also on a software processor.
+pub(super) const LONG: Duration = Duration::from_secs(600);
+const PAUSE: Duration = Duration::from_millis(50);
+/// Two nodes and what is outside of them. Everything ends when this is dropped.
+pub(super) struct Cluster {
+    pub(super) program: PathBuf,
+    pub(super) directory: PathBuf,
+    pub(super) lab: Lab,
+    /// `a` and `b`.
+    pub(super) nodes: [Host; 2],
+    /// Where the nodes' way out leads.
+    pub(super) outside: Host,
+}
+
+impl Cluster {
+    /// For guests with Linux.
+    pub(super) fn new(bench: &Bench) -> Result<Self, BenchError> {
+        let processor = if has_kvm_for_linux() {
+            "auto"
+        } else {
+            "software"
+        };
+        Self::on(bench, processor)
+    }
+
+    /// With this `--processor`.
+    pub(super) fn on(bench: &Bench, processor: &str) -> Result<Self, BenchError> {
+        let outside = Host::new()?;
+        outside.ip(&[
+            "link add lan type bridge",
+            "address add 203.0.113.2/24 dev lan",
+            "link set lan up",
+        ])?;
+        let (program, nodes) = (godwit::program()?, [Host::new()?, Host::new()?]);
+        let mut lab = Lab::new(Options {
+            daemon_options: vec!["--processor".into(), processor.into()],
+            place: Place::At(bench.folder.path().into()),
+            fast_leases: false,
+            ..Options::new(&program, "bench", &[])
+        })?;
+        for ((name, host), number) in ["a", "b"].into_iter().zip(&nodes).zip(10..) {
+            let (port, address) = (format!("to-{name}"), Ipv4Addr::new(203, 0, 113, number));
+            host.wire("wan", &outside, &port)?;
+            outside.ip(&[&format!("link set {port} master lan up")])?;
+            host.ip(&[
+                &format!("address add {address}/24 dev wan"),
+                "link set wan up",
+                "route add default via 203.0.113.2",
+            ])?;
+            let command = host.command(&program);
+            let words = std::iter::once(command.get_program()).chain(command.get_args());
+            let (listen, command) = ((address, 7400).into(), words.map(Into::into).collect());
+            lab.add_node(name, godwit_lab::Host { listen, command })?;
+        }
+        lab.form()?;
+        Ok(Self {
+            program,
+            directory: lab.dir().into(),
+            lab,
+            nodes,
+            outside,
+        })
+    }
+
+    /// What the first node answers to a command.
+    pub(super) fn godwit(&self, arguments: &[&str], limit: Duration) -> Result<Value, BenchError> {
+        let mut command = Command::new(&self.program);
+        command.args(arguments).args(["-o", "json", "--socket"]);
+        let said = external::run(command.arg(self.lab.socket(0)), limit)?;
+        serde_json::from_str(&said).map_err(|error| failed("read a response")(error.into()))
+    }
+
+    /// The names of all guests.
+    pub(super) fn guests(&self) -> Result<Vec<String>, BenchError> {
+        let listed = self.godwit(&["vm", "list"], SHORT)?;
+        let guests = listed["items"].as_array().cloned().unwrap_or_default();
+        let names = guests.iter().filter_map(|guest| guest["name"].as_str());
+        Ok(names.map(str::to_owned).collect())
+    }
+
+    /// Looks until there is something to see.
+    pub(super) fn until<T>(
+        &self,
+        expected: &str,
+        mut look: impl FnMut(&Self) -> Option<T>,
+    ) -> Result<T, BenchError> {
+        let deadline = Instant::now() + LONG;
+        loop {
+            if let Some(found) = look(self) {
+                return Ok(found);
+            }
+            if Instant::now() > deadline {
+                return Err(BenchError::NotSeen {
+                    program: "godwit".into(),
+                    expected: expected.into(),
+                    said: String::new(),
+                });
+            }
+            sleep(PAUSE);
+        }
+    }
+}
+
+/// Whether KVM runs the kernels of distributions here. Without these features it emulates parts of a guest that they need.
+pub(super) fn has_kvm_for_linux() -> bool {
+    let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let mut words = info.split_whitespace();
+    Path::new("/dev/kvm").exists() && words.any(|word| matches!(word, "vmx" | "svm"))
+}

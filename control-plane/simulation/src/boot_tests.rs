@@ -1,0 +1,119 @@
+//! Boot tests: their node creates, starts and stops a temporary VM, and the leader removes those that faults leave behind.
+
+use godwit_control_plane::agent::Action;
+use godwit_proto::cluster::{
+    BackupCommand, BackupTarget, BootTest, Command, FailoverPolicy, Guest, GuestCommand,
+    GuestTemplate, Job, Labels, NewGuest, ObservedState, Owner, Ownership, PlannedVolume,
+    RunIntent, Task,
+};
+use godwit_proto::id::GuestId;
+
+use super::jobs::failure;
+use super::world::World;
+
+fn stop(vm: &Guest) -> Option<Command> {
+    (vm.intent == RunIntent::Running).then_some(Command::Guest(GuestCommand::Stop {
+        guest: vm.id,
+        expected: None,
+    }))
+}
+
+impl World {
+    pub(super) fn boot_test_wish(&mut self, original: GuestId, id: [u8; 16]) -> Option<Task> {
+        let node = self
+            .random
+            .one_of(&Vec::from_iter(self.hosts.iter().map(|host| host.id)));
+        let original = self.truth.guest(original)?;
+        let volumes = original
+            .template
+            .volumes
+            .iter()
+            .filter_map(|disk| self.truth.volume(disk.volume));
+        let disks = volumes.map(|volume| PlannedVolume {
+            pool: volume.pool,
+            size_bytes: 1 << 30,
+            data_bytes: 0,
+            replicas: 1,
+        });
+        let new = NewGuest {
+            id: GuestId::from_bytes(id),
+            name: format!("verify-{}", self.requests),
+            labels: Labels::none(),
+            template: GuestTemplate {
+                networks: Vec::new(),
+                slots: Default::default(),
+                ..original.template.clone()
+            },
+            failover: FailoverPolicy::Never,
+            options: Default::default(),
+            tuning: Default::default(),
+        };
+        Some(Task::BootTest(Box::new(BootTest {
+            target: self.truth.objects::<BackupTarget>().next()?.id,
+            backup: "1".into(),
+            vm: original.meta.name.clone(),
+            new,
+            disks: disks.collect(),
+            node,
+            expect: "login:".into(),
+            timeout_seconds: 60,
+        })))
+    }
+
+    pub(super) fn advance_boot_test(
+        &mut self,
+        host: usize,
+        job: &Job,
+        test: &BootTest,
+    ) -> Option<Command> {
+        let is_own = self.hosts[host]
+            .daemon
+            .as_ref()?
+            .attempts
+            .contains_key(&job.id);
+        if !is_own || self.random.one_in(30) {
+            return Some(failure(job));
+        }
+        let (id, attempt) = (job.id, job.attempt);
+        Some(match self.hosts[host].view.0.guest(test.new.id) {
+            None => Command::Backup(BackupCommand::CreateTestVm {
+                job: id,
+                attempt,
+                sizes: vec![1 << 30; job.volumes.len()],
+            }),
+            Some(vm) if vm.ownership.highest == Ownership::NEW.highest => {
+                Command::Guest(GuestCommand::Start {
+                    guest: vm.id,
+                    node: test.node,
+                    expected: None,
+                    use_reserve: false,
+                })
+            }
+            Some(vm) if vm.ownership.owner == Owner::Nobody => {
+                self.count("boot tests");
+                Command::Backup(BackupCommand::FinishJob {
+                    job: id,
+                    attempt,
+                    sizes: Vec::new(),
+                    result: Box::default(),
+                })
+            }
+            Some(vm) => stop(vm).filter(|_| vm.observed.state == ObservedState::Running)?,
+        })
+    }
+
+    pub(super) fn remove_leftover_test_vms(&mut self, host: usize) {
+        if self.leader(host).is_none() {
+            return;
+        }
+        let leftovers = self.hosts[host].view.0.leftover_test_vms();
+        let commands = leftovers.filter_map(|(job, vm)| match vm.ownership.owner {
+            Owner::Nobody => Some(Command::Backup(BackupCommand::DeleteTestVm(job))),
+            _ => stop(vm),
+        });
+        for command in Vec::from_iter(commands) {
+            self.count("removals of test VMs");
+            self.take_up(host, Action::Propose(command));
+        }
+    }
+}

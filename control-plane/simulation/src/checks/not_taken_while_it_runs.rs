@@ -1,0 +1,25 @@
+//! No guest is taken while it runs, by true time, even if processes or clocks were stopped. Guests
+//! with a lease on a disk are exempt: the new owner waits for that lease before it runs the guest.
+
+use godwit_proto::cluster::{Command, GuestCommand};
+
+use crate::world::World;
+
+impl World {
+    /// Called when an entry is committed.
+    pub(crate) fn check_entry(&mut self, command: &Command) {
+        if let Command::Guest(GuestCommand::FailOver { guest, .. }) = command {
+            self.count("failovers");
+            let runs = self.hosts.iter().flat_map(|host| &host.processes);
+            let runs = runs.filter(|(key, process)| {
+                key.0 == *guest && process.runs() && process.disk.is_none()
+            });
+            if let Some((key, _)) = runs.map(|(key, _)| (*key, ())).next() {
+                self.fail(format!(
+                    "not taken while it runs: guest {guest} runs at epoch {}",
+                    key.1
+                ));
+            }
+        }
+    }
+}

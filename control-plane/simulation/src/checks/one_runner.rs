@@ -1,0 +1,34 @@
+//! One runner: at every instant of true time at most one process runs a guest.
+
+use crate::host::Key;
+use crate::world::World;
+
+impl World {
+    /// Called when a guest's vCPUs start to run.
+    pub(crate) fn check_runs(
+        &mut self,
+        host: usize,
+        key: Key,
+        fresh: bool,
+        memory: u64,
+        hands: u64,
+    ) {
+        self.note(|| format!("host {host}: {} at {} runs", key.0, key.1));
+        self.count("runs");
+        let others = self.hosts.iter().enumerate().flat_map(|(other, found)| {
+            let processes = found.processes.iter();
+            processes.map(move |(found, process)| (other, *found, process.runs()))
+        });
+        let second = others
+            .filter(|(_, found, runs)| found.0 == key.0 && *runs)
+            .find(|(other, found, _)| (*other, *found) != (host, key));
+        if let Some((other, found, _)) = second {
+            self.fail(format!(
+                "one runner: guest {} runs on host {host} at epoch {} and on host {other} at {}",
+                key.0, key.1, found.1
+            ));
+        }
+        self.check_memory(host, key, fresh, memory, hands);
+        self.check_volume_is_current(host, key);
+    }
+}

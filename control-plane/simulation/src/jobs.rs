@@ -1,0 +1,238 @@
+//! Snapshots, templates, rollbacks and backups: the daemon's side of a job, which takes one step per poll. The content of the copies
+//! is not modelled: what counts is which processes ran while a job was reading.
+
+use godwit_control_plane::agent::Action;
+use godwit_control_plane::state::JobPlace;
+use godwit_proto::cluster::{
+    BackupCommand, BackupTarget, Command, GuestCommand, ImageContent, Job, JobPhase, JobSource,
+    Owner, RunIntent, Task,
+};
+use godwit_proto::codes::{CodedError, ErrorCode};
+use godwit_proto::id::{GuestId, JobId};
+
+use super::Broken;
+use super::world::World;
+
+/// How far a daemon has come with a job.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Attempt {
+    Requested,
+    /// It reads the disks, as they were when this many processes had run the VM.
+    Reading {
+        attempt: u32,
+        runners: usize,
+        capture: u32,
+    },
+    Done {
+        attempt: u32,
+    },
+}
+
+impl World {
+    /// A user's request for a job, or to delete a snapshot.
+    pub(super) fn job_wish(&mut self, id: [u8; 16]) -> Option<Command> {
+        let with_disks = self
+            .truth
+            .guests()
+            .filter(|guest| !guest.template.volumes.is_empty());
+        let guest = self
+            .random
+            .one_of(&Vec::from_iter(with_disks.map(|guest| guest.id).take(3)));
+        let snapshot = self
+            .truth
+            .snapshots_of(guest)
+            .next()
+            .map(|snapshot| snapshot.id);
+        // The snapshots of local volumes need replicas, which the mirror's simulation has.
+        let task = match (self.random.below(10), snapshot) {
+            (8, _) => Task::Template {
+                guest,
+                disk: self.truth.guest(guest)?.template.volumes[0].id.clone(),
+                image: format!("t{}", self.requests),
+            },
+            (9, _) if self.local_volume(guest).is_none() => self.boot_test_wish(guest, id)?,
+            (kind, _) if kind < 3 || self.local_volume(guest).is_some() => Task::Backup {
+                guest,
+                target: self.truth.objects::<BackupTarget>().next()?.id,
+                schedule: None,
+                full: false,
+            },
+            (3, Some(snapshot)) => {
+                return Some(Command::Backup(BackupCommand::DeleteSnapshot(snapshot)));
+            }
+            (4..=6, Some(snapshot)) => Task::Rollback {
+                guest,
+                snapshot,
+                start: true,
+            },
+            _ => Task::Snapshot {
+                guest,
+                name: format!("s{}", self.requests),
+                memory: false,
+            },
+        };
+        Some(Command::Backup(BackupCommand::CreateJob(
+            JobId::from_bytes(id),
+            Box::new(task),
+        )))
+    }
+
+    pub(super) fn work_on_jobs(&mut self, host: usize) {
+        self.check_jobs();
+        self.advance_view(host, 20);
+        self.remove_leftover_test_vms(host);
+        let (view, me) = (&self.hosts[host].view.0, self.hosts[host].id);
+        let jobs = Vec::from_iter(view.unfinished_jobs().map(|job| {
+            (
+                job.clone(),
+                view.place_of(job),
+                job.node.is_some_and(|node| view.holds_lease(node)),
+            )
+        }));
+        for (job, place, has_lease) in jobs {
+            let command = match job.phase {
+                JobPhase::Queued if place == JobPlace::On(me) => {
+                    self.set_attempt(host, job.id, Attempt::Requested);
+                    Some(Command::Backup(BackupCommand::BeginJob(job.id, me)))
+                }
+                // The real leader waits for two minutes.
+                JobPhase::Queued
+                    if matches!(place, JobPlace::Nowhere(_)) && self.leader(host).is_some() =>
+                {
+                    self.random.one_in(100).then(|| failure(&job))
+                }
+                JobPhase::Running if job.node == Some(me) => self.advance_job(host, &job),
+                JobPhase::Running if !has_lease && self.leader(host).is_some() => {
+                    Some(failure(&job))
+                }
+                _ => None,
+            };
+            command
+                .into_iter()
+                .for_each(|command| self.take_up(host, Action::Propose(command)));
+        }
+    }
+
+    fn set_attempt(&mut self, host: usize, job: JobId, attempt: Attempt) {
+        if let Some(daemon) = &mut self.hosts[host].daemon {
+            daemon.attempts.insert(job, attempt);
+        }
+    }
+
+    fn advance_job(&mut self, host: usize, job: &Job) -> Option<Command> {
+        if let Task::BootTest(test) = &job.task {
+            return self.advance_boot_test(host, job, test);
+        }
+        let guest = job.task.guest()?;
+        let step = self.hosts[host]
+            .daemon
+            .as_ref()?
+            .attempts
+            .get(&job.id)
+            .copied();
+        match step {
+            Some(Attempt::Requested) => {
+                if job
+                    .source
+                    .as_deref()
+                    .is_some_and(|source| !self.can_read(host, guest, source))
+                {
+                    return Some(failure(job));
+                }
+                let (runners, capture) = self.note_capture(host, job, guest);
+                self.set_attempt(
+                    host,
+                    job.id,
+                    Attempt::Reading {
+                        attempt: job.attempt,
+                        runners,
+                        capture,
+                    },
+                );
+                None
+            }
+            Some(Attempt::Reading { attempt, .. })
+                if attempt == job.attempt && !self.random.one_in(12) =>
+            {
+                None
+            }
+            Some(Attempt::Reading {
+                attempt,
+                runners,
+                capture,
+            }) if attempt == job.attempt => {
+                // A backup becomes visible after a linearizable read, the other copies only by the log.
+                let is_backup = matches!(job.task, Task::Backup { .. });
+                if is_backup
+                    && !self.truth.is_source_intact(job)
+                    && self.setup.broken != Broken::NoSourceCheck
+                {
+                    self.count("backups that were interrupted");
+                    return Some(failure(job));
+                }
+                self.note_read(job, guest, runners, capture);
+                self.set_attempt(host, job.id, Attempt::Done { attempt });
+                None
+            }
+            Some(Attempt::Done { attempt }) if attempt == job.attempt => {
+                Some(self.conclusion(host, job, guest))
+            }
+            _ => Some(failure(job)),
+        }
+    }
+
+    /// A process can be captured while it has the VM and does not migrate it.
+    fn can_read(&mut self, host: usize, guest: GuestId, source: &JobSource) -> bool {
+        !source.is_running
+            || self
+                .process(host, (guest, source.epoch))
+                .is_some_and(|process| process.runs() && process.sending.is_none())
+    }
+
+    fn conclusion(&mut self, host: usize, job: &Job, guest: GuestId) -> Command {
+        let view = &self.hosts[host].view.0;
+        let found = view.guest(guest).filter(|found| {
+            job.task.snapshot().is_some() && found.ownership.owner != Owner::Nobody
+        });
+        if found.is_some_and(|found| found.intent == RunIntent::Running) {
+            return Command::Guest(GuestCommand::Stop {
+                guest,
+                expected: None,
+            });
+        }
+        // The real daemon learns from the response that its result was rejected.
+        if self.random.one_in(30) {
+            return failure(job);
+        }
+        if let Task::Template { .. } = job.task {
+            let image = Box::new(ImageContent {
+                size_bytes: 1 << 30,
+                digest: [0; 32],
+                startup: None,
+                provisioning: Default::default(),
+            });
+            return Command::Backup(BackupCommand::FinishTemplate {
+                job: job.id,
+                attempt: job.attempt,
+                result: Box::default(),
+                image,
+            });
+        }
+        Command::Backup(BackupCommand::FinishJob {
+            job: job.id,
+            attempt: job.attempt,
+            sizes: vec![1 << 30; job.volumes.len()],
+            result: Box::default(),
+        })
+    }
+}
+
+pub(super) fn failure(job: &Job) -> Command {
+    let error = Box::new(CodedError::new(ErrorCode::WrongState, "interrupted"));
+    Command::Backup(BackupCommand::FailJob {
+        job: job.id,
+        attempt: job.attempt,
+        error,
+        is_transient: true,
+    })
+}

@@ -1,0 +1,621 @@
+//! Runs many seeds, and breaks each rule on purpose.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use godwit_control_plane::scheduler::{Demand, Purpose, Scheduler};
+use godwit_control_plane::workload::{Random, Size, Workload};
+use godwit_proto::cluster::{
+    AccessCommand, BackupCommand, ClusterCommand, Command, CpuChoice, Desired, FailoverPolicy,
+    FeatureLevel, GuestCommand, Labels, NodeCommand, Owner, PoolKind, Quota, RaiseLevel, RbdPool,
+    ResourceCommand, TargetAccess, VolumeContent,
+};
+use godwit_proto::id::{GuestId, NodeId, PoolId, TargetId, VolumeId};
+
+use super::host::{Disk, Host};
+use super::volumes::POOL;
+use super::world::{Event, Failure, World};
+use super::{Broken, LEASE, Setup, projects};
+
+/// The number of seeds in an ordinary run.
+const SEEDS: u64 = 200;
+const RBD_POOL: PoolId = PoolId::from_bytes([10; 16]);
+
+impl World {
+    /// A cluster whose nodes hold leases and own guests. Nothing runs yet.
+    fn new(setup: Setup) -> Self {
+        Self::with_storage(setup, false)
+    }
+
+    /// With `on_rbd`, the volumes of HA VMs are in an RBD pool instead of a shared directory.
+    fn with_storage(setup: Setup, on_rbd: bool) -> Self {
+        let mut random = Random::new(setup.seed);
+        let size = Size {
+            nodes: 0,
+            guests: 0,
+            services: 0,
+        };
+        let mut workload = Workload::new(size, 1);
+        let settings = workload.state.settings();
+        let configure = ClusterCommand::Configure {
+            settings: Desired {
+                name: "simulated".into(),
+                lease: LEASE,
+                ..settings.unchanged()
+            },
+            expected: None,
+        };
+        workload.apply(Command::Cluster(configure)).unwrap();
+        let local = ResourceCommand::CreatePool {
+            id: POOL,
+            name: "local".into(),
+            kind: PoolKind::Local,
+            path: "/local".into(),
+        };
+        workload.apply(Command::Resource(local)).unwrap();
+        if on_rbd {
+            let create = ResourceCommand::CreateRbdPool {
+                id: RBD_POOL,
+                name: "ceph".into(),
+                rbd: Box::new(RbdPool {
+                    pool: "rbd".into(),
+                    user: "godwit".into(),
+                    options: BTreeMap::new(),
+                    key_digest: [0; 32],
+                }),
+            };
+            workload.apply(Command::Resource(create)).unwrap();
+        }
+        let report = workload.node(0);
+        let ids: Vec<NodeId> = (0..setup.nodes)
+            .map(|number| {
+                let mut bytes = [number as u8 + 1; 16];
+                if !setup.is_worker(number) {
+                    return NodeId::from_bytes(bytes);
+                }
+                // Workers sort first, so that taking the first node that fits would favor them.
+                bytes[0] = 0;
+                NodeId::from_bytes(bytes).for_worker()
+            })
+            .collect();
+        for (number, node) in ids.iter().copied().enumerate() {
+            let mut report = report.clone();
+            report.id = node;
+            report.name = format!("n{number}");
+            report.pools = (0..4)
+                .map(|pool| PoolId::from_bytes([pool; 16]))
+                .chain([POOL])
+                .chain(on_rbd.then_some(RBD_POOL))
+                .collect();
+            let join = NodeCommand::Join {
+                report: Box::new(report),
+                lower_baseline: false,
+            };
+            workload.apply(Command::Node(join)).unwrap();
+            let grant = NodeCommand::GrantLease { node };
+            workload.apply(Command::Node(grant)).unwrap();
+        }
+        let raise = RaiseLevel {
+            level: FeatureLevel::COMMITTED,
+            supporters: ids.clone(),
+        };
+        if !setup.upgrades() {
+            workload.apply(Command::RaiseLevel(raise)).unwrap();
+        }
+        if setup.has_project() {
+            projects::create(&mut workload);
+        }
+        if setup.has_jobs {
+            let access = Box::new(TargetAccess {
+                location: "/backups".into(),
+                endpoint: None,
+                region: None,
+                repository: "1".into(),
+                secret_digest: [0; 32],
+            });
+            workload
+                .apply(Command::Backup(BackupCommand::PutTarget {
+                    id: TargetId::from_bytes([1; 16]),
+                    name: "target".into(),
+                    access,
+                }))
+                .unwrap();
+        }
+        for number in 0..setup.nodes as u8 + 3 {
+            let mut new = workload.guest();
+            new.id = GuestId::from_bytes([0xa0 + number; 16]);
+            new.name = setup.name("g", number);
+            new.labels = Labels::none();
+            if number % 3 == 1 {
+                new.template.volumes.clear();
+            }
+            new.template.networks.clear();
+            new.template.hardware.hot_plug = setup.changes_hardware();
+            if number % 3 == 2 && !setup.upgrades() {
+                new.template.slots = new.template.device_set().request(&[("root", 7)]).unwrap();
+            }
+            new.template.node_selector = Labels::none();
+            new.template.memory_bytes = 1 << 30;
+            new.template.vcpus = 1;
+            new.template.cpu = CpuChoice::Cluster;
+            new.failover = match number % 3 {
+                0 => FailoverPolicy::Never,
+                _ => FailoverPolicy::Restart { priority: number },
+            };
+            let guest = new.id;
+            let is_local = number % 3 == 0;
+            if is_local || (on_rbd && number % 3 == 2) {
+                let create = ResourceCommand::CreateVolume {
+                    replicas: 0,
+                    id: new.template.volumes[0].volume,
+                    name: new.name.clone(),
+                    pool: if is_local { POOL } else { RBD_POOL },
+                    node: is_local.then(|| ids[usize::from(number) % ids.len()]),
+                    size_bytes: 1 << 30,
+                    content: Some(VolumeContent { is_blank: true }),
+                };
+                workload.apply(Command::Resource(create)).unwrap();
+                let create = GuestCommand::Create(Box::new(new));
+                workload.apply(Command::Guest(create)).unwrap();
+            } else {
+                workload.make(new);
+            }
+            let state = &workload.state;
+            let found = state.guest(guest).unwrap();
+            let demand = Demand::new(state, state.inventory(), found, Purpose::Start);
+            let node = Scheduler::new().choose(state.inventory(), &demand).unwrap();
+            let expected = None;
+            let start = GuestCommand::Start {
+                guest,
+                node,
+                expected,
+                use_reserve: false,
+            };
+            workload.apply(Command::Guest(start)).unwrap();
+        }
+        for number in (1..=4).filter(|_| setup.changes_hardware()) {
+            let create = ResourceCommand::CreateVolume {
+                replicas: 0,
+                id: VolumeId::from_bytes([number; 16]),
+                name: setup.name("spare-", number),
+                pool: PoolId::from_bytes([number % 2; 16]),
+                node: None,
+                size_bytes: 1 << 30,
+                content: None,
+            };
+            workload.apply(Command::Resource(create)).unwrap();
+        }
+        if setup.has_project() {
+            projects::limit(&mut workload);
+        }
+        let drift = i64::from(setup.drift_ppm());
+        let hosts = ids.into_iter().map(|id| Host {
+            id,
+            // Clocks drift as far as allowed, or less.
+            rate_ppm: match random.below(3) {
+                0 => -drift,
+                1 => drift,
+                _ => random.below(2 * drift as u64 + 1) as i64 - drift,
+            },
+            offset: Duration::from_secs(1000 + random.below(1000)),
+            disk: Disk::default(),
+            daemon: None,
+            boot: 0,
+            stopped_until: None,
+            processes: BTreeMap::new(),
+            disks_out_until: Duration::ZERO,
+            pool_full_until: Duration::ZERO,
+            replica: workload.state.clone(),
+            applied: 0,
+            view: (workload.state.clone(), 0),
+        });
+        let hosts = hosts.collect();
+        let mut world = Self::empty(setup, hosts, workload.state);
+        for host in 0..setup.nodes {
+            world.at(Duration::ZERO, Event::StartDaemon { host });
+        }
+        world
+    }
+}
+
+fn run(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
+    let mut world = World::new(setup);
+    world.schedule_faults();
+    world.run()
+}
+
+/// Runs a seed. If it fails, runs it again with a trace.
+fn run_or_trace(setup: Setup) -> Result<BTreeMap<&'static str, u64>, Failure> {
+    run(setup).map_err(|failure| {
+        let traced = run(Setup {
+            trace: true,
+            ..setup
+        });
+        traced.err().unwrap_or(failure)
+    })
+}
+
+fn seeds(first: u64, count: u64, has_jobs: bool) -> BTreeMap<&'static str, u64> {
+    seeds_with(first, count, |seed| Setup {
+        has_jobs,
+        ..Setup::of_seed(seed)
+    })
+}
+
+fn seeds_with(first: u64, count: u64, setup: impl Fn(u64) -> Setup) -> BTreeMap<&'static str, u64> {
+    let mut seen = BTreeMap::new();
+    for seed in first..first + count {
+        match run_or_trace(setup(seed)) {
+            Ok(found) => {
+                for (what, count) in found {
+                    *seen.entry(what).or_insert(0) += count;
+                }
+            }
+            Err(failure) => panic!(
+                "{}\n{}\n{:?}\nGODWIT_SIM_FIRST={seed} GODWIT_SIM_SEEDS=1 repeats it",
+                failure.trace, failure.what, failure.setup
+            ),
+        }
+    }
+    seen
+}
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+#[test]
+fn a_cluster_keeps_its_promises_whatever_goes_wrong_and_comes_right_afterwards() {
+    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS);
+    let seen = seeds(first, count, false);
+    println!("{count} seeds: {seen:#?}");
+    if count >= SEEDS {
+        for what in [
+            "acknowledged",
+            "commands above the level",
+            "daemons killed",
+            "dead targets that had not received the VM",
+            "dead targets that had received the VM",
+            "elections",
+            "entries lost with a leader",
+            "entries taken over by a leader",
+            "failovers",
+            "file operations without space",
+            "handover marks without space",
+            "targets without space",
+            "writes postponed for lack of space",
+            "guests that lost pages",
+            "handovers",
+            "handovers in place",
+            "migrations of rebalances",
+            "launches with explicit slots",
+            "handovers of unknown fate",
+            "moves that failed before the handover",
+            "offline copies",
+            "offline migrations found after a restart",
+            "offline migrations without space",
+            "older desired states",
+            "pauses for want of a proof",
+            "power cuts",
+            "host shutdowns",
+            "revivals",
+            "targets that gave up",
+            "hardware changes",
+            "failed hardware changes",
+            "hardware changes that await the guest",
+            "hardware requests that came too late",
+            "late responses of guests",
+            "failovers with a pending change",
+            "handovers with a pending removal",
+            "pauses",
+            "reboots",
+            "requests above the quota",
+            "requests for another project's volume",
+            "VMs that a member has created",
+            "VMs that a member has changed",
+        ] {
+            let times = seen.get(what).copied().unwrap_or(0);
+            assert!(times >= 5, "{what}: {times} times");
+        }
+        assert!(seen.contains_key("leader changes while the level rises"));
+    }
+}
+
+#[test]
+fn snapshots_and_backups_show_one_moment_and_no_process_outlives_a_rollback() {
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(SEEDS / 4);
+    let seen = seeds(variable("GODWIT_SIM_FIRST").unwrap_or(0), count, true);
+    println!("{count} seeds: {seen:#?}");
+    for what in [
+        "backups",
+        "backups that were interrupted",
+        "incremental backups across processes",
+        "snapshots",
+        "rollbacks",
+        "templates",
+        "boot tests",
+        "removals of test VMs",
+    ] {
+        assert!(
+            count < SEEDS / 4 || seen.get(what).is_some_and(|times| *times >= 4),
+            "{what}: {:?}",
+            seen.get(what)
+        );
+    }
+}
+
+#[test]
+fn migrations_failovers_and_jobs_on_workers_keep_every_invariant() {
+    let usual = SEEDS / 8;
+    let first = variable("GODWIT_SIM_FIRST").unwrap_or(0);
+    let count = variable("GODWIT_SIM_SEEDS").unwrap_or(usual);
+    let seen = seeds_with(first, count, |seed| Setup {
+        nodes: 6,
+        voters: 3,
+        has_jobs: seed % 2 == 1,
+        has_workers: true,
+        ..Setup::of_seed(seed)
+    });
+    println!("{count} seeds: {seen:#?}");
+    for what in [
+        "handovers from workers",
+        "handovers to workers",
+        "failovers from workers",
+        "failovers to workers",
+        "jobs that workers finished",
+        "snapshots of stopped VMs",
+        "rollbacks of stopped VMs",
+    ] {
+        let times = seen.get(what).copied().unwrap_or(0);
+        assert!(count < usual || times >= 2, "{what}: {times} times");
+    }
+}
+
+/// Runs seeds until one detects the broken rule, and returns the failure.
+///
+/// Most rules are detected by one seed in ten, the rarest by one in sixty. There are enough seeds
+/// to find even that one after any change of the scheduler, which changes all runs.
+fn found(broken: Broken) -> String {
+    for seed in 0..10 * SEEDS {
+        let setup = Setup {
+            broken,
+            has_jobs: broken == Broken::NoSourceCheck,
+            ..Setup::of_seed(seed)
+        };
+        if let Err(failure) = run(setup) {
+            println!("{broken:?}: seed {seed}: {}", failure.what);
+            return failure.what;
+        }
+    }
+    panic!("the simulation does not see what {broken:?} does");
+}
+
+#[test]
+fn each_rule_that_is_broken_on_purpose_is_found_in_a_simulation() {
+    for broken in [
+        Broken::NoWaiting,
+        Broken::FromArrival,
+        Broken::ForwardedLapse,
+        Broken::Drift,
+        Broken::NoLedger,
+        Broken::LateClock,
+        Broken::NoRelinquish,
+        Broken::StaleCopy,
+        Broken::NoQuorum,
+        Broken::NoDisk,
+        Broken::NoHandoverMark,
+        Broken::NoTargetSync,
+        Broken::NoAdoptionWait,
+        Broken::NoLevelGate,
+        Broken::NoOfflineSync,
+        Broken::RepeatedOfflineCopy,
+        Broken::NoSourceCheck,
+    ] {
+        let what = found(broken);
+        let expected: &[&str] = match broken {
+            Broken::NoLedger => &["begun once"],
+            Broken::NoSourceCheck => &["one moment"],
+            Broken::NoAdoptionWait => &["pages kept"],
+            Broken::NoLevelGate => &["readable log"],
+            // A stale copy may also continue while the current one still runs.
+            Broken::StaleCopy => &["memory fits the disks", "one runner"],
+            Broken::NoHandoverMark
+            | Broken::NoTargetSync
+            | Broken::NoOfflineSync
+            | Broken::RepeatedOfflineCopy => &["no lost write"],
+            // A second runner also leaves the other copy of a local volume behind.
+            Broken::NoRelinquish => &["one runner", "no lost write"],
+            // The other runner may have stopped by the time that the process continues.
+            Broken::LateClock => &["one runner", "memory fits the disks"],
+            _ => &["one runner", "not taken while it runs"],
+        };
+        assert!(
+            expected.iter().any(|name| what.starts_with(name)),
+            "{broken:?}: {what}"
+        );
+    }
+}
+
+#[test]
+fn each_rule_of_hardware_changes_that_is_broken_on_purpose_is_found() {
+    for (broken, expected) in [
+        (
+            Broken::NoSeal,
+            &["within the template", "same hardware"][..],
+        ),
+        (Broken::UnadmittedGrowth, &["within the template"]),
+        (Broken::EarlyRemoval, &["same hardware"]),
+        (Broken::SingleReport, &["healed"]),
+    ] {
+        let what = found(broken);
+        assert!(
+            expected.iter().any(|name| what.starts_with(name)),
+            "{broken:?}: {what}"
+        );
+    }
+}
+
+#[test]
+fn a_project_above_its_quota_is_found() {
+    let mut world = World::new(Setup::of_seed(12));
+    world.check_project();
+    assert_eq!(world.wrong, None);
+    let size = Size {
+        nodes: 0,
+        guests: 0,
+        services: 0,
+    };
+    let mut workload = Workload::new(size, 1);
+    workload.state = world.truth;
+    let quota = Quota {
+        vcpus: Some(1),
+        ..Quota::default()
+    };
+    let lower = AccessCommand::SetQuota(projects::PROJECT_ID, quota);
+    workload.apply(Command::Access(lower)).unwrap();
+    world.truth = workload.state;
+    world.check_project();
+    assert!(world.wrong.unwrap().ends_with("of 1 vCPUs"));
+}
+
+#[test]
+fn a_seed_gives_the_same_run_again() {
+    let runs = [0, 1].map(|_| run(Setup::of_seed(7)).unwrap());
+    assert_eq!(runs[0], runs[1]);
+    // This one also changes hardware.
+    let other = run(Setup::of_seed(8)).unwrap();
+    assert_eq!(other, run(Setup::of_seed(8)).unwrap());
+    assert_ne!(runs[0], other);
+}
+
+#[test]
+fn without_a_quorum_only_guests_that_have_no_other_proof_stand_still_and_none_is_lost() {
+    for seed in 0..5 {
+        let setup = Setup {
+            nodes: 5,
+            voters: 3,
+            ..Setup::of_seed(seed)
+        };
+        let mut world = World::new(setup);
+        world.until(Duration::from_secs(20));
+        let owners = |world: &World| -> Vec<Owner> {
+            let guests = world.truth.guests();
+            guests.map(|guest| guest.ownership.owner).collect()
+        };
+        let before = owners(&world);
+        for voter in 0..3 {
+            world.kill_daemon(voter);
+        }
+        world.until(Duration::from_secs(80));
+        let processes = world.hosts.iter().flat_map(|host| host.processes.values());
+        for process in processes {
+            let proven = !process.leased || process.disk.is_some();
+            assert_eq!(process.runs(), proven, "seed {seed}");
+        }
+        for host in 0..3 {
+            world.start_daemon(host);
+        }
+        world.until(Duration::from_secs(100));
+        assert_eq!(owners(&world), before, "nobody was started anew");
+        let processes = world.hosts.iter().flat_map(|host| host.processes.values());
+        assert!(processes.clone().count() > 0);
+        assert!(processes.into_iter().all(super::process::Process::runs));
+    }
+}
+
+#[test]
+fn a_vm_that_renews_its_disk_lease_outlives_a_partition_and_fails_over_when_it_dies() {
+    for seed in 0..9 {
+        let mut world = World::new(Setup {
+            nodes: 5,
+            voters: 5,
+            ..Setup::of_seed(seed)
+        });
+        let second = Duration::from_secs(1);
+        world.until(20 * second);
+        let guest = world.truth.guest_named("g2").unwrap().id;
+        let owner = |world: &World| {
+            world
+                .truth
+                .guest(guest)
+                .unwrap()
+                .ownership
+                .runners()
+                .next()
+                .unwrap()
+        };
+        let (node, epoch) = owner(&world);
+        let host = world.host_of(node);
+        world.cut.extend(
+            (0..5)
+                .filter(|other| *other != host)
+                .map(|other| (host.min(other), host.max(other))),
+        );
+        world.until(32 * second);
+        assert!(!world.truth.holds_lease(node), "seed {seed}");
+        // The next leader finds the lease expired, and has seen no renewal yet.
+        let leader = world.host_of(world.truth.leader().unwrap());
+        world.kill_daemon(leader);
+        world.start_daemon(leader);
+        world.until(42 * second);
+        world.cut.clear();
+        world.until(55 * second);
+        let is_kept = world
+            .process(host, (guest, epoch))
+            .is_some_and(|process| process.runs());
+        let leader_reads_leases = !seed.is_multiple_of(3);
+        assert_eq!(is_kept, leader_reads_leases, "seed {seed}");
+        if is_kept {
+            world.kill_daemon(host);
+            world.until(65 * second);
+            assert_eq!(owner(&world), (node, epoch), "seed {seed}");
+            world.cut_power(host);
+            world.until(75 * second);
+            assert_ne!(owner(&world).0, node, "seed {seed}");
+        }
+        assert_eq!(world.wrong, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_vm_on_rbd_has_no_disk_lease_and_fails_over_in_a_partition() {
+    // Odd seeds start below the feature level of RBD pools.
+    for seed in (0..10).step_by(2) {
+        let setup = Setup {
+            nodes: 5,
+            voters: 5,
+            ..Setup::of_seed(seed)
+        };
+        let mut world = World::with_storage(setup, true);
+        world.until(Duration::from_secs(20));
+        let guest = world.truth.guest_named("g2").unwrap().id;
+        let runners = |world: &World| -> Vec<usize> {
+            let runs = |host: &usize| {
+                let mut processes = world.hosts[*host].processes.iter();
+                processes.any(|(key, process)| key.0 == guest && process.runs())
+            };
+            (0..5).filter(runs).collect()
+        };
+        let host = runners(&world)[0];
+        let others = (0..5).filter(|other| *other != host);
+        world
+            .cut
+            .extend(others.map(|other| (host.min(other), host.max(other))));
+        world.until(Duration::from_secs(50));
+        let after = runners(&world);
+        assert!(
+            after.len() == 1 && after[0] != host,
+            "seed {seed}: {after:?}"
+        );
+        assert_eq!(world.wrong, None, "seed {seed}");
+
+        let mut world = World::with_storage(setup, true);
+        world.schedule_faults();
+        assert_eq!(
+            world.run().err().map(|failure| failure.what),
+            None,
+            "seed {seed}"
+        );
+    }
+}

@@ -1,0 +1,283 @@
+//! The local APIC of one processor (Intel SDM vol. 3, chapter 11). Registers are numbered by their offset in
+//! the page divided by 16, which equals the number of the x2APIC's MSR minus 0x800.
+//!
+//! As on KVM, the timer counts nanoseconds.
+
+use std::sync::atomic::Ordering;
+
+use godwit_memory::layout::LOCAL_APIC_START;
+
+use super::clock::{Tsc, ticks};
+use super::interrupts::MASKED;
+use super::machine::Machine;
+
+const REGISTERS: usize = 64;
+const ID: usize = 2;
+const VERSION: usize = 3;
+const TASK_PRIORITY: usize = 8;
+const END_OF_INTERRUPT: usize = 0xb;
+const LOGICAL: usize = 0xd;
+const DESTINATION_FORMAT: usize = 0xe;
+const SPURIOUS: usize = 0xf;
+const IN_SERVICE: usize = 0x10;
+const REQUESTED: usize = 0x20;
+const COMMAND: usize = 0x30;
+const COMMAND_HIGH: usize = 0x31;
+const LVT_TIMER: usize = 0x32;
+const LVT_LINT0: usize = 0x35;
+const LVT_END: usize = 0x38;
+const INITIAL_COUNT: usize = 0x38;
+const CURRENT_COUNT: usize = 0x39;
+const DIVIDE: usize = 0x3e;
+const SELF_INTERRUPT: usize = 0x3f;
+
+/// Bits of the base register: x2APIC mode, and the bootstrap processor.
+const X2APIC: u64 = 1 << 10;
+const FIRST: u64 = 1 << 8;
+const ENABLED: u64 = 1 << 11;
+/// Timer modes in the timer's local vector table entry.
+const PERIODIC: u32 = 1;
+const TSC_DEADLINE: u32 = 2;
+/// The delivery mode of an entry whose vector comes from the PIC.
+const EXTERNAL: u32 = 0x700;
+
+pub(super) struct LocalApic {
+    registers: [u32; REGISTERS],
+    requested: [u64; 4],
+    in_service: [u64; 4],
+    /// The value of the guest's TSC at which the timer fires.
+    pub(super) deadline: u64,
+    /// `IA32_TSC_DEADLINE`, as the guest reads it.
+    pub(super) tsc_deadline: u64,
+    pub(super) base: u64,
+    id: usize,
+}
+
+impl LocalApic {
+    pub(super) fn new(id: usize) -> Self {
+        let mut registers = [0; REGISTERS];
+        registers[VERSION] = 0x5_0014;
+        registers[SPURIOUS] = 0xff;
+        registers[LVT_TIMER..LVT_END].fill(MASKED as u32);
+        registers[DESTINATION_FORMAT] = u32::MAX;
+        Self {
+            registers,
+            requested: [0; 4],
+            in_service: [0; 4],
+            deadline: u64::MAX,
+            tsc_deadline: 0,
+            base: LOCAL_APIC_START | ENABLED | if id == 0 { FIRST } else { 0 },
+            id,
+        }
+    }
+
+    fn is_x2apic(&self) -> bool {
+        self.base & X2APIC != 0
+    }
+
+    pub(super) fn set_base(&mut self, value: u64, machine: &Machine) {
+        self.base = value;
+        self.tell_logical(machine);
+    }
+
+    /// Publishes the logical destinations of this processor for the others.
+    fn tell_logical(&self, machine: &Machine) {
+        let logical = match self.is_x2apic() {
+            true => 1 << self.id,
+            false => self.registers[LOGICAL] >> 24,
+        };
+        machine.processors[self.id]
+            .logical
+            .store(logical, Ordering::Relaxed);
+    }
+
+    /// Collects the interrupts that others have raised.
+    pub(super) fn collect(&mut self, machine: &Machine) {
+        let raised = &machine.processors[self.id].raised;
+        for (mine, theirs) in self.requested.iter_mut().zip(raised) {
+            if theirs.load(Ordering::Relaxed) != 0 {
+                *mine |= theirs.swap(0, Ordering::SeqCst);
+            }
+        }
+    }
+
+    fn any_requested(&self) -> bool {
+        self.requested != [0; 4]
+    }
+
+    fn request(&mut self, vector: u8) {
+        self.requested[usize::from(vector / 64)] |= 1 << (vector % 64);
+    }
+
+    /// The interrupt to deliver now, provided that interrupts are enabled.
+    pub(super) fn deliverable(&self, task_priority: u64) -> Option<u8> {
+        let vector = highest(&self.requested)?;
+        let busy = highest(&self.in_service).unwrap_or(0) >> 4;
+        let threshold = busy
+            .max(task_priority as u8)
+            .max((self.registers[TASK_PRIORITY] >> 4) as u8);
+        (vector >> 4 > threshold).then_some(vector)
+    }
+
+    /// Whether the PIC's interrupts reach the processor.
+    pub(super) fn passes_external(&self) -> bool {
+        self.base & ENABLED == 0
+            || self.registers[LVT_LINT0] & (MASKED as u32 | EXTERNAL) == EXTERNAL
+    }
+
+    pub(super) fn accept(&mut self, vector: u8) {
+        self.requested[usize::from(vector / 64)] &= !(1 << (vector % 64));
+        self.in_service[usize::from(vector / 64)] |= 1 << (vector % 64);
+    }
+
+    fn timer_mode(&self) -> u32 {
+        self.registers[LVT_TIMER] >> 17 & 3
+    }
+
+    /// Fires the timer if it is due.
+    pub(super) fn tick(&mut self, tsc: &Tsc) {
+        let now = tsc.now();
+        if now < self.deadline {
+            return;
+        }
+        if self.timer_mode() == PERIODIC {
+            let period = self.period(tsc).max(1);
+            // Skip the ticks that were missed.
+            self.deadline = self.deadline.saturating_add(period).max(now);
+        } else {
+            self.deadline = u64::MAX;
+            self.tsc_deadline = 0;
+        }
+        let entry = self.registers[LVT_TIMER];
+        if entry & MASKED as u32 == 0 {
+            self.request(entry as u8);
+        }
+    }
+
+    fn divider(&self) -> u64 {
+        let bits = self.registers[DIVIDE] & 3 | self.registers[DIVIDE] >> 1 & 4;
+        1 << ((bits + 1) & 7)
+    }
+
+    /// The timer's period, in ticks of the guest's TSC.
+    fn period(&self, tsc: &Tsc) -> u64 {
+        ticks(
+            u64::from(self.registers[INITIAL_COUNT]) * self.divider(),
+            tsc.khz(),
+        )
+    }
+
+    pub(super) fn set_tsc_deadline(&mut self, value: u64) {
+        if self.timer_mode() == TSC_DEADLINE {
+            self.tsc_deadline = value;
+            self.deadline = if value == 0 { u64::MAX } else { value };
+        }
+    }
+
+    fn current_count(&self, tsc: &Tsc) -> u32 {
+        if self.deadline == u64::MAX || self.timer_mode() == TSC_DEADLINE {
+            return 0;
+        }
+        let left = tsc.until(self.deadline).as_nanos() / u128::from(self.divider());
+        u32::try_from(left).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn read(&self, register: usize, tsc: &Tsc) -> u64 {
+        match register {
+            ID if self.is_x2apic() => self.id as u64,
+            ID => (self.id as u64) << 24,
+            LOGICAL if self.is_x2apic() => 1 << self.id,
+            IN_SERVICE..0x18 => half(&self.in_service, register - IN_SERVICE),
+            REQUESTED..0x28 => half(&self.requested, register - REQUESTED),
+            CURRENT_COUNT => self.current_count(tsc).into(),
+            _ => u64::from(self.registers[register % REGISTERS]),
+        }
+    }
+
+    pub(super) fn write(&mut self, register: usize, value: u64, tsc: &Tsc, machine: &Machine) {
+        let mailbox = &machine.processors[self.id];
+        match register {
+            END_OF_INTERRUPT => {
+                if let Some(vector) = highest(&self.in_service) {
+                    self.in_service[usize::from(vector / 64)] &= !(1 << (vector % 64));
+                    if self.any_requested() {
+                        mailbox.attention.store(true, Ordering::Relaxed);
+                    }
+                }
+            }
+            INITIAL_COUNT => {
+                self.registers[INITIAL_COUNT] = value as u32;
+                self.deadline = match value {
+                    0 => u64::MAX,
+                    _ => tsc.now().saturating_add(self.period(tsc)),
+                };
+                mailbox.attention.store(true, Ordering::Relaxed);
+            }
+            COMMAND => {
+                // Clear the delivery status: the command is complete at once.
+                self.registers[COMMAND] = value as u32 & !0x1000;
+                let destination = match self.is_x2apic() {
+                    false => self.registers[COMMAND_HIGH] >> 24,
+                    true => (value >> 32) as u32,
+                };
+                machine.send(self.id, destination, value as u32);
+            }
+            LOGICAL => {
+                self.registers[LOGICAL] = value as u32;
+                self.tell_logical(machine);
+            }
+            SELF_INTERRUPT => mailbox.raise(value as u8),
+            ID | VERSION | 0x28 | CURRENT_COUNT => {}
+            _ => self.registers[register % REGISTERS] = value as u32,
+        }
+    }
+
+    /// `kvm_lapic_state`: the page of registers.
+    pub(super) fn save(&self, tsc: &Tsc) -> [u8; 1024] {
+        let mut page = [0; 1024];
+        for (register, bytes) in page.chunks_exact_mut(16).enumerate() {
+            let value = match register {
+                // KVM uses this format for the x2APIC too, unless told otherwise.
+                ID => (self.id as u32) << 24,
+                COMMAND_HIGH => self.registers[COMMAND_HIGH],
+                _ => self.read(register, tsc) as u32,
+            };
+            bytes[..4].copy_from_slice(&value.to_le_bytes());
+        }
+        page
+    }
+
+    /// Restores a page of registers. In TSC-deadline mode the timer's deadline is not part of it, but an MSR.
+    pub(super) fn restore(&mut self, page: &[u8; 1024], tsc: &Tsc, machine: &Machine) {
+        for (register, bytes) in self.registers.iter_mut().zip(page.chunks_exact(16)) {
+            *register = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]);
+        }
+        let set = |from: usize, registers: &[u32; REGISTERS]| {
+            std::array::from_fn(|word| {
+                let at = from + word * 2;
+                u64::from(registers[at]) | u64::from(registers[at + 1]) << 32
+            })
+        };
+        self.in_service = set(IN_SERVICE, &self.registers);
+        self.requested = set(REQUESTED, &self.registers);
+        self.tsc_deadline = 0;
+        let left = u64::from(self.registers[CURRENT_COUNT]) * self.divider();
+        self.deadline = match self.registers[INITIAL_COUNT] {
+            0 => u64::MAX,
+            _ if self.timer_mode() == TSC_DEADLINE => u64::MAX,
+            // A one-shot timer that has fired.
+            _ if left == 0 && self.timer_mode() != PERIODIC => u64::MAX,
+            _ => tsc.now().saturating_add(ticks(left, tsc.khz())),
+        };
+        self.tell_logical(machine);
+    }
+}
+
+fn highest(set: &[u64; 4]) -> Option<u8> {
+    let word = set.iter().rposition(|&word| word != 0)?;
+    Some((word as u32 * 64 + 63 - set[word].leading_zeros()) as u8)
+}
+
+fn half(set: &[u64; 4], index: usize) -> u64 {
+    set[index / 2] >> (32 * (index & 1)) & 0xffff_ffff
+}
