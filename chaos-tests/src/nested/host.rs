@@ -29,7 +29,7 @@
 //!
 //! ```sh
 //! GODWIT_NESTED_HOST=emulated GODWIT_NESTED_HOST_CPUS=2 GODWIT_NESTED_REPEAT=8 \
-//!     GODWIT_NESTED_ONLY='2 CPUs reboots' cargo test -p godwit-chaos-tests --test nested -- --nocapture
+//!     GODWIT_NESTED_ONLY='2 CPUs reboots' cargo test -p godwit-chaos-tests --test nested -- --ignored slow_
 //! ```
 //!
 //! Moves under load have a host of three, one of them for the program that moves the

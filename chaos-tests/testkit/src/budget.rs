@@ -4,8 +4,11 @@
 //! not converge. So a test claims its expected load before it starts anything, and waits until that much is free.
 
 use std::cell::RefCell;
+use std::fs::File;
+use std::io::Write;
 use std::sync::{Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
+use std::time::{Duration, Instant};
 
 /// The average CPU use of a test, in percent of one core.
 #[derive(Clone, Copy, Debug)]
@@ -13,18 +16,18 @@ pub struct Load(usize);
 
 impl Load {
     /// One VM whose vCPU spins. Less than a core, because the test also passes if the VM gets less.
-    pub const VM: Self = Self(65);
+    pub const VM: Self = Self(45);
     /// A VM with several busy vCPUs, or a cluster with several busy VMs.
-    pub const BUSY: Self = Self(100);
+    pub const BUSY: Self = Self(70);
     /// About a dozen VMs or daemons that mostly wait.
-    pub const CROWD: Self = Self(130);
+    pub const CROWD: Self = Self(100);
     /// All of a machine with two cores.
     pub const TWO_CORES: Self = Self(200);
 
     /// A cluster with a few mostly idle VMs, and the commands that poll it.
     #[must_use]
     pub const fn cluster(nodes: usize) -> Self {
-        Self(20 + 10 * nodes)
+        Self(12 + 7 * nodes)
     }
 }
 
@@ -47,9 +50,21 @@ pub fn claim(load: Load) {
         if held.as_ref().is_none_or(|share| share.percent < percent) {
             // Released first, or two tests that both need more would wait for each other.
             *held = None;
+            let start = Instant::now();
             *held = Some(MACHINE.take(percent));
+            record_wait(start.elapsed());
         }
     });
+}
+
+/// Lets `.ci/run` subtract the wait from the time that the test runner reports.
+fn record_wait(wait: Duration) {
+    if let Some(path) = std::env::var_os("GODWIT_TEST_WAITS")
+        && let Ok(mut file) = File::options().append(true).open(path)
+    {
+        let line = format!("{:.3} {}\n", wait.as_secs_f64(), crate::test_name());
+        let _ = file.write_all(line.as_bytes());
+    }
 }
 
 /// A weighted semaphore. It serves claims in order, so that small ones cannot starve a large one.

@@ -14,7 +14,8 @@ const EXAMPLE: &str = concat!(
 );
 
 #[test]
-fn the_example_of_a_linux_guest_boots_a_debian_kernel() {
+#[ignore = "slow"]
+fn slow_the_example_of_a_linux_guest_boots_a_debian_kernel() {
     let assets = match Assets::fetch() {
         Ok(assets) => assets,
         Err(AssetsError::Unavailable(reason)) => return skipped(&reason),

@@ -9,8 +9,10 @@
 //! The emulated host is an order of magnitude slower than hardware: tests there assert that results are right, never
 //! how fast they come. It is for changes to `vmm/src/kvm`, and it [fails now and then](godwit_chaos_tests::nested::host).
 //!
+//! Run the tests with `--ignored slow_`. Variables:
+//!
 //! - `GODWIT_NESTED_HOST=emulated`: in the emulated host.
-//! - `GODWIT_NESTED_TESTS=WORDS`, with `--ignored`: run the tests of `godwit` whose names contain one of the words in the emulated host.
+//! - `GODWIT_NESTED_TESTS=WORDS`, with `--ignored own_tests`: run the tests of `godwit` whose names contain one of the words in the emulated host.
 //!   Its time passes with the instructions that it executes, so leases and elections hold however slow it is.
 //! - `GODWIT_NESTED_ONLY`: run the steps whose name contains this, as in `2 CPUs moves`, or `CPUs` for every
 //!   step with one and with two processors. The usual run has each step once.
@@ -75,12 +77,14 @@ const CRASHED: &str = "triple fault";
 const VMM_TESTS: &str = "/opt/godwit/vmm-tests";
 
 #[test]
-fn a_stock_debian_guest_runs_reboots_moves_and_survives_a_snapshot() {
+#[ignore = "slow"]
+fn slow_a_stock_debian_guest_runs_reboots_moves_and_survives_a_snapshot() {
     run_guests_with(1);
 }
 
 #[test]
-fn a_stock_debian_guest_of_two_cpus_runs_reboots_moves_and_survives_a_snapshot() {
+#[ignore = "slow"]
+fn slow_a_stock_debian_guest_of_two_cpus_runs_reboots_moves_and_survives_a_snapshot() {
     run_guests_with(2);
 }
 

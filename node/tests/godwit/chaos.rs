@@ -5,7 +5,8 @@ use std::os::unix::fs::{FileExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread::sleep;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use godwit_chaos::scenario::Scenario;
@@ -67,41 +68,50 @@ fn only_lab(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn every_scenario_passes_and_leaves_nothing_behind() {
+#[ignore = "slow"]
+fn slow_every_scenario_passes_and_leaves_nothing_behind() {
     claim(Load::TWO_CORES);
     let mut files = names(Path::new(SCENARIOS));
     files.retain(|name| name != "long");
-    // Three at a time: most of a scenario is waiting for leases to expire.
-    for batch in files.chunks(3) {
-        let dir = tempfile::tempdir().unwrap();
-        let _left = Left(dir.path());
-        let run = |file| start(dir.path(), &["replay", &format!("{SCENARIOS}/{file}")]);
-        let runs: Vec<_> = batch.iter().map(run).collect();
-        for (file, run) in batch.iter().zip(runs) {
-            let ended = run.end_within(WHOLE_RUN);
-            assert_eq!(ended.code, Some(0), "{file}: {}", ended.stderr);
-            if ended.stderr.contains("skipped: ") {
-                say_skipped(&format!(
-                    "the disk faults of {file} need root and loop devices"
-                ));
-            }
-            let report = report(&ended);
-            let checks = report["checks"].as_array().unwrap();
-            let replicas = checks.iter().find(|check| check["check"] == "replicas");
-            for check in checks[..3]
-                .iter()
-                .chain(file.starts_with("replica-").then(|| replicas.unwrap()))
-                .chain(
-                    checks
-                        .iter()
-                        .filter(|check| file == "backups.chaos" && check["check"] == "copies"),
-                )
-            {
-                assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
-            }
+    let next = AtomicUsize::new(0);
+    // Several at a time: most of a scenario is waiting for leases to expire.
+    thread::scope(|scope| {
+        for _ in 0..3 {
+            scope.spawn(|| {
+                while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
+                    check_scenario(file);
+                }
+            });
         }
-        assert!(is_clean(dir.path()));
+    });
+}
+
+fn check_scenario(file: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let _left = Left(dir.path());
+    let run = start(dir.path(), &["replay", &format!("{SCENARIOS}/{file}")]);
+    let ended = run.end_within(WHOLE_RUN);
+    assert_eq!(ended.code, Some(0), "{file}: {}", ended.stderr);
+    if ended.stderr.contains("skipped: ") {
+        say_skipped(&format!(
+            "the disk faults of {file} need root and loop devices"
+        ));
     }
+    let report = report(&ended);
+    let checks = report["checks"].as_array().unwrap();
+    let replicas = checks.iter().find(|check| check["check"] == "replicas");
+    for check in checks[..3]
+        .iter()
+        .chain(file.starts_with("replica-").then(|| replicas.unwrap()))
+        .chain(
+            checks
+                .iter()
+                .filter(|check| file == "backups.chaos" && check["check"] == "copies"),
+        )
+    {
+        assert!(check["samples"].as_u64() > Some(0), "{file}: {check}");
+    }
+    assert!(is_clean(dir.path()), "{file}");
 }
 
 #[test]

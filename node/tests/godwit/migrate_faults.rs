@@ -537,7 +537,8 @@ fn run(mut cases: Vec<Case>) {
 }
 
 #[test]
-fn whatever_fails_at_whatever_step_one_guest_runs_and_nobody_is_told_otherwise() {
+#[ignore = "slow"]
+fn slow_whatever_fails_at_whatever_step_one_guest_runs_and_nobody_is_told_otherwise() {
     run(cases(true, &["error", DELAY, "cut", "kill", "cancel"]));
 }
 
@@ -551,7 +552,8 @@ fn memory_can_follow() -> bool {
 }
 
 #[test]
-fn memory_that_is_compared_or_follows_survives_faults_or_is_told_as_lost() {
+#[ignore = "slow"]
+fn slow_memory_that_is_compared_or_follows_survives_faults_or_is_told_as_lost() {
     if memory_can_follow() {
         run(cases(false, &["error", "cut", "kill"]));
     }

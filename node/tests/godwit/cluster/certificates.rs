@@ -60,7 +60,7 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
         cluster.has_current_level(0).then_some(())
     });
     cluster.create(0, "web", "never");
-    let home = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    let home = cluster.until_running(0, "web");
     let process = cluster.process_ids(home);
     let dirs = cluster.lab.data_dirs();
     let old_client = client(&dirs[0], "old");
@@ -158,9 +158,7 @@ fn certificates_rotate_and_the_ca_is_replaced_while_a_vm_runs() {
         ca["nodes"][joined]["generation"] == 1
     });
     cluster.run(0, &format!("vm migrate web --to {}", NAMES[joined]));
-    cluster.until("the VM runs on node d", |cluster| {
-        (cluster.runs_on(0, "web") == Some(joined)).then_some(())
-    });
+    cluster.until_running_on(0, "web", |host| host == joined);
 
     let repository = cluster.repository(&cluster.lab.dir().join("state"));
     cluster.run(

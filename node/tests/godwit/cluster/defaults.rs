@@ -62,10 +62,7 @@ fn a_new_cluster_has_a_pool_in_the_data_directories_and_a_network_until_they_are
     assert_eq!(fs::read(&file).unwrap(), [7; 1024]);
     assert_eq!(fs::metadata(own(1)).unwrap().mode() & 0o777, 0o700);
     cluster.create_with(0, "db", "never", CHECKS_MEMORY, &["--disk", "two"]);
-    assert_eq!(
-        cluster.until("it runs", |cluster| cluster.runs_on(0, "db")),
-        1
-    );
+    assert_eq!(cluster.until_running(0, "db"), 1);
 
     // The disk of a guest is not the kernel of another, and the directory no second pool.
     let kernel = ["vm", "create", "sly", "--kernel", file.to_str().unwrap()];

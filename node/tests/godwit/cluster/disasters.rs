@@ -71,7 +71,7 @@ fn a_minority_recovers_on_its_newest_node_and_locks_the_others_out() {
         .then_some(())
     });
     cluster.run(1, "volume show late");
-    assert!(cluster.until("the HA VM runs again", |cluster| cluster.runs_on(1, "ha")) < 2);
+    assert!(cluster.until_running(1, "ha") < 2);
     assert!(
         cluster.process_ids(0).contains(&kept[0]),
         "a VM on a survivor was restarted"

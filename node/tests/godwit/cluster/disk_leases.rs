@@ -44,7 +44,7 @@ impl Cluster {
 fn without_a_majority_a_guest_on_a_shared_disk_runs_on() {
     let mut cluster = Cluster::of(3);
     let pool = cluster.create_on_shared_disk("db", CHECKS_MEMORY);
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    let home = cluster.until_running(0, "db");
     assert_eq!(std::fs::read_dir(pool.join("leases")).unwrap().count(), 1);
     for other in [(home + 1) % 3, (home + 2) % 3] {
         cluster.kill(other);
@@ -65,12 +65,10 @@ fn without_a_majority_a_guest_on_a_shared_disk_runs_on() {
 fn a_guest_on_a_shared_disk_is_moved_and_restarted_elsewhere_when_its_lease_there_is_over() {
     let mut cluster = Cluster::of(3);
     cluster.create_on_shared_disk("db", CHECKS_MEMORY);
-    let first = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    let first = cluster.until_running(0, "db");
     let second = (first + 1) % 3;
     cluster.done(first, &["vm", "migrate", "db", "--target", NAMES[second]]);
-    cluster.until("it runs at the target", |cluster| {
-        (cluster.runs_on(first, "db") == Some(second)).then_some(())
-    });
+    cluster.until_running_on(first, "db", |host| host == second);
     assert_eq!(cluster.processes(second), [GuestState::Running]);
     // The daemon is dead and the guest lives: nobody else runs it, whatever was decided.
     let victims = cluster.process_ids(second);

@@ -71,7 +71,8 @@ impl Cluster {
 }
 
 #[test]
-fn a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() {
+#[ignore = "slow"]
+fn slow_a_drain_of_busy_guests_moves_all_that_can_go_and_leaves_the_others_running() {
     drains(8);
 }
 

@@ -49,7 +49,7 @@ fn a_daemon_that_is_asked_without_pause_answers_while_leaders_change() {
 fn a_node_whose_daemon_stands_still_stops_its_guest_before_another_one_starts_it() {
     let cluster = Cluster::of(3);
     cluster.create(0, "ha", "restart");
-    let old = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "ha"));
+    let old = cluster.until_running(0, "ha");
     let ask = (old + 1) % 3;
     // As when the machine is overloaded, or cut off from the others: its guest process lives on.
     cluster.signal(old, Signal::STOP);
@@ -83,7 +83,7 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
     let written = dir.path().join("written");
     std::fs::write(&written, godwit_vmm::payload::ELF).unwrap();
     std::fs::rename(&written, &kernel).unwrap();
-    cluster.until("it runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     let guest = cluster.done(0, &["vm", "show", "web"]);
     assert_eq!(guest["failed_on"], serde_json::json!([]), "{guest:#}");
 }
@@ -92,11 +92,11 @@ fn a_guest_that_does_not_start_is_tried_on_every_node_and_runs_once_it_can() {
 fn without_a_majority_nothing_is_written_and_only_guests_that_could_be_started_elsewhere_stop() {
     let mut cluster = Cluster::of(3);
     cluster.create(0, "stays", "never");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "stays"));
+    let home = cluster.until_running(0, "stays");
     let others = [(home + 1) % 3, (home + 2) % 3];
     // The other guest is moved to the same node.
     cluster.create(home, "ha", "restart");
-    let at = cluster.until("the guest runs", |cluster| cluster.runs_on(home, "ha"));
+    let at = cluster.until_running(home, "ha");
     if at != home {
         cluster.done(home, &["vm", "migrate", "ha", "--target", NAMES[home]]);
     }
@@ -173,7 +173,7 @@ fn who_waits_for_a_move_is_told_its_end_although_the_daemon_that_was_asked_was_k
     let mut cluster = Cluster::of(3);
     let writes = "heartbeat=20 check=16M,rate:100";
     cluster.create_with(0, "web", "never", writes, &[]);
-    let home = cluster.until("it runs", |cluster| cluster.runs_on(0, "web"));
+    let home = cluster.until_running(0, "web");
     let (target, ask) = ((home + 1) % 3, (home + 2) % 3);
     let command = Command::new(GODWIT)
         .args(["vm", "migrate", "web", "--target", NAMES[target]])

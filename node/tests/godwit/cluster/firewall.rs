@@ -94,7 +94,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
     }
     cluster.run(0, "security-group create red/web --allow udp:7,from=vms");
     create(&cluster, "red/web", 2, "net=");
-    let at = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "red/web"));
+    let at = cluster.until_running(0, "red/web");
     let prints =
         |text: &str| cluster.until(text, |cluster| output(cluster).contains(text).then_some(()));
     prints("net ip=");
@@ -163,7 +163,7 @@ fn isolation_and_security_groups_follow_a_vm_through_a_migration_and_a_failover(
         )
     });
     cluster.start(at);
-    cluster.until("the node is back", |cluster| cluster.runs_on(at, "red/web"));
+    cluster.until_running(at, "red/web");
     assert!(!answers(&socket, "10.86.0.2:7"), "after a failover");
     // ARP passes every security group, so only the isolation stops it.
     create(&cluster, "blue/late", 5, sender);
@@ -293,7 +293,7 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
             &cmdline,
         ],
     );
-    let at = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    let at = cluster.until_running(0, "web");
     reach_at("10.67.0.1:0", "10.67.0.2:7", "where it started");
     let mut allowed = 0;
     check_segments(&cluster, at, &mut allowed);
@@ -304,9 +304,7 @@ fn a_vm_keeps_its_vlan_and_security_group_through_a_migration_and_a_failover() {
 
     enable_failover(&cluster, "web");
     cluster.lab.kill_node(target);
-    cluster.until("the VM runs on another node", |cluster| {
-        cluster.runs_on(at, "web").filter(|node| *node != target)
-    });
+    cluster.until_running_on(at, "web", |node| node != target);
     reach_at("10.67.0.1:0", "10.67.0.2:7", "after a failover");
     let socket = UdpSocket::bind("10.67.0.1:0").unwrap();
     for vlan in [None, Some(21)] {

@@ -65,16 +65,14 @@ fn a_node_whose_disk_is_full_keeps_its_guests_and_goes_on_when_there_is_room() {
     shell("ip link set lo up");
     let mut cluster = Cluster::of(3);
     cluster.create(0, "ha", "restart");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "ha"));
+    let home = cluster.until_running(0, "ha");
     let (ask, other) = ((home + 1) % 3, NAMES[(home + 2) % 3]);
     cluster.done(ask, &["vm", "stop", "ha", "--force"]);
     cluster.move_to_small_disk(home);
     cluster.done(ask, &["node", "cordon", NAMES[ask]]);
     cluster.done(ask, &["node", "cordon", other]);
     cluster.done(ask, &["vm", "start", "ha"]);
-    cluster.until("it runs where the disk is small", |cluster| {
-        (cluster.runs_on(ask, "ha") == Some(home)).then_some(())
-    });
+    cluster.until_running_on(ask, "ha", |host| host == home);
     let guest = cluster.process_ids(home);
 
     take_back_room(&cluster.nodes[home].dir.join("replica/log"));

@@ -217,5 +217,5 @@ fn a_vm_on_a_full_pool_pauses_and_loses_no_write() {
     let written = writes_on(0, 0);
     cluster.done(0, &["vm", "migrate", "db", "--to", "b"]);
     writes_on(1, written + 50);
-    cluster.until("it is shown as running", |cluster| cluster.runs_on(0, "db"));
+    cluster.until_running(0, "db");
 }

@@ -166,13 +166,11 @@ fn vms_migrate_away_and_back_by_policy_and_are_shut_down_without_a_quorum() {
 
     let result = cluster.shut_down_host(2, &[]);
     assert_eq!(result, json!({"shut_down": [], "forced": ["pinned"]}));
-    let away = cluster.until("it runs", |cluster| cluster.runs_on(0, "mobile"));
+    let away = cluster.until_running(0, "mobile");
     assert_ne!(away, 2);
     cluster.start(2);
     cluster.await_restart("pinned", epoch);
-    cluster.until("it is back", |cluster| {
-        (cluster.runs_on(2, "mobile") == Some(2)).then_some(())
-    });
+    cluster.until_running_on(2, "mobile", |host| host == 2);
     assert!(!cluster.events_of("mobile").contains("forced off"));
 
     // The last host of a cluster that is being shut down.

@@ -264,12 +264,10 @@ fn a_rollback_a_reboot_and_a_failover_keep_the_slots() {
     });
     let report = is_unchanged(vm);
 
-    let host = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "g"));
+    let host = cluster.until_running(0, "g");
     cluster.lab.kill_node(host);
     let via = (host + 1) % 3;
-    cluster.until("the VM fails over", |cluster| {
-        cluster.runs_on(via, "g").filter(|node| *node != host)
-    });
+    cluster.until_running_on(via, "g", |node| node != host);
     let vm = Vm {
         cluster: &cluster,
         via,
@@ -365,7 +363,7 @@ fn an_ignored_removal_stays_pending_and_panics_and_watchdog_resets_become_events
     cluster.create_with(0, "panics", "never", &panics, &[]);
     cluster.await_event("the kernel of VM panics has panicked");
     cluster.await_event("the watchdog has reset VM hangs");
-    let host = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "panics"));
+    let host = cluster.until_running(0, "panics");
     let slowly = "--detach --mode pre-copy --bandwidth 128K --compression off";
     vm.run(&format!(
         "vm migrate panics --to {} {slowly}",

@@ -64,7 +64,7 @@ fn an_ipv6_connection_to_the_outside_goes_on_when_its_guest_moves() {
         0,
         &["vm", "create", "web", "--memory", "64M", "--net", &card],
     );
-    let mut at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let mut at = cluster.until_running(0, "web");
 
     let listener = TcpListener::bind(OUTSIDE).unwrap();
     let datagrams = UdpSocket::bind(OUTSIDE).unwrap();

@@ -83,7 +83,7 @@ fn a_node_that_cannot_reach_the_leader_keeps_its_lease_through_another_voter() {
         "heartbeat=100",
         &["--node", NAMES[cut_off]],
     );
-    cluster.until("the VM runs", |cluster| cluster.runs_on(leader, "web"));
+    cluster.until_running(leader, "web");
     let processes = cluster.process_ids(cut_off);
     let broken = Link {
         loss_percent: 100,
@@ -214,7 +214,7 @@ fn a_drain_plan_warns_of_a_dead_node_and_of_losing_the_quorum() {
 fn a_console_follows_its_vm_and_ends_when_it_stops() {
     let cluster = Cluster::of(2);
     cluster.create_with(0, "web", "never", "heartbeat=100", &["--node", "a"]);
-    cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     let mut console = Command::new(GODWIT)
         .args(["vm", "console", "web", "--socket"])
         .arg(cluster.socket(0))

@@ -73,13 +73,11 @@ fn a_node_that_was_removed_while_it_stood_still_gives_up_its_guests_and_does_not
     let mut cluster = Cluster::of(3);
     // Nothing but its node's word ends it.
     cluster.create(0, "stays", "never");
-    let old = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "stays"));
+    let old = cluster.until_running(0, "stays");
     let ask = (old + 1) % 3;
     cluster.signal(old, Signal::STOP);
     cluster.remove(ask, old, &["--force"]);
-    cluster.until("the guest runs elsewhere", |cluster| {
-        cluster.runs_on(ask, "stays").filter(|node| *node != old)
-    });
+    cluster.until_running_on(ask, "stays", |node| node != old);
     assert_eq!(cluster.processes(old), [GuestState::Running]);
     cluster.signal(old, Signal::CONT);
     cluster.until("the copy is destroyed", |cluster| {
@@ -244,7 +242,7 @@ fn the_place_of_a_voter_that_is_lost_is_taken_by_a_node_that_is_there() {
 fn a_node_speaks_for_nobody_but_itself() {
     let cluster = Cluster::of(3);
     cluster.create(0, "web", "never");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let home = cluster.until_running(0, "web");
     let leader = cluster.leader(0);
     // Neither the leader, which may say more, nor the guest's node.
     let liar = (0..3).find(|node| ![leader, home].contains(node)).unwrap();
@@ -480,7 +478,7 @@ impl Cluster {
 fn nodes_leave_with_their_guests_moved_and_their_votes_given_up_until_the_last_which_stays() {
     let mut cluster = Cluster::of(3);
     cluster.create(0, "stays", "never");
-    let first = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "stays"));
+    let first = cluster.until_running(0, "stays");
     cluster.leave(first);
     let ask = (first + 1) % 3;
     // It was moved, not started again.
@@ -535,7 +533,7 @@ fn a_daemon_that_is_killed_while_its_node_leaves_goes_on_and_one_that_is_uncordo
     let mut cluster = Cluster::of(3);
     // A guest that fits nowhere else holds its node up.
     cluster.create(0, "held", "never");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "held"));
+    let home = cluster.until_running(0, "held");
     let others = [(home + 1) % 3, (home + 2) % 3];
     for other in others {
         cluster.done(home, &["node", "cordon", NAMES[other]]);
@@ -647,11 +645,7 @@ fn a_node_to_which_the_leader_does_not_write_reads_writes_and_runs_guests_like_a
         CHECKS_MEMORY,
         &["--node", NAMES[reader]],
     );
-    cluster.until("the guest runs", |cluster| {
-        cluster
-            .runs_on(reader, "there")
-            .filter(|node| *node == reader)
-    });
+    cluster.until_running_on(reader, "there", |node| node == reader);
     // Also when another node leads, and when it was started again.
     let leader = cluster.leader(reader);
     cluster.kill(leader);

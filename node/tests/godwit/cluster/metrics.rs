@@ -23,7 +23,7 @@ impl Cluster {
 fn a_node_tells_what_its_guests_take_and_no_other_does() {
     let cluster = Cluster::of(3);
     cluster.create(0, "busy", "never");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "busy"));
+    let home = cluster.until_running(0, "busy");
     let time = r#"godwit_guest_processor_seconds_total{guest="busy"}"#;
     let memory = r#"godwit_guest_resident_bytes{guest="busy"}"#;
     // It checks 8 MiB of memory over and over.

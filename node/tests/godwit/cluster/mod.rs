@@ -67,6 +67,7 @@ mod teams;
 mod two_hosts;
 mod upgrade;
 mod volume_safety;
+mod waiting;
 mod witness;
 mod workers;
 
@@ -294,15 +295,6 @@ impl Cluster {
         said.stderr
     }
 
-    /// Where a guest runs, as a node says; `None` while it does not.
-    fn runs_on(&self, ask: usize, guest: &str) -> Option<usize> {
-        let found = self.answered(ask, &["vm", "show", guest]).document;
-        if found["state"] != "running" {
-            return None;
-        }
-        NAMES.iter().position(|name| found["node"]["name"] == *name)
-    }
-
     fn sockets(&self, index: usize) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.nodes[index].dir.join("guests"));
         let entries = entries.into_iter().flatten().flatten();
@@ -331,19 +323,6 @@ impl Cluster {
             .filter_map(|mut client| client.stats().ok())
             .map(|stats| stats.state)
             .collect()
-    }
-
-    fn until<T>(&self, what: &str, mut look: impl FnMut(&Self) -> Option<T>) -> T {
-        let start = Instant::now();
-        loop {
-            if let Some(found) = look(self) {
-                return found;
-            }
-            assert!(start.elapsed() < PATIENCE, "not in time: {what}");
-            // Most checks start a process. Polling quickly for a whole lease would take half a core.
-            let pause = start.elapsed() / 4;
-            thread::sleep(pause.clamp(Duration::from_millis(20), Duration::from_millis(150)));
-        }
     }
 }
 

@@ -158,7 +158,7 @@ fn alerts_and_the_dashboard_name_only_metrics_and_labels_that_nodes_have() {
     // It writes so much that its move takes as long as this test.
     let busy = "heartbeat=20 dirty=32M,rate:100000,entropy:100";
     cluster.create_with(0, "busy", "never", busy, &["--node", "a"]);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "busy"));
+    cluster.until_running(0, "busy");
     let slowly = [
         "vm",
         "migrate",

@@ -27,7 +27,7 @@ impl Drop for Still {
 fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
     let cluster = Cluster::of(3);
     cluster.create(0, "traveller", "restart");
-    let mut at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "traveller"));
+    let mut at = cluster.until_running(0, "traveller");
     let mut epoch = cluster.epoch("traveller");
     for turn in 0..6 {
         let to = (at + 1) % 3;
@@ -35,9 +35,7 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
             turn % 3,
             &["vm", "migrate", "traveller", "--target", NAMES[to]],
         );
-        cluster.until("the guest runs at the target", |cluster| {
-            (cluster.runs_on(at, "traveller") == Some(to)).then_some(())
-        });
+        cluster.until_running_on(at, "traveller", |host| host == to);
         cluster.until("nothing is left at the source", |cluster| {
             cluster.processes(at).is_empty().then_some(())
         });
@@ -52,16 +50,14 @@ fn a_guest_goes_round_the_nodes_and_is_under_a_later_epoch_each_time() {
 fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
     let cluster = Cluster::of(3);
     cluster.create(0, "web", "never");
-    let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let at = cluster.until_running(0, "web");
     for (mode, to) in [("post-copy", (at + 1) % 3), ("pre-copy", at)] {
         let words = [
             "vm", "migrate", "web", "--target", NAMES[to], "--mode", mode,
         ];
         let terms = ["--streams", "2", "--compression", "off", "--verify"];
         cluster.done(0, &[&words[..], &terms].concat());
-        cluster.until("the guest runs at the target", |cluster| {
-            (cluster.runs_on(at, "web") == Some(to)).then_some(())
-        });
+        cluster.until_running_on(at, "web", |host| host == to);
         let list = cluster.done(0, &["migration", "list"]);
         let moved = list["items"]
             .as_array()
@@ -84,7 +80,7 @@ fn a_guest_is_moved_on_the_terms_that_were_asked_for() {
 fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
     let mut cluster = Cluster::of(1);
     cluster.create(0, "still", "never");
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "still"));
+    cluster.until_running(0, "still");
     let epoch = cluster.epoch("still");
     let [pid] = cluster.process_ids(0)[..] else {
         panic!("one guest has one process");
@@ -100,7 +96,7 @@ fn a_guest_process_that_stands_still_is_not_taken_for_dead() {
     });
     drop(still);
     assert_ne!(during["state"], "failed", "{during:#}");
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "still"));
+    cluster.until_running(0, "still");
     assert_eq!(cluster.epoch("still"), epoch);
     assert_eq!(cluster.processes(0), [GuestState::Running]);
 }
@@ -111,7 +107,7 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
     // Even if all of it is dirty, it fits the downtime limit at the link speed of a busy test machine.
     let writes_little = "heartbeat=20 check=512K,rate:100";
     cluster.create_with(0, "web", "never", writes_little, &[]);
-    let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let at = cluster.until_running(0, "web");
     let epoch = cluster.epoch("web");
     let target = (at + 1) % 3;
     // Filling memory would count as the guest's usual writes.
@@ -136,7 +132,7 @@ fn a_forecast_says_what_a_move_would_be_like_and_moves_nothing() {
 fn a_move_whose_target_is_killed_names_the_target_and_the_guest_stays() {
     let cluster = Cluster::of(2);
     cluster.create_with(0, "web", "never", "heartbeat=20 check=16M,rate:1000", &[]);
-    let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let at = cluster.until_running(0, "web");
     cluster.until("it has memory for minutes of this link", |cluster| {
         let guest = cluster.ask(0, &["vm", "show", "web"]).document;
         (guest["usage"]["resident_bytes"].as_u64()? >= 16 << 20).then_some(())
@@ -171,7 +167,7 @@ fn a_node_is_not_empty_while_memory_follows_a_guest_from_there() {
     let cluster = Cluster::of(3);
     let checks = "heartbeat=20 check=40M,rate:200,verify:20000";
     cluster.create_with(0, "far", "never", checks, &[]);
-    let at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "far"));
+    let at = cluster.until_running(0, "far");
     cluster.until("it has memory that can follow", |cluster| {
         let guest = cluster.ask(0, &["vm", "show", "far"]).document;
         (guest["usage"]["resident_bytes"].as_u64()? >= 40 << 20).then_some(())

@@ -76,7 +76,7 @@ fn vms_that_publish_the_same_port_run_on_different_nodes() {
     let options = ["--net", "default", "--publish", "7000:7/udp"];
     let [one, two] = ["one", "two"].map(|name| {
         cluster.create_with(0, name, "never", "", &options);
-        cluster.until("the VM runs", |cluster| cluster.runs_on(0, name))
+        cluster.until_running(0, name)
     });
     assert_ne!(one, two);
     let third = [&["vm", "create", "three"][..], &options].concat();

@@ -118,7 +118,7 @@ fn a_nat_network_is_made_by_the_nodes_and_goes_with_its_last_use() {
         assert!(refused.contains(reason), "{refused}");
     }
     cluster.done(0, &["network", "delete", "second"]);
-    let first = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let first = cluster.until_running(0, "web");
     let guest = cluster.answered(0, &["vm", "show", "web"]).document;
     assert_eq!(guest["networks"][0]["address"], "10.86.0.2");
     reach_at("10.86.0.1:0", "10.86.0.2:7", "where it was started");
@@ -194,8 +194,8 @@ fn a_guest_on_a_nat_network_is_reached_from_every_host_wherever_it_moves() {
         let create = ["vm", "create", name, "--memory", "64M", "--net", &card];
         cluster.done(0, &[&create[..], &["--cmdline", &cmdline]].concat());
     }
-    let mut at = cluster.until("one guest runs", |cluster| cluster.runs_on(0, "web"));
-    let other = cluster.until("the other runs", |cluster| cluster.runs_on(0, "db"));
+    let mut at = cluster.until_running(0, "web");
+    let other = cluster.until_running(0, "db");
     assert_ne!(at, other);
     let third = 3 - at - other;
     assert!(has_bridge(at) && has_bridge(other) && !has_bridge(third));
@@ -260,7 +260,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
     let mut cluster = Cluster::of(3);
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
-    let first = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let first = cluster.until_running(0, "web");
     let guest = cluster.answered(0, &["vm", "show", "web"]).document;
     let mac = guest["networks"][0]["mac"].as_str().unwrap().to_owned();
     reach("where it was started");
@@ -292,9 +292,7 @@ fn a_guest_is_reached_after_a_move_without_its_daemon_and_after_its_node_is_lost
     });
 
     let ask = (second + 1) % 3;
-    let third = cluster.until("the guest runs elsewhere", |cluster| {
-        cluster.runs_on(ask, "web").filter(|node| *node != second)
-    });
+    let third = cluster.until_running_on(ask, "web", |node| node != second);
     reach("where it was started again");
     let guest = cluster.answered(ask, &["vm", "show", "web"]).document;
     assert_eq!(guest["networks"][0]["mac"], mac.as_str());
@@ -316,7 +314,7 @@ fn a_guest_that_moved_to_another_host_is_known_there_to_the_network_between() {
     let cluster = Cluster::at(Site::apart(3));
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
-    let mut at = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let mut at = cluster.until_running(0, "web");
     let guest = cluster.answered(0, &["vm", "show", "web"]).document;
     let mac = guest["networks"][0]["mac"].as_str().unwrap();
     reach("where it was started");
@@ -410,7 +408,7 @@ fn a_guest_is_placed_only_where_its_bridge_is() {
         has_network(cluster, 0, "wan").then_some(())
     });
     cluster.done(0, &create);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     let guest = cluster.answered(0, &["vm", "show", "web"]).document;
     assert_eq!(guest["networks"][1]["mac"], "02:00:00:00:00:09");
     assert_eq!(ports(), 2);

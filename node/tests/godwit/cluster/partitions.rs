@@ -77,7 +77,7 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
     let cluster = Cluster::at(Site::apart(3));
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
-    let old = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let old = cluster.until_running(0, "web");
     reach("before");
     let dirs = cluster.nodes.iter().map(|node| node.dir.clone());
     let witness = Witness::of(dirs.collect());
@@ -86,9 +86,7 @@ fn a_guest_stops_on_a_node_that_is_cut_off_before_it_runs_elsewhere() {
     });
     cluster.nodes[old].site.cut();
     let ask = (old + 1) % 3;
-    let new = cluster.until("the guest runs elsewhere", |cluster| {
-        cluster.runs_on(ask, "web").filter(|node| *node != old)
-    });
+    let new = cluster.until_running_on(ask, "web", |node| node != old);
     // It is there still, and stands still.
     assert_eq!(cluster.processes(old), [GuestState::Paused]);
     assert_eq!(cluster.processes(new), [GuestState::Running]);
@@ -114,7 +112,7 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
     let cluster = Cluster::at(Site::apart(3));
     create_network(&cluster, "lan", "br0", 3);
     create_guest(&cluster, "web", "");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let home = cluster.until_running(0, "web");
     let site = &cluster.nodes[home].site;
     for moment in 0..3 {
         reach(&format!("before moment {moment}"));
@@ -132,7 +130,7 @@ fn a_guest_on_a_node_that_is_cut_off_for_a_moment_stays_and_goes_on() {
 fn on_its_way(cluster: &Cluster) -> (usize, usize) {
     create_network(cluster, "lan", "br0", 3);
     create_guest(cluster, "web", "check=128M,rate:500,verify:20000");
-    let source = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    let source = cluster.until_running(0, "web");
     reach("before");
     for node in &cluster.nodes {
         node.site.slow_down();
@@ -234,11 +232,7 @@ fn a_guest_whose_source_is_cut_off_while_it_moves_runs_once_elsewhere() {
     let witness = Witness::of(dirs.collect());
     let (source, target) = on_its_way(&cluster);
     cluster.nodes[source].site.cut();
-    cluster.until("the guest runs elsewhere", |cluster| {
-        cluster
-            .runs_on(target, "web")
-            .filter(|node| *node != source)
-    });
+    cluster.until_running_on(target, "web", |node| node != source);
     reach("while the source is away");
     cluster.nodes[source].site.mend();
     cluster.until("the stale copy is destroyed", |cluster| {

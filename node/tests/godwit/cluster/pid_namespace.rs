@@ -13,7 +13,7 @@ fn a_daemon_that_cannot_see_its_guests_does_not_start_them_a_second_time() {
     }
     let mut cluster = Cluster::of(1);
     cluster.create(0, "web", "never");
-    cluster.until("it runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     let first = cluster.process_ids(0);
     assert_eq!(first.len(), 1);
     cluster.kill(0);
@@ -27,7 +27,7 @@ fn a_daemon_that_cannot_see_its_guests_does_not_start_them_a_second_time() {
     }
 
     cluster.start(0);
-    cluster.until("it is taken over", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     assert_eq!(cluster.process_ids(0), first);
     assert_eq!(cluster.processes(0), [GuestState::Running]);
 }

@@ -28,7 +28,7 @@ fn files(dir: &Path) -> usize {
 fn where_a_shared_pool_is_not_mounted_no_guest_finds_a_blank_disk() {
     let cluster = Cluster::of(3);
     let pool = cluster.create_on_shared_disk("db", CHECKS_MEMORY);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    cluster.until_running(0, "db");
     cluster.done(0, &["vm", "stop", "db", "--force"]);
 
     // The directory that a file system is mounted on is there when it is not.
@@ -44,7 +44,7 @@ fn where_a_shared_pool_is_not_mounted_no_guest_finds_a_blank_disk() {
     std::fs::rename(&away, &pool).unwrap();
     cluster.reached_by("shared", 3);
     cluster.done(0, &["vm", "start", "db"]);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    cluster.until_running(0, "db");
 
     // It is somebody's now, and an absent one is nobody's.
     let path = pool.to_str().unwrap();
@@ -105,7 +105,7 @@ fn an_image_becomes_a_volume_and_goes_with_it_once_its_pool_is_there() {
     let bytes = std::fs::read(&file).unwrap();
     assert!(bytes.len() == 5120 && bytes[..5000] == [7; 5000]);
     cluster.create_with(0, "db", "never", CHECKS_MEMORY, &["--disk", "root"]);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    cluster.until_running(0, "db");
     cluster.refused(0, &["volume", "delete", "root"], 66);
     cluster.done(0, &["vm", "stop", "db", "--force"]);
     cluster.done(0, &["vm", "delete", "db"]);
@@ -187,7 +187,7 @@ fn a_client_reaches_only_files_that_the_node_lets_guests_have() {
         0,
         &[&create[..], &["--kernel", &at("open/kernel")]].concat(),
     );
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
 }
 
 #[test]

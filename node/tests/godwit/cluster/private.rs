@@ -55,7 +55,7 @@ fn nobody_else_reads_what_a_node_and_its_guests_write() {
     ];
     cluster.done(0, &volume);
     cluster.create_with(0, "db", "never", CHECKS_MEMORY, &["--disk", "root"]);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    cluster.until_running(0, "db");
     let data = &cluster.nodes[0].dir;
     let mut open = open_to_others(data);
     open.extend(open_to_others(&pool));

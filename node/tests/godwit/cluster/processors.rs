@@ -12,7 +12,7 @@ fn a_node_without_kvm_says_so_and_so_do_its_guests() {
         (node["processor"] == "software").then_some(())
     });
     cluster.create(0, "slow", "never");
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "slow"));
+    cluster.until_running(0, "slow");
     let guest = cluster.done(0, &["vm", "show", "slow"]);
     assert_eq!(guest["processor"], "software");
 

@@ -28,7 +28,8 @@ impl Cluster {
 }
 
 #[test]
-fn busy_vms_on_a_crowded_node_get_more_work_done_after_a_rebalance() {
+#[ignore = "slow"]
+fn slow_busy_vms_on_a_crowded_node_get_more_work_done_after_a_rebalance() {
     claim(Load::TWO_CORES);
     let cluster = Cluster::with_long_leases(2);
     if cluster.lab.confine_to_one_cpu_each() < 2 {

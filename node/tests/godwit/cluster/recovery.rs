@@ -30,7 +30,7 @@ fn a_new_node_has_the_default_pool_as_soon_as_it_is_ready() {
 fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
     let mut cluster = Cluster::of(3);
     let pool = cluster.create_on_shared_disk("db", "heartbeat=500");
-    let home = cluster.until("the VM runs", |cluster| cluster.runs_on(0, "db"));
+    let home = cluster.until_running(0, "db");
     let (other, processes) = ((home + 1) % 3, cluster.process_ids(home));
     cluster.kill(home);
     cluster.until("the node is lost", |cluster| {
@@ -55,9 +55,7 @@ fn a_vm_that_holds_its_disk_lease_keeps_running_when_its_lost_node_returns() {
     );
 
     cluster.start(home);
-    cluster.until("the VM is shown as running", |cluster| {
-        cluster.runs_on(other, "db")
-    });
+    cluster.until_running(other, "db");
     assert_eq!(cluster.process_ids(home), processes);
 }
 

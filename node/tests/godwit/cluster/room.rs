@@ -62,7 +62,7 @@ fn of_many_starts_at_once_only_those_are_accepted_that_leave_room_for_a_node_los
         .filter_map(|(name, code)| (*code == Some(0)).then_some(name))
         .collect();
     // Starts at once need not spread evenly, and a node without guests would lose none.
-    let lost = cluster.until("a guest runs", |cluster| cluster.runs_on(0, started[0]));
+    let lost = cluster.until_running(0, started[0]);
     let left = (lost + 1) % 3;
     cluster.kill(lost);
     cluster.until("all guests run on the nodes that are left", |cluster| {

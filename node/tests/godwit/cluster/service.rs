@@ -54,7 +54,7 @@ fn a_daemon_tells_its_supervisor_when_it_is_ready_and_ends_in_an_orderly_way() {
         );
         (said.code == Some(0)).then_some(())
     });
-    cluster.until("the guest runs", |cluster| cluster.runs_on(1, "stays"));
+    cluster.until_running(1, "stays");
 
     cluster.signal(0, Signal::TERM);
     told("STOPPING=1");
@@ -70,7 +70,7 @@ fn a_guest_does_not_notice_that_its_daemon_is_away() {
     const AWAY: Duration = Duration::from_secs(6);
     let mut cluster = Cluster::of(1);
     cluster.create(0, "steady", "never");
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "steady"));
+    cluster.until_running(0, "steady");
     cluster.kill(0);
     let count = |cluster: &Cluster| {
         let line = cluster.last_line(0, "heartbeat ");
@@ -79,9 +79,7 @@ fn a_guest_does_not_notice_that_its_daemon_is_away() {
     let before = cluster.until("its heart beats", count);
     std::thread::sleep(AWAY);
     cluster.start(0);
-    cluster.until("the guest is known to run", |cluster| {
-        cluster.runs_on(0, "steady")
-    });
+    cluster.until_running(0, "steady");
     let after = cluster.until("its heart beats on", |cluster| {
         count(cluster).filter(|count| *count > before)
     });
@@ -95,7 +93,7 @@ fn a_guest_does_not_notice_that_its_daemon_is_away() {
 fn a_guest_whose_process_is_killed_runs_again_under_a_later_epoch() {
     let cluster = Cluster::of(3);
     cluster.create(0, "ha", "restart");
-    let home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "ha"));
+    let home = cluster.until_running(0, "ha");
     let epoch = cluster.done(0, &["vm", "show", "ha"])["epoch"].as_u64();
     let [process] = cluster.process_ids(home)[..] else {
         panic!("one guest has one process");
@@ -113,7 +111,7 @@ fn a_guest_whose_process_is_killed_runs_again_under_a_later_epoch() {
 fn a_guest_is_heard_on_its_console_at_every_node() {
     let cluster = Cluster::of(2);
     cluster.create(0, "talks", "never");
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "talks"));
+    cluster.until_running(0, "talks");
     for ask in 0..2 {
         let mut console = Command::new(GODWIT)
             .args(["vm", "console", "talks", "--socket"])

@@ -184,7 +184,7 @@ fn volume_in(pool: &Path) -> PathBuf {
 fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     let mut cluster = Cluster::of(3);
     let pool = cluster.create_on_shared_disk("db", STAMPS);
-    let mut home = cluster.until("the guest runs", |cluster| cluster.runs_on(0, "db"));
+    let mut home = cluster.until_running(0, "db");
     let reader = Reader::of(&pool);
     let goes_on = |cluster: &Cluster, boot: u64| {
         let from = reader.newest();
@@ -237,7 +237,7 @@ fn a_shared_disk_is_never_written_by_two_whatever_fails() {
     cluster.signal(home, Signal::CONT);
     goes_on(&cluster, 2);
     is_stamped_by(&cluster, 4);
-    home = cluster.until("it is known where", |cluster| cluster.runs_on(0, "db"));
+    home = cluster.until_running(0, "db");
 
     // Both are killed.
     for process in cluster.process_ids(home) {

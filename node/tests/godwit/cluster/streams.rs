@@ -42,7 +42,7 @@ fn a_migration_is_measured_from_its_first_round_and_told_at_a_node_that_takes_no
     // Its memory does not get smaller on the wire.
     let writes = "heartbeat=20 check=16M,rate:200";
     cluster.create_with(0, "web", "never", writes, &["--node", "a"]);
-    cluster.until("the guest runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     cluster.until("it has filled its memory", |cluster| {
         cluster.last_line(0, "check id=")
     });

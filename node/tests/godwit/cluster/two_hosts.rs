@@ -47,15 +47,13 @@ fn a_vm_fails_over_between_two_hosts_with_a_witness() {
     assert!(findings.all(|one| one["subject"] != "kvm"), "{report:#}");
 
     cluster.create(witness, "ha", "restart");
-    let old = cluster.until("the VM runs", |cluster| cluster.runs_on(witness, "ha"));
+    let old = cluster.until_running(witness, "ha");
     let error = cluster.refused(old, &["vm", "migrate", "ha", "--to", "c"], 63);
     assert!(error.contains("it is a witness"), "{error}");
 
     cluster.lab.kill_node(old);
     let new = 1 - old;
-    cluster.until("the VM runs on the other host", |cluster| {
-        (cluster.runs_on(witness, "ha")? == new).then_some(())
-    });
+    cluster.until_running_on(witness, "ha", |host| host == new);
     let error = cluster.refused(new, &["cluster", "leave", "--yes"], 24);
     assert!(error.contains("last available host"), "{error}");
 }

@@ -242,7 +242,7 @@ fn a_vm_with_a_local_disk_from_an_image_and_a_published_port_migrates_during_the
     let options = "--node a --disk root --label image=base --net default,mac=52:54:67:77:00:02 --publish 7007:7/udp";
     let options: Vec<_> = options.split(' ').collect();
     cluster.create_with(0, "web", "never", &cmdline, &options);
-    cluster.until("the VM runs", |cluster| cluster.runs_on(0, "web"));
+    cluster.until_running(0, "web");
     let labels = serde_json::json!({"image": "base", "publish-udp-7007": "7"});
     let is_intact = |cluster: &Cluster| {
         for node in 0..NODES {

@@ -51,7 +51,7 @@ impl Cluster {
     /// Runs VM `g` with volume `v` on the first node.
     pub(super) fn run_with_volume(&self, cmdline: &str) {
         self.create_with(0, "g", "never", cmdline, &["--disk", "v", "--node", "a"]);
-        self.until("the VM runs", |cluster| cluster.runs_on(0, "g"));
+        self.until_running(0, "g");
     }
 
     fn volume_v(&self) -> Value {
@@ -225,7 +225,7 @@ fn a_vm_that_never_ran_at_the_target_continues_and_can_migrate_later() {
     fcntl_lock(&copy, FlockOperation::NonBlockingLockShared).unwrap();
     cluster.await_phase("g-2", "aborted");
     cluster.await_only_copy(0, &volume);
-    cluster.until("the VM runs", |cluster| cluster.runs_on(0, "g"));
+    cluster.until_running(0, "g");
     assert_eq!(cluster.process_ids(0), process);
     cluster.done(0, &["vm", "migrate", "g", "--to", "b"]);
     cluster.await_only_copy(1, &volume);
@@ -252,7 +252,7 @@ fn a_volume_whose_file_is_missing_does_not_become_a_blank_disk() {
         );
         assert!(!file.exists());
         fs::rename(&aside, &file).unwrap();
-        cluster.until("the VM is restarted", |cluster| cluster.runs_on(0, vm));
+        cluster.until_running(0, vm);
     }
 }
 

@@ -29,9 +29,7 @@ fn a_worker_runs_and_migrates_vms_but_cannot_manage_the_cluster() {
     cluster.run(0, "node cordon b");
     cluster.create(0, "web", "never");
     let wait_for = |node: usize| {
-        cluster.until("the VM runs on the expected node", |cluster| {
-            (cluster.runs_on(0, "web")? == node).then_some(())
-        });
+        cluster.until_running_on(0, "web", |host| host == node);
     };
     wait_for(worker);
     cluster.run(0, "vm logs web");

@@ -34,6 +34,15 @@ fn through(program: &str, args: &[&str], command: &Command) -> Command {
 
 #[test]
 fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it() {
+    // On a stalled machine, the migration can complete before the signal arrives.
+    assert!(
+        (0..5).any(|_| interrupt_a_migration()),
+        "the command ignores the signal"
+    );
+}
+
+/// Returns whether the signal arrived in time.
+fn interrupt_a_migration() -> bool {
     let daemon = Daemon::start();
     daemon.ok(&["vm", "create", "web", "--node", "a"]);
     let command = daemon.command(&["vm", "migrate", "web"]);
@@ -53,10 +62,9 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
     let ended = child.wait_with_output().unwrap();
     let said = String::from_utf8(ended.stderr).unwrap();
     if !said.contains("godwit migration watch ") {
-        // On a slow machine the move can be over before the signal is seen.
         let moves = daemon.json(&["migration", "list"]);
         assert_eq!(moves["items"][0]["phase"], "completed", "{said}");
-        return godwit_testkit::skipped!("the migration completed before the signal arrived");
+        return false;
     }
     assert_eq!(ended.status.signal(), Some(2), "shells look for that");
     assert!(said.contains("godwit migration cancel "), "{said}");
@@ -69,6 +77,7 @@ fn a_command_that_is_interrupted_says_how_its_work_goes_on_and_how_to_cancel_it(
         .unwrap();
     let moved = daemon.ok(&["migration", "watch", id]);
     assert!(moved.contains("VM web is running on node b"), "{moved}");
+    true
 }
 
 #[test]
