@@ -11,23 +11,24 @@ long_steps=(
     rolling_upgrade in_place_upgrade
     debian_kernel debian_uefi debian_bios debian_guest debian_hot_plug debian_database
     backup_schedule rbd_outages large_drain migration_modes migration_faults ownership_model handover_model
+    emulated_host
 )
 [[ -z ${GODWIT_CLOUDHV:-} ]] || long_steps+=(debian_cloudhv)
 
-# A command under which run_ignored runs the tests. A step may override it with a local array.
-test_wrapper=()
-
 # run_ignored TIMEOUT TARGETS FILTER [OPTION...]: runs ignored tests. The timeout excludes the build.
 run_ignored() {
+    local limit=$1 targets listed
+    read -ra targets <<<"$2"
     # With --workspace, features are the same as for the other tests, so nothing is compiled again.
-    local limit=$1 command=(cargo test --workspace --locked "$2" -- --ignored "${@:3}") listed
+    [[ $2 == *" -p "* ]] || targets+=(--workspace)
+    local command=(cargo test --locked "${targets[@]}" -- --ignored "${@:3}")
     listed=$("${command[@]}" --list)
     # Cargo succeeds if nothing matches, which would hide a renamed test.
     if ! grep -q ': test$' <<<"$listed"; then
         echo "no ignored test matches: ${*:3}" >&2
         return 1
     fi
-    timeout --verbose --kill-after=30 "$limit" "${test_wrapper[@]}" "${command[@]}"
+    timeout --verbose --kill-after=30 "$limit" "${command[@]}"
 }
 
 # build_once FILE FUNCTION: unless FILE exists, calls FUNCTION with a path to write it to. An interrupted build leaves no
@@ -66,10 +67,14 @@ run_upgrade_tests() {
     GODWIT_RELEASED=$binary run_ignored 15m --test=godwit "$@"
 }
 
-# Remove --skip while the feature level is higher than that of $released_commit.
 rolling_upgrade() {
     apt_install iproute2 nftables
-    run_upgrade_tests cluster::upgrade:: --skip from_a_lower_level
+    local options=()
+    # One test needs a release with a lower feature level than this build.
+    if grep -q 'const SUPPORTED: Self = Self::COMMITTED;' proto/src/cluster/feature_level.rs; then
+        options=(--skip from_a_lower_level)
+    fi
+    run_upgrade_tests cluster::upgrade:: "${options[@]}"
 }
 
 in_place_upgrade() { run_upgrade_tests cluster::in_place::; }
@@ -109,10 +114,6 @@ debian_cloudhv() {
 }
 
 debian_bios() {
-    # This test uses KVM whenever it can, so hide the device in a private mount namespace.
-    if [[ $debian_processor == software && -e /dev/kvm ]]; then
-        local test_wrapper=(unshare --mount sh -c 'mount --bind /dev/null /dev/kvm && exec "$@"' sh)
-    fi
     apt_install seabios
     build_once "$mbr_image" build_mbr_image
     run_debian_test --tests debian_boots_from_a_disk_with_an_mbr_and_shuts_down
@@ -145,14 +146,15 @@ large_drain() {
     if [[ -r /dev/kvm && -w /dev/kvm ]]; then
         run_ignored 15m --test=godwit a_drain_of_twenty_busy_guests
     else
-        echo "SKIPPED large_drain: no /dev/kvm, and twenty busy VMs overload the emulator"
+        echo "SKIPPED large_drain: needs /dev/kvm: No such device, and twenty busy VMs overload the emulator"
     fi
 }
 
 migration_modes() { run_ignored 45m --test=godwit a_guest_is_moved_in_every_mode_long_form; }
 migration_faults() { run_ignored 45m --test=godwit long_form_of_every_fault_at_every_step; }
-ownership_model() { run_ignored 30m --tests one_copy_runs_whatever_writes_to_the_disk_do_with_any_clocks; }
-handover_model() { run_ignored 60m --tests one_copy_runs_whatever_two_faults_come_at_a_handover; }
+ownership_model() { run_ignored 30m "--release -p godwit-control-plane" one_copy_runs_whatever_writes_to_the_disk_do_with_any_clocks; }
+handover_model() { run_ignored 60m "--release -p godwit-control-plane" one_copy_runs_whatever_two_faults_come_at_a_handover; }
+emulated_host() { run_ignored 30m --test=nested own_tests; }
 
 # replay_scenario STEP FILE: leaves the summary and the timeline in target/chaos.
 replay_scenario() {
@@ -161,8 +163,7 @@ replay_scenario() {
     if grep -q disk=rbd "$2"; then
         apt_install ceph-mon ceph-osd ceph-common
     fi
-    # Builds target/debug/godwit with the features that the tests use.
-    cargo test --workspace --locked --test godwit --no-run
+    cargo build --locked
     mkdir -p target/chaos
     # After SIGINT, the run removes its cluster.
     timeout --verbose --signal=INT --kill-after=60 45m \

@@ -47,7 +47,7 @@ guest=$(timeout 60 bin/godwit run --memory 64M --cmdline 'check=8M every=500 for
 grep -q '^check .*wrong=0' <<<"$guest" || fail "a guest does not run: $guest"
 
 if readelf --program-headers --wide bin/godwit | grep -q INTERP; then
-    echo "SKIPPED: a system without a C library; this program needs one"
+    echo "SKIPPED archive: only a static binary can run in an empty file system"
     exit 0
 fi
 # The demo is a cluster, its guests, and their moves. Here guests are in jails, if this user may make them.

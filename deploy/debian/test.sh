@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../.."
 export LC_ALL=C
 
 skip() {
-    echo "SKIPPED: $*"
+    echo "SKIPPED debian_package: $*"
     exit 0
 }
 fail() {
@@ -65,7 +65,7 @@ done
 if command -v lintian >/dev/null; then
     timeout 100 lintian --allow-root --fail-on error "$work/old.deb"
 else
-    echo "SKIPPED: lintian; it is not installed"
+    echo "SKIPPED debian_package: lintian; it is not installed"
 fi
 
 # The system is of the release that this machine runs, since the program needs its C library.
