@@ -81,7 +81,7 @@ fn a_guest_that_has_seen_more_than_the_software_processor_stays_on_kvm() {
     let offered = Baseline::of(&[&kvm.host_cpu().unwrap()]).unwrap();
     let beyond = offered.missing_features(&HostCpu::in_software()).unwrap();
     if beyond.is_empty() {
-        return say_skipped("this KVM offers no more than the software processor");
+        return say_skipped("this KVM offers no more than the emulator");
     }
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

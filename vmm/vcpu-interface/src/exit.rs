@@ -59,7 +59,7 @@ pub enum CrashCause {
         /// The kernel's error.
         error: String,
     },
-    /// The software processor reached code that it cannot run.
+    /// The emulator reached code that it cannot run.
     NotRunnable {
         /// The code and its address: an instruction that is not implemented, or an address without
         /// memory.
