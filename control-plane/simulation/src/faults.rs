@@ -143,7 +143,7 @@ impl World {
         self.after(Duration::from_secs(3), Event::Fault(Fault::Tidy));
     }
 
-    /// All VMs publish the same port. Once it is in use on every node, a drain correctly waits for the operator.
+    /// All VMs publish the same port. Once it is in use on every other node, a drain correctly waits for the operator.
     fn unpublish_blocking_port(&self) -> Option<Command> {
         let state = &self.truth;
         let publishes = |guest: &&Guest| guest.published_ports().next().is_some();
@@ -152,7 +152,10 @@ impl World {
                 |guest| matches!(guest.ownership.owner, Owner::Node { node, .. } if node == id),
             )
         };
-        if !state.nodes().all(|node| is_in_use(node.id)) {
+        let mut targets = state
+            .nodes()
+            .filter(|node| !matches!(node.scheduling, Scheduling::Draining { .. }));
+        if !targets.all(|node| is_in_use(node.id)) {
             return None;
         }
         let guest = state
