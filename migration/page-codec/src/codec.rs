@@ -232,7 +232,7 @@ impl CodecChooser {
         self.decide();
     }
 
-    /// Records one write for the [`FastStart`], which must react sooner than the estimate of the link.
+    /// Records one write for the fast start, which must react sooner than the estimate of the link.
     pub fn observe_write(&mut self, guest_bytes: u64, wire_bytes: u64, waited: Duration) {
         let was_raw = self.fast_start.sends_raw();
         self.fast_start.observe(guest_bytes, wire_bytes, waited);
