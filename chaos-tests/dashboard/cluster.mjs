@@ -1,12 +1,14 @@
 // Real nodes on loopback and `godwit ui` in front of them, in a directory that is removed at the end.
 import { spawn, spawnSync } from 'node:child_process';
 import { createSocket } from 'node:dgram';
-import { mkdirSync, mkdtempSync, openSync, readdirSync, readFileSync, rmSync } from 'node:fs';
+import { mkdirSync, mkdtempSync, openSync, readFileSync, readdirSync, rmSync } from 'node:fs';
 import { request } from 'node:http';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
 export const program = process.env.GODWIT_BIN ?? join(import.meta.dirname, '../../target/debug/godwit');
+// A KVM without hardware virtualization, such as PVM, cannot run UEFI firmware.
+const processor = /\b(vmx|svm)\b/.test(readFileSync('/proc/cpuinfo', 'utf8')) ? 'auto' : 'software';
 const dir = mkdtempSync(join(tmpdir(), 'godwit-dashboard-'));
 const running = [];
 
@@ -35,7 +37,7 @@ async function node(name, cluster, input, options = []) {
   mkdirSync(data);
   run(['cluster', ...cluster, '--name', name, '--listen', `127.0.0.1:${await freePort()}`, '--data-dir', data], input);
   const log = openSync(join(data, 'daemon.log'), 'a');
-  running.push(spawn(program, ['node', '--data-dir', data, '--socket', join(data, 'api.sock'), ...options], { stdio: ['ignore', log, log] }));
+  running.push(spawn(program, ['node', '--data-dir', data, '--socket', join(data, 'api.sock'), '--processor', processor, ...options], { stdio: ['ignore', log, log] }));
   return data;
 }
 
