@@ -274,7 +274,8 @@ try {
   const unexpected = messages.filter((text) => !/status of 40[01]|status of 403.*\/v1\/guests$|^WebSocket connection/.test(text));
   check('nothing else on the console', !unexpected.length, unexpected.slice(0, 3).join(' / '));
 } catch (error) {
-  check('the script completes', false, error.stack);
+  const shown = await browser?.contexts().at(-1)?.pages().at(-1)?.locator('body').innerText().catch(String);
+  check('the script completes', false, [error.stack, 'The page shows:', shown, 'The console shows:', ...messages].join('\n'));
 } finally {
   await browser?.close();
   provider?.close();
