@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use godwit_proto::api::{HostSpace, PoolRoom, PoolSpace};
 use godwit_proto::cluster::Pool;
-use godwit_proto::id::VolumeId;
+use godwit_proto::id::{PoolId, VolumeId};
 
 use crate::Storage;
 use crate::directory::Directory;
@@ -27,9 +27,14 @@ pub struct AvailablePool {
 
 impl Storage {
     /// Checks whether `pool` is available on this node. Marks the directory of a local pool when it is first seen,
-    /// unless the node `has_volumes` in the pool: then its file system is not mounted.
-    pub fn probe_pool(&self, pool: &Pool, has_volumes: bool) -> Option<AvailablePool> {
-        let directory = self.open_or_mark_pool(pool, has_volumes)?;
+    /// unless the node's `volumes` are missing there, or it belongs to another pool that `exists`.
+    pub fn probe_pool(
+        &self,
+        pool: &Pool,
+        volumes: &[VolumeId],
+        exists: impl Fn(PoolId) -> bool,
+    ) -> Option<AvailablePool> {
+        let directory = self.open_or_mark_pool(pool, volumes, exists)?;
         if pool.kind == godwit_proto::cluster::PoolKind::Local {
             crate::metadata_reserve::fill(&directory);
         }

@@ -12,7 +12,7 @@ use std::{fs, io};
 
 use godwit_proto::cluster::{Pool, PoolKind};
 use godwit_proto::codes::{CodedError, ErrorCode};
-use godwit_proto::id::{GuestId, PoolId};
+use godwit_proto::id::{GuestId, PoolId, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use crate::allowed_paths::PathError;
@@ -83,12 +83,12 @@ pub(crate) fn is_marked(directory: &Directory) -> bool {
 }
 
 impl Storage {
-    /// Marks `directory` as the shared pool `pool`. Without `pool`, only checks that this is possible. `exists` reports
+    /// Marks `directory` as `pool`. Without `pool`, only checks that this is possible. `exists` reports
     /// whether the cluster has a pool with an id.
     ///
     /// # Errors
     /// The directory is not allowed, missing or unwritable, or belongs to another pool.
-    pub fn mark_shared_pool(
+    pub fn mark_pool(
         &self,
         directory: &str,
         pool: Option<PoolId>,
@@ -156,36 +156,52 @@ impl Storage {
         }
     }
 
-    /// Opens the directory of `pool`, if this node has it. The directory of a local pool is marked when it is first
-    /// seen, but only if the node has no volume in the pool.
-    pub(crate) fn open_or_mark_pool(&self, pool: &Pool, has_volumes: bool) -> Option<Directory> {
-        let directory = match self.allowed.open_pool(&pool.path) {
+    /// Opens the directory of `pool`, if this node has it. The directory of a local pool is marked when it is first seen.
+    /// `volumes` are this node's in the pool, and `exists` reports whether the cluster has a pool with an ID.
+    pub(crate) fn open_or_mark_pool(
+        &self,
+        pool: &Pool,
+        volumes: &[VolumeId],
+        exists: impl Fn(PoolId) -> bool,
+    ) -> Option<Directory> {
+        let opened = self.open_pool(pool);
+        if opened.is_some() || pool.kind != PoolKind::Local {
+            return opened;
+        }
+        let directory = match self.open_unclaimed(&pool.path, |id| id != pool.id && exists(id)) {
             Ok(directory) => directory,
-            Err(PathError::Absent { .. }) => return None,
+            Err(MarkError::Path(_)) => return None,
             Err(error) => {
-                let error = error.coded(ErrorCode::Disk);
-                let name = &pool.meta.name;
-                self.allowed
-                    .warn_once(format!("pool {name} cannot be used on this node: {error}"));
+                self.warn_unusable(pool, &error.coded());
                 return None;
             }
         };
-        let marker = self.marker(pool.id);
-        let is_here = match read_marker(&directory) {
-            Ok(Some(found)) if found == marker => true,
-            Ok(found) if pool.kind == PoolKind::Local && !has_volumes => {
-                // A directory with the marker of another cluster may be in use.
-                found.is_none_or(|found| found.cluster == marker.cluster)
-                    && write_marker(&directory, &marker).is_ok()
-            }
-            _ => false,
-        };
-        is_here.then_some(directory)
+        // Released versions let a second pool take the marker. Without the volumes, the file system is not mounted.
+        let is_there =
+            |volume: &VolumeId| matches!(directory.stat(&volume.to_string()), Ok(Some(_)));
+        let is_mounted =
+            volumes.is_empty() || is_marked(&directory) && volumes.iter().any(is_there);
+        (is_mounted && write_marker(&directory, &self.marker(pool.id)).is_ok()).then_some(directory)
     }
 
     /// Opens the directory of `pool`, if this node has it and it is marked.
     pub(crate) fn open_pool(&self, pool: &Pool) -> Option<Directory> {
-        self.open_or_mark_pool(pool, true)
+        match self.allowed.open_pool(&pool.path) {
+            Ok(directory) => {
+                (read_marker(&directory).ok()?? == self.marker(pool.id)).then_some(directory)
+            }
+            Err(PathError::Absent { .. }) => None,
+            Err(error) => {
+                self.warn_unusable(pool, &error.coded(ErrorCode::Disk));
+                None
+            }
+        }
+    }
+
+    fn warn_unusable(&self, pool: &Pool, error: &CodedError) {
+        let name = &pool.meta.name;
+        self.allowed
+            .warn_once(format!("pool {name} cannot be used on this node: {error}"));
     }
 
     /// As [`Storage::open_pool`], with the reason why this node does not have the directory.
@@ -206,7 +222,7 @@ impl Storage {
         })
     }
 
-    /// Opens the directory at `path`, if it can become a shared pool. `is_pool` reports whether an id is another pool's.
+    /// Opens the directory at `path`, if it can become a pool. `is_pool` reports whether an id is another pool's.
     fn open_unclaimed(
         &self,
         path: &str,
@@ -253,6 +269,8 @@ mod tests {
     use super::*;
     use crate::test_node::{self, pool};
 
+    const VOLUME: VolumeId = VolumeId::from_bytes([5; 16]);
+
     /// A directory for a pool, and the storage of nodes in two clusters.
     fn setup() -> (tempfile::TempDir, PathBuf, Storage, Storage) {
         let (dir, path, layout) = test_node::layout();
@@ -267,33 +285,54 @@ mod tests {
         let (_dir, path, ours, theirs) = setup();
         let pool = pool(&path, PoolKind::Shared);
         assert!(
-            ours.open_or_mark_pool(&pool, false).is_none(),
+            ours.open_or_mark_pool(&pool, &[], |_| true).is_none(),
             "it may not be mounted"
         );
         let directory = Directory::open(&path).unwrap();
         assert!(!is_marked(&directory));
-        ours.mark_shared_pool(&pool.path, Some(pool.id), |_| true)
-            .unwrap();
+        ours.mark_pool(&pool.path, Some(pool.id), |_| true).unwrap();
         assert!(ours.open_pool(&pool).is_some() && is_marked(&directory));
-        assert!(theirs.open_or_mark_pool(&pool, false).is_none());
+        assert!(theirs.open_or_mark_pool(&pool, &[], |_| true).is_none());
     }
 
     #[test]
     fn a_local_pool_is_marked_when_it_is_new_and_not_when_its_volumes_are_missing() {
         let (_dir, path, ours, theirs) = setup();
         let pool = pool(&path, PoolKind::Local);
-        assert!(ours.open_or_mark_pool(&pool, true).is_none());
-        assert!(ours.open_or_mark_pool(&pool, false).is_some());
-        assert!(ours.open_or_mark_pool(&pool, true).is_some());
+        assert!(ours.open_or_mark_pool(&pool, &[VOLUME], |_| true).is_none());
+        assert!(ours.open_or_mark_pool(&pool, &[], |_| true).is_some());
+        assert!(ours.open_or_mark_pool(&pool, &[VOLUME], |_| true).is_some());
         assert!(
-            theirs.open_or_mark_pool(&pool, false).is_none(),
+            theirs.open_or_mark_pool(&pool, &[], |_| true).is_none(),
             "it belongs to another cluster"
         );
         let absent = Pool {
             path: path.join("absent").to_str().unwrap().into(),
             ..pool
         };
-        assert!(ours.open_or_mark_pool(&absent, false).is_none());
+        assert!(ours.open_or_mark_pool(&absent, &[], |_| true).is_none());
+    }
+
+    #[test]
+    fn a_second_pool_never_takes_a_directory_and_a_deleted_one_gives_it_back() {
+        let (_dir, path, ours, _) = setup();
+        let first = pool(&path, PoolKind::Local);
+        assert!(ours.open_or_mark_pool(&first, &[], |_| true).is_some());
+        let link = path.with_file_name("link");
+        symlink(&path, &link).unwrap();
+        let second = Pool {
+            id: PoolId::from_bytes([99; 16]),
+            ..pool(&link, PoolKind::Local)
+        };
+        assert!(ours.open_or_mark_pool(&second, &[], |_| true).is_none());
+        assert!(ours.open_pool(&first).is_some());
+
+        // As a released version left it.
+        assert!(ours.open_or_mark_pool(&second, &[], |_| false).is_some());
+        let reclaim = || ours.open_or_mark_pool(&first, &[VOLUME], |id| id == first.id);
+        assert!(reclaim().is_none(), "its file system may not be mounted");
+        fs::write(path.join(VOLUME.to_string()), "data").unwrap();
+        assert!(reclaim().is_some());
     }
 
     #[test]
@@ -301,14 +340,14 @@ mod tests {
         let (_dir, directory, ours, theirs) = setup();
         let path = directory.to_str().unwrap();
         let code = |storage: &Storage, path: &str, exists: bool| {
-            let checked = storage.mark_shared_pool(path, None, |_| exists);
+            let checked = storage.mark_pool(path, None, |_| exists);
             checked.err().map(|error| error.code())
         };
         assert_eq!(code(&ours, path, true), None);
         let absent = format!("{path}/absent");
         assert_eq!(code(&ours, &absent, true), Some(ErrorCode::RequestInvalid));
         let pool = Some(PoolId::from_bytes([1; 16]));
-        ours.mark_shared_pool(path, pool, |_| true).unwrap();
+        ours.mark_pool(path, pool, |_| true).unwrap();
         assert_eq!(code(&ours, path, true), Some(ErrorCode::AlreadyExists));
         assert_eq!(code(&ours, path, false), None, "that pool was deleted");
         assert_eq!(code(&theirs, path, false), Some(ErrorCode::AlreadyExists));
@@ -325,11 +364,11 @@ mod tests {
         symlink(&own, directory.join("link")).unwrap();
         for path in [own.clone(), directory.join("link")] {
             let pool = pool(&path, PoolKind::Local);
-            let marked = ours.mark_shared_pool(&pool.path, Some(pool.id), |_| false);
+            let marked = ours.mark_pool(&pool.path, Some(pool.id), |_| false);
             let error = marked.unwrap_err();
             assert_eq!(error.code(), ErrorCode::RequestInvalid);
             assert!(error.to_string().contains("reserved for the node"));
-            assert!(ours.open_or_mark_pool(&pool, false).is_none());
+            assert!(ours.open_or_mark_pool(&pool, &[], |_| true).is_none());
         }
         assert_eq!(fs::read_dir(own).unwrap().count(), 0);
     }

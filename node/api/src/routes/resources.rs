@@ -152,8 +152,12 @@ async fn create_pool(
             Pool::IN_DATA_DIR => api.look(|state| check_own_pool(state, request.kind))?,
             path => placing::path(&api, "path", path).await?,
         }
-        if is_shared {
-            api.cluster.mark_pool(request.path.clone(), None).await?;
+        if request.path != Pool::IN_DATA_DIR {
+            match api.cluster.mark_pool(request.path.clone(), None).await {
+                // This node need not have the directory of a local pool.
+                Err(error) if !is_shared && error.code() != ErrorCode::AlreadyExists => {}
+                checked => checked?,
+            }
         }
     }
     make_way(&api, &asked, |state| {
@@ -164,7 +168,8 @@ async fn create_pool(
         (is_asked && is_given).then_some(ResourceCommand::DeletePool { id: given.id })
     })
     .await?;
-    let applied = api.commit(&asked, 0, |_| {
+    let applied = api.commit(&asked, 0, |state| {
+        check_path_is_free(state, &request)?;
         let create = ResourceCommand::CreatePool {
             id,
             name: request.name.clone(),
@@ -188,6 +193,24 @@ async fn create_pool(
     Ok(api
         .written_object::<Pool>(StatusCode::CREATED, applied)
         .await)
+}
+
+/// The marker reveals other spellings of a directory, but only once a node has written it, and only on that node.
+fn check_path_is_free(state: &Scoped<'_>, request: &CreatePool) -> Result<(), CodedError> {
+    let path = std::path::Path::new(&request.path);
+    let mut others = state
+        .pools()
+        .filter(|pool| pool.rbd.is_none() && pool.meta.name != request.name);
+    others
+        .find(|pool| *path == pool.path)
+        .map_or(Ok(()), |pool| {
+            let text = format!(
+                "{} already belongs to pool {}",
+                request.path, pool.meta.name
+            );
+            Err(CodedError::new(ErrorCode::AlreadyExists, text)
+                .with_fix("choose another directory"))
+        })
 }
 
 /// Deletes the pool or network that a new cluster was given, if `unused` finds that it gives way to the one that is asked

@@ -72,7 +72,7 @@ impl Watching {
 }
 
 async fn pool(world: &World, name: &str) -> u64 {
-    let pool = json!({"name": name, "kind": "shared", "path": "/p"});
+    let pool = json!({"name": name, "kind": "shared", "path": format!("/{name}")});
     let made = world.post("/v1/pools", pool).await.ok();
     made["revision"].as_u64().unwrap()
 }

@@ -213,9 +213,8 @@ impl Cluster for ApiBackend {
         let exists = move |id| replica.with_state(|state| state.pool(id).is_some());
         Box::pin(async move {
             // A network file system can block.
-            let marked = tokio::task::spawn_blocking(move || {
-                storage.mark_shared_pool(&directory, pool, exists)
-            });
+            let marked =
+                tokio::task::spawn_blocking(move || storage.mark_pool(&directory, pool, exists));
             let marked = marked.await;
             marked.map_err(|error| CodedError::from_error(ErrorCode::Other, &error))?
         })

@@ -1,6 +1,6 @@
 //! What this node reports about the cluster's pools: availability, capacity, free space and unexplained files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -49,28 +49,27 @@ impl Pools {
     /// Returns the pools that are available on this node, and records their capacities.
     pub(crate) fn probe(&self) -> Vec<PoolId> {
         let pools = self.replica.with_state(|state: &State| {
-            let own = state
-                .volumes()
-                .filter(|volume| volume.node == Some(self.me));
-            let replicas = state
-                .volumes()
-                .filter_map(|volume| volume.mirrored())
-                .flat_map(|found| &found.replicas);
-            let replicas = replicas
-                .filter(|replica| replica.node == self.me)
-                .map(|replica| replica.pool);
-            let used: BTreeSet<_> = own.map(|volume| volume.pool).chain(replicas).collect();
+            let mut used = BTreeMap::<_, Vec<_>>::new();
+            for volume in state.volumes_on(self.me) {
+                let replicas = volume.replication.iter().flat_map(|found| &found.replicas);
+                let own = replicas
+                    .filter(|replica| replica.node == self.me)
+                    .map(|replica| replica.pool);
+                for pool in own.chain((volume.node == Some(self.me)).then_some(volume.pool)) {
+                    used.entry(pool).or_default().push(volume.id);
+                }
+            }
             let pools = state.pools();
-            let pools = pools.map(|pool| (pool.clone(), used.contains(&pool.id)));
+            let pools = pools.map(|pool| (pool.clone(), used.remove(&pool.id).unwrap_or_default()));
             pools.collect::<Vec<_>>()
         });
-        locked(&self.rbd)
-            .retain(|id, _| self.replica.with_state(|state| state.pool(*id).is_some()));
-        let available = pools.iter().filter_map(|(pool, has_volumes)| {
+        let exists = |id| self.replica.with_state(|state| state.pool(id).is_some());
+        locked(&self.rbd).retain(|id, _| exists(*id));
+        let available = pools.iter().filter_map(|(pool, volumes)| {
             if pool.rbd.is_some() {
                 return self.rbd_status(pool.id);
             }
-            let found = self.storage.probe_pool(pool, *has_volumes)?;
+            let found = self.storage.probe_pool(pool, volumes, exists)?;
             Some((pool.id, found.capacity))
         });
         let (available, capacities): (Vec<PoolId>, Vec<_>) = available.unzip();

@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(create(), (None, false), "the pool may not be mounted");
         assert!(storage.discard_volume(&pool, id).is_err());
 
-        assert!(storage.probe_pool(&pool, false).is_some());
+        assert!(storage.probe_pool(&pool, &[], |_| true).is_some());
         assert_eq!(create(), (Some(1 << 20), true));
         let file = directory.join(id.to_string());
         assert!(fs::read(&file).unwrap().starts_with(&[7; 512]));

@@ -163,7 +163,7 @@ mod tests {
         let directory = path.join("pool");
         fs::create_dir(&directory).unwrap();
         let pool = test_node::pool(&directory, PoolKind::Local);
-        assert!(storage.probe_pool(&pool, false).is_some());
+        assert!(storage.probe_pool(&pool, &[], |_| true).is_some());
         let now = Timestamp::from_millis(0);
         let mut replication = Replication::new(storage.node, pool.id, 2, now);
         replication.last_replica = 2;
