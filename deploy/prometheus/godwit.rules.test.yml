@@ -112,6 +112,7 @@ tests:
       - {series: 'godwit_volumes{instance="alpha", cluster="east", state="degraded"}', values: '1x400'}
       - {series: 'godwit_volumes{instance="alpha", cluster="east", state="resyncing"}', values: '1x400'}
       - {series: 'godwit_volumes_repaired{instance="alpha", cluster="east"}', values: '1x400'}
+      - {series: 'godwit_volumes_conflicting{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_guests_unprotected{instance="alpha", cluster="east"}', values: '1x400'}
       - {series: 'godwit_raft_has_quorum{instance="delta", cluster="west"}', values: '1x400'}
       - {series: 'godwit_volumes{instance="delta", cluster="west", state="in-sync"}', values: '9x400'}
@@ -127,6 +128,7 @@ tests:
           - {labels: '{alertname="GodwitVolumesDegraded", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitResyncSlow", severity="warning", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitScrubRepaired", severity="warning", cluster="east"}', value: 1}
+          - {labels: '{alertname="GodwitScrubConflict", severity="critical", cluster="east"}', value: 1}
           - {labels: '{alertname="GodwitGuestsUnprotected", severity="warning", cluster="east"}', value: 1}
 
   - name: failed and missed backups raise alerts, but the old state of a node without a quorum does not

@@ -159,7 +159,16 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $value }} volumes had replicas that differed in their last scrub.'
-          description: 'They were repaired from the primary, which may itself be damaged. `godwit volume list -o json` has `scrub_repaired_bytes` for each volume. Check the disks and the data; a clean `godwit volume scrub` clears this alert.'
+          description: 'They were repaired from the majority. `godwit volume list -o json` has `scrub_repaired_bytes` for each volume. Check the disks and the data; a clean `godwit volume scrub` clears this alert.'
+
+      - alert: GodwitScrubConflict
+        expr: max by (cluster) (godwit_volumes_conflicting and godwit_raft_has_quorum == 1) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $value }} volumes have replicas that differ, and a VM may be reading the damaged one.'
+          description: '`godwit volume list` marks them. Find the damaged replica, remove it with `godwit volume discard-replica`, and run `godwit volume scrub` again.'
 
       - alert: GodwitGuestsUnprotected
         expr: max by (cluster) (godwit_guests_unprotected and godwit_raft_has_quorum == 1) > 0

@@ -1,5 +1,10 @@
 //! The metadata file beside a replica's data. `docs/spec/replication.md` has the layout.
 
+use std::os::unix::fs::MetadataExt;
+use std::time::UNIX_EPOCH;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
 use crate::cluster::ReplicaId;
 use crate::id::NodeId;
 
@@ -13,6 +18,64 @@ pub const MARKS_OFFSET: u64 = 4096;
 pub const MAX_VOLUME_BYTES: u64 = 128 << 40;
 
 const MAGIC: &[u8; 8] = b"GWREPL01";
+/// The size of the header in format version 3, whose processes overwrite the rest with zeros.
+const BASE_BYTES: usize = 68;
+
+/// The age of a replica's content (REP-15). A counter rises only when the replicas that it covers have its previous value, so
+/// a difference of two shows that one of them has gone back in time.
+#[derive(
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Deserialize,
+    serde::Serialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+)]
+pub struct DataGeneration {
+    /// Chosen at random when counting begins, and 0 before. Only the counters of one lineage can be compared.
+    pub lineage: u64,
+    /// Covers the in-sync replicas.
+    pub in_sync: u64,
+    /// Covers all replicas, and so does not rise while one is absent.
+    pub all: u64,
+}
+
+impl DataGeneration {
+    /// Whether a replica with this generation lacks writes that one with `other` has.
+    #[must_use]
+    pub const fn is_older_than(self, other: Self) -> bool {
+        self.lineage == other.lineage
+            && (other.in_sync.saturating_sub(self.in_sync) > 1
+                || other.all.saturating_sub(self.all) > 1)
+    }
+
+    /// Whether the marks of two replicas cover all of their differences.
+    #[must_use]
+    pub const fn shares_marks_with(self, other: Self) -> bool {
+        self.lineage == other.lineage && self.all.abs_diff(other.all) <= 1
+    }
+
+    /// Whether this is below a generation that the replica is known to have `reached`.
+    #[must_use]
+    pub const fn is_below(self, reached: Self) -> bool {
+        self.lineage == reached.lineage && self.in_sync < reached.in_sync
+    }
+}
+
+/// Tells a file from its copies. The inode alone would not: new file systems assign the same numbers.
+#[must_use]
+pub fn file_id(file: &std::fs::Metadata) -> u64 {
+    let created = file
+        .created()
+        .unwrap_or(UNIX_EPOCH)
+        .duration_since(UNIX_EPOCH);
+    file.ino() ^ created.map_or(0, |since| since.as_nanos() as u64)
+}
 
 /// The start of the file. It fits one sector, so it is written atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +92,15 @@ pub struct ReplicaHeader {
     pub term: u64,
     /// The term whose final content the replica has, or 0.
     pub seal: u64,
+    /// The age of the content.
+    pub generation: DataGeneration,
+    /// The [`file_id`] of the metadata file itself, or 0.
+    pub file_id: u64,
 }
 
 impl ReplicaHeader {
     /// Its encoded size.
-    pub const BYTES: usize = 68;
+    pub const BYTES: usize = 104;
 
     /// The size of the marks.
     #[must_use]
@@ -59,6 +126,14 @@ impl ReplicaHeader {
         ]
         .concat();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        let DataGeneration {
+            lineage,
+            in_sync,
+            all,
+        } = self.generation;
+        let added = [lineage, in_sync, all, self.file_id].map(u64::to_le_bytes);
+        bytes.extend(added.as_flattened());
+        bytes.extend(crc32c::crc32c(added.as_flattened()).to_le_bytes());
         bytes
     }
 
@@ -77,6 +152,13 @@ impl ReplicaHeader {
         let (node, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
         let [replica, size_bytes, inode, term, seal] =
             rest.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        let added = bytes.get(BASE_BYTES..Self::BYTES)?;
+        let [lineage, in_sync, all, file_id] =
+            added.as_chunks().0.first_chunk()?.map(u64::from_le_bytes);
+        let checked = match added.iter().all(|byte| *byte == 0) {
+            true => BASE_BYTES,
+            false => Self::BYTES,
+        };
         let header = Self {
             node: NodeId::from_bytes(*node),
             replica,
@@ -84,8 +166,15 @@ impl ReplicaHeader {
             inode,
             term,
             seal,
+            generation: DataGeneration {
+                lineage,
+                in_sync,
+                all,
+            },
+            file_id,
         };
-        (size_bytes <= MAX_VOLUME_BYTES && bytes.starts_with(&header.encode())).then_some(header)
+        (size_bytes <= MAX_VOLUME_BYTES && bytes.starts_with(&header.encode()[..checked]))
+            .then_some(header)
     }
 }
 
@@ -102,14 +191,28 @@ mod tests {
             inode: 3,
             term: 4,
             seal: 5,
+            generation: DataGeneration {
+                lineage: 6,
+                in_sync: 7,
+                all: 8,
+            },
+            file_id: 10,
         };
         let file = header.encode_file(&[9]);
         assert_eq!(&file[..9], b"GWREPL01\x07");
         assert_eq!(
-            [24, 32, 40, 48, 56, 4096].map(|at| file[at]),
-            [1, 2, 3, 4, 5, 9]
+            [24, 32, 40, 48, 56, 68, 76, 84, 92, 4096].map(|at| file[at]),
+            [1, 2, 3, 4, 5, 6, 7, 8, 10, 9]
         );
         assert_eq!(ReplicaHeader::decode(&file), Some(header));
+        let mut released = file.clone();
+        released[BASE_BYTES..].fill(0);
+        let without = ReplicaHeader {
+            generation: DataGeneration::default(),
+            file_id: 0,
+            ..header
+        };
+        assert_eq!(ReplicaHeader::decode(&released), Some(without));
         for at in 0..ReplicaHeader::BYTES {
             let mut damaged = file.clone();
             damaged[at] ^= 1;

@@ -96,7 +96,7 @@ impl World {
             workload.apply(Command::Node(grant)).unwrap();
         }
         let raise = RaiseLevel {
-            level: FeatureLevel::COMMITTED,
+            level: FeatureLevel::SUPPORTED,
             supporters: ids.clone(),
         };
         if !setup.upgrades() {

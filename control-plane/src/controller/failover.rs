@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use godwit_proto::cluster::{Command, FailoverPolicy, Guest, LeaseProfile};
+use godwit_proto::cluster::{Command, FailoverPolicy, Guest, GuestCommand, LeaseProfile};
 use godwit_proto::id::{Epoch, GuestId, NodeId};
 
 use super::Controller;
@@ -61,18 +61,27 @@ impl Controller {
             return;
         }
         let mut deadlines = Vec::new();
-        let plan = plan::fail_over_except(state, |guest| {
+        let mut is_postponed = |guest: &Guest| {
             let until = self
                 .postponed_until(state, guest)
                 .filter(|until| now < *until);
             deadlines.extend(until);
             until.is_some()
-        });
+        };
+        let plan = plan::fail_over_except(state, &mut is_postponed);
+        let released: Vec<_> = plan::releases(state, &plan)
+            .filter(|guest| !is_postponed(guest))
+            .map(|guest| guest.id)
+            .collect();
         self.failover_at = deadlines.into_iter().min();
         for step in plan.steps {
             let command = Command::Guest(step.to_fail_over());
             self.boots.started(now, state, step);
             self.propose(Subject::Guest(step.guest), command, now, state, commands);
+        }
+        for guest in released {
+            let command = Command::Guest(GuestCommand::Release { guest });
+            self.propose(Subject::Guest(guest), command, now, state, commands);
         }
     }
 

@@ -225,7 +225,11 @@ impl Repairs {
             let working = replication
                 .in_sync()
                 .filter(|replica| state.is_replica_working(replica));
-            if interval.is_zero() || working.count() < 2 || !state.is_primary_working(replication) {
+            if interval.is_zero()
+                || !replication.can_scrub()
+                || working.count() < 2
+                || !state.is_primary_working(replication)
+            {
                 continue;
             }
             if replication.scrub.is_requested {

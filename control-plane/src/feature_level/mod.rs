@@ -10,8 +10,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    ClusterCommand, Command, FeatureLevel, GuestCommand, Identity, Image, Job, MigrationCommand,
-    Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance, SecurityGroup,
+    BackupCommand, ClusterCommand, Command, FeatureLevel, GuestCommand, Identity, Image, Job,
+    MigrationCommand, Node, NodeCommand, NodeProcessor, Object, RaiseLevel, Rebalance,
+    ReplicaChange, SecurityGroup, WriterReport,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::NodeId;
@@ -45,7 +46,22 @@ pub fn requirement(state: &State, command: &Command) -> Option<Requirement> {
     let is_emulated = |node: &Node| node.cpu.processor != NodeProcessor::Kvm;
     let (level, feature) = match command {
         Command::Resource(command) => command.requires().unwrap_or(NOTHING),
-        Command::Replica(_) => (FeatureLevel::COMMITTED, "replicating a volume"),
+        Command::Replica(command) => match command.change {
+            ReplicaChange::Confirm(..)
+            | ReplicaChange::Report(
+                _,
+                WriterReport::Generation(..)
+                | WriterReport::Diverged(_)
+                | WriterReport::CannotScrub,
+            ) => (FeatureLevel::OPERATIONS, "verifying a replica"),
+            _ => (FeatureLevel::COMMITTED, "replicating a volume"),
+        },
+        Command::Backup(BackupCommand::ReplicateJob { .. }) => {
+            (FeatureLevel::OPERATIONS, "replicating the volumes of a job")
+        }
+        Command::Guest(GuestCommand::Release { .. }) => {
+            (FeatureLevel::OPERATIONS, "releasing a fenced VM")
+        }
         Command::Rebalance(_) => Rebalance::REQUIRES.unwrap_or(NOTHING),
         Command::SecurityGroup(_) => SecurityGroup::REQUIRES.unwrap_or(NOTHING),
         Command::Backup(_) => Job::REQUIRES.unwrap_or(NOTHING),

@@ -124,7 +124,7 @@ fn a_snapshot_has_a_level_only_once_it_is_committed_and_no_older_version_reads_i
     assert_eq!(level_is_mandatory(&world.workload.state), None);
     let state = raised(world).workload.state;
     assert_eq!(level_is_mandatory(&state), Some(true));
-    assert_eq!(restored(&state).feature_level(), FeatureLevel::SUPPORTED);
+    assert_eq!(restored(&state).feature_level(), FeatureLevel::COMMITTED);
 
     let chunks = state.snapshot().unwrap();
     let header: godwit_proto::cluster::StateHeader =

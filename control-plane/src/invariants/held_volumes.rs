@@ -30,8 +30,8 @@ pub(super) fn check(state: &State) -> Vec<String> {
     }
     for volume in state.volumes() {
         let is_used = volume.attached.is_some() || volume.erasing;
-        let is_copied =
-            matches!(volume.holder, Some(ObjectRef::Job(_))) && volume.mirrored().is_some();
+        let is_copied = matches!(volume.holder, Some(ObjectRef::Job(id)) if !state.object::<Job>(id).is_some_and(|job| job.is_written))
+            && volume.mirrored().is_some();
         if volume.holder != holders.remove(&volume.id)
             || volume.holder.is_some() && is_used
             || is_copied

@@ -1,8 +1,9 @@
 //! Plans for the guests of lost nodes.
 
-use godwit_proto::cluster::{FailoverPolicy, Guest, GuestCommand};
+use godwit_proto::cluster::{FailoverPolicy, Guest, GuestCommand, RunIntent};
 
 use super::{Draft, Plan, Step};
+use crate::scheduler::{Demand, Purpose, check};
 use crate::state::{State, as_restarted};
 
 /// Plans where to start the guests of lost nodes: those of higher priority first, and larger guests
@@ -41,6 +42,41 @@ pub fn fail_over_except(state: &State, mut postponed: impl FnMut(&Guest) -> bool
         }
     }
     draft.plan
+}
+
+/// The fenced VMs to release, because `failovers` cannot start them: those that should stop, and those that can run once their
+/// disks are copied. Any other VM keeps its owner, where it continues with its memory if the node was only partitioned.
+pub fn releases<'a>(state: &'a State, failovers: &'a Plan) -> impl Iterator<Item = &'a Guest> {
+    let lost = state
+        .nodes()
+        .filter(|node| state.has_level_4() && !state.holds_lease(node.id));
+    let fenced = lost
+        .flat_map(|node| state.guests_on(node.id))
+        .filter(|guest| state.check_fenced(guest).is_ok());
+    fenced.filter(|guest| match guest.intent {
+        // Only its node, or its next start, can show that a VM has let go of a shared disk.
+        RunIntent::Stopped => !state.has_disk_lease(guest),
+        // The other failovers may use up the capacity.
+        RunIntent::Running => failovers.steps.is_empty() && could_start_after_copy(state, guest),
+    })
+}
+
+/// Whether each local volume of a VM has a working replica, and some node could run the VM if it had them.
+pub(super) fn could_start_after_copy(state: &State, guest: &Guest) -> bool {
+    let mut volumes = state.replicated_volumes(guest).peekable();
+    if volumes.peek().is_none()
+        || volumes.any(|(_, found)| state.working_nodes(found).next().is_none())
+    {
+        return false;
+    }
+    let (restarted, inventory) = (as_restarted(guest), state.inventory());
+    let demand = Demand::new(state, inventory, &restarted, Purpose::Start).unbound();
+    state.hosts().any(|node| {
+        state
+            .replicated_volumes(guest)
+            .all(|(_, found)| node.pools.contains(&found.pool))
+            && check(state, inventory, &demand, node).is_empty()
+    })
 }
 
 impl Step {

@@ -13,6 +13,12 @@ impl State {
         self.feature_level
     }
 
+    /// Whether the rules of level 4 apply. Below it, every entry must have the result that released versions give it.
+    #[must_use]
+    pub fn has_level_4(&self) -> bool {
+        self.feature_level >= FeatureLevel::OPERATIONS
+    }
+
     pub(super) fn raise_level(
         &mut self,
         context: &Context<'_>,

@@ -10,7 +10,6 @@ use godwit_proto::hardware::Headroom;
 use godwit_proto::id::{Generation, GuestId, NodeId, Revision};
 
 use super::guest_control::check_unprotected;
-use super::ownership::as_restarted;
 use super::{Context, Refusal, State, backup, check, tuning};
 use crate::scheduler::Purpose;
 
@@ -100,6 +99,7 @@ impl State {
                 Ok(object)
             }
             GuestCommand::FailOver { guest, node } => self.fail_over(context, *guest, *node),
+            GuestCommand::Release { guest } => self.release_fenced(context, *guest),
             GuestCommand::Tune {
                 guest,
                 tuning,
@@ -317,7 +317,10 @@ impl State {
         node: NodeId,
         expected: Option<Revision>,
     ) -> Result<ObjectRef, Refusal> {
-        self.start_with(context, id, node, expected, None)
+        match self.stopped_by_fencing(self.guests.want_at(id, expected)?) {
+            Some(_) => self.restart_fenced(context, id, node),
+            None => self.start_with(context, id, node, expected, None),
+        }
     }
 
     /// `headroom` is that of the snapshot whose memory the VM resumes.
@@ -464,43 +467,6 @@ impl State {
         self.release(context, guest, report.state.clone());
         self.happened(context, object, kind, message);
         Ok(())
-    }
-
-    fn fail_over(
-        &mut self,
-        context: &Context<'_>,
-        id: GuestId,
-        node: NodeId,
-    ) -> Result<ObjectRef, Refusal> {
-        let guest = self.guests.want(id)?;
-        self.check_fail_over(guest)?;
-        let mut restarted = as_restarted(guest);
-        backup::end_tracking(&mut restarted);
-        restarted.ownership.lingers |= self.has_disk_lease(guest);
-        let owner = guest.ownership.owner;
-        let lost: Vec<NodeId> = guest.ownership.runners().map(|(node, _)| node).collect();
-        self.check_fits(&restarted, node, Purpose::Start)?;
-        let message = format!(
-            "restarting VM {} on {} because its node was lost",
-            restarted.meta.name,
-            self.name_of(node)
-        );
-        self.give(context, restarted, node)?;
-        // The new writer drops a replica without a server at once, instead of waiting for it.
-        self.change_replicas(context, id, |found| {
-            found
-                .replicas
-                .iter_mut()
-                .filter(|replica| lost.contains(&replica.node))
-                .for_each(|replica| replica.server = None);
-        });
-        if let Owner::Moving(handoff) = owner {
-            let error = CodedError::new(ErrorCode::NodeNotReady, "the VM's node was lost");
-            self.abort_migration(context, handoff.migration, error);
-        }
-        let object = ObjectRef::Guest(id);
-        self.happened(context, object, EventKind::FailedOver, message);
-        Ok(object)
     }
 
     pub(super) fn delete_guest(

@@ -27,6 +27,7 @@ mod command;
 mod disk_copy;
 mod drain_plan;
 mod feature_level;
+mod fencing;
 mod guest;
 mod guest_control;
 mod hardware_change;
@@ -47,6 +48,7 @@ mod recovery;
 mod refusal;
 mod replica_commands;
 mod replica_queries;
+mod replica_removal;
 mod replication;
 mod resize;
 mod resource;
@@ -512,6 +514,7 @@ impl State {
     fn put_guest(&mut self, context: &Context<'_>, mut guest: Guest) {
         guest.meta.revision = context.revision;
         backup::track_runs(&mut guest);
+        self.replicate_added_disks(context, &guest);
         let id = guest.id;
         let before: Vec<NodeId> = self.leave_hosts(id);
         self.index.add_guest(&guest);

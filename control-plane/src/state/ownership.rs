@@ -4,8 +4,8 @@
 
 use godwit_proto::cluster::{
     CpuChoice, EventKind, FailoverPolicy, FeatureLevel, Guest, Handoff, MigrationCommand,
-    MigrationPhase, NodeState, ObjectRef, Observed, ObservedState, Owner, Ownership, PoolKind,
-    RunIntent, Window,
+    MigrationPhase, ObjectRef, Observed, ObservedState, Owner, Ownership, PoolKind, RunIntent,
+    Window,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{GuestId, MigrationId, NodeId};
@@ -171,50 +171,6 @@ impl State {
                 self.release(context, &guest, ObservedState::Stopped);
             }
         }
-    }
-
-    /// Checks whether a guest can be taken from its owner.
-    ///
-    /// # Errors
-    /// The reason why the guest cannot be taken.
-    pub fn check_fail_over(&self, guest: &Guest) -> Result<(), Refusal> {
-        let state = |found: &str, fix| {
-            Err(Refusal::GuestState {
-                name: guest.meta.name.clone(),
-                found: found.into(),
-                fix,
-            })
-        };
-        if guest.failover == FailoverPolicy::Never {
-            return state(
-                "does not have failover enabled",
-                "once you are sure that the node is down, remove it with --force",
-            );
-        }
-        if guest.intent == RunIntent::Stopped {
-            return state("is being stopped", "start it after it has stopped");
-        }
-        if guest.ownership.owner == Owner::Nobody {
-            return state("is not running", "start it");
-        }
-        if guest.observed.generation < guest.leased_from {
-            return state(
-                "may be running without a lease: its node never confirmed that failover was enabled",
-                "once you are sure that the node is down, remove it with --force",
-            );
-        }
-        // While a window is open, both the source and the target can prove that they own the guest.
-        for (id, _) in guest.ownership.runners() {
-            let node = self.nodes.want(id)?;
-            if node.state != NodeState::Lost || self.holds_lease(id) {
-                return Err(Refusal::NodeState {
-                    name: node.meta.name.clone(),
-                    state: node.state,
-                    fix: "wait for its lease to expire",
-                });
-            }
-        }
-        Ok(())
     }
 
     /// Records that the volumes of a guest that only one node has are on `node`. They are

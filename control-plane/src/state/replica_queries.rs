@@ -1,6 +1,10 @@
 //! What planners and drains need to know about replicas.
 
-use godwit_proto::cluster::{Operation, OperationState, Scheduling, Volume, VolumeReplica};
+use std::collections::BTreeSet;
+
+use godwit_proto::cluster::{
+    Operation, OperationState, Replication, Scheduling, Volume, VolumeReplica,
+};
 use godwit_proto::id::NodeId;
 
 use super::State;
@@ -10,6 +14,17 @@ impl State {
     #[must_use]
     pub fn is_replica_working(&self, replica: &VolumeReplica) -> bool {
         replica.is_usable() && self.holds_lease(replica.node)
+    }
+
+    /// The nodes with a working replica, each once.
+    pub fn working_nodes(&self, replication: &Replication) -> impl Iterator<Item = NodeId> + use<> {
+        let working = replication
+            .in_sync()
+            .filter(|replica| self.is_replica_working(replica));
+        working
+            .map(|replica| replica.node)
+            .collect::<BTreeSet<_>>()
+            .into_iter()
     }
 
     /// The local volumes that have a replica on `node`, in sync or not.

@@ -113,6 +113,35 @@ impl State {
         volumes.any(|volume| volume.node.is_some() && volume.replication.is_none())
     }
 
+    /// Gives the disks that a VM is gaining as many replicas as all of its present ones have.
+    pub(super) fn replicate_added_disks(&mut self, context: &Context<'_>, next: &Guest) {
+        let before = self.guest(next.id).filter(|before| {
+            self.has_level_4() && before.template.volumes != next.template.volumes
+        });
+        let Some(before) = before else { return };
+        let disks = before
+            .template
+            .volumes
+            .iter()
+            .filter(|disk| !disk.read_only);
+        let counts =
+            disks.filter_map(|disk| Some(self.volume(disk.volume)?.replication.as_ref()?.wanted));
+        let wanted = counts.min().unwrap_or(1);
+        let added = self.replicated_volumes(next).filter_map(|(volume, found)| {
+            let is_added = before
+                .template
+                .volumes
+                .iter()
+                .all(|disk| disk.volume != volume.id);
+            let possible = (found.wanted + 1..=wanted)
+                .rfind(|count| self.check_replica_count(found.pool, *count).is_ok());
+            Some((volume.id, possible.filter(|_| is_added)?))
+        });
+        for (volume, wanted) in added.collect::<Vec<_>>() {
+            self.raise_replica_count(context, volume, wanted);
+        }
+    }
+
     /// Updates the volumes of a VM whose owner, policy or migration has changed.
     pub(super) fn update_replicas(&mut self, context: &Context<'_>, guest: GuestId) {
         self.change_replicas(context, guest, |_| {});
@@ -160,15 +189,19 @@ impl State {
         }
         if let Some(target) = target.filter(|target| replication.on(*target).is_none()) {
             let primary = replication.writer.replica;
-            add(&mut replication, target, context.now).replaces = Some(primary);
+            add(self, &mut replication, target, context.now).replaces = Some(primary);
         }
         if !replication.is_plain() {
             follow_owner(&mut replication, owner);
             drop_lost(&mut replication, context.now);
             retire_after_migration(&mut replication, target);
-            self.remove_unneeded(&mut replication, target, volume.erasing);
+            self.remove_unneeded(&volume, &mut replication, target);
         }
         replication.scrub.is_requested &= replication.replicas.len() > 1;
+        // No scrub could clear this any more.
+        if (replication.wanted, replication.replicas.len()) == (1, 1) {
+            replication.scrub.conflict_bytes = 0;
+        }
         let before = volume.replication.take();
         if before.as_deref() == Some(&replication) && !volume.erasing {
             return;
@@ -204,44 +237,6 @@ impl State {
             self.replicate_snapshots(context, id, wanted);
         }
         self.end_drains(context, &nodes);
-    }
-
-    /// Removes retiring replicas. One that has data goes only when the primary works and enough others are in sync (REP-09).
-    fn remove_unneeded(
-        &self,
-        replication: &mut Replication,
-        target: Option<NodeId>,
-        is_erasing: bool,
-    ) {
-        let lasting = replication.in_sync().filter(|replica| {
-            replica.is_usable()
-                && !replica.is_retiring
-                && replica.replaces.is_none()
-                && self.holds_lease(replica.node)
-        });
-        let has_enough =
-            lasting.count() >= replication.wanted.into() && self.is_primary_working(replication);
-        let unneeded = replication.replicas.iter().filter(|replica| {
-            let is_used = Some(replica.node) == target
-                || replication
-                    .writers()
-                    .any(|writer| writer.replica == replica.id);
-            // A move to another pool must finish even if the volume is degraded.
-            let has_moved = self.is_primary_working(replication)
-                && replication
-                    .on(replica.node)
-                    .is_some_and(|twin| twin.is_usable() && !twin.is_retiring);
-            !is_used
-                && (is_erasing
-                    || replica.is_retiring
-                        && (has_enough || has_moved || replica.sync == SyncState::New))
-        });
-        for id in unneeded.map(|replica| replica.id).collect::<Vec<_>>() {
-            remove(replication, id);
-        }
-        replication
-            .removed
-            .retain(|replica| self.node(replica.node).is_some());
     }
 
     /// Whether the writer has opened the primary, and its node is up.
@@ -288,6 +283,7 @@ impl State {
         volume: &Volume,
         node: NodeId,
         reason: &str,
+        fix: &str,
     ) {
         let Some(mut guest) = volume.attached.and_then(|guest| self.guest(guest)).cloned() else {
             return;
@@ -307,8 +303,7 @@ impl State {
             volume.meta.name,
             self.name_of(node)
         );
-        let error = CodedError::new(ErrorCode::Disk, text)
-            .with_fix("check that node's pool and network, then try again");
+        let error = CodedError::new(ErrorCode::Disk, text).with_fix(fix);
         if let Owner::Moving(handoff) = guest.ownership.owner {
             take_back(&mut guest, handoff);
         }
@@ -358,7 +353,7 @@ impl State {
 }
 
 /// What a writer must have seen for its proposals to be accepted.
-fn membership(replication: &Replication) -> impl PartialEq + use<> {
+pub(super) fn membership(replication: &Replication) -> impl PartialEq + use<> {
     let replicas: Vec<_> = replication
         .replicas
         .iter()
@@ -368,36 +363,26 @@ fn membership(replication: &Replication) -> impl PartialEq + use<> {
     (replicas, terms, replication.is_handover_open)
 }
 
-pub(super) fn add(
-    replication: &mut Replication,
+pub(super) fn add<'a>(
+    state: &State,
+    replication: &'a mut Replication,
     node: NodeId,
     now: Timestamp,
-) -> &mut VolumeReplica {
-    replication.last_replica += 1;
-    replication.replicas.push_mut(VolumeReplica::new(
-        replication.last_replica,
-        node,
-        replication.pool,
-        now,
-    ))
-}
-
-pub(super) fn remove(replication: &mut Replication, id: ReplicaId) {
-    for replica in replication
+) -> &'a mut VolumeReplica {
+    // The primary may already differ from another complete replica, which its copy must not help to outvote.
+    let complete = replication
         .replicas
-        .extract_if(.., |replica| replica.id == id)
-    {
-        // A node deletes the files of all earlier replicas in the pool too.
-        replication
-            .removed
-            .retain(|other| (other.node, other.pool) != (replica.node, replica.pool));
-        replication.removed.push(VolumeReplica::new(
-            id,
-            replica.node,
-            replica.pool,
-            replica.since,
-        ));
-    }
+        .iter()
+        .filter(|replica| replica.sync != SyncState::New);
+    let source = replication
+        .primary()
+        .filter(|_| state.has_level_4() && complete.count() > 1)
+        .map(VolumeReplica::origin);
+    replication.last_replica += 1;
+    replication.replicas.push_mut(VolumeReplica {
+        source,
+        ..VolumeReplica::new(replication.last_replica, node, replication.pool, now)
+    })
 }
 
 /// Assigns a new term.
@@ -510,6 +495,7 @@ fn retire_after_migration(replication: &mut Replication, target: Option<NodeId>)
     for replica in &mut replication.replicas {
         let is_replaced =
             replica.id != primary && (replica.is_retiring || retiring.contains(&replica.id));
+        replica.is_discarded &= replica.id != primary;
         replica.is_retiring = is_replaced || replica.pool != replication.pool;
         // The source may have died and still hold its lease. The target's copy stays until the writer reports again (REP-09).
         if is_abandoned && replica.id == primary {

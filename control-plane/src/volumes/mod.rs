@@ -31,5 +31,5 @@ pub use handover::{
 };
 pub use prepare::{VolumeError, before_arrival, before_boot, before_departure, check_length};
 pub use reconcile::{Reconciliation, Unexplained, reconcile};
-pub use replica_files::{ReplicaAction, check_replica};
+pub use replica_files::{ReplicaAction, check_copied_replica, check_replica};
 pub use tracking::BackupPoint;

@@ -12,6 +12,8 @@ pub enum ReplicaAction {
     Use,
     /// The volume has grown, and the data file still has all of its previous size. Extend it, and check again (REP-14).
     Extend,
+    /// Both files were copied, for example to a new disk. Record their new identity.
+    Rebind,
     /// The data file is the volume. It needs new, fully marked metadata.
     Adopt,
     /// Create both files. Existing ones belong to an earlier replica, or are unknown.
@@ -82,7 +84,12 @@ pub fn check_replica(
         (Some(data), Some(header)) if data.inode != header.inode => {
             "was replaced or modified by another program"
         }
-        (_, Some(header)) if header.term < least_term => "was rolled back to an older state",
+        (_, Some(header))
+            if header.term < least_term
+                || replica.is_in_sync() && header.generation.is_below(replication.generation) =>
+        {
+            "was rolled back to an older state"
+        }
         _ => return Ok(ReplicaAction::Use),
     };
     if is_new {
@@ -120,6 +127,33 @@ pub fn check_replica(
             true,
             "is missing or incomplete; mount the pool's file system, or restore the file",
         ),
+    }
+}
+
+/// As [`check_replica`], if the metadata file is a copy. A data file that was copied with it is the same replica (REP-11).
+///
+/// # Errors
+/// The files cannot be used.
+pub fn check_copied_replica(
+    logged @ (_, replication, replica): (&Volume, &Replication, &VolumeReplica),
+    path: &str,
+    data: FileFacts,
+    header: ReplicaHeader,
+) -> Result<ReplicaAction, ReplicaProblem> {
+    // A running VM still writes to the original.
+    let is_open = replication.writers().any(|writer| {
+        writer.epoch.is_some()
+            && (writer.replica, writer.term) == (replica.id, header.term.max(replica.term))
+    });
+    let rebound = ReplicaHeader {
+        inode: data.inode,
+        ..header
+    };
+    match check_replica(logged, path, Some(data), Some(rebound)) {
+        // Inode 0 records that the original was invalid.
+        _ if is_open || header.inode == 0 => check_replica(logged, path, Some(data), Some(header)),
+        Ok(ReplicaAction::Use | ReplicaAction::Extend) => Ok(ReplicaAction::Rebind),
+        other => other,
     }
 }
 

@@ -357,6 +357,7 @@ fn the_kept_file_of_a_removed_replica_is_reported() {
     assert_eq!(reason(&cluster), None);
     let replica = cluster.id(1, 2);
     cluster.change(1, ReplicaChange::Discard(replica)).unwrap();
+    cluster.confirm();
     assert_eq!(reason(&cluster), None);
     cluster.lapse(1).unwrap();
     assert!(reason(&cluster).unwrap().contains("a removed replica"));

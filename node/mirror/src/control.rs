@@ -76,6 +76,8 @@ pub struct Status {
     pub failed_replica: Option<ReplicaId>,
     /// How to reach the process, if it is a server.
     pub server: Option<ReplicaServer>,
+    /// Whether the process knows generations and votes. One of format version 3 does not.
+    pub has_generations: bool,
 }
 
 /// Sends an order to the process in `dir`.

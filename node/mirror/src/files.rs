@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use godwit_proto::replica_file::{MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader};
+use godwit_proto::replica_file::{MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, file_id};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek};
 use rustix::io::{Errno, ReadWriteFlags, preadv2, retry_on_intr};
 
@@ -261,7 +261,12 @@ impl Medium for LockedFiles {
             term: header.term,
             seal: header.seal,
             marks: Regions(marks),
+            generation: header.generation,
         })
+    }
+
+    fn sync_metadata(&self) -> io::Result<()> {
+        self.metadata().sync_data()
     }
 
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {
@@ -274,6 +279,8 @@ impl Medium for LockedFiles {
             } else {
                 metadata.seal
             },
+            generation: metadata.generation,
+            file_id: file_id(&self.metadata().metadata()?),
             ..found
         };
         self.metadata()

@@ -152,7 +152,7 @@ async fn send(
         weight.add(&request);
         if matches!(
             request,
-            Request::Flush(_) | Request::Ping(_) | Request::Digest { .. }
+            Request::Flush(_) | Request::Ping(_) | Request::Read(_) | Request::Digest { .. }
         ) {
             expected.fetch_add(1, Ordering::Relaxed);
         }

@@ -144,9 +144,8 @@ async fn authenticate(
     }
     let (mut sending, mut receiving) = timeout(HANDSHAKE_TIMEOUT, connection.accept_bi()).await??;
     let mut buffer = BytesMut::new();
-    let term = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receiving, &mut buffer))
-        .await??
-        .term()?;
+    let first = timeout(HANDSHAKE_TIMEOUT, Frame::read(&mut receiving, &mut buffer)).await??;
+    let term = first.term()?;
     let mut granted = None;
     access.send_modify(|access| {
         if access.writers.contains(&(term, certificate)) && term >= access.newest.0 {
@@ -170,7 +169,7 @@ async fn authenticate(
         let result = tokio::select! {
             biased;
             () = replaced => Ok(()),
-            result = session(&files, term, &mut sending, &mut receiving, buffer) => result,
+            result = session(&files, &first, &mut sending, &mut receiving, buffer) => result,
         };
         if let Err(error) = &result {
             tracing::info!(%error, "a connection has ended");
@@ -189,7 +188,7 @@ async fn authenticate(
 /// Applies a writer's requests. If this is cancelled, I/O that is still running keeps the lock.
 async fn session(
     files: &Arc<Files>,
-    term: u64,
+    first: &Frame,
     sending: &mut SendStream,
     receiving: &mut RecvStream,
     mut buffer: BytesMut,
@@ -200,11 +199,17 @@ async fn session(
             None => sleep(Duration::from_millis(1)).await,
         }
     };
-    let medium = files.clone();
+    let (medium, term) = (files.clone(), first.term()?);
     let mut replica = spawn_blocking(move || Replica::open(medium, term)).await??;
-    sending
-        .write_chunk(Frame::from(replica.opened()).to_bytes())
-        .await?;
+    if first.is_legacy() {
+        // That writer changes the content without counting.
+        (replica, _) = on_thread(replica, Request::Generation(Default::default())).await?;
+    }
+    let mut opened = replica.opened();
+    if let Response::Opened { generation, .. } = &mut opened {
+        generation.take_if(|_| first.is_legacy());
+    }
+    sending.write_chunk(Frame::from(opened).to_bytes()).await?;
     let (mut unsynced, mut writeback, mut checks) =
         (0, Writeback::default(), interval(CHECK_INTERVAL));
     loop {
@@ -231,6 +236,9 @@ async fn session(
                 (replica, response) = on_thread(replica, request.clone()).await?;
             }
             Request::Flush(_) if std::mem::take(&mut unsynced) > INLINE_SYNC_BYTES => {
+                (replica, response) = on_thread(replica, request.clone()).await?;
+            }
+            Request::Generation(_) => {
                 (replica, response) = on_thread(replica, request.clone()).await?;
             }
             _ => response = replica.handle(&request)?,

@@ -30,6 +30,8 @@ fn files(replica: u64) -> (ReplicaFiles, File) {
         inode: 1,
         term: 0,
         seal: 0,
+        generation: Default::default(),
+        file_id: 0,
     };
     metadata
         .write_all_at(&header.encode_file(&[0xff]), 0)

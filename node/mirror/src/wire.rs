@@ -1,11 +1,15 @@
 //! The messages on a connection's one stream. Each has a header of little-endian numbers, and a payload:
-//! kind (u8), two arguments (u64), length of the payload (u32). A change of this format needs a new [`PROTOCOL`].
+//! kind (u8), two arguments (u64), length of the payload (u32).
+//!
+//! Processes outlive upgrades. So the kinds from [`OPENED`] on are used only if the writer's first message offers them, and the
+//! server responds with one. Any other change needs a new [`PROTOCOL`].
 
 use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use godwit_migration::transport::Tuning;
+use godwit_proto::replica_file::DataGeneration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::files::LockedFiles;
@@ -14,7 +18,8 @@ use crate::rules::{Change, Medium, Regions, Request, Response};
 /// The protocol's name in TLS.
 const PROTOCOL: &[u8] = b"godwit-mirror/2";
 const HEADER_BYTES: usize = 21;
-/// This also holds the marks of the largest volume.
+const GENERATION_BYTES: usize = 24;
+/// This also holds the marks of the largest volume. The generation before them comes on top.
 const MAX_PAYLOAD_BYTES: usize = LockedFiles::CHUNK_BYTES as usize;
 
 const OPEN: u8 = 1;
@@ -31,6 +36,9 @@ const SEAL: u8 = 11;
 const HOLE: u8 = 12;
 const FAILED: u8 = 13;
 const SIZE: u8 = 14;
+const OPENED: u8 = 15;
+const GENERATION: u8 = 16;
+const READ: u8 = 17;
 
 /// The QUIC settings of both ends.
 pub(crate) fn tuning() -> Tuning {
@@ -71,7 +79,12 @@ impl Frame {
 
     /// A writer's first message.
     pub(crate) const fn open(term: u64) -> Self {
-        Self::new(OPEN, term, 0)
+        Self::new(OPEN, term, 1)
+    }
+
+    /// Whether a writer's first message comes from format version 3.
+    pub(crate) const fn is_legacy(&self) -> bool {
+        self.arguments[1] == 0
     }
 
     /// The term in a writer's first message.
@@ -115,7 +128,8 @@ impl Frame {
             let length = buffer
                 .get(HEADER_BYTES - 4..HEADER_BYTES)
                 .map_or(0, |mut bytes| bytes.get_u32_le() as usize);
-            if length > MAX_PAYLOAD_BYTES {
+            let has_generation = buffer.first() == Some(&OPENED);
+            if length > MAX_PAYLOAD_BYTES + usize::from(has_generation) * GENERATION_BYTES {
                 return Err(invalid());
             }
             let missing = (HEADER_BYTES + length).saturating_sub(buffer.len());
@@ -150,6 +164,22 @@ fn invalid() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "invalid replication message")
 }
 
+fn encode_generation(generation: DataGeneration) -> Vec<u8> {
+    [generation.lineage, generation.in_sync, generation.all]
+        .map(u64::to_le_bytes)
+        .concat()
+}
+
+fn decode_generation(bytes: &[u8]) -> io::Result<DataGeneration> {
+    let numbers = bytes.as_chunks().0.first_chunk().ok_or_else(invalid)?;
+    let [lineage, in_sync, all] = numbers.map(u64::from_le_bytes);
+    Ok(DataGeneration {
+        lineage,
+        in_sync,
+        all,
+    })
+}
+
 impl From<Request> for Frame {
     fn from(request: Request) -> Self {
         match request {
@@ -162,6 +192,10 @@ impl From<Request> for Frame {
             Request::Digest { offset, seed } => Self::new(DIGEST, offset, seed),
             Request::Size(size) => Self::new(SIZE, size, 0),
             Request::Clear(keep) => Self::with(CLEAR, 0, keep.0),
+            Request::Read(range) => Self::new(READ, range.start, range.end),
+            Request::Generation(generation) => {
+                Self::with(GENERATION, 0, encode_generation(generation))
+            }
             Request::Seal => Self::new(SEAL, 0, 0),
         }
     }
@@ -194,6 +228,8 @@ impl TryFrom<Frame> for Request {
             },
             SIZE => Self::Size(first),
             CLEAR => Self::Clear(Regions(payload.into())),
+            READ => Self::Read(first..second),
+            GENERATION => Self::Generation(decode_generation(&payload)?),
             SEAL => Self::Seal,
             _ => return Err(invalid()),
         })
@@ -203,7 +239,22 @@ impl TryFrom<Frame> for Request {
 impl From<Response> for Frame {
     fn from(response: Response) -> Self {
         match response {
-            Response::Opened { seal, size, marks } => Self {
+            Response::Data(data) => Self::with(READ, 0, data),
+            Response::Opened {
+                seal,
+                size,
+                marks,
+                generation: Some(generation),
+            } => Self {
+                payload: [encode_generation(generation), marks.0].concat().into(),
+                ..Self::new(OPENED, seal, size)
+            },
+            Response::Opened {
+                seal,
+                size,
+                marks,
+                generation: None,
+            } => Self {
                 payload: marks.0.into(),
                 ..Self::new(OPEN, seal, size)
             },
@@ -238,7 +289,15 @@ impl TryFrom<Frame> for Response {
                 seal: first,
                 size: second,
                 marks: Regions(payload.into()),
+                generation: None,
             },
+            OPENED => Self::Opened {
+                seal: first,
+                size: second,
+                generation: Some(decode_generation(&payload)?),
+                marks: Regions(payload[GENERATION_BYTES..].into()),
+            },
+            READ => Self::Data(payload),
             FLUSH => Self::Flushed(first),
             PING => Self::Pong(first),
             DIGEST => Self::Digests(

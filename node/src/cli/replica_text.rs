@@ -25,6 +25,9 @@ pub(super) fn summary(found: &Replication) -> String {
     if let Some(percent) = found.resync_percent() {
         text += &format!(" ({percent}%)");
     }
+    if found.scrub_conflict_bytes > 0 {
+        text += &format!(", conflict in {}", bytes(found.scrub_conflict_bytes));
+    }
     // A scrub stays requested while there is nothing to compare.
     if found.scrubbing && found.in_sync_nodes() > 1 {
         text += ", scrubbing";

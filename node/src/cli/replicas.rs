@@ -46,7 +46,7 @@ pub(super) enum ReplicaCommand {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Compare a volume's replicas, and repair differences from the primary
+    /// Compare a volume's replicas, and repair differences from the majority
     Scrub {
         /// Volume name or ID
         volume: String,
@@ -198,6 +198,11 @@ fn move_to(session: &Session, volume: &Volume, pool: &Pool, wait: Wait) -> Resul
 }
 
 fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
+    let before = session
+        .get::<Volume>(name)?
+        .replication
+        .as_ref()
+        .map(|found| found.scrubs);
     session.change(session.client.scrub_volume(name))?;
     let how = format!("`godwit volume show {name}` shows the result");
     let volume = follow(session, name, wait, &how, |found| match found.scrubbing {
@@ -208,6 +213,20 @@ fn scrub(session: &Session, name: &str, wait: Wait) -> Result<(), CodedError> {
         true => Step::Running,
     })?;
     let finished = volume.replication.as_ref().filter(|found| !found.scrubbing);
+    if finished.is_some_and(|found| Some(found.scrubs) == before) {
+        let text = format!("the scrub of volume {name} was canceled");
+        return Err(CodedError::new(ErrorCode::WrongState, text)
+            .with_fix("run the command again, which reports the cause"));
+    }
+    if let Some(count @ 1..) = finished.map(|found| found.scrub_conflict_bytes) {
+        let text = format!(
+            "the replicas of volume {name} differ in {}, and no majority shows which is right; each keeps its version",
+            bytes(count)
+        );
+        return Err(CodedError::new(ErrorCode::Disk, text).with_fix(
+            "find the damaged replica, and remove it with `godwit volume discard-replica`; if it is the primary, migrate the VM to the other replica's node first",
+        ));
+    }
     let line = match finished.map(|found| found.scrub_repaired_bytes) {
         None => format!("scrubbing volume {name}"),
         Some(0) => format!("scrubbed volume {name}: its in-sync replicas are identical"),

@@ -24,6 +24,9 @@ pub struct Replication {
     pub scrubbed: Option<Time>,
     /// The bytes that the last scrub repaired.
     pub scrub_repaired_bytes: u64,
+    /// The bytes that differed in the last scrub without a majority. Each replica has kept its version.
+    #[serde(default)]
+    pub scrub_conflict_bytes: u64,
     /// The replicas. There are more than `wanted` while one is being replaced.
     pub replicas: Vec<Replica>,
 }

@@ -211,6 +211,15 @@ pub enum BackupCommand {
     },
     /// From the leader: delete the stopped VM of a boot test that has ended, with its volumes.
     DeleteTestVm(JobId),
+    /// From the node of a snapshot or a rollback: its volumes are durable, so give them replicas. Requires feature level 4.
+    ReplicateJob {
+        /// The job.
+        job: JobId,
+        /// The attempt.
+        attempt: u32,
+        /// The size of each of its volumes.
+        sizes: Vec<u64>,
+    },
 }
 
 record!(BackupCommand, Kind::BackupCommand, version = 1);

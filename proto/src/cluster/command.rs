@@ -339,6 +339,11 @@ pub enum GuestCommand {
         /// The revision that the author read.
         expected: Option<Revision>,
     },
+    /// Take a VM from the lost nodes that have fenced it, without starting it. Requires feature level 4.
+    Release {
+        /// The VM.
+        guest: GuestId,
+    },
 }
 record!(GuestCommand, Kind::GuestCommand, version = 1; converted);
 

@@ -20,8 +20,10 @@ impl FeatureLevel {
     pub const IMAGES: Self = Self(2);
     /// The lowest level that can be committed: nodes below it cannot read [`RaiseLevel`].
     pub const COMMITTED: Self = Self(3);
+    /// Confirmed removal of replicas, data generations, scrub conflicts, replicas of jobs, and the release of fenced VMs.
+    pub const OPERATIONS: Self = Self(4);
     /// The highest level that this version supports.
-    pub const SUPPORTED: Self = Self::COMMITTED;
+    pub const SUPPORTED: Self = Self::OPERATIONS;
 
     /// Checks that this version may go on reading a log or a snapshot that has reached this level.
     ///

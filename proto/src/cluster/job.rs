@@ -5,6 +5,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use super::{GuestTemplate, Meta, NewGuest};
 use crate::api::{Consistency, Provisioning, Startup};
 use crate::codes::CodedError;
+use crate::field::{self, Required};
 use crate::id::{
     BaselineId, Epoch, GuestId, JobId, NodeId, PoolId, ScheduleId, SnapshotId, TargetId, Timestamp,
     VolumeId,
@@ -33,6 +34,9 @@ pub struct Job {
     pub source: Option<Box<JobSource>>,
     /// The volumes that the attempt writes. They are deleted unless it succeeds.
     pub volumes: Vec<VolumeId>,
+    /// Whether those are complete, and are getting their replicas (BAK-20).
+    #[rkyv(with = Required<{ field::name("job.written") }, 4>)]
+    pub is_written: bool,
 }
 
 record!(Job, Kind::Job, version = 1);

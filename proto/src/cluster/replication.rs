@@ -5,9 +5,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 use serde::{Deserialize as Decode, Serialize as Encode};
 
 use super::{Pool, Volume};
+use crate::field::{self, Required};
 use crate::id::{Epoch, NodeId, PoolId, Timestamp, VolumeId};
 use crate::record;
 use crate::record::Kind;
+use crate::replica_file::DataGeneration;
 
 /// Identifies a replica of one volume. IDs only increase, so a replica that was removed never returns.
 pub type ReplicaId = u64;
@@ -40,6 +42,14 @@ pub struct Replication {
     pub last_replica: ReplicaId,
     /// The state of scrubbing.
     pub scrub: Scrub,
+    /// A generation that every in-sync replica has reached (REP-15).
+    #[rkyv(with = Required<{ field::name("repl.generation") }, 4>)]
+    #[serde(default)]
+    pub generation: DataGeneration,
+    /// The replicas whose nodes must confirm them at this version before another replica is removed (REP-09).
+    #[rkyv(with = Required<{ field::name("repl.unconfirmed") }, 4>)]
+    #[serde(default)]
+    pub unconfirmed: Vec<ReplicaId>,
 }
 
 /// One copy of a volume.
@@ -73,6 +83,18 @@ pub struct VolumeReplica {
     pub resync_percent: Option<u8>,
     /// The bytes that its current or last resync transferred, in both directions and before compression.
     pub resync_bytes: u64,
+    /// Whether it is removed as soon as the others are confirmed, even if too few are left.
+    #[rkyv(with = Required<{ field::name("replica.discard") }, 4>)]
+    #[serde(default)]
+    pub is_discarded: bool,
+    /// Whether it may have the only good version of a block. It is then set aside instead of being overwritten or deleted.
+    #[rkyv(with = Required<{ field::name("replica.disputed") }, 4>)]
+    #[serde(default)]
+    pub is_disputed: bool,
+    /// The replica whose damage it may have inherited, and with which it shares one vote in a scrub (REP-16).
+    #[rkyv(with = Required<{ field::name("replica.source") }, 4>)]
+    #[serde(default)]
+    pub source: Option<ReplicaId>,
 }
 
 /// How current a replica is.
@@ -130,6 +152,14 @@ pub struct Scrub {
     pub finished: Option<Timestamp>,
     /// The bytes that the last one repaired.
     pub repaired_bytes: u64,
+    /// The bytes that differed without a majority, and were left as they are.
+    #[rkyv(with = Required<{ field::name("scrub.conflict") }, 4>)]
+    #[serde(default)]
+    pub conflict_bytes: u64,
+    /// The term of a writer that must not scrub, or 0.
+    #[rkyv(with = Required<{ field::name("scrub.barred") }, 4>)]
+    #[serde(default)]
+    pub barred_term: u64,
 }
 
 /// Changes the replicas of a volume. Requires feature level 3.
@@ -157,7 +187,7 @@ pub enum ReplicaChange {
     Add(NodeId),
     /// Remove this replica once enough others are in sync.
     Retire(ReplicaId),
-    /// Remove this replica now. The primary must be known to work.
+    /// Remove this replica without waiting for a replacement. The primary must be known to work.
     Discard(ReplicaId),
     /// Make this in-sync replica the primary of a volume whose VM is not running.
     Promote(ReplicaId),
@@ -171,6 +201,8 @@ pub enum ReplicaChange {
     Erased(ReplicaId),
     /// From the node of the writer with this term.
     Report(u64, WriterReport),
+    /// From a replica's node: it has checked the files after seeing this version. Requires feature level 4.
+    Confirm(ReplicaId, u64),
 }
 
 /// What a writer proposes.
@@ -211,9 +243,19 @@ pub enum WriterReport {
     Scrubbed {
         /// The number of scrubs before it.
         count: u64,
-        /// The bytes that differed.
+        /// The bytes that were repaired.
         repaired_bytes: u64,
+        /// See [`Scrub::conflict_bytes`].
+        #[rkyv(with = Required<{ field::name("report.conflict") }, 4>)]
+        #[serde(default)]
+        conflict_bytes: u64,
     },
+    /// Every replica that is in sync at this version has stored this generation. Requires feature level 4.
+    Generation(u64, DataGeneration),
+    /// A resync would overwrite data that only this replica has. Requires feature level 4.
+    Diverged(ReplicaId),
+    /// From the writer's daemon: the process has format version 3, and its scrub would let the primary win. Requires feature level 4.
+    CannotScrub,
 }
 
 /// A volume of which a node has a replica, in the node's desired state.
@@ -258,6 +300,8 @@ impl Replication {
             last_term: 1,
             last_replica: 1,
             scrub: Scrub::default(),
+            generation: DataGeneration::default(),
+            unconfirmed: Vec::new(),
         }
     }
 
@@ -309,6 +353,22 @@ impl Replication {
             .is_some_and(|primary| primary.term == self.writer.term && primary.problem.is_none())
     }
 
+    /// Whether a scrub has found replicas that differ, and the user has yet to choose between them.
+    #[must_use]
+    pub fn has_dispute(&self) -> bool {
+        self.replicas
+            .iter()
+            .filter(|replica| replica.is_disputed)
+            .count()
+            > 1
+    }
+
+    /// Whether the current writer may scrub.
+    #[must_use]
+    pub const fn can_scrub(&self) -> bool {
+        self.scrub.barred_term != self.writer.term
+    }
+
     /// Whether the volume is moving to another pool.
     #[must_use]
     pub fn is_moving(&self) -> bool {
@@ -335,6 +395,9 @@ impl VolumeReplica {
             error: None,
             resync_percent: None,
             resync_bytes: 0,
+            is_discarded: false,
+            is_disputed: false,
+            source: None,
         }
     }
 
@@ -342,6 +405,12 @@ impl VolumeReplica {
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         self.sync == SyncState::InSync
+    }
+
+    /// Replicas with the same origin are no evidence for each other's content.
+    #[must_use]
+    pub fn origin(&self) -> ReplicaId {
+        self.source.or(self.replaces).unwrap_or(self.id)
     }
 
     /// Whether it is in sync and its node can use it.

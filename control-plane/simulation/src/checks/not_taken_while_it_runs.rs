@@ -8,7 +8,10 @@ use crate::world::World;
 impl World {
     /// Called when an entry is committed.
     pub(crate) fn check_entry(&mut self, command: &Command) {
-        if let Command::Guest(GuestCommand::FailOver { guest, .. }) = command {
+        if let Command::Guest(
+            GuestCommand::FailOver { guest, .. } | GuestCommand::Release { guest },
+        ) = command
+        {
             self.count("failovers");
             let runs = self.hosts.iter().flat_map(|host| &host.processes);
             let runs = runs.filter(|(key, process)| {

@@ -45,6 +45,7 @@ impl Leader {
             for command in commands {
                 cluster.apply(command).unwrap();
             }
+            cluster.confirm();
         }
         panic!("the controller loops");
     }
@@ -225,6 +226,7 @@ fn scrubs_start_after_the_interval_one_at_a_time() {
             WriterReport::Scrubbed {
                 count: 0,
                 repaired_bytes: 0,
+                conflict_bytes: 0,
             },
         )
         .unwrap();

@@ -11,13 +11,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use godwit_proto::cluster::{
-    Guest, ObjectRef, Owner, ReplicaChange, ReplicaCommand, ReplicaId, Replication, SyncState,
-    VmSnapshot, Volume, VolumeReplica,
+    FailoverPolicy, Guest, Job, ObjectRef, Owner, ReplicaChange, ReplicaCommand, ReplicaId,
+    Replication, RunIntent, SyncState, VmSnapshot, Volume, VolumeReplica,
 };
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, VolumeId};
 
-use crate::scheduler::{LocalVolume, Space};
+use crate::scheduler::{LocalVolume, Purpose, Space};
 use crate::state::State;
 use selection::Load;
 
@@ -46,11 +46,13 @@ pub struct ReplicaPlan {
 
 type Member<'a> = (&'a Volume, &'a Replication);
 
-/// The local volumes of a VM or of a snapshot, or one volume that is not attached.
+/// The local volumes of a VM, a snapshot or a job, or one volume that is not attached.
 struct Group<'a> {
     guest: Option<&'a Guest>,
-    /// The only nodes that should have the volumes, if they are a snapshot's and can follow its VM (BAK-06).
+    /// The only nodes that should have the volumes, if they are a snapshot's or a job's and can follow its VM (BAK-06).
     homes: Option<Vec<NodeId>>,
+    /// Whether the VM cannot start until its volumes are copied. Absent replicas are then replaced without the usual wait.
+    is_stranded: bool,
     /// Each volume follows the nodes of those before it, so the large ones are not copied to join the small ones.
     volumes: Vec<Member<'a>>,
 }
@@ -66,17 +68,27 @@ struct Planner<'a> {
 /// Plans the next changes of all replicas. Pools that are not measured in `space` count as having enough.
 #[must_use]
 pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPlan {
-    let (mut groups, mut guests, mut snapshots) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut groups, mut guests, mut holders) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     for volume in state.volumes().filter(|volume| !volume.erasing) {
         let Some(replication) = volume.replication.as_deref() else {
             continue;
         };
-        let snapshot = match volume.holder {
-            Some(ObjectRef::Snapshot(id)) => state.object::<VmSnapshot>(id),
+        let (held, homes): (Vec<_>, _) = match volume.holder {
+            Some(ObjectRef::Snapshot(id))
+                if let Some(snapshot) = state.object::<VmSnapshot>(id) =>
+            {
+                (snapshot.volumes().collect(), state.snapshot_homes(snapshot))
+            }
+            Some(ObjectRef::Job(id))
+                if let Some(job) = state.object::<Job>(id)
+                    && job.is_written
+                    && replication.wanted > 1 =>
+            {
+                (job.volumes.clone(), state.job_homes(job))
+            }
             Some(_) => continue,
-            None => None,
+            None => (Vec::new(), None),
         };
-        let homes = snapshot.and_then(|snapshot| state.snapshot_homes(snapshot));
         let is_leaving = |node| {
             facts.vacated == Some(node)
                 || state.drain_moving_replicas(node).is_some()
@@ -89,13 +101,13 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
             continue;
         }
         let guest = volume.attached.and_then(|guest| state.guest(guest));
-        let mut volumes = match (guest, snapshot) {
+        let mut volumes = match (guest, held.first()) {
             (None, None) => vec![(volume, replication)],
             (Some(guest), _) if guests.insert(guest.id) => {
                 state.replicated_volumes(guest).collect()
             }
-            (None, Some(snapshot)) if snapshots.insert(snapshot.id) => {
-                let volumes = snapshot.volumes().filter_map(|id| state.volume(id));
+            (None, Some(first)) if holders.insert(*first) => {
+                let volumes = held.iter().filter_map(|id| state.volume(*id));
                 volumes
                     .filter_map(|volume| Some((volume, volume.replication.as_deref()?)))
                     .collect()
@@ -107,6 +119,7 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
         groups.push(Group {
             guest,
             homes,
+            is_stranded: guest.is_some_and(|guest| is_stranded(state, guest, &volumes)),
             volumes,
         });
     }
@@ -140,6 +153,22 @@ pub fn replicas(state: &State, space: &Space, facts: &ReplicaFacts) -> ReplicaPl
         }
     }
     planner.plan
+}
+
+fn is_stranded(state: &State, guest: &Guest, volumes: &[Member<'_>]) -> bool {
+    let can_start_on = |node: NodeId| {
+        volumes
+            .iter()
+            .all(|(_, found)| state.working_nodes(found).any(|other| other == node))
+            && (guest.intent == RunIntent::Stopped
+                || guest.failover == FailoverPolicy::Never
+                || state.check_fits(guest, node, Purpose::Start).is_ok())
+    };
+    guest.ownership.owner == Owner::Nobody
+        && volumes
+            .first()
+            .is_some_and(|(_, found)| !state.working_nodes(found).any(can_start_on))
+        && super::failover::could_start_after_copy(state, guest)
 }
 
 /// Why a replica is absent or failing, if it is.
@@ -188,11 +217,13 @@ impl Planner<'_> {
                 replication
                     .writers()
                     .all(|writer| writer.replica != replica.id)
-                    && (replica.sync == SyncState::New || state.is_primary_working(replication))
+                    && (replica.sync == SyncState::New
+                        || state.is_primary_working(replication)
+                            && !state.awaits_confirmation(replication))
             });
-            let lost = removable
-                .clone()
-                .find(|one| one.problem.as_ref().is_some_and(|problem| problem.is_lost));
+            let lost = removable.clone().find(|one| {
+                one.is_discarded || one.problem.as_ref().is_some_and(|problem| problem.is_lost)
+            });
             let working = selected
                 .iter()
                 .filter(|replica| state.is_replica_working(replica));
@@ -244,9 +275,10 @@ impl Planner<'_> {
             return;
         }
         if replica_on(replication, node).is_none() {
-            // A new VM does not wait for the repairs of others, and a dry run counts the space of all copies.
-            let is_exempt =
-                replication.is_plain() && replication.wanted > 1 || self.facts.vacated.is_some();
+            // A new VM or a job does not wait for the repairs of others, and a dry run counts the space of all copies.
+            let is_exempt = replication.is_plain() && replication.wanted > 1
+                || matches!(volume.holder, Some(ObjectRef::Job(_)))
+                || self.facts.vacated.is_some();
             let mut ends = volume.node.into_iter().chain([node]);
             if !is_exempt && ends.any(|end| self.load.copies(end) >= MAX_COPIES_PER_NODE) {
                 return;

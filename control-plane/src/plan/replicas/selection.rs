@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use godwit_proto::cluster::{FailoverPolicy, Node, OperationState, Replication, SyncState, Volume};
+use godwit_proto::cluster::{
+    FailoverPolicy, Node, ObjectRef, OperationState, Replication, SyncState, Volume,
+};
 use godwit_proto::codes::{CodedError, ErrorCode};
 use godwit_proto::id::{NodeId, Timestamp};
 
@@ -170,11 +172,9 @@ impl Planner<'_> {
                 let against_vm = against_vm(node);
                 let rank = self.rank(group, member, shared, node, &against_vm);
                 let mut rejections = self.check_storage(group, member, node);
-                rejections.extend(
-                    against_vm
-                        .into_iter()
-                        .filter(|one| rank.prevents_failover && is_permanent(one)),
-                );
+                rejections.extend(against_vm.into_iter().filter(|one| {
+                    rank.prevents_failover && (group.is_stranded || is_permanent(one))
+                }));
                 match rejections.into_iter().next() {
                     None => ranks.push(rank),
                     Some(rejection) => rejected.push((node, rejection)),
@@ -240,9 +240,13 @@ impl Planner<'_> {
             // One failing replica makes the node useless for the whole VM.
             is_overdue: of_group
                 .clone()
-                .any(|key| self.facts.overdue.contains(&key)),
+                .any(|key| self.facts.overdue.contains(&key))
+                || group.is_stranded && !state.holds_lease(node),
             is_apart_from_group: !shared.contains(&node),
-            prevents_failover: failover.is_some() && against_vm.iter().any(is_permanent),
+            prevents_failover: failover.is_some()
+                && against_vm
+                    .iter()
+                    .any(|one| group.is_stranded || is_permanent(one)),
             holding: match replica_on(replication, node) {
                 None => Holding::Nothing,
                 Some(replica) if replica.is_retiring || is_paused => Holding::Leaving,
@@ -268,8 +272,13 @@ impl Planner<'_> {
         (volume, _): Member<'_>,
         node: &Node,
     ) -> Vec<Rejection> {
-        // A move to another pool needs a replica beside the primary, even on a cordoned node.
-        let mut rejections = if volume.node == Some(node.id) {
+        // A move to another pool needs a replica beside the primary, even on a cordoned node. A job's copy goes where the VM's is.
+        let follows_vm = matches!(volume.holder, Some(ObjectRef::Job(_)))
+            && group
+                .homes
+                .as_ref()
+                .is_some_and(|homes| homes.contains(&node.id));
+        let mut rejections = if volume.node == Some(node.id) || follows_vm {
             Vec::new()
         } else {
             check_node(node)

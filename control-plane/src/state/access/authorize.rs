@@ -189,9 +189,9 @@ impl Author<'_> {
                     self.needs(THIS, Admin, None)
                 }
             },
-            GuestCommand::Report(_) | GuestCommand::FailOver { .. } => {
-                self.needs(THIS, Admin, None)
-            }
+            GuestCommand::Report(_)
+            | GuestCommand::FailOver { .. }
+            | GuestCommand::Release { .. } => self.needs(THIS, Admin, None),
         }
     }
 

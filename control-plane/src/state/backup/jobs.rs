@@ -86,6 +86,8 @@ impl State {
                 user: format!("job {}", job.meta.name),
             });
         }
+        self.check_no_disk_conflict(task, |_| true)?;
+        self.check_replaceable(task)?;
         match (task, guest) {
             (Task::Snapshot { name, memory, .. }, Some(guest)) => {
                 let refuse = |found: &str, fix| {
@@ -173,6 +175,7 @@ impl State {
             since: context.now,
             source: None,
             volumes: Vec::new(),
+            is_written: false,
         };
         Ok(self.put_job(context, job))
     }
@@ -320,6 +323,7 @@ impl State {
             resumes: None,
             ..result.clone()
         };
+        result.notes.extend(self.replica_warnings(&job));
         let message = self.apply_result(context, &job, sizes, image, &mut result)?;
         (job.phase, job.source) = (JobPhase::Succeeded(Box::new(result)), None);
         let subject = job

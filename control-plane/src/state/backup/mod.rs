@@ -5,6 +5,8 @@
 //! | `targets` | targets and schedules |
 //! | `jobs` | the life of a job, and of the volumes that it writes |
 //! | `results` | what a job that has succeeded changes |
+//! | `redundancy` | the replicas that a snapshot or a rollback needs before it succeeds |
+//! | `rollback` | when and where a VM may be rolled back, and the replacement of its disks |
 //! | `templates` | the images that jobs create |
 //! | `boot_tests` | the temporary VM of a boot test |
 //! | `sources` | where a job can run, and whether what it has read is valid |
@@ -12,7 +14,9 @@
 
 mod boot_tests;
 mod jobs;
+mod redundancy;
 mod results;
+mod rollback;
 mod snapshots;
 mod sources;
 mod targets;
@@ -71,6 +75,11 @@ impl State {
                 attempt,
                 sizes,
             } => self.create_test_vm(context, *job, *attempt, sizes),
+            BackupCommand::ReplicateJob {
+                job,
+                attempt,
+                sizes,
+            } => self.replicate_job(context, *job, *attempt, sizes),
             BackupCommand::DeleteTestVm(job) => self.delete_test_vm(context, *job),
             BackupCommand::FailJob {
                 job,

@@ -1,13 +1,11 @@
 //! What a job that has succeeded changes. One entry turns its volumes into a snapshot or into the disks of a VM.
 
 use godwit_proto::cluster::{
-    CpuChoice, FailoverPolicy, GuestTemplate, ImageContent, Job, JobResult, NewGuest, ObjectRef,
-    RunIntent, Task, VmSnapshot, Volume, limits, project_name,
+    FailoverPolicy, GuestTemplate, ImageContent, Job, JobResult, NewGuest, ObjectRef, Task,
+    VmSnapshot, Volume, limits, project_name,
 };
-use godwit_proto::id::{GuestId, SnapshotId, Timestamp, VolumeId};
+use godwit_proto::id::{SnapshotId, Timestamp, VolumeId};
 
-use super::end_tracking;
-use crate::state::guest::check_gone;
 use crate::state::resource::new_meta;
 use crate::state::{Context, Refusal, State};
 
@@ -22,12 +20,10 @@ impl State {
         result: &mut JobResult,
     ) -> Result<String, Refusal> {
         // The node of a backup has checked this before it made the backup visible.
-        if !matches!(job.task, Task::Backup { .. }) && !self.is_source_intact(job) {
-            return Err(Refusal::Unavailable {
-                task: job.task.name(),
-                reason: "the VM was started, stopped, changed or migrated meanwhile".into(),
-            });
+        if !matches!(job.task, Task::Backup { .. }) {
+            self.check_source(job)?;
         }
+        self.check_replicated(job)?;
         let taken = result.taken_ms.map_or(context.now, Timestamp::from_millis);
         match &job.task {
             Task::Snapshot { guest, name, .. } => {
@@ -98,110 +94,6 @@ impl State {
         }
     }
 
-    /// Replaces the VM's volumes with the job's, which take over their names (BAK-05).
-    fn roll_back(
-        &mut self,
-        context: &Context<'_>,
-        job: &Job,
-        sizes: &[u64],
-        (id, snapshot, start): (GuestId, SnapshotId, bool),
-        result: &mut JobResult,
-    ) -> Result<String, Refusal> {
-        let mut guest =
-            self.want_stopped(id, None, "it was started during the rollback; try again")?;
-        check_gone(&guest)?;
-        let snapshot = self.table::<VmSnapshot>().want(snapshot)?.clone();
-        let volume_node = self.volume_node(&guest);
-        self.detach(context, &guest);
-        let (mut names, mut counts) = (Vec::new(), Vec::new());
-        for disk in &snapshot.template.volumes {
-            let current = guest
-                .template
-                .volumes
-                .iter()
-                .find(|current| current.id == disk.id);
-            counts.push(
-                current
-                    .and_then(|current| self.volume(current.volume)?.replication.as_ref())
-                    .map_or(1, |found| found.wanted),
-            );
-            names.push(
-                match current
-                    .and_then(|current| self.volume(current.volume))
-                    .cloned()
-                {
-                    Some(old) => {
-                        let project = project_name::project(&old.meta.name);
-                        let name = project_name::join(project, &format!("replaced.{}", old.id));
-                        self.rename_volume(context, old.clone(), name);
-                        self.discard_volume(context, old.id);
-                        old.meta.name
-                    }
-                    None => format!("{}-{}", guest.meta.name, disk.id),
-                },
-            );
-        }
-        self.release_volumes(context, job, sizes, names, None);
-        for (volume, wanted) in job.volumes.iter().zip(counts) {
-            self.raise_replica_count(context, *volume, wanted);
-        }
-        // Where the VM may run and what it may send are policies, which a rollback must not undo.
-        let mut template = with_volumes(&snapshot.template, job);
-        template.node_selector = guest.template.node_selector;
-        let networks = |template: &GuestTemplate| {
-            Vec::from_iter(template.networks.iter().map(|nic| nic.id.clone()))
-        };
-        let before = networks(&template);
-        template.networks = guest.template.networks;
-        if networks(&template) != before {
-            template.slots = template
-                .device_set()
-                .keep(template.slots.stored())
-                .unwrap_or_default();
-        }
-        let macs =
-            |template: &GuestTemplate| Vec::from_iter(template.networks.iter().map(|nic| nic.mac));
-        let has_same_nics =
-            networks(&template) == before && macs(&template) == macs(&snapshot.template);
-        if start && snapshot.memory.is_some() && !has_same_nics {
-            result.notes.push("the VM was booted instead of resumed, because its NICs have changed since the snapshot".into());
-        }
-        let resumes = start && snapshot.memory.is_some() && has_same_nics;
-        let headroom = template.hardware.headroom.take().filter(|_| resumes);
-        if resumes || template.cpu != guest.template.cpu {
-            let is_promised = resumes || template.cpu == CpuChoice::Cluster;
-            guest.baseline = snapshot
-                .baseline
-                .filter(|baseline| is_promised && self.baseline(*baseline).is_some());
-        }
-        (guest.template, guest.intent, guest.meta.generation) =
-            (template, RunIntent::Stopped, guest.meta.generation.next());
-        guest.controls.change = None;
-        end_tracking(&mut guest);
-        let message = format!(
-            "rolled VM {} back to snapshot {}",
-            guest.meta.name, snapshot.meta.name
-        );
-        self.attach(context, &guest);
-        self.put_guest(context, guest);
-        self.end_drains(context, volume_node.as_slice());
-        if let Some(node) = job.node.filter(|_| start) {
-            match self.start_with(context, id, node, None, headroom) {
-                Ok(_) => {
-                    result.resumes = self
-                        .guest(id)
-                        .map(|guest| guest.ownership.highest)
-                        .filter(|_| resumes);
-                }
-                Err(refusal) => result.notes.push(format!(
-                    "the VM was not started: {}",
-                    refusal.to_coded_error()
-                )),
-            }
-        }
-        Ok(message)
-    }
-
     pub(super) fn create_copy(
         &mut self,
         context: &Context<'_>,
@@ -250,7 +142,7 @@ impl State {
     }
 
     /// Gives the job's volumes their names, sizes, replicas and new holder.
-    fn release_volumes(
+    pub(super) fn release_volumes(
         &mut self,
         context: &Context<'_>,
         job: &Job,
@@ -271,7 +163,11 @@ impl State {
                 context,
                 Volume {
                     holder,
-                    size_bytes: *size_bytes,
+                    size_bytes: if job.is_written {
+                        volume.size_bytes
+                    } else {
+                        *size_bytes
+                    },
                     ..volume
                 },
                 name,
@@ -295,7 +191,12 @@ impl State {
         project_name::join(project, &format!("{start}-{id}"))
     }
 
-    fn rename_volume(&mut self, context: &Context<'_>, mut volume: Volume, name: String) {
+    pub(super) fn rename_volume(
+        &mut self,
+        context: &Context<'_>,
+        mut volume: Volume,
+        name: String,
+    ) {
         self.volumes.remove(volume.id);
         (volume.meta.name, volume.meta.revision) = (name, context.revision);
         self.changed(context, ObjectRef::Volume(volume.id));
@@ -303,7 +204,7 @@ impl State {
     }
 }
 
-fn with_volumes(template: &GuestTemplate, job: &Job) -> GuestTemplate {
+pub(super) fn with_volumes(template: &GuestTemplate, job: &Job) -> GuestTemplate {
     let mut template = template.clone();
     template
         .volumes

@@ -58,13 +58,17 @@ impl State {
     /// The nodes that have the VM's own disks, if enough of them are up and can store the snapshot.
     #[must_use]
     pub fn snapshot_homes(&self, snapshot: &VmSnapshot) -> Option<Vec<NodeId>> {
+        self.homes_beside(snapshot.guest, &snapshot.volumes().collect::<Vec<_>>())
+    }
+
+    pub(super) fn homes_beside(&self, guest: GuestId, volumes: &[VolumeId]) -> Option<Vec<NodeId>> {
         let guest = self
-            .guest(snapshot.guest)
+            .guest(guest)
             .filter(|guest| self.migration_of(guest).is_none())?;
         let copies = || {
-            snapshot
-                .volumes()
-                .filter_map(|id| self.volume(id)?.replication.as_deref())
+            volumes
+                .iter()
+                .filter_map(|id| self.volume(*id)?.replication.as_deref())
         };
         let (_, own) = self
             .replicated_volumes(guest)
@@ -139,13 +143,17 @@ impl State {
                 copies.extend(snapshot.memory.filter(|_| index == 0));
             }
         }
+        for job in self.unfinished_jobs().filter(|job| job.is_written) {
+            let same = self.counterparts(job).filter(|(_, own)| own.id == volume);
+            copies.extend(same.map(|(copy, _)| copy.id));
+        }
         copies
             .into_iter()
             .for_each(|copy| self.raise_replica_count(context, copy, wanted));
     }
 
     /// Does nothing unless the volume is in a local pool.
-    pub(super) fn raise_replica_count(
+    pub(in crate::state) fn raise_replica_count(
         &mut self,
         context: &Context<'_>,
         volume: VolumeId,

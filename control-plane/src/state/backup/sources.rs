@@ -8,7 +8,7 @@ use godwit_proto::id::{GuestId, JobId, NodeId, PoolId};
 
 use super::derive_id;
 use crate::scheduler::Purpose;
-use crate::state::State;
+use crate::state::{Refusal, State};
 
 /// The most backups, verifications and prunes that a node runs concurrently.
 const BACKGROUND_JOBS_PER_NODE: usize = 2;
@@ -61,6 +61,13 @@ impl State {
         let JobPlace::On(node) = place else {
             return place;
         };
+        // A schedule queues its backups without asking.
+        if self
+            .check_no_disk_conflict(&job.task, super::rollback::is_running)
+            .is_err()
+        {
+            return JobPlace::Later;
+        }
         let is_background = |task: &Task| {
             matches!(
                 task,
@@ -153,7 +160,14 @@ impl State {
                             .or_else(|| self.volume_node(guest))
                     })
                     .or_else(fitting);
-                self.reader_of(&volumes, home, id.as_bytes())
+                match (self.reader_of(&volumes, home, id.as_bytes()), task) {
+                    (JobPlace::On(node), Task::Rollback { start: true, .. })
+                        if self.has_level_4() =>
+                    {
+                        self.place_of_restart(snapshot, node)
+                    }
+                    (place, _) => place,
+                }
             }
             (_, None, Some(guest)) => self.place_of_guest(guest, id.as_bytes()),
             (_, None, None) => self.reader_of(&[], None, id.as_bytes()),
@@ -303,9 +317,21 @@ impl State {
     #[must_use]
     pub fn is_source_intact(&self, job: &Job) -> bool {
         let now = || self.source_of(self.guest(job.task.guest()?)?);
-        job.source
-            .as_ref()
-            .is_none_or(|source| now().as_ref() == Some(source))
+        job.is_written
+            || job
+                .source
+                .as_ref()
+                .is_none_or(|source| now().as_ref() == Some(source))
+    }
+
+    pub(super) fn check_source(&self, job: &Job) -> Result<(), Refusal> {
+        match self.is_source_intact(job) {
+            true => Ok(()),
+            false => Err(Refusal::Unavailable {
+                task: job.task.name(),
+                reason: "the VM was started, stopped, changed or migrated meanwhile".into(),
+            }),
+        }
     }
 
     /// As [`State::source_of`], for one volume.

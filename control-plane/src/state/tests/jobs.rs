@@ -22,7 +22,7 @@ impl Cluster {
         this
     }
 
-    fn create_target(&mut self) -> TargetId {
+    pub(super) fn create_target(&mut self) -> TargetId {
         let id = TargetId::from_bytes([1; 16]);
         let access = Box::new(TargetAccess {
             location: "/backups".into(),
@@ -59,6 +59,10 @@ impl Cluster {
 
     pub(super) fn finish(&mut self, job: JobId) -> Result<(), Refusal> {
         let sizes = vec![1 << 30; self.job(job).volumes.len()];
+        if self.state().needs_replicas(self.job(job)) {
+            self.replicate(job)?;
+            self.settle();
+        }
         self.apply(Command::Backup(BackupCommand::FinishJob {
             job,
             attempt: 1,

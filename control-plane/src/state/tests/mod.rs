@@ -21,6 +21,7 @@ mod quotas;
 mod random;
 mod random_controls;
 mod random_replicas;
+mod redundancy;
 mod replicas;
 pub(crate) mod replicated;
 mod requests;

@@ -1,8 +1,8 @@
 //! Random commands on a VM with replicated volumes.
 
-use godwit_proto::cluster::{AbortCause, Command, ObservedState, ReplicaChange};
+use godwit_proto::cluster::{AbortCause, Command, GuestCommand, ObservedState, ReplicaChange};
 
-use super::replicated::{Cluster, node, pool};
+use super::replicated::{Cluster, VM, node, pool};
 use super::restored;
 use crate::plan::{self, ReplicaFacts};
 use crate::scheduler::{Purpose, Space, Verdict, explain};
@@ -30,6 +30,9 @@ fn step(cluster: &mut Cluster, random: &mut Random, kind: usize) -> bool {
         7 | 8 => cluster.start(on),
         9 if random.one_in(3) => cluster.observe(ObservedState::Stopped),
         9 => cluster.observe(ObservedState::Running),
+        10 if random.one_in(2) => {
+            cluster.apply(Command::Guest(GuestCommand::Release { guest: VM }))
+        }
         10 => cluster.fail_over(on),
         11 | 12 => cluster.migrate(on),
         13 => cluster.open_window(),

@@ -45,13 +45,17 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Equal nodes with two local pools.
     pub(crate) fn new(nodes: u8) -> Self {
+        Self::at_level(nodes, FeatureLevel::SUPPORTED)
+    }
+
+    pub(crate) fn at_level(nodes: u8, level: FeatureLevel) -> Self {
         let mut this = Self {
             workload: Workload::new(EMPTY, 3),
             terms: Terms::default(),
             failover: FailoverPolicy::Restart { priority: 1 },
         };
         let raise = RaiseLevel {
-            level: FeatureLevel::COMMITTED,
+            level,
             supporters: Vec::new(),
         };
         this.apply(Command::RaiseLevel(raise)).unwrap();
@@ -414,6 +418,27 @@ impl Cluster {
                 if self.state().holds_lease(replica.node) {
                     // A damaged replica is rejected, and so is any while a handover is open.
                     self.admit(number, replica.id).ok();
+                }
+            }
+        }
+        self.confirm();
+    }
+
+    /// Acts as the nodes that are up: confirms the replicas that a removal waits for.
+    pub(crate) fn confirm(&mut self) {
+        for volume in Vec::from_iter(self.state().volumes().cloned()) {
+            let Some(found) = volume.mirrored() else {
+                continue;
+            };
+            for id in &found.unconfirmed {
+                if self.state().is_replica_working(found.replica(*id).unwrap()) {
+                    let change = ReplicaChange::Confirm(*id, found.version);
+                    // The first one may have renewed the request.
+                    self.apply(Command::Replica(ReplicaCommand {
+                        volume: volume.id,
+                        change,
+                    }))
+                    .ok();
                 }
             }
         }

@@ -42,6 +42,8 @@ impl Cluster {
             inode: 7,
             term: self.of(1).writer.term,
             seal: 0,
+            generation: Default::default(),
+            file_id: 0,
         }
     }
 }

@@ -120,6 +120,11 @@ impl Collector for ClusterState {
                 "Volumes whose last scrub found and repaired differences",
                 counts.repaired,
             ),
+            (
+                "volumes_conflicting",
+                "Volumes whose replicas differed without a majority in their last scrub",
+                counts.conflicting,
+            ),
         ];
         for (name, help, value) in plain {
             gauge(&mut encoder, name, help, value)?;
@@ -179,6 +184,7 @@ struct Counts {
     unprotected: u64,
     volumes: [u64; ReplicationState::ALL.len()],
     repaired: u64,
+    conflicting: u64,
     /// The volumes that are being copied, with their progress in percent.
     resyncs: Vec<(String, u8)>,
     migrations: u64,
@@ -207,6 +213,7 @@ impl Counts {
             };
             counts.volumes[found.state as usize] += 1;
             counts.repaired += u64::from(found.scrub_repaired_bytes > 0);
+            counts.conflicting += u64::from(found.scrub_conflict_bytes > 0);
             if let Some(percent) = found.resync_percent() {
                 counts.resyncs.push((volume.meta.name.clone(), percent));
             }

@@ -170,8 +170,14 @@ async fn start_guest(
     let _turn = api.turns.wait(node).await;
     api.commit(asked, START, |state| {
         let guest = find::guest(state, name)?;
+        let fenced = state.stopped_by_fencing(guest);
+        let guest = fenced.as_ref().unwrap_or(guest);
         if guest.ownership.hosts().next().is_some() {
-            let message = format!("VM {} is already started", guest.meta.name);
+            let found = match guest.intent {
+                RunIntent::Running => "is already started",
+                RunIntent::Stopped => "is still stopping",
+            };
+            let message = format!("VM {} {found}", guest.meta.name);
             return Err(CodedError::new(ErrorCode::WrongState, message));
         }
         state
@@ -255,7 +261,7 @@ pub(in super::super) async fn stop(
                 "the stop request was recorded, but the VM was not forced off: ",
             );
             error.with_fix(
-                "the VM will shut down once its node is reachable again; to force it off, retry at that point",
+                "the VM shuts down once its node is reachable again; with failover, you can start it elsewhere as soon as that node's lease has expired",
             )
         })?;
     }

@@ -1,5 +1,8 @@
 //! The replicas of a volume: their number and pool, scrubbing, and recovery.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use axum::http::StatusCode;
 use axum::response::Response;
 use godwit_proto::api::{
@@ -10,7 +13,7 @@ use godwit_proto::cluster::{
 };
 use godwit_proto::codes::CodedError;
 use godwit_proto::codes::ErrorCode::{
-    FeatureLevel, NotFound, RequestInvalid, Unschedulable, WrongState,
+    FeatureLevel, NodeNotReady, NotFound, RequestInvalid, Unschedulable, WrongState,
 };
 use godwit_proto::id::VolumeId;
 
@@ -23,6 +26,10 @@ use super::super::service::{Api, Decision, now};
 use super::super::{find, view};
 use crate::access::Scoped;
 
+/// How long a request to discard a replica waits for the others to be confirmed, and how often it checks.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const CONFIRM_POLL: Duration = Duration::from_millis(20);
+
 pub(super) fn routes(routes: Routes) -> Routes {
     let about =
         |id, summary| changes::<api::Volume>(id, summary).fails(&[WrongState, FeatureLevel]);
@@ -33,10 +40,11 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .post("/v1/volumes/{volume}/move", move_to_pool, about("moveVolume", "Moves a volume to another local pool."))
         .note("The move is complete when `replication.moving_to` is absent. To cancel it, move the volume to its previous pool.")
         .fails(&[Unschedulable])
-        .post("/v1/volumes/{volume}/scrub", scrub, about("scrubVolume", "Compares the in-sync replicas, and repairs them from the primary."))
-        .note("The scrub is complete when `replication.scrubbing` is false.")
+        .post("/v1/volumes/{volume}/scrub", scrub, about("scrubVolume", "Compares the in-sync replicas, and repairs them from the majority."))
+        .note("The scrub is complete when `replication.scrubbing` is false and `replication.scrubs` has increased.")
         .post("/v1/volumes/{volume}/discard-replica", discard, about("discardReplica", "Deletes a replica other than the primary."))
-        .note("If the volume then has too few replicas, a new one is added.")
+        .note("The nodes of the other replicas must confirm their copies first. If the volume then has too few replicas, a new one is added.")
+        .fails(&[NodeNotReady])
         .post("/v1/volumes/{volume}/recover", recover, about("recoverVolume", "Makes a stale replica the current one, and loses newer writes."))
         .note("Without `force`, the request changes nothing, and its error reports the age of the data.")
 }
@@ -96,19 +104,41 @@ async fn discard(
     _: NoQuery,
     Json(request): Json<DiscardReplica>,
 ) -> Result<Response, ApiError> {
-    change(
-        &api,
-        &requester.request(&request),
-        &name,
-        |state, volume| {
-            let least_needed =
-                |replica: &VolumeReplica| (!replica.is_usable(), replica.pool != volume.pool);
-            Ok(ReplicaChange::Discard(
-                replica_on(state, volume, &request.node, least_needed)?.id,
-            ))
-        },
-    )
-    .await
+    let asked = requester.request(&request);
+    let chosen = AtomicU64::new(0);
+    let applied = api.commit(&asked, 0, |state| {
+        let volume = state.resolve::<Volume>(&name)?;
+        let least_needed =
+            |replica: &VolumeReplica| (!replica.is_usable(), replica.pool != volume.pool);
+        let replica = replica_on(state, volume, &request.node, least_needed)?;
+        chosen.store(replica.id, Ordering::Relaxed);
+        Ok(decision(volume.id, ReplicaChange::Discard(replica.id)))
+    });
+    let applied = applied.await?;
+    // A repeated request has chosen nothing.
+    let chosen = chosen.into_inner();
+    let is_kept = |state: &Scoped<'_>| {
+        let found = state
+            .resolve::<Volume>(&name)
+            .ok()
+            .and_then(Volume::mirrored);
+        found.is_some_and(|found| {
+            found
+                .replicas
+                .iter()
+                .any(|one| one.id == chosen || one.is_discarded)
+        })
+    };
+    let removed = tokio::time::timeout(CONFIRM_TIMEOUT, async {
+        while api.look(is_kept) {
+            tokio::time::sleep(CONFIRM_POLL).await;
+        }
+    });
+    removed.await.map_err(|_| {
+        let text = format!("the replica on node {} is kept, because the other copies of volume {name} are not confirmed", request.node);
+        CodedError::new(NodeNotReady, text).with_fix("check their nodes; it is deleted when they respond, unless it has become the primary")
+    })?;
+    Ok(api.written_object::<Volume>(StatusCode::OK, applied).await)
 }
 
 async fn recover(

@@ -34,6 +34,7 @@ pub(in super::super) fn replication(state: &State, volume: &Volume) -> Option<ap
         scrubs: found.scrub.count,
         scrubbed: found.scrub.finished.map(Into::into),
         scrub_repaired_bytes: found.scrub.repaired_bytes,
+        scrub_conflict_bytes: found.scrub.conflict_bytes,
         replicas: replicas.collect(),
     };
     if document.in_sync_nodes() < found.wanted.into() {
@@ -66,6 +67,10 @@ fn status<'a>(
             (ReplicaState::Offline, message.or(Some("its node is down")))
         }
         _ if problem.is_some() => (ReplicaState::Failed, problem),
+        SyncState::InSync if replica.is_discarded => (
+            ReplicaState::InSync,
+            Some("it is deleted once the other replicas are confirmed"),
+        ),
         SyncState::InSync => (ReplicaState::InSync, None),
         SyncState::New if message.is_none() && has_source => (ReplicaState::Resyncing, None),
         SyncState::New => (

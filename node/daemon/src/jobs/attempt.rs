@@ -84,6 +84,7 @@ impl Jobs {
             Err(error) => {
                 // The worker may notice a migration or a stop before this node's state shows it.
                 let is_interrupted = job.source.is_some()
+                    && !is_read.load(Ordering::Relaxed)
                     && self.log.linearize().await.is_ok()
                     && !self.log.with_state(|state| state.is_source_intact(&job));
                 Err(if is_interrupted { interrupted() } else { error })
@@ -157,8 +158,20 @@ impl Jobs {
                 .log
                 .with_state(|state| state.object::<VmSnapshot>(snapshot)?.result.consistency);
         }
+        if self.log.with_state(|state| state.needs_replicas(job)) {
+            // From here on, the log decides whether the source was intact.
+            is_read.store(true, Ordering::Relaxed);
+            self.replicate(job, outcome.sizes.clone()).await?;
+        }
         match &job.task {
-            Task::Rollback { guest, .. } => self.power_off(*guest).await?,
+            Task::Rollback { guest, .. } => {
+                self.log.linearize().await?;
+                let checked = self.log.with_state(|state| state.check_rollback(job));
+                checked.map_err(|refusal| refusal.to_coded_error())?;
+                self.power_off(*guest).await?;
+                // If a replica has dropped out since the check, failing now would leave the VM off.
+                self.await_replicas(job).await?;
+            }
             Task::BootTest(test) => {
                 let note = self
                     .boot(job, test, std::mem::take(&mut outcome.sizes))

@@ -17,6 +17,7 @@ mod export;
 mod leader;
 mod orders;
 mod protocol;
+mod redundancy;
 mod requests;
 mod targets;
 pub mod worker;

@@ -45,6 +45,7 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             BackupCommand::FinishJob { job, .. }
             | BackupCommand::FinishTemplate { job, .. }
             | BackupCommand::CreateTestVm { job, .. }
+            | BackupCommand::ReplicateJob { job, .. }
             | BackupCommand::FailJob { job, .. },
         ) => match state.object::<Job>(*job).and_then(|job| job.node) {
             Some(node) => itself(node, "report on a job"),
@@ -68,7 +69,9 @@ pub(crate) fn check(from: NodeId, command: &Command, state: &State) -> Result<()
             GuestControl::Progress(node, _) => itself(*node, "report"),
             _ => Ok(()),
         },
-        Command::Guest(GuestCommand::FailOver { .. }) => leader("fail over a VM"),
+        Command::Guest(GuestCommand::FailOver { .. } | GuestCommand::Release { .. }) => {
+            leader("fail over a VM")
+        }
         Command::Migration(MigrationCommand::TargetReady { migration, .. }) => {
             end(target(*migration), "report a migration as ready")
         }
@@ -107,6 +110,7 @@ fn reporter(state: &State, command: &ReplicaCommand) -> Result<Option<NodeId>, C
         ReplicaChange::Adopt(node, _) => return Ok(Some(*node)),
         ReplicaChange::Available(id, _)
         | ReplicaChange::Unavailable(id, _)
+        | ReplicaChange::Confirm(id, _)
         | ReplicaChange::Erased(id) => Some(*id),
         ReplicaChange::Report(term, _) => replication
             .and_then(|found| found.writers().find(|writer| writer.term == *term))

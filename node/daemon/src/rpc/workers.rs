@@ -151,6 +151,7 @@ impl Worker<'_> {
                 ReplicaChange::Adopt(..)
                     | ReplicaChange::Available(..)
                     | ReplicaChange::Unavailable(..)
+                    | ReplicaChange::Confirm(..)
                     | ReplicaChange::Erased(_)
                     | ReplicaChange::Report(..)
             ),
@@ -159,6 +160,7 @@ impl Worker<'_> {
                 BackupCommand::FinishJob { job, attempt, .. }
                 | BackupCommand::FinishTemplate { job, attempt, .. }
                 | BackupCommand::CreateTestVm { job, attempt, .. }
+                | BackupCommand::ReplicateJob { job, attempt, .. }
                 | BackupCommand::FailJob { job, attempt, .. },
             ) => self.has_job(*job, *attempt),
             // The node has removed the file of a volume that a user has deleted.

@@ -493,6 +493,7 @@ impl Inner {
             failure: self.failure.clone(),
             failed_replica: self.primary.filter(|_| self.failure.is_some()),
             server: None,
+            has_generations: true,
         }
     }
 

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use godwit_proto::cluster::ReplicaId;
+use godwit_proto::replica_file::DataGeneration;
 
 pub use regions::Regions;
 pub use replica::Replica;
@@ -46,6 +47,8 @@ pub trait Medium: Clone {
     fn load(&self) -> io::Result<Metadata>;
     /// Writes the metadata. A power cut may leave any mix of old and new marks.
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()>;
+    /// Makes the metadata durable.
+    fn sync_metadata(&self) -> io::Result<()>;
 }
 
 /// What a replica stores beside its data.
@@ -57,6 +60,8 @@ pub struct Metadata {
     pub seal: u64,
     /// The regions in which it may differ from other replicas.
     pub marks: Regions,
+    /// The age of its content.
+    pub generation: DataGeneration,
 }
 
 /// A change of a volume's content.
@@ -99,6 +104,10 @@ pub enum Request {
     },
     /// The writer's size of the volume. This is the first request, and is repeated when the volume grows.
     Size(u64),
+    /// Send the content of this range, which is at most a chunk.
+    Read(Range<u64>),
+    /// Durably store this generation.
+    Generation(DataGeneration),
     /// Clear all marks except these.
     Clear(Regions),
     /// The writer has finished. This is the last request.
@@ -144,7 +153,11 @@ pub enum Response {
         size: u64,
         /// Its marks.
         marks: Regions,
+        /// Its generation. `None` if one end has format version 3, which knows neither generations nor reads.
+        generation: Option<DataGeneration>,
     },
+    /// See [`Request::Read`]. Empty if the range is unreadable.
+    Data(Bytes),
     /// See [`Request::Flush`].
     Flushed(u64),
     /// See [`Request::Ping`].

@@ -1,5 +1,6 @@
 //! What a writer knows about one of the other replicas.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use godwit_proto::cluster::VolumeReplica;
@@ -59,6 +60,16 @@ pub(super) struct Peer {
     pub(super) resync_bytes: u64,
     pub(super) progress_at: Duration,
     pub(super) is_scrubbed: bool,
+    /// Where its scrub has found a difference. The scrub continues after the vote.
+    pub(super) suspect: Option<Range<u64>>,
+    /// The bytes in which its scrub has found no majority.
+    pub(super) conflict_bytes: u64,
+    /// Whether a read is waiting for its response.
+    pub(super) is_reading: bool,
+    /// Whether its server has format version 3.
+    pub(super) is_legacy: bool,
+    /// Whether its last resync was stopped, to keep data that only it has.
+    pub(super) has_diverged: bool,
     /// Whether its admission was proposed for the current version, and may be committed at any time.
     pub(super) is_proposed: bool,
     /// The reason for a drop that is proposed for the current version.
@@ -90,6 +101,11 @@ impl Peer {
             resync_bytes: 0,
             progress_at: now,
             is_scrubbed: false,
+            suspect: None,
+            conflict_bytes: 0,
+            is_reading: false,
+            is_legacy: false,
+            has_diverged: false,
             is_proposed: false,
             dropping: None,
         }
@@ -137,6 +153,6 @@ impl Peer {
         self.outbox.clear();
         (self.stage, self.queued, self.applied, self.pass) =
             (Stage::Down, Weight::default(), 0, None);
-        self.is_scrubbed = false;
+        (self.is_scrubbed, self.suspect, self.is_reading) = (false, None, false);
     }
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::ops::Range;
 
+use godwit_proto::replica_file::DataGeneration;
+
 use super::compare::digest;
 use super::{Medium, Metadata, Regions, Request, Response};
 
@@ -57,6 +59,7 @@ impl<M: Medium> Replica<M> {
             seal: self.seal,
             size: self.size,
             marks: self.metadata.marks.clone(),
+            generation: Some(self.metadata.generation),
         }
     }
 
@@ -78,6 +81,17 @@ impl<M: Medium> Replica<M> {
             }
             Request::Ping(ticket) => return Ok(Some(Response::Pong(*ticket))),
             Request::Digest { offset, seed } => return self.digests(*offset, *seed).map(Some),
+            Request::Read(range) => {
+                self.check(range)?;
+                let end = range.end.min(range.start + M::CHUNK_BYTES);
+                let data = self.medium.read(range.start..end).unwrap_or_default();
+                return Ok(Some(Response::Data(data)));
+            }
+            Request::Generation(generation) if *generation == self.generation() => {}
+            Request::Generation(generation) => {
+                self.set_generation(*generation)?;
+                self.medium.sync_metadata()?;
+            }
             Request::Size(size) => {
                 if *size > self.medium.size() {
                     if self.medium.length()? < *size {
@@ -160,6 +174,16 @@ impl<M: Medium> Replica<M> {
 
     pub(super) const fn term(&self) -> u64 {
         self.metadata.term
+    }
+
+    pub(super) const fn generation(&self) -> DataGeneration {
+        self.metadata.generation
+    }
+
+    /// The caller syncs the metadata.
+    pub(super) fn set_generation(&mut self, generation: DataGeneration) -> io::Result<()> {
+        self.metadata.generation = generation;
+        self.medium.store(&self.metadata, false)
     }
 
     pub(super) const fn seal(&self) -> u64 {

@@ -53,7 +53,7 @@ pub(super) fn initial(failover: FailoverPolicy) -> Workload {
         log.apply(command).unwrap();
     };
     apply(Command::RaiseLevel(RaiseLevel {
-        level: FeatureLevel::COMMITTED,
+        level: FeatureLevel::SUPPORTED,
         supporters: Vec::new(),
     }));
     for (id, name) in POOLS.into_iter().zip(["p", "q"]) {
@@ -237,10 +237,11 @@ impl World {
                 }),
             );
         } else if state.check_fail_over(state.guest(VM).unwrap()).is_ok() {
-            self.commit(
-                "failover",
-                Command::Guest(GuestCommand::FailOver { guest, node }),
-            );
+            let (event, command) = match self.random.one_in(8) {
+                true => ("release", GuestCommand::Release { guest }),
+                false => ("failover", GuestCommand::FailOver { guest, node }),
+            };
+            self.commit(event, Command::Guest(command));
         }
     }
 
@@ -270,6 +271,10 @@ impl World {
                 )
             });
             disk.borrow_mut().length = size;
+            if view.unconfirmed.contains(&replica.id) {
+                self.proposals
+                    .push(ReplicaChange::Confirm(replica.id, view.version));
+            }
             let files = [(replica.id, Open::new(disk))].into();
             let running = self
                 .processes

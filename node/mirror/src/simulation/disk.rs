@@ -7,6 +7,7 @@ use std::rc::{Rc, Weak};
 
 use bytes::Bytes;
 use godwit_control_plane::workload::Random;
+use godwit_proto::replica_file::DataGeneration;
 
 use crate::rules::{Change, Medium, Metadata, Regions};
 
@@ -16,6 +17,7 @@ pub(super) const SIZE: usize = 93;
 pub(super) const INITIAL_SIZE: u64 = 45;
 pub(super) type Content = [u8; SIZE];
 
+#[derive(Clone)]
 pub(super) struct Disk {
     pub(super) cached: Content,
     pub(super) durable: Content,
@@ -41,6 +43,7 @@ impl Disk {
         let metadata = Metadata {
             term: 0,
             seal: 0,
+            generation: Default::default(),
             marks: Regions::full(size.div_ceil(Open::REGION_BYTES)),
         };
         Self {
@@ -77,6 +80,7 @@ impl Disk {
         }
         if self.random.one_in(2) {
             (durable.term, durable.seal) = (cached.term, cached.seal);
+            durable.generation = cached.generation;
         }
     }
 
@@ -104,6 +108,15 @@ impl Disk {
                 "region {region} differs without a mark"
             );
         }
+    }
+
+    /// Checks that no power cut makes this in-sync replica look as if it had gone back in time (REP-15).
+    pub(super) fn check_generation(&self, other: &Self, logged: DataGeneration) {
+        let (own, other) = (self.durable_metadata.generation, other.metadata.generation);
+        assert!(
+            !own.is_older_than(other) && !own.is_below(logged),
+            "{own:?} looks older than {other:?} or {logged:?}"
+        );
     }
 
     fn attempt(&mut self, needs_space: bool) -> io::Result<()> {
@@ -235,6 +248,13 @@ impl Medium for Open {
 
     fn load(&self) -> io::Result<Metadata> {
         Ok(self.disk.borrow().metadata.clone())
+    }
+
+    fn sync_metadata(&self) -> io::Result<()> {
+        let mut disk = self.disk.borrow_mut();
+        disk.attempt(false)?;
+        disk.durable_metadata = disk.metadata.clone();
+        Ok(())
     }
 
     fn store(&self, metadata: &Metadata, is_durable: bool) -> io::Result<()> {

@@ -33,7 +33,9 @@ impl Guest {
 impl World {
     pub(super) fn boot(&mut self, epoch: Epoch, files: &Open) -> Guest {
         let content = files.disk.borrow().cached;
-        self.history.record((epoch, 0), content);
+        if !self.is_damaged {
+            self.history.record((epoch, 0), content);
+        }
         Guest {
             file: Open::new(&files.disk),
             content,

@@ -5,6 +5,7 @@
 //! the faults have ended, the VM must run, with all replicas in sync and identical.
 
 mod cluster;
+mod damage;
 mod disk;
 mod guest;
 mod history;
@@ -66,6 +67,8 @@ struct World {
     commit_interval: u64,
     events: BTreeMap<&'static str, u64>,
     is_traced: bool,
+    /// Whether a test has changed a disk behind the writer's back, so that the invariants cannot hold.
+    is_damaged: bool,
 }
 
 impl World {
@@ -99,6 +102,7 @@ impl World {
             commit_interval: 1,
             events: BTreeMap::new(),
             is_traced,
+            is_damaged: false,
             random,
         }
     }
@@ -114,7 +118,7 @@ impl World {
         self.recover();
     }
 
-    fn recover(&mut self) {
+    fn settle(&mut self) {
         (0..NODES).for_each(|node| self.restore(node));
         (self.write_interval, self.commit_interval) = (u64::MAX, 1);
         let has_recovered = (0..RECOVERY_STEPS).any(|_| {
@@ -128,6 +132,10 @@ impl World {
             self.owner(),
             committed(&self.log)
         );
+    }
+
+    fn recover(&mut self) {
+        self.settle();
         let contents: BTreeSet<_> = committed(&self.log)
             .in_sync()
             .map(|replica| self.disks[&replica.id].1.borrow().durable)
@@ -222,6 +230,9 @@ impl World {
             25 => self.commit_interval = self.random.one_of(&[1, 1, 1, 20]),
             26..30 => (0..NODES).for_each(|node| self.restore(node)),
             30 | 31 => self.grow(),
+            32 if let Some(replica) = committed(&self.log).replicas.get(usize::from(node)) => {
+                self.change(ReplicaChange::Discard(replica.id));
+            }
             _ => self.restore(node),
         }
     }
@@ -246,7 +257,14 @@ impl World {
     }
 
     fn check(&mut self) {
+        if self.is_damaged {
+            return;
+        }
         let view = committed(&self.log);
+        assert!(
+            view.replicas.iter().all(|one| !one.is_disputed),
+            "a false alarm"
+        );
         for replica in view.in_sync().filter(|replica| replica.is_created) {
             self.history
                 .check(replica.id, self.disks[&replica.id].1.borrow().durable);
@@ -260,6 +278,11 @@ impl World {
             disks
                 .windows(2)
                 .for_each(|pair| pair[0].check_marks(&pair[1]));
+            for (_, own) in view.in_sync().filter_map(|one| self.disks.get(&one.id)) {
+                disks
+                    .iter()
+                    .for_each(|other| own.borrow().check_generation(other, view.generation));
+            }
         }
         let current = self
             .processes
@@ -337,6 +360,7 @@ fn no_sequence_of_faults_loses_a_flushed_write() {
         "deletion",
         "promotion",
         "failover",
+        "release",
         "primary failure",
         "live migration",
         "offline migration",

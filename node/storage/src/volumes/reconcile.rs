@@ -93,7 +93,7 @@ fn describe_set_aside(state: &State, file: &str) -> Option<String> {
     let (id, _) = file.split_once(".stale.")?;
     let name = &state.volume(id.parse().ok()?)?.meta.name;
     Some(format!(
-        "an outdated or unknown file that was set aside for a new copy of volume {name}"
+        "an outdated, differing or unknown file that was set aside for a new copy of volume {name}"
     ))
 }
 

@@ -2,13 +2,15 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::Duration;
 
-use godwit_control_plane::volumes::{FileOp, ReplicaAction, check_replica};
+use godwit_control_plane::volumes::{FileOp, ReplicaAction, check_copied_replica, check_replica};
 use godwit_proto::cluster::{Pool, ReplicaId, ReplicaProblem, Volume, VolumeReplica};
 use godwit_proto::id::VolumeId;
-use godwit_proto::replica_file::{MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SUFFIX};
+use godwit_proto::replica_file::{
+    DataGeneration, MARKS_OFFSET, MAX_VOLUME_BYTES, ReplicaHeader, SUFFIX, file_id,
+};
 
 use super::pool_files;
 use crate::directory::Directory;
@@ -43,7 +45,12 @@ impl Storage {
             return Ok(ReplicaAction::Use);
         }
         let _changing = self.lock_local_volumes();
-        self.check_replica_in(&pool, volume, replica)
+        let action = self.check_replica_in(&pool, volume, replica)?;
+        // Only here, because this caller also restarts a server that has the originals open.
+        if action == ReplicaAction::Rebind {
+            rebind(&pool, volume.id).map_err(|error| inaccessible(&pool, volume, &error))?;
+        }
+        Ok(action)
     }
 
     /// Opens the files of a replica: its data twice, and its metadata.
@@ -74,16 +81,18 @@ impl Storage {
     }
 
     /// Deletes the files of a replica that the log has removed, or of an earlier one (REP-09). A data file that the metadata does
-    /// not name is kept.
+    /// not name is kept, and a disputed one is set aside.
     ///
     /// # Errors
     /// The pool is unavailable, or a file cannot be deleted.
     pub fn erase_replica(
         &self,
         pool: &Pool,
-        volume: VolumeId,
-        replica: ReplicaId,
+        volume: &Volume,
+        replica: &VolumeReplica,
     ) -> io::Result<()> {
+        let is_kept = replica.is_disputed && !volume.erasing;
+        let (volume, replica) = (volume.id, replica.id);
         let pool = self.require_pool(pool).map_err(io::Error::other)?;
         let _changing = self.lock_local_volumes();
         let Some(header) = read_header(&pool, volume)?
@@ -91,6 +100,9 @@ impl Storage {
         else {
             return Ok(());
         };
+        if is_kept {
+            set_aside(&pool, volume, replica)?;
+        }
         let data = pool_files::facts(&pool, &volume.to_string())?
             .filter(|data| data.inode == header.inode);
         let names = data
@@ -124,7 +136,10 @@ impl Storage {
     ) -> Result<ReplicaAction, ReplicaProblem> {
         let action = self.inspect(pool, volume, replica)?;
         let done = match action {
-            ReplicaAction::Use | ReplicaAction::Wait | ReplicaAction::Extend => Ok(()),
+            ReplicaAction::Use
+            | ReplicaAction::Wait
+            | ReplicaAction::Extend
+            | ReplicaAction::Rebind => Ok(()),
             ReplicaAction::Adopt => self.write_files(pool, volume, replica.id),
             ReplicaAction::Create => set_aside(pool, volume.id, replica.id)
                 .and_then(|()| self.write_files(pool, volume, replica.id)),
@@ -148,6 +163,8 @@ impl Storage {
             inode: data.metadata()?.ino(),
             term: volume.mirrored().map_or(0, |found| found.writer.term),
             seal: 0,
+            generation: DataGeneration::default(),
+            file_id: 0,
         };
         metadata_reserve::write(
             pool,
@@ -179,7 +196,17 @@ impl Storage {
                 ..volume.clone()
             };
             let logged = (&known, replication, replica);
-            match check_replica(logged, &path.to_string_lossy(), data, header)? {
+            let path = path.to_string_lossy();
+            let action = match data.zip(header) {
+                Some((data, header))
+                    if data.inode != header.inode
+                        && is_copy(pool, volume.id, &header).map_err(failed)? =>
+                {
+                    check_copied_replica(logged, &path, data, header)?
+                }
+                _ => check_replica(logged, &path, data, header)?,
+            };
+            match action {
                 ReplicaAction::Extend => self
                     .extensions
                     .extend_replica(pool, &known)
@@ -209,6 +236,34 @@ pub(super) fn read_header(pool: &Directory, volume: VolumeId) -> io::Result<Opti
     Ok(None)
 }
 
+/// Whether the metadata file is a copy of the one that Godwit wrote.
+fn is_copy(pool: &Directory, volume: VolumeId, header: &ReplicaHeader) -> io::Result<bool> {
+    let file = pool.open_existing(&metadata_name(volume))?.metadata()?;
+    Ok(match (header.file_id, file.created()) {
+        // Format version 3 has no ID. A copy that preserves times was modified before it was created.
+        (0, Ok(created)) => file.modified()? < created,
+        (0, Err(_)) => file.mtime() + 1 < file.ctime(),
+        (id, _) => id != file_id(&file),
+    })
+}
+
+fn rebind(pool: &Directory, volume: VolumeId) -> io::Result<()> {
+    let (data, metadata) = (
+        pool.open_existing(&volume.to_string())?,
+        pool.open_existing(&metadata_name(volume))?,
+    );
+    // The program that made the copy may have left it in the page cache.
+    data.sync_all()?;
+    let header = ReplicaHeader {
+        inode: data.metadata()?.ino(),
+        file_id: file_id(&metadata.metadata()?),
+        ..read_header(pool, volume)?.ok_or(io::ErrorKind::NotFound)?
+    };
+    metadata.write_all_at(&header.encode(), 0)?;
+    metadata.sync_all()?;
+    pool.sync()
+}
+
 /// Keeps a file of unknown origin for the operator. One without data, as an interrupted creation leaves it, is removed.
 fn set_aside(pool: &Directory, volume: VolumeId, replica: ReplicaId) -> io::Result<()> {
     let name = volume.to_string();
@@ -220,7 +275,13 @@ fn set_aside(pool: &Directory, volume: VolumeId, replica: ReplicaId) -> io::Resu
     }
     match rustix::fs::seek(pool.open_existing(&name)?, rustix::fs::SeekFrom::Data(0)) {
         Err(rustix::io::Errno::NXIO) => pool.remove(&name),
-        _ => pool.rename_no_replace(&name, &format!("{name}.stale.{replica}")),
+        _ => {
+            let mut number = replica;
+            while pool.stat(&format!("{name}.stale.{number}"))?.is_some() {
+                number += 1;
+            }
+            pool.rename_no_replace(&name, &format!("{name}.stale.{number}"))
+        }
     }
 }
 

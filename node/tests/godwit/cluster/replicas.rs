@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::Command;
 
 use godwit_guest::guest_process::spawn::GuestProcess;
 use rustix::process::{Pid, Signal, kill_process};
@@ -181,6 +182,28 @@ fn a_volume_moves_to_another_pool_while_its_vm_writes() {
         &format!("pool create fast --kind local --path {}", fast.display()),
     );
     cluster.reached_by("fast", 1);
+    for (kind, path) in [("local", "fast/"), ("local", "link"), ("shared", "link")] {
+        let (link, path) = (cluster.lab.dir().join("link"), cluster.lab.dir().join(path));
+        std::os::unix::fs::symlink(&fast, &link).unwrap();
+        let second = cluster.answered(
+            0,
+            &[
+                "pool",
+                "create",
+                "second",
+                "--kind",
+                kind,
+                "--path",
+                path.to_str().unwrap(),
+            ],
+        );
+        assert!(
+            second.stderr.contains("already belongs to"),
+            "{}",
+            second.stderr
+        );
+        fs::remove_file(link).unwrap();
+    }
     cluster.run_with_volume(WRITES);
     let process = cluster.process_ids(0);
     cluster.run(0, "volume move v --pool fast");
@@ -214,6 +237,14 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
     };
     await_repair(&cluster);
 
+    // A resync would overwrite a marked region.
+    cluster.until("the marks are cleared", |_| {
+        let marks = |file: &PathBuf| fs::read(file.with_extension("replica")).unwrap().pop();
+        files[..2]
+            .iter()
+            .all(|file| marks(file) == Some(0))
+            .then_some(())
+    });
     // Nothing notices this while the node is down.
     cluster.lab.kill_node(1);
     File::options()
@@ -223,8 +254,13 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
         .write_all_at(b"rot", 1 << 20)
         .unwrap();
     cluster.start(1);
-    cluster.run(0, "volume scrub v");
+    let damaged = fs::read(&files[1]).unwrap();
+    let conflict = cluster.refused(0, &["volume", "scrub", "v"], 13);
+    assert!(conflict.contains("no majority"), "{conflict}");
+    cluster.run(0, "volume discard-replica v --node b --yes");
     await_repair(&cluster);
+    assert!(fs::read(files[1].with_extension("stale.2")).unwrap() == damaged);
+    cluster.run(0, "volume scrub v");
 
     fs::remove_file(&files[1]).unwrap();
     await_repair(&cluster);
@@ -240,6 +276,52 @@ fn replicas_that_are_deleted_replaced_or_corrupted_by_hand_are_rebuilt() {
             .any(|name| name.contains(".stale.")),
         "the operator's file was not kept"
     );
+}
+
+#[test]
+fn pools_that_are_copied_to_new_disks_keep_their_replicas_and_snapshots() {
+    let mut cluster = Cluster::with_long_leases(2);
+    cluster.reached_by("default", 2);
+    let (volume, _) = cluster.import_volume();
+    cluster.run_with_volume(WRITES);
+    cluster.run(0, "volume set v --replicas 2");
+    cluster.await_in_sync(0, 2);
+    let flushed = cluster.await_flush(0);
+    cluster.run(0, "vm snapshot g s");
+    assert_eq!(
+        cluster.run(0, "vm snapshots g")["items"][0]["degraded"],
+        false
+    );
+    cluster.run(0, "vm stop g --force");
+    (0..2).for_each(|node| cluster.lab.kill_node(node));
+    for (node, option) in [(0, "-a"), (1, "-r")] {
+        let (pool, old) = (
+            cluster.default_pool(node),
+            cluster.lab.dir().join(format!("old-{node}")),
+        );
+        fs::rename(&pool, &old).unwrap();
+        assert!(
+            Command::new("cp")
+                .arg(option)
+                .args([old, pool])
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+    (0..2).for_each(|node| cluster.start(node));
+    cluster.until("both copies pass a scrub", |cluster| {
+        (cluster.ask(0, &["volume", "scrub", "v"]).code? == 0).then_some(())
+    });
+    assert_eq!(
+        [0, 1].map(|node| cluster.copies(node, &volume).len()),
+        [2, 2],
+        "a copy was set aside"
+    );
+    cluster.run(0, "vm rollback g s --yes");
+    assert_eq!(cluster.replication(0)["state"], "in-sync");
+    cluster.run(0, "vm start g");
+    assert!(cluster.found_after_boot(cluster.until_running(0, "g")) >= flushed);
 }
 
 #[test]

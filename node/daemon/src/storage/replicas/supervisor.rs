@@ -7,11 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use godwit_control_plane::feature_level::requirement;
+use godwit_control_plane::state::State;
 use godwit_control_plane::volumes::ReplicaAction;
 use godwit_mirror::control::{self, Order, ReplicaFiles, Status};
 use godwit_proto::cluster::{
-    Command, DesiredVolume, Pool, ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem,
-    ReplicaServer, Replication, VolumeReplica, limits,
+    Command, DesiredVolume, FeatureLevel, Pool, ReplicaChange, ReplicaCommand, ReplicaId,
+    ReplicaProblem, ReplicaServer, Replication, VolumeReplica, WriterReport, limits,
 };
 use godwit_proto::id::{Epoch, Revision};
 use tokio::sync::watch;
@@ -36,6 +38,10 @@ pub(super) struct Supervisor {
     servers: BTreeMap<ReplicaId, ServerProcess>,
     /// Why a process could not use a replica, and when.
     failures: BTreeMap<ReplicaId, (String, Instant)>,
+    /// Whether a replica's files were copied by hand, perhaps while they were being written, and no scrub has begun since.
+    needs_scrub: bool,
+    /// The last term whose process has shown that its scrubs vote.
+    voting_term: u64,
 }
 
 /// One pass over the files and processes.
@@ -57,12 +63,15 @@ impl Supervisor {
             node,
             servers,
             failures: BTreeMap::new(),
+            needs_scrub: false,
+            voting_term: 0,
         }
     }
 
     /// Runs until the volume has left the desired state.
     pub(super) async fn run(mut self, mut desired: watch::Receiver<DesiredVolume>) {
         let (mut awaited, mut quiet_until) = (Revision::new(0), Instant::now());
+        let mut has_warned = false;
         loop {
             let current = desired.borrow_and_update().clone();
             let (volume, revision) = (current.volume.id, current.volume.meta.revision);
@@ -75,7 +84,23 @@ impl Supervisor {
                 changes.clear();
             }
             for change in changes {
+                let is_routine = matches!(
+                    change,
+                    ReplicaChange::Confirm(..)
+                        | ReplicaChange::Report(_, WriterReport::Generation(..))
+                );
                 let command = Command::Replica(ReplicaCommand { volume, change });
+                // A process does not know the cluster's level, and a rejection would delay its other reports.
+                let needed = self
+                    .node
+                    .log
+                    .with_state(|state| requirement(state, &command));
+                if needed.is_some_and(|needed| needed.level > FeatureLevel::COMMITTED) {
+                    if !is_routine && !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(%volume, "the replicas differ; their scrub or resync waits until all nodes are upgraded");
+                    }
+                    continue;
+                }
                 match timeout(COMMIT_TIMEOUT, self.node.log.propose_as_node(command)).await {
                     Ok(Ok(applied)) => {
                         (awaited, quiet_until) =
@@ -140,6 +165,14 @@ impl Supervisor {
             }
         }
         pass.call_vm();
+        // A worker may not request one.
+        pass.supervisor.needs_scrub &= replication.can_scrub()
+            && !replication.scrub.is_requested
+            && replication.in_sync().count() > 1
+            && !me.is_worker();
+        if pass.supervisor.needs_scrub && replication.successor.is_none() {
+            pass.changes.push(ReplicaChange::Scrub);
+        }
         replication
             .removed
             .iter()
@@ -166,6 +199,7 @@ impl Pass<'_> {
             .failures
             .get(&id)
             .map(|(reason, _)| reason.clone());
+        self.supervisor.needs_scrub |= checked == Ok(ReplicaAction::Rebind);
         if checked != Ok(ReplicaAction::Use) || failure.is_some() {
             self.stop_server(id);
         }
@@ -189,6 +223,9 @@ impl Pass<'_> {
                     replica.is_created && replica.problem.is_none() && replica.server == server;
                 if !is_logged && server.is_some() == needs_server {
                     self.changes.push(ReplicaChange::Available(id, server));
+                } else if is_logged && self.replication.unconfirmed.contains(&id) {
+                    self.changes
+                        .push(ReplicaChange::Confirm(id, self.replication.version));
                 }
                 return;
             }
@@ -231,6 +268,18 @@ impl Pass<'_> {
             // The server has outlived a change of the node's address.
             Ok(status) if status.server.as_ref().is_some_and(is_outdated) => {
                 self.stop_server(id);
+                None
+            }
+            // It has outlived the upgrade, and its scrubs would overwrite the majority.
+            Ok(Status {
+                has_generations: false,
+                failure: None,
+                ..
+            }) if self.replication.successor.is_none()
+                && self.supervisor.node.log.with_state(State::has_level_4) =>
+            {
+                self.stop_server(id);
+                self.pause = BUSY_INTERVAL;
                 None
             }
             Ok(status) => status.server.filter(|_| status.failure.is_none()),
@@ -303,7 +352,32 @@ impl Pass<'_> {
             files: None,
             problems: self.problems.clone(),
         };
+        // A process of format version 3 lets the primary win, which is harmless only for the new copy of a migration.
+        let writer = replication.writer;
+        let hides_scrub = replication.scrub.is_requested
+            && self.supervisor.voting_term != writer.term
+            && replication
+                .replicas
+                .iter()
+                .filter(|one| one.replaces.is_none())
+                .count()
+                > 1
+            && self.supervisor.node.log.with_state(State::has_level_4);
+        order.replication.scrub.is_requested &= !hides_scrub;
         let mut status = control::call(dir, &order, None)?;
+        if writer.epoch == epoch && own.contains(&writer.replica) {
+            if status.has_generations {
+                self.supervisor.voting_term = writer.term;
+            } else if hides_scrub
+                && epoch.is_some()
+                && !status.is_busy
+                && replication.is_primary_confirmed()
+            {
+                status
+                    .reports
+                    .push((writer.term, WriterReport::CannotScrub));
+            }
+        }
         let needed = status
             .needs_files
             .filter(|id| own.contains(id))
@@ -367,7 +441,7 @@ impl Pass<'_> {
             .supervisor
             .node
             .storage
-            .erase_replica(pool, volume, replica.id)
+            .erase_replica(pool, &self.desired.volume, replica)
         {
             Ok(()) => self.changes.push(ReplicaChange::Erased(replica.id)),
             Err(error) => {

@@ -4,6 +4,9 @@ use std::io;
 use std::ops::Range;
 use std::time::Duration;
 
+use godwit_proto::cluster::SyncState;
+use godwit_proto::replica_file::DataGeneration;
+
 use super::growth::Extension;
 use super::{Change, LinkId, Medium, Pass, Peer, Regions, Request, Stage, Writer};
 use crate::rules::compare::{Difference, Span, overlap};
@@ -37,6 +40,7 @@ struct Clearing {
     ticket: u64,
     keep: Regions,
     is_primary_synced: bool,
+    generation: DataGeneration,
 }
 
 /// Slow I/O on the primary, which must not block the guest.
@@ -58,6 +62,7 @@ enum Task {
         seed: u64,
         limit: u64,
     },
+    Round(DataGeneration),
     Grow {
         added: Range<u64>,
     },
@@ -84,6 +89,7 @@ impl<M: Medium> Job<M> {
             } => span
                 .compare(&self.primary, *seed, *limit)
                 .map(Outcome::Compared),
+            Task::Round(_) => self.primary.sync_metadata().map(|()| Outcome::Synced),
             Task::Grow { added } => Extension::prepare(&self.primary, added).map(Outcome::Extended),
         };
         Finished(self, result)
@@ -114,11 +120,15 @@ impl<M: Medium> Writer<M> {
         if let Some(job) = self.next_growth(now) {
             return Some(job);
         }
+        self.advance_vote(now);
         if self.failure.is_some() || self.peers.is_empty() {
             return None;
         }
         self.begin_scrubs();
-        let task = self.next_sync(now).or_else(|| self.next_comparison(now))?;
+        let task = self
+            .next_sync(now)
+            .or_else(|| self.begin_round(now).map(Task::Round))
+            .or_else(|| self.next_comparison(now))?;
         Some(self.job(task))
     }
 
@@ -128,10 +138,11 @@ impl<M: Medium> Writer<M> {
         Some(self.job(Task::Grow { added }))
     }
 
-    /// When the next comparison is due, unless it waits for a replica.
+    /// When the next comparison or vote is due, unless it waits for a replica.
     #[must_use]
     pub fn next_job_at(&self) -> Option<Duration> {
-        self.comparable().map(|(peer, _)| peer.next_at)
+        let vote = self.is_vote_due().then_some(Duration::ZERO);
+        vote.or_else(|| self.comparable().map(|(peer, _)| peer.next_at))
     }
 
     /// Takes the result of a job.
@@ -141,6 +152,8 @@ impl<M: Medium> Writer<M> {
         }
         let written = self.background.written.take().unwrap_or_default();
         match (result, &job.task) {
+            (Err(error), Task::Round(_)) => self.write_failed(&error, now),
+            (Ok(_), Task::Round(generation)) => self.send_generation(*generation),
             (Err(error), _) => self.primary_failed(&error, now),
             // Sending what was read would undo the guest's write. No write can interfere now.
             (Ok(Outcome::Compared(found)), _)
@@ -178,6 +191,7 @@ impl<M: Medium> Writer<M> {
                 && !peer.is_scrubbed
                 && peer.pass.is_none()
             {
+                peer.conflict_bytes = 0;
                 peer.pass = Some(Pass::new(
                     Regions::full(self.primary.regions()),
                     self.primary.size(),
@@ -188,10 +202,9 @@ impl<M: Medium> Writer<M> {
     }
 
     fn comparable(&self) -> Option<(&Peer, &Span)> {
-        let peers = self
-            .peers
-            .iter()
-            .filter(|peer| peer.queued.repairs < REPAIR_CHUNKS * M::CHUNK_BYTES);
+        let peers = self.peers.iter().filter(|peer| {
+            peer.suspect.is_none() && peer.queued.repairs < REPAIR_CHUNKS * M::CHUNK_BYTES
+        });
         peers
             .filter_map(|peer| Some((peer, peer.pass.as_ref()?.ready()?)))
             .min_by_key(|(peer, _)| peer.next_at)
@@ -228,15 +241,34 @@ impl<M: Medium> Writer<M> {
             .map(Change::range)
             .map(|range| range.end - range.start)
             .sum();
-        if peer.stage == Stage::Synced && !was_written {
-            self.background.repaired_bytes += differing;
+        let ends = found.repairs.first().zip(found.repairs.last());
+        match ends.map(|(first, last)| first.range().start..last.range().end) {
+            None => {}
+            Some(range) if peer.stage == Stage::Synced && !peer.is_legacy => {
+                peer.suspect = Some(range);
+            }
+            Some(_) if peer.stage == Stage::Synced => {
+                peer.conflict_bytes += differing * u64::from(!was_written);
+            }
+            Some(_)
+                if peer.logged.is_disputed
+                    || peer.conflict_bytes > 0 && peer.logged.sync != SyncState::New =>
+            {
+                return self.keep_peer(
+                    index,
+                    "it needs a resync, but may have the only good version of a block",
+                    now,
+                );
+            }
+            Some(_) => {
+                let before = peer.queued.repairs;
+                found
+                    .repairs
+                    .into_iter()
+                    .for_each(|change| peer.send(Request::Repair(change)));
+                peer.resync_bytes += peer.queued.repairs - before;
+            }
         }
-        let before = peer.queued.repairs;
-        found
-            .repairs
-            .into_iter()
-            .for_each(|change| peer.send(Request::Repair(change)));
-        peer.resync_bytes += peer.queued.repairs - before;
         // The guest's flushes wait for the resync of a member, so it has no limit.
         let rate = self
             .resync_rate
@@ -262,7 +294,14 @@ impl<M: Medium> Writer<M> {
                 seed: self.seed,
             });
         }
-        if peer.pass.take_if(|pass| pass.is_finished()).is_some() {
+        if peer
+            .pass
+            .take_if(|pass| pass.is_finished() && peer.suspect.is_none())
+            .is_some()
+        {
+            if !peer.is_legacy {
+                peer.send(Request::Generation(self.generations.current));
+            }
             peer.is_scrubbed = peer.stage == Stage::Synced;
             peer.enter(
                 if peer.is_scrubbed {
@@ -275,17 +314,19 @@ impl<M: Medium> Writer<M> {
         }
     }
 
-    /// Clears marks in two steps: all replicas sync, and then clear what was not written since (REP-06).
+    /// Clears marks in two steps: all replicas sync, and then clear what was not written since (REP-06). In between,
+    /// the generation rises, so that a replica which later returns to a state without those writes is compared completely.
     fn next_sync(&mut self, now: Duration) -> Option<Task> {
         let are_equal = self.peers.iter().all(|peer| peer.stage == Stage::Synced);
-        let flushed = self.flushed();
+        let (flushed, has_generations) = (self.flushed(), self.has_generations());
         let background = &mut self.background;
         if !are_equal {
             background.cancel_clearing();
-        } else if let Some(mut done) = background
-            .clearing
-            .take_if(|found| found.is_primary_synced && flushed >= found.ticket)
-        {
+        } else if let Some(mut done) = background.clearing.take_if(|found| {
+            found.is_primary_synced
+                && flushed >= found.ticket
+                && (!has_generations || self.generations.have_passed(found.generation))
+        }) {
             done.keep.union(&background.recent);
             let clear = Request::Clear(done.keep);
             match self.primary.handle(&clear) {
@@ -304,6 +345,7 @@ impl<M: Medium> Writer<M> {
                     ticket,
                     keep,
                     is_primary_synced: false,
+                    generation: self.generations.current,
                 });
                 return Some(Task::Sync { ticket });
             }

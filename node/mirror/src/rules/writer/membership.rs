@@ -89,7 +89,7 @@ impl<M: Medium> Writer<M> {
             Some(pass) => pass.ready().is_none(),
             None => !matches!(peer.stage, Stage::Down | Stage::Synced),
         };
-        if !awaits_response && peer.queued == Default::default() {
+        if !awaits_response && !peer.is_reading && peer.queued == Default::default() {
             peer.active_at = now;
         }
         let limit = if Self::is_full(peer) {
@@ -188,6 +188,8 @@ impl<M: Medium> Writer<M> {
                 if peer.stage > Stage::Opening && peer.logged.term < me.term {
                     reports.push(WriterReport::Opened(replica));
                 }
+            } else if peer.has_diverged && !peer.logged.is_discarded {
+                reports.push(WriterReport::Diverged(replica));
             } else if peer.stage == Stage::Synced && may_admit {
                 peer.is_proposed = true;
                 reports.push(WriterReport::Admit {
@@ -220,7 +222,18 @@ impl<M: Medium> Writer<M> {
             reports.push(WriterReport::Scrubbed {
                 count: view.scrub.count,
                 repaired_bytes: self.background.repaired_bytes,
+                conflict_bytes: self
+                    .peers
+                    .iter()
+                    .filter(|peer| peer.is_scrubbed)
+                    .map(|peer| peer.conflict_bytes)
+                    .max()
+                    .unwrap_or(0),
             });
+        }
+        // Another report may change the version.
+        if reports.is_empty() {
+            reports.extend(self.report_generation(now));
         }
         reports
     }

@@ -5,9 +5,11 @@
 //! [`Writer::reports`] to the log until [`Writer::set_view`] shows their effect.
 
 mod background;
+mod generation;
 mod growth;
 mod membership;
 mod prediction;
+mod vote;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,6 +44,8 @@ pub struct Writer<M> {
     synced: u64,
     background: background::Background,
     growth: growth::Growth,
+    generations: generation::Generations,
+    vote: Option<vote::Vote>,
     prediction: prediction::Prediction,
     /// Why the primary cannot be used any more.
     failure: Option<String>,
@@ -65,6 +69,8 @@ impl<M: Medium> Writer<M> {
             .find(|writer| writer.term == primary.term())?;
         let mut writer = Self {
             seal: primary.seal(),
+            generations: generation::Generations::new(primary.generation()),
+            vote: None,
             primary,
             me: VolumeWriter {
                 certificate: Some(certificate),
@@ -131,6 +137,7 @@ impl<M: Medium> Writer<M> {
             .inspect_err(|error| self.write_failed(error, now))?;
         self.seal = 0;
         self.background.note_write(&range, regions);
+        self.generations.note_write();
         let expects_flush = self.prediction.note_write();
         if let Err(error) = self.primary.medium().apply(change) {
             self.write_failed(&error, now);
@@ -282,6 +289,14 @@ impl<M: Medium> Writer<M> {
             }
             LinkEvent::Broken(reason) => peer.disconnect(now, &reason, false),
             LinkEvent::Received(Response::Failed(reason)) => self.fail_peer(index, &reason, now),
+            LinkEvent::Received(Response::Opened {
+                generation: Some(found),
+                ..
+            }) if peer.stage == Stage::Opening
+                && let Some(age) = self.generations.mismatch(peer, found) =>
+            {
+                self.reject_peer(index, age, now);
+            }
             LinkEvent::Received(response) => match self.receive(index, response, now) {
                 Some(()) => self.advance_pass(index),
                 None => self.fail_peer(index, "it sent an unexpected response", now),
@@ -297,10 +312,15 @@ impl<M: Medium> Writer<M> {
                 seal,
                 size,
                 mut marks,
+                generation,
             } if peer.stage == Stage::Opening => {
                 marks.union(self.primary.marks());
                 let mut regions = if seal != 0 && seal == self.seal {
                     Regions::default()
+                } else if generation
+                    .is_some_and(|found| !found.shares_marks_with(self.generations.current))
+                {
+                    Regions::full(self.primary.regions())
                 } else {
                     marks
                 };
@@ -308,6 +328,7 @@ impl<M: Medium> Writer<M> {
                 if size < own_size {
                     regions.insert(Replica::<M>::regions_of(&(size..own_size)));
                 }
+                (peer.is_legacy, peer.has_diverged) = (generation.is_none(), false);
                 peer.send(Request::Size(own_size));
                 peer.pass = Some(Pass::new(regions, own_size));
                 (peer.stage, peer.resync_bytes) = (Stage::Resyncing, 0);
@@ -326,6 +347,10 @@ impl<M: Medium> Writer<M> {
                 }
             }
             Response::Pong(ticket) if is_valid(ticket) => peer.applied = peer.applied.max(ticket),
+            Response::Data(data) if peer.is_reading => {
+                peer.is_reading = false;
+                self.vote.as_mut()?.receive(peer.link, data)?;
+            }
             response => {
                 if let Response::Digests(digests) = &response {
                     peer.resync_bytes += size_of_val(digests.as_slice()) as u64;
@@ -337,6 +362,9 @@ impl<M: Medium> Writer<M> {
     }
 
     fn mirror(&mut self, change: &Change) {
+        if let Some(vote) = &mut self.vote {
+            vote.note_write(&change.range());
+        }
         for peer in self
             .peers
             .iter_mut()

@@ -15,7 +15,7 @@ const JOB: JobId = JobId::from_bytes([0x91; 16]);
 const TARGET: TargetId = TargetId::from_bytes([0x92; 16]);
 const SCHEDULE: ScheduleId = ScheduleId::from_bytes([0x93; 16]);
 
-/// The commands of templates and boot tests.
+/// The commands of templates and boot tests, and for the replicas of a job.
 pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
     let create = |task| BackupCommand::CreateJob(JOB, Box::new(task));
     let image = Box::new(ImageContent {
@@ -78,6 +78,14 @@ pub(super) fn template_and_boot_test_records() -> Vec<Sample> {
             },
         ),
         record("delete-test-vm", BackupCommand::DeleteTestVm(JOB)),
+        record(
+            "replicate-job",
+            BackupCommand::ReplicateJob {
+                job: JOB,
+                attempt: 1,
+                sizes: vec![1 << 30],
+            },
+        ),
     ]
 }
 
@@ -150,6 +158,7 @@ pub(super) fn records() -> Vec<Sample> {
                 since: NOW,
                 source: Some(Box::new(source)),
                 volumes: vec![VOLUME],
+                is_written: false,
             },
         ),
         record(

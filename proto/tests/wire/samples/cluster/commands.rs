@@ -159,6 +159,7 @@ fn guest_commands() -> impl Iterator<Item = (&'static str, GuestCommand)> {
         GuestCommand::Stop { .. } => "guest-command-stop",
         GuestCommand::Report(_) => "guest-command-report",
         GuestCommand::FailOver { .. } => "guest-command-fail-over",
+        GuestCommand::Release { .. } => "guest-command-release",
         GuestCommand::Delete { .. } => "guest-command-delete",
         GuestCommand::Tune { .. } => "guest-command-tune",
         GuestCommand::Control { .. } => "guest-command-control",

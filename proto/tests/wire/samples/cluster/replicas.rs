@@ -4,6 +4,7 @@ use godwit_proto::cluster::{
     DesiredVolume, ReplicaChange, ReplicaCommand, ReplicaProblem, ReplicaServer, Replication,
     SyncState, VolumeReplica, VolumeWriter, WriterReport,
 };
+use godwit_proto::replica_file::DataGeneration;
 
 use super::*;
 
@@ -55,6 +56,21 @@ pub(super) fn records() -> Vec<Sample> {
     settings.replication.resync_rate = 11;
     let (replica, version, bytes) = (1, 2, 3);
     let report = |report| ReplicaChange::Report(4, report);
+    let generation = DataGeneration {
+        lineage: 12,
+        in_sync: 13,
+        all: 14,
+    };
+    let mut disputed = volume.clone();
+    let found = disputed.replication.as_mut().unwrap();
+    (
+        found.generation,
+        found.unconfirmed,
+        found.scrub.conflict_bytes,
+    ) = (generation, vec![1], 15);
+    found.scrub.barred_term = 16;
+    let copy = &mut found.replicas[1];
+    (copy.is_discarded, copy.is_disputed, copy.source) = (true, true, Some(1));
     let changes = [
         ("set-wanted", ReplicaChange::SetWanted(2)),
         ("move-pool", ReplicaChange::MovePool(POOL)),
@@ -99,6 +115,22 @@ pub(super) fn records() -> Vec<Sample> {
             report(WriterReport::Scrubbed {
                 count: 8,
                 repaired_bytes: bytes,
+                conflict_bytes: 0,
+            }),
+        ),
+        ("confirm", ReplicaChange::Confirm(replica, version)),
+        (
+            "generation",
+            report(WriterReport::Generation(version, generation)),
+        ),
+        ("cannot-scrub", report(WriterReport::CannotScrub)),
+        ("diverged", report(WriterReport::Diverged(replica))),
+        (
+            "conflict",
+            report(WriterReport::Scrubbed {
+                count: 8,
+                repaired_bytes: 0,
+                conflict_bytes: bytes,
             }),
         ),
     ];
@@ -115,6 +147,11 @@ pub(super) fn records() -> Vec<Sample> {
         record("volume-with-replicas", volume),
         record("heartbeat-answer-with-replicas", answer),
         record("settings-with-repair", settings),
+        record("volume-with-dispute", disputed),
+        record(
+            "guest-command-release",
+            godwit_proto::cluster::GuestCommand::Release { guest: GUEST },
+        ),
     ];
     objects.into_iter().chain(commands).collect()
 }

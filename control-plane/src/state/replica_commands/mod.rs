@@ -1,16 +1,25 @@
 //! Commands that change the replicas of a volume (`docs/spec/replication.md`).
 
+mod reports;
+
 use std::net::SocketAddr;
 
 use godwit_proto::cluster::{
-    EventKind, FailoverPolicy, Guest, ObjectRef, ObservedState, Owner, PoolKind, ReplicaChange,
-    ReplicaCommand, ReplicaId, ReplicaProblem, Replication, RunIntent, Scrub, SyncState, Volume,
-    VolumeContent, VolumeReplica, WriterReport,
+    EventKind, FailoverPolicy, Guest, Job, ObjectRef, ObservedState, Owner, PoolKind,
+    ReplicaChange, ReplicaCommand, ReplicaId, ReplicaProblem, Replication, SyncState, Volume,
+    VolumeContent, VolumeReplica,
 };
 use godwit_proto::id::{Epoch, NodeId, PoolId, Timestamp};
 
-use super::replication::{add, next_writer, remove};
+use super::replica_removal::remove;
+use super::replication::{add, next_writer};
 use super::{Context, Refusal, State, check, may_be_created_blank};
+
+const CHECK_NODE: &str = "check that node's pool and network, then try again";
+const CANNOT_SCRUB: &str =
+    "cannot be scrubbed safely by its VM's process, which an older version has started";
+const RENEW_PROCESS: &str = "migrate the VM without --verify, restart it, or upgrade it in place";
+const RESOLVE_DISPUTE: &str = "remove the damaged replica with `godwit volume discard-replica`";
 
 /// A change in progress, on a copy of the replicas.
 struct Edit<'a> {
@@ -21,13 +30,22 @@ struct Edit<'a> {
     replication: Replication,
     /// The text of the event, after the volume's name.
     event: Option<String>,
-    /// The node whose replica has failed, and the cause.
-    failure: Option<(NodeId, String)>,
+    /// The node whose replica has failed, the cause and the fix.
+    failure: Option<(NodeId, String, &'static str)>,
 }
 
 /// A copy of a volume that a job is still writing would count as in sync without the later writes.
-const fn is_held_against(volume: &Volume, change: &ReplicaChange) -> bool {
-    matches!(volume.holder, Some(ObjectRef::Job(_))) && !matches!(change, ReplicaChange::Erased(_))
+fn is_held_against(state: &State, volume: &Volume, change: &ReplicaChange) -> bool {
+    let Some(ObjectRef::Job(job)) = volume.holder else {
+        return false;
+    };
+    match change {
+        ReplicaChange::Erased(_) => false,
+        ReplicaChange::SetWanted(_) | ReplicaChange::MovePool(_) | ReplicaChange::Recover(_) => {
+            true
+        }
+        _ => !state.object::<Job>(job).is_some_and(|job| job.is_written),
+    }
 }
 
 impl State {
@@ -41,7 +59,7 @@ impl State {
             (_, change) if volume.erasing && !matches!(change, ReplicaChange::Erased(_)) => {
                 return Err(refuse(&volume, "is being deleted", ""));
             }
-            (_, change) if is_held_against(&volume, change) => {
+            (_, change) if is_held_against(self, &volume, change) => {
                 return Err(refuse(
                     &volume,
                     "is being written by a job",
@@ -92,6 +110,16 @@ impl State {
                 guest.ownership.owner != Owner::Nobody && self.has_disk_lease(&guest);
             self.release(context, &guest, ObservedState::Stopped);
         }
+        // An incremental backup would keep the damaged blocks of the previous one.
+        let scrubs = volume.mirrored().map_or(0, |before| before.scrub.count);
+        if self.has_level_4()
+            && replication.scrub.count > scrubs
+            && replication.scrub.repaired_bytes > 0
+            && let Some(mut guest) = volume.attached.and_then(|id| self.guest(id)).cloned()
+        {
+            super::backup::end_tracking(&mut guest);
+            self.guests.put(guest);
+        }
         self.put_replication(context, volume.id, replication);
         if let Some(text) = event {
             self.happened(
@@ -101,8 +129,8 @@ impl State {
                 format!("volume {}: {text}", volume.meta.name),
             );
         }
-        if let Some((node, reason)) = failure {
-            self.abort_for_replica(context, &volume, node, &reason);
+        if let Some((node, reason, fix)) = failure {
+            self.abort_for_replica(context, &volume, node, &reason, fix);
         }
         if let Some(guest) = volume.attached {
             self.finish_offline_migration(context, guest);
@@ -181,6 +209,7 @@ impl Edit<'_> {
                     "has only one replica in sync",
                     "a scrub needs two",
                 )?;
+                self.require(self.replication.can_scrub(), CANNOT_SCRUB, RENEW_PROCESS)?;
                 self.replication.scrub.is_requested = true;
             }
             ReplicaChange::Add(node) => {
@@ -194,15 +223,22 @@ impl Edit<'_> {
             }
             ReplicaChange::Discard(id) => {
                 self.require_unused(*id)?;
-                let is_safe = self.replica(*id)?.sync == SyncState::New
-                    || self.state.is_primary_working(&self.replication);
+                let is_new = self.replica(*id)?.sync == SyncState::New;
+                let is_safe = is_new || self.state.is_primary_working(&self.replication);
                 self.require(
                     is_safe,
                     "may need this replica, because its primary is unavailable",
                     "restore the primary first",
                 )?;
                 self.note(*id, "was discarded");
-                remove(&mut self.replication, *id);
+                match is_new || !self.state.has_level_4() {
+                    true => remove(&mut self.replication, *id),
+                    false => self.replica(*id)?.is_discarded = true,
+                }
+            }
+            ReplicaChange::Confirm(id, version) => {
+                self.require_current(*version == self.replication.version)?;
+                self.replication.unconfirmed.retain(|other| other != id);
             }
             ReplicaChange::Promote(id) => {
                 let is_usable = self.replica(*id)?.is_usable();
@@ -244,6 +280,9 @@ impl Edit<'_> {
             "needs two replicas, because its VM has failover enabled",
             fix,
         )?;
+        if wanted < self.replication.wanted {
+            check_undisputed(self.volume)?;
+        }
         self.replication.wanted = wanted;
         self.event = Some(format!("the number of replicas is now {wanted}"));
         Ok(())
@@ -262,6 +301,9 @@ impl Edit<'_> {
             "",
         )?;
         self.require_no_migration()?;
+        if id != self.volume.pool {
+            check_undisputed(self.volume)?;
+        }
         self.replication.pool = id;
         let mut nodes: Vec<NodeId> = self
             .replication
@@ -320,7 +362,7 @@ impl Edit<'_> {
             "has too many replicas",
             "wait for its resyncs to finish",
         )?;
-        add(&mut self.replication, id, self.now);
+        add(self.state, &mut self.replication, id, self.now);
         Ok(())
     }
 
@@ -346,10 +388,7 @@ impl Edit<'_> {
             "no recovery is needed",
         )?;
         if let Some(guest) = self.guest.filter(|_| self.owner() != Owner::Nobody) {
-            self.state.check_fail_over(&Guest {
-                intent: RunIntent::Running,
-                ..guest.clone()
-            })?;
+            self.state.check_fenced(guest)?;
         }
         self.replication
             .replicas
@@ -385,116 +424,10 @@ impl Edit<'_> {
         if problem.is_lost && replica.is_in_sync() && !is_writing {
             (replica.sync, replica.since) = (SyncState::Stale, now);
         }
-        self.failure = Some((replica.node, problem.reason.clone()));
+        self.failure = Some((replica.node, problem.reason.clone(), CHECK_NODE));
         // Invalidates an admission that is in flight.
         self.replication.version += 1;
         self.note(id, &format!("is unavailable: {}", problem.reason));
-        Ok(())
-    }
-
-    fn report(&mut self, term: u64, report: &WriterReport) -> Result<(), Refusal> {
-        let now = self.now;
-        let Replication {
-            writer, successor, ..
-        } = &mut self.replication;
-        if let Some(next) = successor.as_mut().filter(|next| next.term == term) {
-            match report {
-                WriterReport::Announce(certificate) => {
-                    next.certificate = Some(*certificate);
-                    return Ok(());
-                }
-                // The VM has switched to the replica in the new pool.
-                WriterReport::Opened(id) if *id == next.replica && next.epoch == writer.epoch => {
-                    *writer = *next;
-                }
-                _ => {}
-            }
-        }
-        self.require_current(self.replication.writer.term == term)?;
-        match report {
-            WriterReport::Announce(certificate) => {
-                self.replication.writer.certificate = Some(*certificate);
-            }
-            WriterReport::Opened(id) => self.replica(*id)?.term = term,
-            WriterReport::Admit {
-                replica: id,
-                version,
-                bytes,
-            } => {
-                // The successor would not know that it has to wait for this replica.
-                let is_allowed =
-                    self.replica(*id)?.problem.is_none() && !self.replication.is_handover_open;
-                // The copy of a primary that was enlarged by hand would lack its end.
-                let problem = self
-                    .replication
-                    .primary()
-                    .and_then(|primary| primary.problem.as_ref());
-                self.require_current(problem.is_none_or(|problem| problem.is_lost))?;
-                self.require_current(is_allowed && *version == self.replication.version)?;
-                let replica = self.replica(*id)?;
-                (replica.sync, replica.since, replica.term) = (SyncState::InSync, now, term);
-                (replica.error, replica.resync_percent, replica.resync_bytes) =
-                    (None, None, *bytes);
-                self.note(*id, "is in sync");
-            }
-            WriterReport::Drop {
-                replica,
-                version,
-                reason,
-            } => self.drop_replica(*replica, *version, reason)?,
-            WriterReport::Progress {
-                replica: id,
-                percent,
-                bytes,
-            } => {
-                let replica = self.replica(*id)?;
-                if !replica.is_in_sync() {
-                    (replica.error, replica.resync_percent, replica.resync_bytes) =
-                        (None, Some(*percent.min(&100)), *bytes);
-                }
-            }
-            &WriterReport::Scrubbed {
-                count,
-                repaired_bytes,
-            } => {
-                self.require_current(count == self.replication.scrub.count)?;
-                // The scrub of a migration with `--verify` must include the target.
-                let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
-                self.require_current(migration.is_none_or(|found| {
-                    self.replication
-                        .on(found.target)
-                        .is_some_and(VolumeReplica::is_in_sync)
-                }))?;
-                self.replication.scrub = Scrub {
-                    is_requested: false,
-                    count: count + 1,
-                    finished: Some(now),
-                    repaired_bytes,
-                };
-                self.event = (repaired_bytes > 0)
-                    .then(|| format!("a scrub repaired {repaired_bytes} bytes; check the disks"));
-            }
-        }
-        Ok(())
-    }
-
-    /// REP-05.
-    fn drop_replica(&mut self, id: ReplicaId, version: u64, reason: &str) -> Result<(), Refusal> {
-        check::text("reason", reason)?;
-        let (now, epoch) = (self.now, self.replication.writer.epoch);
-        self.replication
-            .successor
-            .take_if(|next| (next.replica, next.epoch) == (id, epoch));
-        self.require_current(version == self.replication.version && !self.is_writing(id))?;
-        let replica = self.replica(id)?;
-        if replica.is_in_sync() {
-            (replica.sync, replica.since) = (SyncState::Stale, now);
-        }
-        (replica.error, replica.resync_percent) = (Some(reason.into()), None);
-        self.failure = Some((replica.node, reason.into()));
-        // Invalidates an admission that is in flight.
-        self.replication.version += 1;
-        self.note(id, &format!("is out of sync: {reason}"));
         Ok(())
     }
 
@@ -559,6 +492,14 @@ impl Edit<'_> {
         holds
             .then_some(())
             .ok_or_else(|| refuse(self.volume, found, fix))
+    }
+}
+
+/// Rejects what would settle a dispute for the primary, which may be the damaged side.
+pub(super) fn check_undisputed(volume: &Volume) -> Result<(), Refusal> {
+    match volume.mirrored().is_some_and(Replication::has_dispute) {
+        true => Err(refuse(volume, "has replicas that differ", RESOLVE_DISPUTE)),
+        false => Ok(()),
     }
 }
 

@@ -1,0 +1,173 @@
+//! Applies what the writer of a volume reports.
+
+use godwit_proto::cluster::{
+    ReplicaId, Replication, Scrub, SyncState, VolumeReplica, WriterReport,
+};
+
+use super::{CANNOT_SCRUB, CHECK_NODE, Edit, RENEW_PROCESS, RESOLVE_DISPUTE, Refusal, check};
+
+impl Edit<'_> {
+    pub(super) fn report(&mut self, term: u64, report: &WriterReport) -> Result<(), Refusal> {
+        let now = self.now;
+        let Replication {
+            writer, successor, ..
+        } = &mut self.replication;
+        if let Some(next) = successor.as_mut().filter(|next| next.term == term) {
+            match report {
+                WriterReport::Announce(certificate) => {
+                    next.certificate = Some(*certificate);
+                    return Ok(());
+                }
+                // The VM has switched to the replica in the new pool.
+                WriterReport::Opened(id) if *id == next.replica && next.epoch == writer.epoch => {
+                    *writer = *next;
+                }
+                _ => {}
+            }
+        }
+        self.require_current(self.replication.writer.term == term)?;
+        match report {
+            WriterReport::Announce(certificate) => {
+                self.replication.writer.certificate = Some(*certificate);
+            }
+            WriterReport::Opened(id) => self.replica(*id)?.term = term,
+            WriterReport::Admit {
+                replica: id,
+                version,
+                bytes,
+            } => {
+                // The successor would not know that it has to wait for this replica.
+                let is_allowed =
+                    self.replica(*id)?.problem.is_none() && !self.replication.is_handover_open;
+                // The copy of a primary that was enlarged by hand would lack its end.
+                let problem = self
+                    .replication
+                    .primary()
+                    .and_then(|primary| primary.problem.as_ref());
+                self.require_current(problem.is_none_or(|problem| problem.is_lost))?;
+                self.require_current(is_allowed && *version == self.replication.version)?;
+                let replica = self.replica(*id)?;
+                (replica.sync, replica.since, replica.term) = (SyncState::InSync, now, term);
+                (replica.error, replica.resync_percent, replica.resync_bytes) =
+                    (None, None, *bytes);
+                self.note(*id, "is in sync");
+            }
+            WriterReport::Drop {
+                replica,
+                version,
+                reason,
+            } => self.drop_replica(*replica, *version, reason)?,
+            WriterReport::Progress {
+                replica: id,
+                percent,
+                bytes,
+            } => {
+                let replica = self.replica(*id)?;
+                if !replica.is_in_sync() {
+                    (replica.error, replica.resync_percent, replica.resync_bytes) =
+                        (None, Some(*percent.min(&100)), *bytes);
+                }
+            }
+            &WriterReport::Scrubbed {
+                count,
+                repaired_bytes,
+                conflict_bytes,
+            } => {
+                self.finish_scrub(count, repaired_bytes, conflict_bytes)?;
+            }
+            WriterReport::Generation(version, generation) => {
+                self.require_current(
+                    *version == self.replication.version
+                        && !generation.is_below(self.replication.generation),
+                )?;
+                self.replication.generation = *generation;
+            }
+            WriterReport::CannotScrub => {
+                (
+                    self.replication.scrub.is_requested,
+                    self.replication.scrub.barred_term,
+                ) = (false, term);
+                self.fail_scrub(format!("it {CANNOT_SCRUB}"), RENEW_PROCESS);
+            }
+            WriterReport::Diverged(id) => {
+                let is_stale = self.replica(*id)?.sync == SyncState::Stale;
+                self.require_current(is_stale)?;
+                let replica = self.replica(*id)?;
+                (replica.is_disputed, replica.is_discarded) = (true, true);
+                self.note(*id, "has data that the primary lacks; its file is set aside, and `godwit doctor` lists it");
+            }
+        }
+        Ok(())
+    }
+
+    /// REP-16.
+    fn finish_scrub(
+        &mut self,
+        count: u64,
+        repaired_bytes: u64,
+        conflict_bytes: u64,
+    ) -> Result<(), Refusal> {
+        self.require_current(count == self.replication.scrub.count)?;
+        // The scrub of a migration with `--verify` must include the target.
+        let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
+        self.require_current(migration.is_none_or(|found| {
+            self.replication
+                .on(found.target)
+                .is_some_and(VolumeReplica::is_in_sync)
+        }))?;
+        self.replication.scrub = Scrub {
+            is_requested: false,
+            count: count + 1,
+            finished: Some(self.now),
+            repaired_bytes,
+            conflict_bytes,
+            barred_term: 0,
+        };
+        let replicas = &mut self.replication.replicas;
+        let are_equal = conflict_bytes == 0 && replicas.iter().all(VolumeReplica::is_in_sync);
+        for replica in replicas.iter_mut().filter(|replica| replica.is_in_sync()) {
+            // The new copy of a migration has nothing that its source lacks.
+            replica.is_disputed = conflict_bytes > 0 && replica.replaces.is_none();
+            replica.source.take_if(|_| are_equal);
+        }
+        if conflict_bytes > 0 {
+            let text = format!(
+                "a scrub found {conflict_bytes} bytes that differ between the replicas, without a majority; each keeps its version"
+            );
+            self.fail_scrub(text, RESOLVE_DISPUTE);
+        } else if repaired_bytes > 0 {
+            self.event = Some(format!(
+                "a scrub repaired {repaired_bytes} bytes; check the disks"
+            ));
+        }
+        Ok(())
+    }
+
+    fn fail_scrub(&mut self, text: String, fix: &'static str) {
+        self.event = Some(format!("{text}; {fix}"));
+        let migration = self.guest.and_then(|guest| self.state.migration_of(guest));
+        self.failure = migration
+            .filter(|found| found.terms.verify)
+            .map(|found| (found.source, text, fix));
+    }
+
+    /// REP-05.
+    fn drop_replica(&mut self, id: ReplicaId, version: u64, reason: &str) -> Result<(), Refusal> {
+        check::text("reason", reason)?;
+        let (now, epoch) = (self.now, self.replication.writer.epoch);
+        self.replication
+            .successor
+            .take_if(|next| (next.replica, next.epoch) == (id, epoch));
+        self.require_current(version == self.replication.version && !self.is_writing(id))?;
+        let replica = self.replica(id)?;
+        if replica.is_in_sync() {
+            (replica.sync, replica.since) = (SyncState::Stale, now);
+        }
+        (replica.error, replica.resync_percent) = (Some(reason.into()), None);
+        self.failure = Some((replica.node, reason.into(), CHECK_NODE));
+        // Invalidates an admission that is in flight.
+        self.replication.version += 1;
+        self.note(id, &format!("is out of sync: {reason}"));
+        Ok(())
+    }
+}

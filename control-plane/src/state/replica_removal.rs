@@ -1,0 +1,121 @@
+//! The gate through which a replica with data leaves its volume (REP-09).
+//!
+//! A lease outlives its node by seconds, so it is no evidence that a copy exists. The nodes of the replicas that stay must confirm
+//! them after the removal has become due.
+
+use godwit_proto::cluster::{ReplicaId, Replication, SyncState, Volume, VolumeReplica};
+use godwit_proto::id::NodeId;
+
+use super::State;
+use super::replication::membership;
+
+impl State {
+    /// Removes the replicas that `volume` no longer needs, or asks for the confirmations that this takes. `replication` is the
+    /// volume's next state, and `target` the node that it migrates to.
+    pub(super) fn remove_unneeded(
+        &self,
+        volume: &Volume,
+        replication: &mut Replication,
+        target: Option<NodeId>,
+    ) {
+        let unneeded = self.unneeded(replication, target, volume.erasing);
+        let (mut guarded, mut due): (Vec<_>, Vec<_>) = unneeded.iter().copied().partition(|id| {
+            let has_data = replication
+                .replica(*id)
+                .is_some_and(|replica| replica.sync != SyncState::New);
+            has_data && !volume.erasing && self.has_level_4()
+        });
+        let staying: Vec<ReplicaId> = replication
+            .in_sync()
+            .filter(|replica| self.is_replica_working(replica) && !unneeded.contains(&replica.id))
+            .map(|replica| replica.id)
+            .collect();
+        // Confirmations count only for the state in which they were requested.
+        let is_requested = volume.mirrored().is_some_and(|before| {
+            !before.unconfirmed.is_empty()
+                && before.unconfirmed.iter().all(|id| staying.contains(id))
+                && (before.version, membership(before))
+                    == (replication.version, membership(replication))
+                && self.unneeded(before, target, false) == unneeded
+        });
+        if guarded.is_empty() {
+            replication.unconfirmed.clear();
+        } else if !is_requested {
+            replication.unconfirmed = staying;
+            replication.version += 1;
+        } else if replication.unconfirmed.is_empty() {
+            due.append(&mut guarded);
+        }
+        for id in due {
+            remove(replication, id);
+        }
+        replication
+            .removed
+            .retain(|replica| self.node(replica.node).is_some());
+    }
+
+    /// Whether a removal is waiting only for nodes that are up.
+    pub(crate) fn awaits_confirmation(&self, replication: &Replication) -> bool {
+        let mut awaited = replication
+            .unconfirmed
+            .iter()
+            .filter_map(|id| replication.replica(*id));
+        !replication.unconfirmed.is_empty()
+            && awaited.all(|replica| self.is_replica_working(replica))
+    }
+
+    fn unneeded(
+        &self,
+        replication: &Replication,
+        target: Option<NodeId>,
+        is_erasing: bool,
+    ) -> Vec<ReplicaId> {
+        let lasts = |replica: &VolumeReplica| {
+            replica.is_usable() && !replica.is_retiring && !replica.is_discarded
+        };
+        let lasting = replication.in_sync().filter(|replica| {
+            lasts(replica) && replica.replaces.is_none() && self.holds_lease(replica.node)
+        });
+        let has_enough = lasting.count() >= replication.wanted.into();
+        let unneeded = replication.replicas.iter().filter(|replica| {
+            let is_used = Some(replica.node) == target
+                || replication
+                    .writers()
+                    .any(|writer| writer.replica == replica.id);
+            // A move to another pool must finish even if the volume is degraded.
+            let has_moved = replication.on(replica.node).is_some_and(lasts);
+            let is_surplus =
+                replica.is_discarded || replica.is_retiring && (has_enough || has_moved);
+            !is_used
+                && (is_erasing
+                    || replica.is_retiring && replica.sync == SyncState::New
+                    || is_surplus && self.is_primary_working(replication))
+        });
+        unneeded.map(|replica| replica.id).collect()
+    }
+}
+
+pub(super) fn remove(replication: &mut Replication, id: ReplicaId) {
+    for replica in replication
+        .replicas
+        .extract_if(.., |replica| replica.id == id)
+    {
+        // A node deletes the files of all earlier replicas in the pool too.
+        let earlier = replication.removed.extract_if(.., |other| {
+            (other.node, other.pool) == (replica.node, replica.pool)
+        });
+        let is_disputed = earlier.fold(replica.is_disputed, |any, other| any | other.is_disputed);
+        replication.removed.push(VolumeReplica {
+            is_disputed,
+            ..VolumeReplica::new(id, replica.node, replica.pool, replica.since)
+        });
+    }
+    // The last side of a dispute is the volume's content.
+    let mut disputed = replication
+        .replicas
+        .iter_mut()
+        .filter(|replica| replica.is_disputed);
+    if let (Some(last), None) = (disputed.next(), disputed.next()) {
+        last.is_disputed &= last.id != replication.writer.replica;
+    }
+}
