@@ -304,7 +304,7 @@ impl Target for FaultyLab {
 }
 
 #[allow(clippy::needless_pass_by_value)]
-fn disk_error(error: io::Error) -> CodedError {
+pub(crate) fn disk_error(error: io::Error) -> CodedError {
     let text = format!("cannot control a node's loop device: {error}");
     CodedError::new(ErrorCode::Other, text)
 }

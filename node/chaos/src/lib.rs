@@ -12,6 +12,7 @@ mod checks;
 pub mod cluster;
 mod console;
 mod copies;
+mod damage;
 mod echo;
 mod faults;
 pub mod generate;

@@ -10,6 +10,7 @@ use godwit_lab::{Ceph, Lab, Place};
 use godwit_proto::api::{Guest, Node, Volume};
 use godwit_proto::codes::{CodedError, ErrorCode};
 
+use crate::damage::{self, Damage};
 use crate::faults::FaultyLab;
 use crate::generate::{Generator, Seed};
 use crate::history::Clients;
@@ -17,7 +18,9 @@ use crate::journal::{Check, Journal, Kind};
 use crate::maintenance::Roll;
 use crate::observer::Observer;
 use crate::report::Report;
-use crate::scenario::{Action, DiskKind, FaultKind, NODE_NAMES, Operation, Scenario, Step};
+use crate::scenario::{
+    Action, DiskKind, FaultKind, NODE_NAMES, Operation, ReplicaStepKind, Scenario, Step,
+};
 use crate::workload::{Failure, Target, Workload, require, retry};
 use crate::{echo, orphans, preflight};
 
@@ -133,6 +136,7 @@ pub fn run(options: &Options, plan: &Plan) -> Result<(Report, Scenario), CodedEr
         workload: Workload::new(&journal),
         target: FaultyLab::new(lab, journal.clone()),
         timeout: options.recovery_timeout,
+        damage: Damage::default(),
         executed: Vec::new(),
         api_calls: 0,
         echoes: 0,
@@ -200,6 +204,7 @@ struct Run {
     workload: Workload,
     target: FaultyLab,
     timeout: Duration,
+    damage: Damage,
     executed: Vec<Step>,
     api_calls: u64,
     echoes: u64,
@@ -302,6 +307,17 @@ impl Run {
                 let fault = target.oldest_fault();
                 workload.step(target, step, Kind::Check, |w, t| {
                     w.wait_failover(t, vm, fault.as_ref())
+                })
+            }
+            Action::Replica(replica)
+                if replica.kind == ReplicaStepKind::Revert && self.has_skipped_fault =>
+            {
+                workload.journal.note(&format!("skipped: {}", step.text));
+                Ok(())
+            }
+            Action::Replica(replica) => {
+                workload.step(target, step, damage::event_kind(replica), |w, t| {
+                    self.damage.perform(w, t, replica, &step.text, self.timeout)
                 })
             }
             Action::Fault(fault) if fault.kind.needs_disk() && target.lab.no_disks.is_some() => {

@@ -61,6 +61,7 @@ impl fmt::Display for Step {
 pub(crate) enum Action {
     Operation(Operation),
     Fault(Fault),
+    Replica(ReplicaStep),
     Wait(Duration),
     WaitWrites { vm: String, node: Option<NodeRef> },
     WaitReplicas { vm: String, state: ReplicationState },
@@ -232,6 +233,24 @@ pub(crate) struct Fault {
     pub(crate) link: godwit_lab::links::Link,
     /// How long the fault lasts; until the next `heal` or `check` by default.
     pub(crate) duration: Option<Duration>,
+}
+
+/// A step on one replica of a VM's volume. It is not a [`FaultKind`], because seeds draw from all of those.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReplicaStep {
+    pub(crate) kind: ReplicaStepKind,
+    pub(crate) vm: String,
+    pub(crate) node: NodeRef,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReplicaStepKind {
+    /// Corrupts a block, and scrubs the volume.
+    Rot,
+    Save,
+    /// Returns the files to their saved state.
+    Revert,
+    Discard,
 }
 
 /// A kind of fault.

@@ -13,12 +13,12 @@ use godwit_system::size::Size;
 
 use super::{
     Action, CopyKind, DiskKind, Fault, FaultKind, HardwareChange, Migrate, NODE_NAMES, NodeRef,
-    Operation, Scenario, Stage, Step, Transfer, VERSION,
+    Operation, ReplicaStep, ReplicaStepKind, Scenario, Stage, Step, Transfer, VERSION,
 };
 
 const OPERATIONS: &str = "create, start, stop, delete, migrate, cancel, drain, restore, set-replicas, \
     resync-rate, upgrade, restart-daemon, rotate-certificate, replace-ca, finish-ca, rebalance, roll, \
-    snapshot, rollback, backup, template, boot-test, \
+    snapshot, rollback, backup, template, boot-test, rot-replica, save-replica, revert-replica, discard-replica, \
     plug, unplug, grow, resize, wait, wait-writes, wait-replicas, wait-failover, heal, check";
 /// Bounds the memory that `repeat` can take.
 const MAX_REPEATED_STEPS: usize = 100_000;
@@ -288,6 +288,10 @@ impl Known<'_> {
                 }
             }
             "wait-failover" => Action::WaitFailover(self.vm(args.subject("a VM")?)?),
+            "rot-replica" => self.replica_step(ReplicaStepKind::Rot, &mut args)?,
+            "save-replica" => self.replica_step(ReplicaStepKind::Save, &mut args)?,
+            "revert-replica" => self.replica_step(ReplicaStepKind::Revert, &mut args)?,
+            "discard-replica" => self.replica_step(ReplicaStepKind::Discard, &mut args)?,
             "roll" => Action::Roll,
             "heal" => Action::Heal,
             "check" => Action::Check,
@@ -476,6 +480,17 @@ impl Known<'_> {
         })
     }
 
+    fn replica_step(
+        &self,
+        kind: ReplicaStepKind,
+        args: &mut Arguments<'_>,
+    ) -> Result<Action, String> {
+        let vm = self.vm(args.subject("a VM")?)?;
+        let node = args.option("node", |name| self.node(name))?;
+        let node = node.unwrap_or_else(|| NodeRef::Replica(vm.clone()));
+        Ok(Action::Replica(ReplicaStep { kind, vm, node }))
+    }
+
     fn replicas(&self, text: &str, least: u8) -> Result<u8, String> {
         let most = Replication::MAX_WANTED.min(self.nodes.len() as u8);
         let count = text.parse().ok().filter(|n| (least..=most).contains(n));
@@ -578,6 +593,7 @@ mod tests {
             ("create db disk=replicated replicas=4", "use 2 to 3"),
             ("create db disk=shared replicas=2", "does not accept"),
             ("set-replicas web", "requires count=N"),
+            ("rot-replica web for=1s", "does not accept"),
             ("repeat 0", "requires a count"),
             ("repeat 2", "without `end`"),
             ("end", "without `repeat`"),

@@ -1,0 +1,221 @@
+//! The steps that damage or delete one replica. They take a [`FaultyLab`], so they cannot reach an existing cluster.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use godwit_proto::api::{Replication, Volume};
+
+use crate::canary_disk::BLOCK_BYTES;
+use crate::faults::{FaultyLab, disk_error};
+use crate::journal::{Check, Kind};
+use crate::replicas;
+use crate::scenario::{ReplicaStep, ReplicaStepKind};
+use crate::workload::{Failure, Target, Workload, require, retry};
+
+type Block = [u8; BLOCK_BYTES];
+
+/// The replicas that a run has saved, by the path of their data file.
+#[derive(Default)]
+pub(crate) struct Damage {
+    saved: BTreeMap<PathBuf, SavedReplica>,
+}
+
+impl Damage {
+    /// One attempt at a step, which `text` describes. A repair may take `timeout`.
+    pub(crate) fn perform(
+        &mut self,
+        workload: &Workload,
+        target: &mut FaultyLab,
+        step: &ReplicaStep,
+        text: &str,
+        timeout: Duration,
+    ) -> Result<String, Failure> {
+        let node = workload.resolve(target, &step.node)?;
+        let volume = replicas::volume_of(target, &step.vm)?;
+        require(replicas::is_on(&volume, &node), || {
+            format!("the VM has no replica on node {node}")
+        })?;
+        let path = data_file(target, &node, &volume);
+        let (start, detail) = (workload.journal.seconds(), format!("node {node}"));
+        match step.kind {
+            ReplicaStepKind::Rot => rot(workload, target, &volume, &node, timeout)?,
+            ReplicaStepKind::Save => {
+                let saved = SavedReplica::read(&path).map_err(file_error)?;
+                self.saved.insert(path, saved);
+            }
+            ReplicaStepKind::Revert => self.revert(target, &node, &path)?,
+            ReplicaStepKind::Discard => {
+                target.api().discard_replica(&volume.id, &node).wait()?;
+            }
+        }
+        // `Workload::step` records only the faults that could not be injected.
+        if event_kind(step) == Kind::Fault {
+            workload
+                .journal
+                .record(Kind::Fault, start, text, Ok(&detail));
+        }
+        Ok(detail)
+    }
+
+    fn revert(&self, target: &mut FaultyLab, node: &str, path: &Path) -> Result<(), Failure> {
+        let missing = || Failure::Step(format!("the replica on node {node} has not been saved"));
+        let saved = self.saved.get(path).ok_or_else(missing)?;
+        let lab = &mut target.lab;
+        let is_on = || Failure::Step(format!("node {node} must be powered off"));
+        let index = lab.names().iter().position(|name| name == node);
+        let index = index.ok_or_else(|| Failure::Step(format!("node {node} not found")))?;
+        // A power cut unmounts the disk. Mounting it does not start the node.
+        let disk = lab.disk(index).filter(|disk| !disk.is_powered());
+        disk.ok_or_else(is_on)?
+            .restore_power()
+            .map_err(disk_error)?;
+        let written = saved.write(path);
+        lab.cut_power(index).map_err(disk_error)?;
+        written.map_err(file_error)
+    }
+}
+
+/// How a step appears in the report.
+pub(crate) fn event_kind(step: &ReplicaStep) -> Kind {
+    match step.kind {
+        ReplicaStepKind::Rot | ReplicaStepKind::Revert => Kind::Fault,
+        ReplicaStepKind::Save | ReplicaStepKind::Discard => Kind::Operation,
+    }
+}
+
+/// Corrupts a block on `node`, and checks that a scrub restores it (REP-16).
+fn rot(
+    workload: &Workload,
+    target: &mut FaultyLab,
+    volume: &Volume,
+    node: &str,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    // A fault can cause a resync, which is allowed to copy the primary's damage.
+    require(target.oldest_fault().is_none(), || {
+        "another fault is active".into()
+    })?;
+    // A replica that was added late has no separate vote until a scrub has found no difference.
+    let before = scrub(target, volume, timeout)?;
+    require(before.in_sync_nodes() >= 3, || {
+        "a majority requires three replicas in sync".into()
+    })?;
+    // No canary writes to its last block, so only the scrub can repair it.
+    let offset = volume.size_bytes - BLOCK_BYTES as u64;
+    let original = invert_block(&data_file(target, node, volume), offset).map_err(file_error)?;
+    let repaired = retry(target, timeout, |target| scrub(target, volume, timeout)).and_then(|_| {
+        // The repair may still be in a replica's queue.
+        retry(target, timeout, |target| {
+            before.replicas.iter().try_for_each(|replica| {
+                let name = &replica.node.name;
+                let file = File::open(data_file(target, name, volume)).map_err(file_error)?;
+                require(
+                    read_block(&file, offset).map_err(file_error)? == original,
+                    || format!("the block at offset {offset} is wrong on node {name}"),
+                )
+            })
+        })
+    });
+    match repaired {
+        // A failed step would be repeated, and take the damage for the original.
+        Err(Failure::Step(why)) => {
+            let name = &volume.name;
+            let message =
+                format!("a scrub did not repair volume {name} after bit rot on node {node}: {why}");
+            workload.journal.violation(Check::Replicas, message);
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// Requests a scrub, and waits for its result.
+fn scrub(
+    target: &mut FaultyLab,
+    volume: &Volume,
+    timeout: Duration,
+) -> Result<Replication, Failure> {
+    target.api().scrub_volume(&volume.id).wait()?;
+    retry(target, timeout, |target| {
+        let found = target.api().show::<Volume>(&volume.id).wait()?.replication;
+        let finished = found.filter(|found| !found.scrubbing);
+        finished.ok_or_else(|| Failure::Step("the scrub has not finished".into()))
+    })
+}
+
+/// Returns the previous content.
+fn invert_block(path: &Path, offset: u64) -> io::Result<Block> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let original = read_block(&file, offset)?;
+    let inverted = original.map(|byte| !byte);
+    // A replica's server would notice a new modification time, and have the replica replaced without a scrub.
+    let modified = file.metadata()?.modified()?;
+    file.write_all_at(&inverted, offset)?;
+    file.set_modified(modified)?;
+    file.sync_all()?;
+    Ok(original)
+}
+
+struct SavedReplica {
+    metadata: Vec<u8>,
+    size_bytes: u64,
+    /// Those that are not zero, with their offsets. A canary's disk is mostly holes.
+    blocks: Vec<(u64, Block)>,
+}
+
+impl SavedReplica {
+    fn read(path: &Path) -> io::Result<Self> {
+        let metadata = fs::read(path.with_extension("replica"))?;
+        let data = File::open(path)?;
+        let size_bytes = data.metadata()?.len();
+        let mut blocks = Vec::new();
+        for offset in (0..size_bytes).step_by(BLOCK_BYTES) {
+            let block = read_block(&data, offset)?;
+            if block != [0; BLOCK_BYTES] {
+                blocks.push((offset, block));
+            }
+        }
+        // The marks and the generation must describe the data, as they do in a file system snapshot.
+        if fs::read(path.with_extension("replica"))? != metadata {
+            return Err(io::Error::other("its metadata changed during the copy"));
+        }
+        Ok(Self {
+            metadata,
+            size_bytes,
+            blocks,
+        })
+    }
+
+    /// Keeps the inodes, so that only the content shows the rollback (REP-15).
+    fn write(&self, path: &Path) -> io::Result<()> {
+        let truncate = |path: &Path| File::options().write(true).truncate(true).open(path);
+        let data = truncate(path)?;
+        data.set_len(self.size_bytes)?;
+        for (offset, block) in &self.blocks {
+            data.write_all_at(block, *offset)?;
+        }
+        data.sync_all()?;
+        let metadata = truncate(&path.with_extension("replica"))?;
+        metadata.write_all_at(&self.metadata, 0)?;
+        metadata.sync_all()
+    }
+}
+
+fn read_block(file: &File, offset: u64) -> io::Result<Block> {
+    let mut block = [0; BLOCK_BYTES];
+    file.read_exact_at(&mut block, offset)?;
+    Ok(block)
+}
+
+fn data_file(target: &FaultyLab, node: &str, volume: &Volume) -> PathBuf {
+    target.lab.dir().join(node).join(replicas::file(volume))
+}
+
+#[allow(clippy::needless_pass_by_value)]
+fn file_error(error: io::Error) -> Failure {
+    Failure::Step(format!("cannot access the replica: {error}"))
+}
