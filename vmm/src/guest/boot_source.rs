@@ -3,7 +3,7 @@
 //! This happens once per start, because firmware needs a different machine. The result becomes the VM's specification, so
 //! resets, snapshots and migrations keep it.
 
-use godwit_boot_files::BootMethod;
+use godwit_boot_files::{BootFilesError, BootMethod};
 use godwit_proto::guest::{GuestSpec, Kernel};
 
 use super::GuestError;
@@ -13,6 +13,22 @@ use crate::opened::OpenedFiles;
 
 /// Returns `spec` with the boot source for the first of its boot disks that has an OS.
 pub(super) fn select(spec: &GuestSpec, files: &OpenedFiles) -> Result<GuestSpec, GuestError> {
+    search(spec, files, false)
+}
+
+/// As [`select`], for a VM that resumes from saved memory. It boots nothing now, so a damaged disk does not stop it.
+pub(super) fn select_for_resume(
+    spec: &GuestSpec,
+    files: &OpenedFiles,
+) -> Result<GuestSpec, GuestError> {
+    search(spec, files, true)
+}
+
+fn search(
+    spec: &GuestSpec,
+    files: &OpenedFiles,
+    is_resuming: bool,
+) -> Result<GuestSpec, GuestError> {
     let memory_bytes = GuestConfig::try_from(spec)?.memory_bytes;
     let firmware = spec
         .fallback_firmware
@@ -23,7 +39,12 @@ pub(super) fn select(spec: &GuestSpec, files: &OpenedFiles) -> Result<GuestSpec,
         let method = boot::detect_on_disk(disk.path.as_ref(), files, memory_bytes);
         let kernel = match (method, firmware) {
             (BootMethod::Nothing, _) => continue,
-            // A later disk may be a backup, which must not boot in place of a damaged system.
+            // The test guest would make the VM look healthy while its service is down.
+            (BootMethod::Unknown(reason @ BootFilesError::Damaged { .. }), _) if !is_resuming => {
+                tracing::error!(disk = disk.id, "cannot boot from this disk: {reason}");
+                return Err(GuestError::Boot(BootError::OnDisk(reason)));
+            }
+            // A later disk may be a backup, which must not boot in place of an unreadable system.
             (BootMethod::Unknown(reason), _) => {
                 tracing::warn!(
                     disk = disk.id,
@@ -63,4 +84,71 @@ pub(super) fn select(spec: &GuestSpec, files: &OpenedFiles) -> Result<GuestSpec,
         return Ok(spec.with_kernel(kernel).map_err(ConfigError::from)?);
     }
     Ok(spec.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use godwit_proto::guest::{BootSpec, DiskSpec, HugePages, MemorySpec, SerialSpec};
+
+    use super::*;
+
+    /// The magic number of ext4, in a superblock with an impossible block size.
+    const DAMAGED: (usize, &[u8]) = (1024 + 0x38, b"\x53\xef");
+
+    /// A VM whose only disk is filled with a pattern, except for a magic number.
+    fn with_disk(dir: &tempfile::TempDir, (offset, magic): (usize, &[u8])) -> GuestSpec {
+        let path = dir.path().join("disk");
+        let mut content = vec![0x5a_u8; 1 << 20];
+        content[offset..offset + magic.len()].copy_from_slice(magic);
+        std::fs::write(&path, content).unwrap();
+        GuestSpec {
+            name: "web".into(),
+            vcpus: 1,
+            memory: MemorySpec {
+                size_bytes: 64 << 20,
+                huge_pages: HugePages::None,
+            },
+            cpu_profile: "host".into(),
+            boot: BootSpec {
+                kernel: Kernel::BuiltIn,
+                initrd: None,
+                cmdline: None,
+            },
+            serial: SerialSpec::Null,
+            disks: vec![DiskSpec {
+                id: "root".into(),
+                path: path.to_str().unwrap().into(),
+                read_only: false,
+                discard: true,
+                direct: false,
+                queues: None,
+            }],
+            nets: Vec::new(),
+            rng: false,
+            console: None,
+            slots: Default::default(),
+            uuid: None,
+            fallback_firmware: None,
+            guest_agent: false,
+            hardware: Default::default(),
+        }
+    }
+
+    #[test]
+    fn the_test_guest_boots_with_a_data_disk_but_not_in_place_of_a_damaged_one() {
+        let (dir, files) = (tempfile::tempdir().unwrap(), OpenedFiles::default());
+        for magic in [b"".as_slice(), b"LUKS\xba\xbe".as_slice()] {
+            let spec = with_disk(&dir, (0, magic));
+            assert_eq!(select(&spec, &files).unwrap(), spec);
+        }
+        let mut spec = with_disk(&dir, DAMAGED);
+        let found = select(&spec, &files);
+        assert!(
+            matches!(found, Err(GuestError::Boot(BootError::OnDisk(_)))),
+            "{found:?}"
+        );
+        assert_eq!(select_for_resume(&spec, &files).unwrap(), spec);
+        spec.boot.cmdline = Some("quiet".into());
+        assert_eq!(select(&spec, &files).unwrap(), spec);
+    }
 }

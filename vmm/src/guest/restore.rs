@@ -279,7 +279,7 @@ pub(super) fn from_capture(
     let mut saved = SavedGuest::take(&mut records)?;
     let memory: SnapshotMemory = records.one()?;
     records.finish()?;
-    let spec = super::boot_source::select(spec, &attachments.files)?;
+    let spec = super::boot_source::select_for_resume(spec, &attachments.files)?;
     saved.check()?;
     saved.check_fits(&spec)?;
     image::check(&memory, file_bytes(&spec))?;
